@@ -34,11 +34,11 @@ from kvstore.node.node import Node
 from kvstore.node.recovery.backup_schedule import Schedule, ScheduledBackups
 from kvstore.node.recovery.directory import (
     Bootstrap,
+    DataDirectory,
     Identity,
-    Opened,
     bootstrap_of,
     has_identity,
-    hold,
+    lock_directory,
     open_directory,
 )
 from kvstore.raft.context import RaftSettings
@@ -99,7 +99,7 @@ def run(config: ServerConfig, etcd_socket: socket.socket | None = None) -> int:
     watchdog.daemon = True
     try:
         os.makedirs(config.data_dir, mode=0o700, exist_ok=True)
-        with hold(config.data_dir):
+        with lock_directory(config.data_dir):
             return uvloop.run(_serve(config, watchdog, etcd_socket))
     except LocalError as error:
         log.error("cannot_start", error=str(error))
@@ -211,7 +211,7 @@ class Server:
             keys=len(opened.machine),
         )
 
-    def _create_node(self, opened: Opened, peers: Connections) -> None:
+    def _create_node(self, opened: DataDirectory, peers: Connections) -> None:
         loop, metrics = self._loop, self._metrics
         executor = ThreadPoolExecutor(1, thread_name_prefix="snapshot")
         self._closers.append(lambda: executor.shutdown(wait=False, cancel_futures=True))
@@ -309,8 +309,8 @@ class Server:
             hello=hello,
             cluster_id=identity.cluster_id,
             events=node,
-            authorise=peers.authorise,
-            stranger=peers.accept_stranger,
+            authorize=peers.authorize,
+            stranger=peers.accept_non_member,
             has_log=lambda: node.engine.has_log,
             tls=None if tls is None else PeerTls(tls),
             on_incoming=peers.peer_connected,
@@ -387,7 +387,7 @@ class Server:
         while self._node.waits_to_join:
             if self._loop.time() > warn_at:
                 warn_at = self._loop.time() + MISSING_EVERY_S
-                log.warning("not_a_member_yet", join=self._config.join, advice=self._node.how_to_join)
+                log.warning("not_a_member_yet", join=self._config.join, advice=self._node.join_instructions)
             await asyncio.sleep(JOIN_AGAIN_S)
             try:
                 self._node.learn_members(await _bootstrap(self._config, joining=True))

@@ -1,7 +1,7 @@
 """Fact 4: replies carry no term; a stale one after a re-election commits entries that no other replica holds.
 
 Engine: `SyncObj.__onMessageReceived` (next_node_idx) counts any answer that arrives while it leads.
-Here: R4; `Member._receive_answer` drops answers of another term, `AppendReply` carries term and number.
+Here: R4; `Member._receive_reply` drops answers of another term, `AppendReply` carries term and number.
 """
 
 from pathlib import Path

@@ -3,8 +3,8 @@ term in a reply makes it; vote responses are counted, not collected.
 
 Engine: `SyncObj._onTick` (election, leaderFallbackTimeout), `SyncObj.__onMessageReceived` (request_vote,
 response_vote).
-Here: R7 and R8 (`Elections.hold_deadline`, `vote_request`), R10 (the engine's fallback set to one election timeout), R9
-(`Following.append`, `Member._receive_answer`), R5 (`Elections.vote_reply`), R11 (`Leadership.read`).
+Here: R7 and R8 (`Elections.run_pre_vote_if_due`, `vote_request`), R10 (the engine's fallback set to one election
+timeout), R9 (`Following.append`, `Member._receive_reply`), R5 (`Elections.vote_reply`), R11 (`Leadership.read`).
 """
 
 import pytest

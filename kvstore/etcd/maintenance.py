@@ -51,7 +51,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
 from kvstore.etcd.service import Call, Service
 from kvstore.model.primitives import Level
 from kvstore.node.alarms import DATA_FULL, DIVERGENCE
-from kvstore.storage.backup_files import Ending
+from kvstore.storage.backup_files import BackupTrailer
 
 VERSION: Final = "3.5.24"
 """The version of etcd whose API this is. From 3.5.13 on Kubernetes relies on progress requests; kubeadm wants 3.5.24,
@@ -170,10 +170,10 @@ class Maintenance(Service):
     async def snapshot(self, request: SnapshotRequest, call: Call) -> AsyncIterator[SnapshotResponse]:
         """A backup, for `kv snapshot restore`."""
         with closing(await self.store(call).backup(level=Level.QUORUM, timeout_s=call.left_s)) as backup:
-            header, ending, offset = self.header(), Ending(backup.size), 0
+            header, trailer, offset = self.header(), BackupTrailer(backup.size), 0
             while part := await backup.read(offset):
-                ending.add(part)
+                trailer.add(part)
                 offset += len(part)
-                left = backup.size - offset + ending.size
+                left = backup.size - offset + trailer.size
                 yield SnapshotResponse(header=header, remaining_bytes=left, blob=part)
-            yield SnapshotResponse(header=header, blob=ending.made())
+            yield SnapshotResponse(header=header, blob=trailer.finish())

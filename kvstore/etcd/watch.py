@@ -261,7 +261,7 @@ class _Watched:
 
     async def _changed(self, revision: int, deleted: Sequence[bytes]) -> list[Event]:
         """What `revision` has changed, the last one that is compacted, in the order of the keys."""
-        events = await slices.each(lambda key: Event.of(revision, key, None, None), deleted)
+        events = await slices.each(lambda key: Event.create(revision, key, None, None), deleted)
         events += [event async for event in self._put(revision)]
         events.sort(key=lambda event: event.key)
         return events
@@ -276,7 +276,7 @@ class _Watched:
             slices.spend(len(page.records))
             for key, record in page.records:
                 if record.mod_revision == revision:
-                    yield Event.of(revision, key, record, None)
+                    yield Event.create(revision, key, record, None)
             after = page.next_key
             if after is None:
                 return

@@ -1,7 +1,5 @@
-"""Alarms.
-
-An alarm needs an operator's attention. It stands until its source clears it or the process ends, and every node shows
-it.
+"""Alarms: conditions that need an operator's attention. An alarm lasts until its source clears it or the process ends,
+and every node shows it.
 """
 
 from collections import Counter
@@ -61,12 +59,12 @@ class Alarms:
 
     def set(self, alarm: Alarm) -> None:
         """Raises an alarm, or updates its detail."""
-        place = alarm.code, alarm.node
-        if place not in self._raised:
+        key = alarm.code, alarm.node
+        if key not in self._raised:
             if len(self._raised) >= ALARMS_MAX:
                 return
             log.error("alarm", code=alarm.code, node=alarm.node, detail=alarm.detail)
-        self._raised[place] = alarm
+        self._raised[key] = alarm
 
     def clear(self, code: str, node: str) -> None:
         """Clears an alarm."""
@@ -85,12 +83,10 @@ class Alarms:
         return counts
 
 
-def odd_ones(held: Mapping[str, object], own: str) -> list[str]:
-    """The nodes whose content differs from the most common one. In a tie the content of `own`, this node, counts as
-    right, because it follows the leader.
-    """
-    counts = Counter(held.values())
+def minority_nodes(contents: Mapping[str, object], own: str) -> list[str]:
+    """The nodes whose content differs from the most common one. A tie is decided in favor of this node, `own`."""
+    counts = Counter(contents.values())
     most = max(counts.values())
     likely = [content for content, count in counts.items() if count == most]
-    right = held[own] if held.get(own) in likely else likely[0]
-    return [name for name, content in held.items() if content != right]
+    majority = contents[own] if contents.get(own) in likely else likely[0]
+    return [name for name, content in contents.items() if content != majority]

@@ -18,10 +18,10 @@ from kvstore.errors import (
     KvError,
     MembersUnreachable,
 )
-from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, odd_ones
+from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import NOT_CAUGHT_UP, AppliedWaits, Expired
+from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
 from kvstore.node.hinted.drains import Drains
 from kvstore.node.read_index import QuorumReads
 
@@ -29,8 +29,8 @@ CALL_INSPECT: Final = "inspect"
 INSPECT_S_MAX: Final = 5.0
 
 
-class _Held(NamedTuple):
-    """What one voter holds: `revision` and `digest` of the key at `applied_index`."""
+class _KeyReport(NamedTuple):
+    """One voter's `revision` and `digest` of the key, at its `applied_index`."""
 
     voter: str
     applied_index: int
@@ -39,7 +39,7 @@ class _Held(NamedTuple):
 
 
 class AllReads:
-    """Compares a key across all voters. `machine` is a function because a snapshot may replace the state."""
+    """Compares a key across all voters."""
 
     def __init__(
         self,
@@ -61,64 +61,64 @@ class AllReads:
         """Return once this node may answer a read of `key` at level ALL. Raises MembersUnreachable, Divergence."""
         while True:
             voters = await self._drains.all(at, read=True)
-            await self._reach(await self._reads.index(at), at)
+            await self._wait_applied(await self._reads.index(at), at)
             if voters == self._context.engine.configuration.voters:
                 break  # otherwise there is a new voter, which was not drained
         index = self._context.engine.applied_index
         answers = await asyncio.gather(*(self._inspect(name, key, index, at) for name in voters))
-        missing = tuple(name for name, held in zip(voters, answers, strict=True) if held is None)
+        missing = tuple(name for name, report in zip(voters, answers, strict=True) if report is None)
         if missing:
             raise MembersUnreachable(
-                f"level all needs every voter; without an answer: {', '.join(missing)}",
+                f"level all needs every voter; no response from: {', '.join(missing)}",
                 read=True,
                 required=len(voters),
                 acked=len(voters) - len(missing),
                 missing=missing,
             )
-        self._compare(key, [held for held in answers if held is not None])
+        self._compare(key, [report for report in answers if report is not None])
 
-    def _compare(self, key: bytes, answers: list[_Held]) -> None:
+    def _compare(self, key: bytes, answers: list[_KeyReport]) -> None:
         at_revision: dict[int, dict[str, str]] = {}
         at_index: dict[int, dict[str, int]] = {}
-        for held in answers:
-            at_revision.setdefault(held.revision, {})[held.voter] = held.digest
-            at_index.setdefault(held.applied_index, {})[held.voter] = held.revision
+        for report in answers:
+            at_revision.setdefault(report.revision, {})[report.voter] = report.digest
+            at_index.setdefault(report.applied_index, {})[report.voter] = report.revision
         for revision, digests in at_revision.items():
             self._check_same(digests, f"revision {revision} of the key {key[:64]!r}")
         for index, revisions in at_index.items():
             self._check_same(revisions, f"log index {index}, under the key {key[:64]!r}")
 
-    def _check_same(self, held: Mapping[str, object], where: str) -> None:
-        if odd := odd_ones(held, self._context.engine.name):
-            right = next(name for name in held if name not in odd)
-            detail = f"{odd[0]} and {right} hold different content at {where}"
-            self._alarms.set(Alarm(DIVERGENCE, odd[0], detail))
+    def _check_same(self, values: Mapping[str, object], where: str) -> None:
+        if minority := minority_nodes(values, self._context.engine.name):
+            majority_node = next(name for name in values if name not in minority)
+            detail = f"{minority[0]} and {majority_node} hold different content at {where}"
+            self._alarms.set(Alarm(DIVERGENCE, minority[0], detail))
             raise Divergence(detail, read=True)
 
-    async def _inspect(self, name: str, key: bytes, index: int, at: float) -> _Held | None:
+    async def _inspect(self, name: str, key: bytes, index: int, at: float) -> _KeyReport | None:
         if name == self._context.engine.name:
-            return _Held(name, *self._held(key))
+            return _KeyReport(name, *self._local_report(key))
         try:
             answer = await self._context.calls.call(name, CALL_INSPECT, [key, index], at)
         except (Expired, NotSent, PeerGone, KvError):
             return None
         match answer:
             case [int(applied_index), int(revision), str(digest)]:
-                return _Held(name, applied_index, revision, digest)
+                return _KeyReport(name, applied_index, revision, digest)
         return None
 
-    def _held(self, key: bytes) -> tuple[int, int, str]:
+    def _local_report(self, key: bytes) -> tuple[int, int, str]:
         machine = self._state.machine
         revision, digest = machine.inspect(key)
         return machine.applied_index, revision, f"{digest:016x}"
 
-    async def _reach(self, index: int, at: float) -> None:
+    async def _wait_applied(self, index: int, at: float) -> None:
         if index <= self._context.engine.applied_index:
             return
         try:
             await self._applied.wait(self._context.deadlines, index, at)
         except Expired:
-            raise MembersUnreachable(NOT_CAUGHT_UP, read=True, missing=(self._context.engine.name,)) from None
+            raise MembersUnreachable(NOT_CAUGHT_UP_DETAIL, read=True, missing=(self._context.engine.name,)) from None
 
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         match body:
@@ -127,7 +127,7 @@ class AllReads:
                 at = self._context.in_s(INSPECT_S_MAX)
                 self._context.fence.check(read=True)
                 await self._context.leaders.wait(at, read=True)
-                await self._reach(index, at)
-                return [*self._held(key)]
+                await self._wait_applied(index, at)
+                return [*self._local_report(key)]
             case _:
                 raise BadRequest("a forwarded read at level all is malformed", read=True)

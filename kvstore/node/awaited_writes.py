@@ -49,9 +49,11 @@ def submit_future(
 
 
 async def write_one(writer: Writer, op: Op, level: Level, timeout_s: float) -> Written:
-    """`kvstore.node.store.DataStore.write`, by way of `writer.submit`."""
+    """Submit one operation and wait for its result; implements `DataStore.write`. Raises KvError."""
     if level is Level.ONE:
-        raise BadRequest(f"a {OPERATIONS[op[0]].name} is ordered by the log, so level one cannot take it; use quorum")
+        raise BadRequest(
+            f"a {OPERATIONS[op[0]].name} must be ordered by the log, so it cannot use level one; use quorum"
+        )
     (result,), entry = await submit_future(writer, (op,), level, asyncio.get_running_loop().time() + timeout_s)
     assert not isinstance(result, str)
     if isinstance(result, KvError):
@@ -80,7 +82,9 @@ async def transact(store: DataStore, op: Op, *, level: Level = Level.QUORUM, tim
 
 
 def without_traceback(error: KvError) -> KvError:
-    """A copy without traceback. An error that is kept by a frame of its own traceback is a reference cycle, which holds
-    the values of the write until the next full garbage collection.
+    """A copy of `error` without its traceback.
+
+    An error that is held by a frame of its own traceback forms a reference cycle, which would keep the values of the
+    write until the next full garbage collection.
     """
     return copy.copy(error.with_traceback(None))

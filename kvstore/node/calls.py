@@ -27,7 +27,7 @@ class PeerGone(Exception):
     """The connection ended before the response arrived: the peer may or may not have executed the call."""
 
 
-class LeadsNoMore(PeerGone):
+class LeaderChanged(PeerGone):
     """Another node has become the leader. The response may arrive late or, if the peer has crashed, never."""
 
 
@@ -46,7 +46,7 @@ class Calls:
         traces: Callable[[str], bool] = lambda _peer: False,
         slow: SlowRequests | None = None,
     ) -> None:
-        """`traces`: whether a peer accepts calls with a request context."""
+        """`traces(peer)` tells whether the peer's version accepts calls with a request context."""
         self._loop = loop
         self._deadlines = deadlines
         self._send = send
@@ -59,7 +59,7 @@ class Calls:
 
     @property
     def served(self) -> int:
-        """How many calls of peers are being served."""
+        """The number of peers' calls that are in progress."""
         return len(self._tasks)
 
     def serve(self, method: str, handler: Handler, *, served_max: int = limits.CALLS_SERVED_MAX) -> None:
@@ -79,7 +79,7 @@ class Calls:
         context: RequestContext | None = None,
     ) -> list[Any]:
         """The peer's response. Raises NotSent, PeerGone, Expired, or the peer's KvError. `while_leading`: the call is
-        meant for the leader, and raises LeadsNoMore as soon as another node leads. `context` identifies the client's
+        meant for the leader, and raises LeaderChanged as soon as another node leads. `context` identifies the client's
         request.
         """
         self._next_id += 1
@@ -105,7 +105,7 @@ class Calls:
                 error = Overloaded("too many forwarded requests", retry_after_s=1.0)
                 self._send(peer, Return(message.id, None, error.to_problem()))
                 return
-            task = self._loop.create_task(self._answer(peer, message))
+            task = self._loop.create_task(self._serve_call(peer, message))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             return
@@ -117,7 +117,7 @@ class Calls:
         else:
             future.set_result(message.body or [])
 
-    async def _answer(self, peer: str, message: Call) -> None:
+    async def _serve_call(self, peer: str, message: Call) -> None:
         handler, _ = self._handlers.get(message.method, (None, 0))
         began = self._loop.time()
         context = (
@@ -146,10 +146,10 @@ class Calls:
                 future.set_exception(PeerGone(peer))
 
     def leader_is(self, leader: str) -> None:
-        """Fails the calls that were meant for another leader."""
+        """Fail the `while_leading` calls to any node other than `leader`."""
         for callee, future, while_leading in list(self._open.values()):
             if while_leading and callee != leader and not future.done():
-                future.set_exception(LeadsNoMore(callee))
+                future.set_exception(LeaderChanged(callee))
 
     def close(self) -> None:
         """Cancels the calls that are being served."""

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from kvstore.node.calls import Calls
 from kvstore.node.deadlines import Deadlines
 from kvstore.node.fence import Fence
-from kvstore.node.leader_watch import LeaderWatch
+from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import MachineOwner
 
@@ -18,7 +18,7 @@ class NodeContext(NamedTuple):
     deadlines: Deadlines
     engine: Engine
     calls: Calls
-    leaders: LeaderWatch
+    leaders: LeaderTracker
     fence: Fence
     state: MachineOwner
 

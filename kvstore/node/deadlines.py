@@ -31,9 +31,7 @@ class Deadlines:
         self._timer_at = 0.0
 
     def enter(self, waiting: Any, at: float) -> dict[Any, None]:
-        """Fails `waiting` with Expired at loop time `at`, unless it has been removed from the returned
-        bucket by then.
-        """
+        """Fail `waiting` with Expired at loop time `at`, unless the caller has removed it from the returned bucket."""
         number = int(at / self._bucket_s) + 1
         bucket = self._buckets.get(number)
         if bucket is None:
@@ -43,8 +41,9 @@ class Deadlines:
         return bucket
 
     def _schedule(self, number: int) -> None:
-        """Makes sure that a sweep runs when bucket `number` is due. One that is overdue already gets `bucket_s`, in
-        which the last step of a request mostly completes.
+        """Make sure that a sweep runs when bucket `number` is due.
+
+        An overdue bucket gets another `bucket_s`, in which the last step of a request usually completes.
         """
         due, now = number * self._bucket_s, self.loop.time()
         if due <= now:
@@ -86,7 +85,7 @@ class Deadlines:
         self._buckets.clear()
 
 
-NOT_CAUGHT_UP: Final = "this node did not catch up in time"
+NOT_CAUGHT_UP_DETAIL: Final = "this node did not catch up in time"
 
 
 class AppliedWaits:
@@ -114,12 +113,14 @@ class AppliedWaits:
             raise
 
     async def catch_up(self, deadlines: Deadlines, wanted: int, present: int, at: float) -> None:
-        """For a read: returns once `wanted` is reached, at once if `present` has. Raises DeadlineExceeded."""
+        """Wait, for a read, until position `wanted` is reached; `present` is the current one. Raises
+        DeadlineExceeded.
+        """
         if wanted > present:
             try:
                 await self.wait(deadlines, wanted, at)
             except Expired:
-                raise DeadlineExceeded(NOT_CAUGHT_UP, read=True) from None
+                raise DeadlineExceeded(NOT_CAUGHT_UP_DETAIL, read=True) from None
 
     def __len__(self) -> int:
         return len(self.waiting)

@@ -34,7 +34,7 @@ class KeyExpiry:
 
     @property
     def overdue_s(self) -> float:
-        """How long ago the nearest deadline of a key has passed; 0 if it has not."""
+        """The seconds since the earliest deadline of a key passed; 0 if none has."""
         return max(self._clock.now_ms() - self._state.machine.deadlines.find_earliest(), 0) / 1000
 
     def check(self) -> None:
@@ -47,10 +47,10 @@ class KeyExpiry:
             if self._timer_at <= at + limits.EXPIRY_PAUSE_S:
                 return
             self._timer.cancel()
-        self._timer, self._timer_at = loop.call_later(at - loop.time(), self._fire), at
+        self._timer, self._timer_at = loop.call_later(at - loop.time(), self._on_timer), at
 
     def _wait_ms(self) -> int | None:
-        """The time until an entry may be needed; None if this node has none to propose."""
+        """The time until this node may have to propose an entry; None if it does not lead, or no deadline exists."""
         deadlines = self._state.machine.deadlines
         if not self._context.engine.leads or not len(deadlines):
             return None
@@ -59,16 +59,18 @@ class KeyExpiry:
         log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         self._state.machine.deadlines.find_earliest()
         if self._wait_ms() == 0:
             self._in_flight = True
-            self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX)).add_done_callback(self._done)
+            self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX)).add_done_callback(
+                self._on_proposal_done
+            )
         else:
             self.check()
 
-    def _done(self, proposal: "asyncio.Future[Any]") -> None:
+    def _on_proposal_done(self, proposal: "asyncio.Future[Any]") -> None:
         self._in_flight = False
         if proposal.cancelled() or proposal.exception() is not None:
             pause_s = limits.EXPIRY_RETRY_S if self._context.engine.leads else 0.0
@@ -88,7 +90,7 @@ class KeyExpiry:
                 )
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel the timer."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()

@@ -21,29 +21,33 @@ from kvstore.node.alarms import DIVERGENCE, REMOVED, RUNS_TWICE, Alarm, Alarms
 log = structlog.get_logger()
 
 
-LOST_ADVICE: Final = (
-    "Acknowledged writes may be lost: a data directory was put back from an older copy. This node answers nothing any "
-    "more. Keep its directory, and replace the member: docs/runbooks/diverged-member.md"
+DIVERGENCE_ADVICE: Final = (
+    "Acknowledged writes may be lost: a data directory was put back from an older copy. This node no longer serves "
+    "requests. Keep its directory, and replace the member: docs/runbooks/diverged-member.md"
 )
 
 
 class Fence:
-    """Also keeps the alarms about other nodes that run twice. Each ends a while after the last refused connection."""
+    """Holds the reason why this node must not serve, if any.
+
+    It also keeps the alarms about data directories that two processes use. Each ends a while after the last refused
+    connection.
+    """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, alarms: Alarms) -> None:
         self._name = name
         self._loop = loop
         self._alarms = alarms
         self._diverged: str | None = None
-        self._twice: dict[str, tuple[str, asyncio.TimerHandle]] = {}
+        self._duplicates: dict[str, tuple[str, asyncio.TimerHandle]] = {}
         self._refused_by = ""
         self.removed: str | None = None
         self.reason: str | None = None
         """Why this node must not serve, or None."""
 
-    def _changed(self) -> None:
-        twice = self._twice.get(self._name)
-        self.reason = self._diverged or self.removed or (None if twice is None else twice[0])
+    def _update_reason(self) -> None:
+        duplicate = self._duplicates.get(self._name)
+        self.reason = self._diverged or self.removed or (None if duplicate is None else duplicate[0])
 
     def refusal(self, *, read: bool, level: Level | None = None) -> NotAVoter | None:
         """The error for any request while the node is fenced, or None."""
@@ -51,21 +55,21 @@ class Fence:
         return None if reason is None else NotAVoter(f"{reason}: ask another node", read=read, level=level)
 
     def check(self, *, read: bool, level: Level | None = None) -> None:
-        """Raises that error, if there is one."""
+        """Raise NotAVoter if the node is fenced."""
         if (refusal := self.refusal(read=read, level=level)) is not None:
             raise refusal
 
     def diverged(self, detail: str) -> None:
         """The engine has detected divergence and stopped."""
         self._diverged = detail
-        self._changed()
+        self._update_reason()
         self._alarms.set(Alarm(DIVERGENCE, self._name, detail))
-        log.error("diverged", node=self._name, problem=detail, advice=LOST_ADVICE)
+        log.error("diverged", node=self._name, problem=detail, advice=DIVERGENCE_ADVICE)
 
     def set_removed(self, removed: bool) -> None:
         """The leader has reported whether this node is still a member."""
         self.removed = f"{self._name} was removed from the cluster" if removed else None
-        self._changed()
+        self._update_reason()
         if self.removed:
             self._alarms.set(Alarm(REMOVED, self._name, f"{self.removed}; stop it, and take it out of all endpoints"))
         else:
@@ -76,28 +80,28 @@ class Fence:
         self._refused_by = peer
         self.runs_twice(self._name, reason)
 
-    def let_in(self, peer: str) -> None:
+    def accepted_by(self, peer: str) -> None:
         """`peer` has accepted this node."""
         if peer == self._refused_by:
             self._refused_by = ""
-            self._over(self._name)
+            self._clear_duplicate(self._name)
 
     def runs_twice(self, name: str, detail: str) -> None:
         """The directory of `name` is in use by two processes."""
-        before = self._twice.get(name)
+        before = self._duplicates.get(name)
         if before is not None:
             before[1].cancel()
-        self._twice[name] = detail, self._loop.call_later(PEER_SILENCE_S_MAX, self._over, name)
-        self._changed()
+        self._duplicates[name] = detail, self._loop.call_later(PEER_SILENCE_S_MAX, self._clear_duplicate, name)
+        self._update_reason()
         self._alarms.set(Alarm(RUNS_TWICE, name, detail))
 
-    def _over(self, name: str) -> None:
-        if (twice := self._twice.pop(name, None)) is not None:
-            twice[1].cancel()
-            self._changed()
+    def _clear_duplicate(self, name: str) -> None:
+        if (duplicate := self._duplicates.pop(name, None)) is not None:
+            duplicate[1].cancel()
+            self._update_reason()
             self._alarms.clear(RUNS_TWICE, name)
 
     def close(self) -> None:
         """Cancels its timers."""
-        for _, timer in self._twice.values():
+        for _, timer in self._duplicates.values():
             timer.cancel()

@@ -25,7 +25,7 @@ class InFlightLimit:
         return self._used
 
     async def enter(self, size: int, at: float) -> None:
-        """Waits for room, which `leave` returns. Raises Expired at loop time `at`."""
+        """Wait until `size` bytes fit, and reserve them until `leave`. Raises Expired at loop time `at`."""
         if not self._waiting and self._fits(size):
             self._used += size
             return
@@ -39,7 +39,7 @@ class InFlightLimit:
             raise
 
     def leave(self, size: int) -> None:
-        """Returns the room of an item."""
+        """Release `size` bytes, and admit the waiters that now fit."""
         self._used -= size
         while self._waiting and (self._waiting[0][1].done() or self._fits(self._waiting[0][0])):
             size, turn = self._waiting.popleft()

@@ -1,4 +1,4 @@
-"""The timers of all leases, on one leader in one term (rules 2 and 4 of `kvstore.node.leases`).
+"""The timers of all leases, on one leader in one term (LK2 and LK4 of `kvstore.node.leases`).
 
 One timer of the event loop serves a heap. A renewal only updates a dict; the heap entry is checked at its old time.
 Times are in lease time: loop time without the stalls of this process.
@@ -14,12 +14,14 @@ from kvstore.state.machine import MachineOwner
 from kvstore.util import slices
 
 # The heap is rebuilt when it holds this many more ended leases than live ones.
-ENDED_MAX: Final = 1_000
+STALE_HEAP_ENTRIES_MAX: Final = 1_000
 
 
 class LeaseTimers:
-    """`on_due` receives a bounded number of leases whose time is over, and is not called again before `resume`.
-    `clock_ms` reads the expiry clock.
+    """Tracks when each lease expires.
+
+    `on_due` receives a bounded number of expired leases, and is not called again before `resume`. `clock_ms` reads the
+    expiry clock.
     """
 
     def __init__(
@@ -33,7 +35,7 @@ class LeaseTimers:
         self._state = state
         self._clock_ms = clock_ms
         self._on_due = on_due
-        self._ends: dict[int, float] = {}
+        self._expires_at: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []
         self._next_id = state.machine.leases.next_id
         self._credits = state.machine.deadlines.credits
@@ -44,7 +46,7 @@ class LeaseTimers:
         self.without_checkpoint: list[int] = []
         """Long leases that lacked a checkpoint when their timers started."""
         self.needs_checkpoints = False
-        """Whether one of those was granted in this term."""
+        """Whether a lease in `without_checkpoint` was granted in this term."""
         self._loading = loop.create_task(self._load(list(state.machine.leases)))
 
     def __len__(self) -> int:
@@ -57,24 +59,24 @@ class LeaseTimers:
         self._next_id = leases.next_id
         self.needs_checkpoints |= len(self.without_checkpoint) > lacking
         # Each put of a key with a long time to live leaves an ended lease in the heap.
-        if len(self._heap) > 2 * len(leases) + ENDED_MAX and self._loading.done():
+        if len(self._heap) > 2 * len(leases) + STALE_HEAP_ENTRIES_MAX and self._loading.done():
             self._reload()
 
     def renew(self, lease: int, seconds: float) -> None:
-        """Let `lease` end in `seconds`."""
+        """Set `lease` to expire in `seconds`."""
         at = self._now() + seconds
-        if at < self._ends.get(lease, float("inf")):
+        if at < self._expires_at.get(lease, float("inf")):
             heapq.heappush(self._heap, (at, lease))
-        self._ends[lease] = at
+        self._expires_at[lease] = at
         self._arm()
 
     def remaining_s(self, lease: int) -> float:
         """The remaining time of an existing lease."""
-        end = self._ends.get(lease)
-        return self._first_s(lease) if end is None else max(end - self._now(), 0.0)
+        end = self._expires_at.get(lease)
+        return self._initial_s(lease) if end is None else max(end - self._now(), 0.0)
 
     def resume(self) -> None:
-        """The leases of the last call of `on_due` have been dealt with."""
+        """Allow the next call of `on_due`, now that the last batch has been handled."""
         self._paused = False
         self._arm()
 
@@ -89,8 +91,8 @@ class LeaseTimers:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _first_s(self, lease: int) -> float:
-        """A lease's initial time: its checkpointed remainder, but at least min(TTL, LONG_LEASE_MS) (rule 2)."""
+    def _initial_s(self, lease: int) -> float:
+        """A lease's initial time: its checkpointed remainder, but at least min(TTL, LONG_LEASE_MS) (LK2)."""
         machine = self._state.machine
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
@@ -100,11 +102,11 @@ class LeaseTimers:
         for lease in leases:
             ttl_ms = machine.leases.ttl_ms(lease)
             if ttl_ms is None:
-                self._ends.pop(lease, None)
+                self._expires_at.pop(lease, None)
                 continue
             # One more millisecond, because a checkpoint is rounded down.
-            first = now + self._first_s(lease) + 0.001
-            at = self._ends[lease] = min(self._ends.get(lease, first), first)
+            first = now + self._initial_s(lease) + 0.001
+            at = self._expires_at[lease] = min(self._expires_at.get(lease, first), first)
             heapq.heappush(self._heap, (at, lease))
             if ttl_ms > limits.LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
                 self.without_checkpoint.append(lease)
@@ -117,10 +119,10 @@ class LeaseTimers:
     def _reload(self) -> None:
         """Rebuild the heap in slices: without ended leases, and with checkpoints that have moved forward."""
         self._heap, self.without_checkpoint = [], []
-        self._loading = self._loop.create_task(self._load(list(self._ends)))
+        self._loading = self._loop.create_task(self._load(list(self._expires_at)))
 
     def _now(self) -> float:
-        """Loop time minus this process's stalls (rule 4). A stall is assumed to begin halfway through a wait."""
+        """Loop time minus this process's stalls (LK4). A stall is assumed to begin halfway through a wait."""
         now = self._loop.time()
         if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
             self._stalled_s += now - (self._armed_at + self._timer_at) / 2
@@ -128,7 +130,7 @@ class LeaseTimers:
         return now - self._stalled_s
 
     def _arm(self) -> None:
-        if not self._ends:
+        if not self._expires_at:
             return
         now, wait_s = self._now(), limits.LEASE_CHECK_S
         if self._heap and not self._paused:
@@ -139,9 +141,9 @@ class LeaseTimers:
                 return
             self._timer.cancel()
         self._armed_at, self._timer_at = armed_at, armed_at + wait_s
-        self._timer = self._loop.call_later(wait_s, self._fire)
+        self._timer = self._loop.call_later(wait_s, self._on_timer)
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
         now = self._now()
         self._timer = None
         if self._credits != self._state.machine.deadlines.credits and self._loading.done():
@@ -160,10 +162,10 @@ class LeaseTimers:
             if not heap or heap[0][0] > now + 1e-6 or keys > limits.LEASE_KEYS_EXPIRED_AT_ONCE_MAX:
                 break
             _, lease = heapq.heappop(heap)
-            end = self._ends.get(lease)
+            end = self._expires_at.get(lease)
             if end is not None and end > now + 1e-6 and lease in leases:
                 heapq.heappush(heap, (end, lease))
-            elif self._ends.pop(lease, None) is not None and lease in leases:
+            elif self._expires_at.pop(lease, None) is not None and lease in leases:
                 due.append(lease)
                 keys += leases.count(lease)
         return due

@@ -3,15 +3,16 @@
 A keepalive of a short lease needs no log entry, so only the leader knows when that was last renewed. A long lease
 (above `LONG_LEASE_MS`) has a checkpoint in the replicated state, which each keepalive moves. Therefore:
 
-1. A keepalive is acknowledged only after the leader has confirmed its leadership (rule R11), so any later leader starts
-   after it; that of a long lease, only once its checkpoint is committed.
-2. A new leader, once it has applied an entry of its term, gives a short lease its whole time to live. A long lease gets
-   the time remaining at its checkpoint, but at least `LONG_LEASE_MS`: its holder could not renew it without a leader.
-3. The command that expires a lease names the leader's term, and is void in an entry of another term. While it is in
-   flight, a keepalive waits for its outcome.
-4. A stall of the leader does not count against leases, because no client could renew them.
-5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
-   deadlines. The first long lease that is granted raises the level, as soon as every member knows it.
+LK1. A keepalive is acknowledged only after the leader has confirmed its leadership (rule R11), so any later leader
+     starts after it; that of a long lease, only once its checkpoint is committed.
+LK2. A new leader, once it has applied an entry of its term, gives a short lease its whole time to live. A long lease
+     gets the time remaining at its checkpoint, but at least `LONG_LEASE_MS`: its holder could not renew it without a
+     leader.
+LK3. The command that expires a lease names the leader's term, and is void in an entry of another term. While it is in
+     flight, a keepalive waits for its outcome.
+LK4. A stall of the leader does not count against leases, because no client could renew them.
+LK5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
+     deadlines. The first long lease that is granted raises the level, as soon as every member knows it.
 """
 
 import asyncio
@@ -58,8 +59,8 @@ class LeaseKeeper:
         self._catch_up = catch_up
         # Used on the leader only.
         self._timers: LeaseTimers | None = None
-        self._leading: asyncio.Task[None] | None = None
-        self._ending: dict[int, asyncio.Future[Any]] = {}
+        self._leader_task: asyncio.Task[None] | None = None
+        self._expiring: dict[int, asyncio.Future[Any]] = {}
         self.expired_total = 0
         context.calls.serve(CALL_KEEP_ALIVE, self._serve)
 
@@ -130,17 +131,17 @@ class LeaseKeeper:
     async def _query_locally(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
         term = self._engine.status().term
         await self._catch_up(at)
-        while expiring := [self._ending[lease] for lease in leases if lease in self._ending]:
+        while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
             try:
                 await self._context.deadlines.wait(asyncio.shield(expiring[0]), at)
             except Expired:
-                raise DeadlineExceeded("the lease was about to expire when it was kept alive; it may have") from None
+                raise DeadlineExceeded("the keepalive arrived while the lease was expiring; it may be gone") from None
             except (KvError, NotProposed):
                 pass
             await asyncio.sleep(0)  # the expiry's callback runs in the next iteration of the loop
         timers = self._timers
         if timers is None or self._engine.status().term != term or not self._engine.leads:
-            raise NoLeader("this node does not lead, or has only begun to")
+            raise NoLeader("this node does not lead, or has only just been elected")
         granted = self._state.machine.leases
         ttls_ms = {lease: ttl_ms for lease in leases if (ttl_ms := granted.ttl_ms(lease))}
         if renew:
@@ -151,7 +152,7 @@ class LeaseKeeper:
         ]
 
     async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], at: float) -> None:
-        """Renew the timers, and commit a checkpoint for long leases before they are acknowledged (rule 1)."""
+        """Renew the timers, and commit a checkpoint for long leases before they are acknowledged (LK1)."""
         for lease, ttl_ms in ttls_ms.items():
             timers.renew(lease, ttl_ms / 1000)
         long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
@@ -169,10 +170,10 @@ class LeaseKeeper:
             timers.renew(lease, ttl_ms / 1000)
 
     def leadership_changed(self) -> None:
-        """Called from inside a step of the engine, so it must not start another one."""
+        """Restart the timers for a new leadership, or stop them. Called during a step of the engine."""
         self.close()
         if self._engine.leads:
-            self._leading = self._context.loop.create_task(self._lead())
+            self._leader_task = self._context.loop.create_task(self._lead())
 
     def applied(self) -> None:
         """Start the timers of new leases."""
@@ -186,7 +187,7 @@ class LeaseKeeper:
 
     @property
     def overdue(self) -> bool:
-        """Whether a lease still exists although its time is over. For the same tests: it looks at every lease."""
+        """Whether an expired lease still exists. For tests only: it scans every lease."""
         timers = self._timers
         return timers is not None and not all(map(timers.remaining_s, self._state.machine.leases))
 
@@ -194,12 +195,12 @@ class LeaseKeeper:
         """Stop expiring leases."""
         if self._timers is not None:
             self._timers.close()
-        if self._leading is not None:
-            self._leading.cancel()
-        self._timers = self._leading = None
+        if self._leader_task is not None:
+            self._leader_task.cancel()
+        self._timers = self._leader_task = None
 
     async def _lead(self) -> None:
-        """Start the timers, then checkpoint long leases that lack one, until leadership changes (rules 2 and 5)."""
+        """Start the timers, then checkpoint long leases that lack one, until leadership changes (LK2, LK5)."""
         term = self._engine.status().term
         while self._timers is None:
             with suppress(KvError):
@@ -214,7 +215,7 @@ class LeaseKeeper:
             await asyncio.sleep(limits.EXPIRY_RETRY_S)
 
     async def _checkpoint(self, timers: LeaseTimers, term: int) -> None:
-        if timers.needs_checkpoints and (raise_level := self._features.before(commands.checkpoint(term, ()))):
+        if timers.needs_checkpoints and (raise_level := self._features.level_change_for(commands.checkpoint(term, ()))):
             await self._proposals.add(raise_level)
         machine = self._state.machine
         while (waiting := timers.without_checkpoint) and machine.feature_level >= DEADLINES:
@@ -232,16 +233,16 @@ class LeaseKeeper:
                 raise
 
     def _expire(self, leases: list[int]) -> None:
-        """Propose the expiry of `leases`, valid only in this term. Keepalives wait for its outcome (rule 3)."""
+        """Propose the expiry of `leases`, valid only in this term. Keepalives wait for its outcome (LK3)."""
         timers = self._timers
         future = self._proposals.add(commands.expire(self._engine.status().term, leases))
         for lease in leases:
-            self._ending[lease] = future
+            self._expiring[lease] = future
 
         def done(ended: "asyncio.Future[Any]") -> None:
             for lease in leases:
-                if self._ending.get(lease) is ended:
-                    del self._ending[lease]
+                if self._expiring.get(lease) is ended:
+                    del self._expiring[lease]
             expired = not ended.cancelled() and ended.exception() is None and ended.result()[0][0].status == APPLIED
             if expired:
                 self.expired_total += len(leases)

@@ -23,10 +23,10 @@ from kvstore.node.all_reads import AllReads
 from kvstore.node.applied import AppliedState
 from kvstore.node.awaited_writes import write_one
 from kvstore.node.calls import Calls
-from kvstore.node.clocks.clock import ClockWatch, resume_clock
+from kvstore.node.clocks.clock import ClockMonitor, resume_clock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import NodeContext
-from kvstore.node.datatypes.streams import claim_refusal
+from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.node.deadlines import AppliedWaits, Deadlines, Expired
 from kvstore.node.expiry import KeyExpiry
 from kvstore.node.fence import Fence
@@ -37,25 +37,25 @@ from kvstore.node.hinted.local_writes import LocalWrites, VoterStatus
 from kvstore.node.hinted.overlay import OverlayEntry, OverlaySubscriber
 from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.hinted.retirement import Retirement
-from kvstore.node.leader_watch import LeaderWatch
+from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.leases import LeaseKeeper
 from kvstore.node.membership.catch_up import CatchUp
 from kvstore.node.membership.members import Membership
 from kvstore.node.membership.overview import DIGEST_EVERY, Overview
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
-from kvstore.node.op_work import changes_of
+from kvstore.node.op_work import estimate_changes
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.quota import Quota
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import Reads
 from kvstore.node.recovery.backups import Backup, Backups
-from kvstore.node.recovery.directory import Bootstrap, Opened, first_configuration
+from kvstore.node.recovery.directory import Bootstrap, DataDirectory, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.store import Written
-from kvstore.node.watches import Watch, Watched
+from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.core import REGULAR
@@ -102,12 +102,12 @@ class InitialState(NamedTuple):
 class Node(AppliedState):
     """Implements `NodeStore`, `kvstore.raft.interfaces.Host` and `TransportEvents`."""
 
-    _leases_seen: int
+    _next_lease_id: int
 
     def __init__(
         self,
         *,
-        opened: Opened,
+        opened: DataDirectory,
         settings: RaftSettings,
         clock: Clock,
         rng: random.Random,
@@ -165,15 +165,17 @@ class Node(AppliedState):
 
     def _init_context(self, settings: RaftSettings, rng: random.Random, slow: SlowRequests | None) -> None:
         loop, deadlines, engine = self._loop, self.deadlines, self.engine
-        self._calls = Calls(loop, deadlines, engine.send, first_id=rng.getrandbits(60), traces=self._traces, slow=slow)
+        self._calls = Calls(
+            loop, deadlines, engine.send, first_id=rng.getrandbits(60), traces=self._peer_accepts_traces, slow=slow
+        )
         self.alarms = Alarms()
         self.quota = Quota(self.name, self, self.alarms)
         self.fence = Fence(self.name, loop, self.alarms)
-        self._leaders = LeaderWatch(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
+        self._leaders = LeaderTracker(loop, deadlines, engine, self.fence, patience_s=2 * settings.election_s_max)
         self._context = NodeContext(loop, deadlines, engine, self._calls, self._leaders, self.fence, self)
         self._features = Features(self._context)
 
-    def _init_clocks(self, opened: Opened, clock: Clock) -> None:
+    def _init_clocks(self, opened: DataDirectory, clock: Clock) -> None:
         self.clock = SteadyClock(clock, lambda: self.machine.clock_drift_ms_max)
         self._clock = HybridClock(self.clock, self.name, self.clock.drift_ms_max)
         resume_clock(self._clock, opened)
@@ -182,7 +184,7 @@ class Node(AppliedState):
         self.observe_stamp = self._clock.observe
 
     def _init_hints(
-        self, opened: Opened, rng: random.Random, executor: DiskExecutor, synced: Callable[[float], None]
+        self, opened: DataDirectory, rng: random.Random, executor: DiskExecutor, synced: Callable[[float], None]
     ) -> None:
         self._hints = HintLog(
             journal=opened.hints,
@@ -214,7 +216,7 @@ class Node(AppliedState):
             self.clock.monotonic,
             committed,
             self.expiry_clock.reading,
-            lambda op: changes_of(op, self.machine),
+            lambda op: estimate_changes(op, self.machine),
         )
         self.forwarder: Forwarder = Forwarder(self._context, self._proposals, self._hints, self._applied_waits)
         self._writes = Writes(
@@ -224,7 +226,7 @@ class Node(AppliedState):
             self._clock,
             self._features,
             LocalWrites(self.name, self._hints, self._status, self),
-            lambda op: claim_refusal(self.machine, op),
+            lambda op: check_claim_bound(self.machine, op),
         )
         self.submit = self._writes.submit
 
@@ -250,11 +252,11 @@ class Node(AppliedState):
         self.leases = leases = LeaseKeeper(context, self._proposals, self._features, self.clock_ms, self.reads.catch_up)
         self.keep_alive, self.lease, self.remaining_ms = leases.keep_alive, leases.lease, leases.remaining_ms
         self.expiry = KeyExpiry(context, self._proposals, self.expiry_clock)
-        self.clock_watch = ClockWatch(
+        self.clock_monitor = ClockMonitor(
             context, clock, self.clock, self._clock, self._log_clock, self.expiry_clock, self._hints, self.alarms
         )
 
-    def _init_membership(self, opened: Opened, settings: RaftSettings, clock: Clock) -> None:
+    def _init_membership(self, opened: DataDirectory, settings: RaftSettings, clock: Clock) -> None:
         context, identity = self._context, opened.identity
         self._catch_up = CatchUp(self.engine, clock, self)
         self.membership = Membership(context, self._applied_waits, self._retirement, identity.identity)
@@ -262,7 +264,7 @@ class Node(AppliedState):
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
         self._overview = Overview(context, identity.cluster_id, self._hints, self.alarms, settings.priority)
 
-    def _init_snapshots(self, opened: Opened, settings: RaftSettings, offload: Offload) -> None:
+    def _init_snapshots(self, opened: DataDirectory, settings: RaftSettings, offload: Offload) -> None:
         self.compaction = Compaction(
             loop=self._loop,
             deadlines=self.deadlines,
@@ -298,7 +300,7 @@ class Node(AppliedState):
         self.engine.start(transport)
         self.membership.start()
         self._priority_handover.start()
-        self.clock_watch.start()
+        self.clock_monitor.start()
         self.forwarder.wake()
         self.renewal.start()
         self._disk_recovery.start()
@@ -309,18 +311,18 @@ class Node(AppliedState):
         return self.engine.configuration.index == 0
 
     @property
-    def how_to_join(self) -> str:
+    def join_instructions(self) -> str:
         """The advice for the operator of a node that waits to join."""
         own = self.engine.configuration.member(self.name)
         address = "HOST:PORT" if own is None else own.peer
-        return f"{self.name} waits to be let into the cluster, by: kv member add {self.name} {address}"
+        return f"{self.name} waits to be added to the cluster; run: kv member add {self.name} {address}"
 
     def learn_members(self, bootstrap: Bootstrap) -> None:
-        """Sets the members of the cluster that this node joins, as one of them has reported them."""
+        """Adopt the member list that a member of the cluster has reported to this joining node."""
         self.engine.learn_members(first_configuration(bootstrap))
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Before a stop, transfers leadership if this node has it and another can take it within `timeout_s`."""
+        """Before a stop, transfer leadership if this node leads and another voter can take over within `timeout_s`."""
         await self.expiry.log_clock(timeout_s / 4)
         if not self.engine.leads:
             return
@@ -330,8 +332,8 @@ class Node(AppliedState):
             refused = await self.deadlines.wait(future, self._loop.time() + timeout_s)
             if refused is None:
                 await self._leaders.wait(self._loop.time() + timeout_s, read=True)
-        except (Expired, KvError) as gave_up:
-            refused = gave_up
+        except (Expired, KvError) as error:
+            refused = error
         log.info("handed_over", leader=self.engine.leader, refused=None if refused is None else str(refused))
 
     async def close(self) -> None:
@@ -341,7 +343,7 @@ class Node(AppliedState):
         self.expiry.close()
         self.membership.close()
         self._priority_handover.close()
-        self.clock_watch.close()
+        self.clock_monitor.close()
         self.fence.close()
         self.forwarder.close()
         self._drains.close()
@@ -408,7 +410,7 @@ class Node(AppliedState):
         if start is None:
             await self.reads.fresh(Level.QUORUM, self._context.in_s(timeout_s))
             start = self.machine.revision + 1
-        return self.watches.open(Watched(key, prefix, within), start)
+        return self.watches.open(WatchTarget(key, prefix, within), start)
 
     # -- the cluster
 
@@ -438,9 +440,10 @@ class Node(AppliedState):
         return await self._overview.view()
 
     def ready(self) -> str | None:
-        """None if a leader is known, the configuration names this node's directory (from then on it serves level ONE,
-        also after a restart without peers), and the node has applied what was committed at its start. Otherwise the
-        reason.
+        """None if the node is ready to serve, otherwise the reason.
+
+        It is ready once a leader is known, the configuration lists its data directory, and it has applied everything
+        that was committed at its start. From then on it serves level ONE, even after a restart without peers.
         """
         if not self._overview.http:  # the protocols listen before `start`, which needs their ports
             return "the node is starting"
@@ -449,10 +452,10 @@ class Node(AppliedState):
         if self.engine.leader is not None:
             own = self.engine.configuration.member(self.name)
             if own is not None and not own.identity:
-                return "the leader has not named this node's directory yet"
+                return "the leader has not registered this node's data directory yet"
             return None if self._catch_up.complete else self._catch_up.progress
         if self.waits_to_join:
-            return self.how_to_join
+            return self.join_instructions
         if waits_for := self.engine.waits_for:
             return f"the first election of a new cluster waits for {', '.join(waits_for)}"
         missing = self._leaders.unreachable()
@@ -473,7 +476,7 @@ class Node(AppliedState):
 
     @property
     def hints_oldest_s(self) -> float:
-        """The age of the oldest of them, by the wall clock; 0 if there are none."""
+        """The age of the oldest pending hint in seconds, by the wall clock; 0 if there is none."""
         oldest = self._hints.oldest
         return 0.0 if oldest is None else max(0.0, (self._wall_ms() - oldest.stamp.ms) / 1_000)
 
@@ -492,7 +495,7 @@ class Node(AppliedState):
         """The size of the segments in use."""
         return len(self._journal.segments) * self._journal.segment_bytes
 
-    def _traces(self, name: str) -> bool:
+    def _peer_accepts_traces(self, name: str) -> bool:
         peer = self.engine.peer(name)
         return peer is not None and peer.calls >= CALLS
 
@@ -524,9 +527,9 @@ class Node(AppliedState):
             subscriber.on_entry(index, term, command)
         self._notify_applied()
         if index % DIGEST_EVERY == 0:
-            self._overview.digests.note(self.machine)
-        if self._granted.next_id != self._leases_seen:
-            self._leases_seen = self._granted.next_id
+            self._overview.digests.record(self.machine)
+        if self._leases.next_id != self._next_lease_id:
+            self._next_lease_id = self._leases.next_id
             self.leases.applied()
         self._bytes_applied += len(command)
         origin = decoded.origin
@@ -538,16 +541,16 @@ class Node(AppliedState):
 
     def _set_machine(self, machine: Machine) -> None:
         super()._set_machine(machine)
-        self._granted = machine.leases
-        self._leases_seen = 0
+        self._leases = machine.leases
+        self._next_lease_id = 0
 
     def skip(self, index: int, term: int) -> None:
-        """An entry without effect on the state."""
+        """Advance past an entry that does not change the state."""
         self.machine.skip(index, term)
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, None)
         if index % DIGEST_EVERY == 0:
-            self._overview.digests.note(self.machine)
+            self._overview.digests.record(self.machine)
 
     def applied(self, index: int) -> None:
         """Wakes the requests that waited for `index`, and starts a snapshot if one is due."""
@@ -602,7 +605,7 @@ class Node(AppliedState):
         log.info("leadership", role=status.role, term=status.term, leader=status.leader)
         if not self.engine.leads:
             self._proposals.leadership_lost()
-        self.clock_watch.leadership_changed()
+        self.clock_monitor.leadership_changed()
         self.leases.leadership_changed()
         self.expiry.check()
         self._leaders.changed()
@@ -612,7 +615,7 @@ class Node(AppliedState):
             subscriber.on_consensus_changed()
 
     def call(self, peer: str, message: Call | Return) -> None:
-        """A call from a peer, or the response to one."""
+        """Handle a call from a peer, or the response to one."""
         self._calls.received(peer, message)
 
     def failed(self, error: Exception) -> None:
@@ -640,7 +643,7 @@ class Node(AppliedState):
 
     def peer_connected(self, peer: Peer) -> None:
         """A connection to `peer` is up."""
-        self.fence.let_in(peer.name)
+        self.fence.accepted_by(peer.name)
         self._leaders.on_message(peer.name)
         self.engine.peer_connected(peer)
 
@@ -653,11 +656,13 @@ class Node(AppliedState):
         self.engine.peer_lost(name)
 
     def peer_refuses_start(self, name: str, reason: str) -> None:
-        """`name` is connected to a later start of this node's directory."""
+        """The peer `name` refused this node, because it is connected to a newer process with the same data
+        directory.
+        """
         self.fence.refused(name, reason)
 
     def peer_runs_twice(self, name: str, detail: str) -> None:
-        """An earlier start of the directory of `name` was refused."""
+        """This node refused an older process that uses the same data directory as `name`."""
         self.fence.runs_twice(name, detail)
 
     def peer_gone(self, peer: str) -> None:

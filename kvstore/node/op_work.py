@@ -12,23 +12,23 @@ from kvstore.state import work
 from kvstore.state.collection import SortedSet, index_range
 from kvstore.state.machine import Machine
 
-_SEARCHES: Final = (steps.LIST_REMOVE, steps.LIST_INSERT, steps.LIST_SET)
+_SEARCHING_STEPS: Final = (steps.LIST_REMOVE, steps.LIST_INSERT, steps.LIST_SET)
 
 
-def changes_of(op: Op, machine: Machine) -> int:
-    """A cheap estimate for `op` in the applied state; at least 1. It also takes the steps of a transaction."""
+def estimate_changes(op: Op, machine: Machine) -> int:
+    """A cheap estimate of the keys or elements that `op`, or a step of a transaction, changes; at least 1."""
     kind = op[0]
     if kind <= commands.OP_DELETE:
         return 1
     match kind:
         case commands.OP_CHECKED:
-            return changes_of(op[2], machine)
+            return estimate_changes(op[2], machine)
         case commands.OP_DELETE_RANGE:
             return 1 + machine.range(op[1], op[2], limit=0, bytes_max=0)[1]
         case commands.OP_REVOKE:
             return 1 + machine.leases.count(op[1])
         case commands.OP_TXN | commands.OP_LARGE_TXN:
-            return 1 + max(sum(changes_of(step, machine) for step in branch) for branch in op[2:4])
+            return 1 + max(sum(estimate_changes(step, machine) for step in branch) for branch in op[2:4])
         case commands.OP_STREAM:
             return 1 + _stream_changes(op[1], op[2], op[3], machine)
         case commands.OP_ATOMIC_BATCH:
@@ -36,7 +36,7 @@ def changes_of(op: Op, machine: Machine) -> int:
     return 1
 
 
-def _listed(arguments: Sequence[Any]) -> int:
+def _count_elements(arguments: Sequence[Any]) -> int:
     return sum(len(argument) for argument in arguments if type(argument) is tuple)
 
 
@@ -48,7 +48,7 @@ def _step_changes(step: steps.Step, machine: Machine) -> int:
         return 1 + min(int(arguments[2]), max(len(machine.collections.get(name) or ()) for name in names))
     collection = machine.collections.get(names[0]) if names else None
     if collection is not None:
-        if action in _SEARCHES:
+        if action in _SEARCHING_STEPS:
             return 1 + len(collection) // work.CHANGE
         if action == steps.REMOVE_SCORES and isinstance(collection, SortedSet):
             return 1 + len(collection.ranks(*arguments))
@@ -56,11 +56,11 @@ def _step_changes(step: steps.Step, machine: Machine) -> int:
             length = len(collection)
             selected = len(index_range(arguments[0], arguments[1], length))
             return 1 + (length - selected if action == steps.LIST_TRIM else selected)
-    return max(1, _listed(arguments))
+    return max(1, _count_elements(arguments))
 
 
 def _stream_changes(action: int, name: bytes, arguments: Sequence[Any], machine: Machine) -> int:
     if action not in (streams.STREAM_ADD, streams.STREAM_TRIM):
-        return _listed(arguments)
+        return _count_elements(arguments)
     trim, stream = arguments[2 if action == streams.STREAM_ADD else 0], machine.streams.get(name)
     return 0 if trim is None or stream is None else stream.below(trim)

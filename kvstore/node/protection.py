@@ -11,13 +11,13 @@ from kvstore.model.primitives import prefix_end
 from kvstore.state.machine import Machine
 
 PROTECTED_PREFIXES: Final = b"__protected__/"
-_ALWAYS: Final = (PROTECTED_PREFIXES, b"fleet/")
+_ALWAYS_PROTECTED: Final = (PROTECTED_PREFIXES, b"fleet/")
 
 
 def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
     """All protected prefixes."""
     markers = machine.names(PROTECTED_PREFIXES, prefix_end(PROTECTED_PREFIXES))
-    return (*_ALWAYS, *filter(None, (marker.removeprefix(PROTECTED_PREFIXES) for marker in markers)))
+    return (*_ALWAYS_PROTECTED, *filter(None, (marker.removeprefix(PROTECTED_PREFIXES) for marker in markers)))
 
 
 def is_held(machine: Machine, key: bytes) -> bool:

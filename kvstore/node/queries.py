@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class State(NamedTuple):
-    """What a query reads. It is live: a query must not change it, or keep it after it returns."""
+    """The state that a query reads. It is not a copy: a query must not change it, or keep it after it returns."""
 
     machine: Machine
     overlay: Overlay | None
@@ -59,11 +59,11 @@ class Query(NamedTuple, Generic[T]):
     min_revision: int | None = None
     """The node waits until it has applied this revision."""
     max_staleness_s: float | None = None
-    """At level ONE: the node waits until it lacks nothing that was acknowledged longer ago than this."""
+    """At level ONE: the node waits until its state is at most this many seconds old."""
     items: Callable[[T], int] | None = None
-    """For a query that can be expensive: the work (`kvstore.util.slices`) of its result."""
+    """For a query that can be expensive: the cost of a result, in the items of `kvstore.util.slices`."""
     prepare: Callable[[Machine], bool] | None = None
-    """For such a query: does one slice of work in advance, and returns True once `run` has little left to do."""
+    """For an expensive query: does one slice of the work in advance. Returns True once `run` will be cheap."""
 
 
 async def execute(query: Query[T], state: Callable[[], State], at: float) -> T:
@@ -98,8 +98,8 @@ def get(
             return ReadAnswer(state.record(key), machine.revision, machine.applied_index, state.leader, state.stamp)
         try:
             return ReadAnswer(machine.get_at(key, revision), revision, machine.applied_index, state.leader, state.stamp)
-        except NotKept as kept_from:
-            raise _compacted(kept_from) from None
+        except NotKept as not_kept:
+            raise _compacted_error(not_kept) from None
 
     wait_for = min_revision if revision is None else revision
     return Query("get", permissions.on_key(READ, key), run, key, wait_for, max_staleness_s)
@@ -125,8 +125,8 @@ def key_range(
         if revision is not None:
             try:
                 shown = machine.shown_at(revision, further=after is not None)
-            except NotKept as kept_from:
-                raise _compacted(kept_from) from None
+            except NotKept as not_kept:
+                raise _compacted_error(not_kept) from None
         elif state.overlay:
             shown = state.overlay.shown(machine, start, end)
         size = bytes_max or limits.RANGE_PAGE_BYTES_MAX
@@ -143,12 +143,12 @@ def key_range(
     return Query("range", need, run, min_revision=revision, items=lambda page: len(page.records), prepare=prepare)
 
 
-def _compacted(kept_from: NotKept) -> Compacted:
-    return Compacted.at(kept_from.revision + 1, f"the oldest revision that can be read is {kept_from.revision}")
+def _compacted_error(not_kept: NotKept) -> Compacted:
+    return Compacted.at(not_kept.revision + 1, f"the oldest revision that can be read is {not_kept.revision}")
 
 
 def revision(*, at_least: int | None = None) -> Query[int]:
-    """The revision of the store. Also the way to wait until the node has caught up."""
+    """The revision of the store. Viewing it also makes the node catch up, or reach `at_least`."""
     return Query("revision", permissions.known, lambda state: state.machine.revision, min_revision=at_least)
 
 
@@ -158,9 +158,9 @@ def revision_at(ms: int) -> Query[int]:
     def run(state: State) -> int:
         try:
             return state.machine.revision_at(ms)
-        except NotKept as kept_from:
+        except NotKept as not_kept:
             detail = "the history does not reach back to that time; look in a backup: kv snapshot get FILE KEY"
-            raise Compacted.at(kept_from.revision + 1, detail) from None
+            raise Compacted.at(not_kept.revision + 1, detail) from None
 
     return Query("revision_at", permissions.known, run)
 
@@ -185,7 +185,7 @@ def users_and_roles() -> Query[Auth]:
 
 
 def stream(name: bytes, read: Callable[[Stream | None], T], *, as_consumer: bool = False) -> Query[T]:
-    """What `read` returns for the stream `name`; it is passed None if there is no such stream."""
+    """Calls `read` with the stream `name`, or with None if there is none, and returns its result."""
     need = permissions.consumer(name) if as_consumer else permissions.on_key(READ, name)
     return Query("stream", need, lambda state: read(state.machine.streams.get(name)), items=_length)
 

@@ -46,18 +46,18 @@ from kvstore.state.records import KEY_OVERHEAD_BYTES
 
 # These have replicated bounds of their own, and recovery needs them: to log in, to revoke the permissions of a runaway
 # client, to drain a stream.
-_BOUNDED: Final = frozenset({OP_OPEN_SESSION, OP_OPEN_SESSION_OF, OP_GRANT, OP_AUTH, OP_CONSUME})
-_POPS: Final = frozenset({steps.POP, steps.MOVE})
-_RECORDS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, steps.SET_ADD, steps.SCORE, steps.EXPIRE})
+_ALWAYS_ADMITTED: Final = frozenset({OP_OPEN_SESSION, OP_OPEN_SESSION_OF, OP_GRANT, OP_AUTH, OP_CONSUME})
+_POP_STEPS: Final = frozenset({steps.POP, steps.MOVE})
+_BOOKKEEPING_STEPS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, steps.SET_ADD, steps.SCORE, steps.EXPIRE})
 
-_STORE: Final = 0
-"""In place of a database's number: the whole store."""
+_WHOLE_STORE: Final = 0
+"""The scope of the bound on the whole store; other scopes are database numbers."""
 _LOCKS: Final = "locks"
 _CONSUMERS: Final = "consumers"
 
 
 class _Reserve:
-    """The bytes admitted above a bound since it was reached, counted only as far as the data has actually grown."""
+    """Counts the bytes admitted beyond a bound since it was reached, but no more than the data has really grown."""
 
     def __init__(self, size: int, bytes_max: int) -> None:
         self.admitted: Counter[str] = Counter()
@@ -74,7 +74,7 @@ class _Reserve:
 
 
 class Quota:
-    """The bounds as one node enforces them. There is none on the whole store until `bytes_max` is set."""
+    """Enforces the storage bounds on one node. The whole store is unbounded until `bytes_max` is set."""
 
     def __init__(self, node: str, state: MachineOwner, alarms: Alarms) -> None:
         self.bytes_max = limits.DATA_BYTES_MAX
@@ -88,7 +88,7 @@ class Quota:
         """The error for a put at level ONE, given `pending_bytes` that are not applied yet; None if it may proceed."""
         machine = self._state.machine
         if machine.data_bytes + pending_bytes >= self.bytes_max:
-            return self._error(_STORE)
+            return self._error(_WHOLE_STORE)
         database = database_of(key)
         return self._error(database) if database and database in machine.full_databases() else None
 
@@ -97,7 +97,7 @@ class Quota:
         machine = self._state.machine
         reached = machine.full_databases()
         if (size := machine.data_bytes) >= self.bytes_max:
-            reached[_STORE] = (size, self.bytes_max)
+            reached[_WHOLE_STORE] = (size, self.bytes_max)
         if reached or self._reserves:
             self._reserves = {scope: self._reserves.get(scope) or _Reserve(*sizes) for scope, sizes in reached.items()}
             for scope, reserve in self._reserves.items():
@@ -108,32 +108,34 @@ class Quota:
     def refusal(self, op: Op) -> KvError | None:
         """The error for `op`; None if it may proceed."""
         op = commands.plain(op)
-        pops = op[0] == OP_ATOMIC_BATCH and any(step[0] in _POPS for step in op[2])
-        if op[0] in _BOUNDED or (frees_room(op) and not pops):
+        pops = op[0] == OP_ATOMIC_BATCH and any(step[0] in _POP_STEPS for step in op[2])
+        if op[0] in _ALWAYS_ADMITTED or (frees_room(op) and not pops):
             return None
         additions = list(_additions(op))
         databases = {database_of(name) for name, _ in additions}
-        scopes = [scope for scope in self._reserves if scope == _STORE or scope in databases]
+        scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE or scope in databases]
         if not scopes or not additions:
             return None
-        is_record = op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_record(*each) for each in additions)
-        if is_record or (pops and all(step[0] in _POPS | _RECORDS for _, step in additions)):
+        is_bookkeeping = (
+            op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_bookkeeping(*each) for each in additions)
+        )
+        if is_bookkeeping or (pops and all(step[0] in _POP_STEPS | _BOOKKEEPING_STEPS for _, step in additions)):
             purpose = _CONSUMERS
         elif all(self._is_lock_or_protected(op, *each) for each in additions):
             purpose = _LOCKS
         else:
             return self._error(scopes[0])
         for scope in scopes:
-            if not is_record and self._reserves[scope].is_used_up(purpose):
+            if not is_bookkeeping and self._reserves[scope].is_used_up(purpose):
                 return self._error(scope, f", and the reserve for {purpose} is used up")
         for scope in () if frees_room(op) else scopes:
             self._reserves[scope].admitted[purpose] += op_bytes(op) + KEY_OVERHEAD_BYTES * len(additions)
         return None
 
-    def _is_record(self, name: bytes, step: steps.Step) -> bool:
+    def _is_bookkeeping(self, name: bytes, step: steps.Step) -> bool:
         """Whether `step` may be a consumer's bookkeeping: a non-queue change in a database with hand-outs (Q3)."""
         queues = self._state.machine.collections.handed_out
-        return step[0] in _RECORDS and name not in queues and database_of(name) in map(database_of, queues)
+        return step[0] in _BOOKKEEPING_STEPS and name not in queues and database_of(name) in map(database_of, queues)
 
     def _is_lock_or_protected(self, op: Op, name: bytes, part: Op) -> bool:
         """Whether `part` (`op` or one of its steps) writes a lock or a protected key (Q2).
@@ -150,7 +152,7 @@ class Quota:
         return is_leased and len(part[2]) <= limits.LOCK_VALUE_BYTES_MAX
 
     def _error(self, scope: int, more: str = "") -> KvError:
-        if scope == _STORE:
+        if scope == _WHOLE_STORE:
             reached = f"stored data has reached 'data_bytes_max' of {self._node} ({_mib(self.bytes_max)})"
         else:
             setting = database_bytes_max(scope)
@@ -176,7 +178,7 @@ def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
     """(name, operation or step) of the parts of `op` that may add data, and of its pops."""
     if op[0] == OP_ATOMIC_BATCH:
         for step in op[2]:
-            if step[0] in _POPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):
+            if step[0] in _POP_STEPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):
                 yield step[1][-1], step
     elif op[0] in (OP_TXN, OP_LARGE_TXN):
         for step in (*op[2], *op[3]):

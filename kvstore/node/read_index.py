@@ -25,8 +25,8 @@ log = structlog.get_logger()
 
 CALL_READ_INDEX: Final = "read_index"
 RETRY_S: Final = 1.0
-NOT_CONFIRMED: Final = "no majority confirmed the leader in time"
-NODE_FAULT: Final = "the node has failed; see its log"
+NOT_CONFIRMED_DETAIL: Final = "no majority confirmed the leader in time"
+NODE_FAULT_DETAIL: Final = "the node has failed; see its log"
 
 
 class QuorumReads:
@@ -37,7 +37,7 @@ class QuorumReads:
         self._engine = context.engine
         self._waiting: list[ReadDone] = []
         self._requesting: asyncio.Task[None] | None = None
-        self.questions_total = 0
+        self.requests_total = 0
         self.forwarded_total = 0
         context.calls.serve(CALL_READ_INDEX, self._serve)
 
@@ -59,13 +59,13 @@ class QuorumReads:
         """The read index, with retries until loop time `at`. Raises KvError."""
         while True:
             future: asyncio.Future[int] = self._context.loop.create_future()
-            if not self.request(partial(_finish, future)):
+            if not self.request(partial(_complete_future, future)):
                 await self._context.leaders.wait(at, read=True)
                 continue
             try:
                 index: int = await self._context.deadlines.wait(future, at)
             except Expired:
-                raise DeadlineExceeded(NOT_CONFIRMED, read=True) from None
+                raise DeadlineExceeded(NOT_CONFIRMED_DETAIL, read=True) from None
             except (NoLeader, NotSent, PeerGone):
                 # A read changes nothing, so it is simply retried.
                 if self._context.loop.time() >= at:
@@ -80,7 +80,7 @@ class QuorumReads:
         try:
             while self._waiting:
                 waiting, self._waiting = self._waiting, []
-                self.questions_total += 1
+                self.requests_total += 1
                 self.forwarded_total += len(waiting)
                 leader = self._engine.leader
                 index = 0
@@ -96,7 +96,7 @@ class QuorumReads:
                     failure = error if isinstance(error, NoLeader) else NoLeader(str(error), read=True)
                 except Exception:
                     log.exception("read_index_failed")
-                    failure = InternalError(NODE_FAULT, read=True)
+                    failure = InternalError(NODE_FAULT_DETAIL, read=True)
                 for done in waiting:
                     done(index, failure)
         finally:
@@ -104,7 +104,7 @@ class QuorumReads:
 
     async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
         future: asyncio.Future[int] = self._context.loop.create_future()
-        self._engine.read_index(partial(_finish, future))
+        self._engine.read_index(partial(_complete_future, future))
         try:
             index = await self._context.deadlines.wait(future, self._context.in_s(RETRY_S))
         except Expired:
@@ -113,7 +113,7 @@ class QuorumReads:
         return [index]
 
 
-def _finish(future: "asyncio.Future[int]", index: int, error: BaseException | None) -> None:
+def _complete_future(future: "asyncio.Future[int]", index: int, error: BaseException | None) -> None:
     if future.done():
         return
     if error is None:

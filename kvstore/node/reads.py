@@ -18,11 +18,11 @@ from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record
 from kvstore.node.all_reads import AllReads
 from kvstore.node.context import NodeContext
-from kvstore.node.deadlines import NOT_CAUGHT_UP, AppliedWaits, Expired
+from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
 from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.local_writes import VoterStatus
 from kvstore.node.queries import Query, State, execute
-from kvstore.node.read_index import NODE_FAULT, NOT_CONFIRMED, QuorumReads
+from kvstore.node.read_index import NODE_FAULT_DETAIL, NOT_CONFIRMED_DETAIL, QuorumReads
 from kvstore.node.store import Pending
 
 log = structlog.get_logger()
@@ -31,16 +31,14 @@ T = TypeVar("T")
 _new: Final = tuple.__new__
 
 
-class Freshness:
+class BoundedStaleness:
     """Bounded staleness at level ONE: waits until this node has applied a recent commit index of the leader."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
 
     async def wait(self, staleness_s_max: float, at: float) -> None:
-        """Returns once the applied state is at most `staleness_s_max` old. Raises DeadlineExceeded at
-        loop time `at`.
-        """
+        """Wait until the applied state is at most `staleness_s_max` old. Raises DeadlineExceeded at loop time `at`."""
         engine = self._context.engine
         if engine.staleness_s() <= staleness_s_max:
             return
@@ -62,8 +60,8 @@ class Freshness:
             ) from None
 
 
-class Fresh(Pending):
-    """Lets a coroutine await a fresh state."""
+class AwaitedFreshness(Pending):
+    """A `Pending` with a future, so that a coroutine can wait for the state to be fresh enough."""
 
     __slots__ = ("future",)
 
@@ -80,7 +78,7 @@ class Fresh(Pending):
 
 
 class Reads:
-    """The reads of one node, and their waits."""
+    """Serves the reads of one node at every level, and bounds the number that wait."""
 
     def __init__(
         self,
@@ -104,7 +102,7 @@ class Reads:
         self._clock = clock
         self._applied = applied
         self._revisions = revisions
-        self._freshness = Freshness(context)
+        self._bounded_staleness = BoundedStaleness(context)
         self._tasks: set[asyncio.Task[None]] = set()
         self.open = 0
         """How many reads wait."""
@@ -118,7 +116,7 @@ class Reads:
 
     def wait(self, pending: Pending, level: Level, at: float) -> None:
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires."""
-        pending.owner, pending.level, pending.at, pending.bucket, pending.count = self, level, at, None, 0
+        pending.owner, pending.level, pending.at, pending.bucket, pending.read_index = self, level, at, None, 0
         if level is Level.QUORUM and self._context.fence.reason is None and self.open < limits.READS_PENDING_MAX:
             self.open += 1
             pending.ended = False
@@ -128,10 +126,10 @@ class Reads:
             return
         pending.ended = True
         refused = self._status.refusal(level, read=True)
-        if refused is None and level is Level.ONE and self._serves_one:
+        if refused is None and level is Level.ONE and self._can_read_at_one:
             pending.on_fresh()
         elif refused is not None or self.open >= limits.READS_PENDING_MAX:
-            pending.on_error(refused or self._full(level))
+            pending.on_error(refused or self._overloaded_error(level))
         else:
             self.open += 1
             self._defer(pending)
@@ -145,11 +143,11 @@ class Reads:
         elif index <= self._state.machine.applied_index:
             self.reached(pending)
         else:
-            pending.count = index
+            pending.read_index = index
             self._applied.add(index, pending)
 
     def reached(self, pending: Pending) -> None:
-        """Everything that `pending` must see has been applied."""
+        """Complete a read, now that everything that it must see is applied."""
         pending.ended = True
         self.open -= 1
         if pending.bucket is not None:
@@ -159,13 +157,15 @@ class Reads:
         except Exception:  # a fault in one response must not stop the node
             log.exception("answer_failed")
 
-    def gave_up(self, pending: Pending, _expired: Exception) -> None:
+    def on_failed(self, pending: Pending, _expired: Exception) -> None:
         """Fails a read whose deadline has passed."""
         pending.ended = True
         self.open -= 1
-        if pending.count:
+        if pending.read_index:
             self._applied.forget()
-        self._fail(pending, DeadlineExceeded(NOT_CAUGHT_UP if pending.count else NOT_CONFIRMED, read=True))
+        self._fail(
+            pending, DeadlineExceeded(NOT_CAUGHT_UP_DETAIL if pending.read_index else NOT_CONFIRMED_DETAIL, read=True)
+        )
 
     def _fail(self, pending: Pending, error: KvError) -> None:
         try:
@@ -179,11 +179,11 @@ class Reads:
             pending.bucket.pop(pending, None)
             pending.bucket = None
         pending.ended = True  # only the task completes it now
-        task = self._context.loop.create_task(self._waited(pending))
+        task = self._context.loop.create_task(self._wait_in_task(pending))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _waited(self, pending: Pending) -> None:
+    async def _wait_in_task(self, pending: Pending) -> None:
         try:
             if pending.level is Level.ALL:
                 await self._all_reads.check(pending.key, pending.at)
@@ -194,7 +194,7 @@ class Reads:
             self.open -= 1
             if not isinstance(error, KvError):
                 log.exception("read_failed")
-                error = InternalError(NODE_FAULT, read=True)
+                error = InternalError(NODE_FAULT_DETAIL, read=True)
             self._fail(pending, error)
         else:
             self.reached(pending)
@@ -208,16 +208,16 @@ class Reads:
         `staleness_s_max` old.
         """
         if staleness_s_max is None or level is not Level.ONE:
-            waiting = Fresh(self._context.loop)
+            waiting = AwaitedFreshness(self._context.loop)
             self.wait(waiting, level, at)
             await waiting.future
         else:
             if (refused := self._status.refusal(level, read=True)) is not None:
                 raise refused
-            await self._admitted(level, self._until_fresh(level, at, staleness_s_max))
+            await self._wait_counted(level, self._until_fresh(level, at, staleness_s_max))
         if min_revision is not None and min_revision > self._state.machine.revision:
             reached = self._revisions.catch_up(self._context.deadlines, min_revision, self._state.machine.revision, at)
-            await self._admitted(level, reached)
+            await self._wait_counted(level, reached)
 
     async def catch_up(self, at: float) -> None:
         """Returns once everything acknowledged before this call has been applied."""
@@ -232,7 +232,7 @@ class Reads:
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
-            await self._admitted(level, self._all_reads.check(query.key, at))
+            await self._wait_counted(level, self._all_reads.check(query.key, at))
             await self.fresh(Level.ONE, at, query.min_revision)
         return await execute(query, lambda: self._query_state(level), at)
 
@@ -258,16 +258,16 @@ class Reads:
     # -- waiting
 
     @property
-    def _serves_one(self) -> bool:
-        return self._status.acts_alone and self._status.serves_from <= self._state.machine.applied_index
+    def _can_read_at_one(self) -> bool:
+        return self._status.serves_level_one and self._status.serves_from <= self._state.machine.applied_index
 
-    def _full(self, level: Level) -> Overloaded:
+    def _overloaded_error(self, level: Level) -> Overloaded:
         return Overloaded(f"{self.open} reads are waiting already", read=True, level=level, retry_after_s=1.0)
 
-    async def _admitted(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
+    async def _wait_counted(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
         if self.open >= limits.READS_PENDING_MAX:
             wait.close()
-            raise self._full(level)
+            raise self._overloaded_error(level)
         self.open += 1
         try:
             await wait
@@ -275,11 +275,11 @@ class Reads:
             self.open -= 1
 
     async def _until_fresh(self, level: Level, at: float, staleness_s_max: float | None = None) -> None:
-        if level is Level.QUORUM or not self._status.acts_alone:
+        if level is Level.QUORUM or not self._status.serves_level_one:
             await self.catch_up(at)
             return
         await self._applied.catch_up(
             self._context.deadlines, self._status.serves_from, self._state.machine.applied_index, at
         )
         if staleness_s_max is not None:
-            await self._freshness.wait(staleness_s_max, at)
+            await self._bounded_staleness.wait(staleness_s_max, at)

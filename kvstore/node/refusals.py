@@ -54,7 +54,7 @@ def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None
     """The error for `result`; None if the operation succeeded or had nothing to do. For a delete, given as `of`, an
     absent key is an error.
     """
-    explain = _REFUSALS.get(result.status)
+    explain = _ERRORS_BY_STATUS.get(result.status)
     if result.status == NOT_FOUND and of is not None and commands.plain(of)[0] == OP_DELETE:
         return NotFound("the key is absent", level=level, leader=leader)
     if result.status == COMPACTED and of is not None and (revision := commands.plain(of)[1]) > result.revision:
@@ -66,7 +66,7 @@ def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None
     return error
 
 
-_COUNTED: Final = {
+_BOUND_DESCRIPTIONS: Final = {
     settings.LEASES_MAX: "leases",
     settings.SESSIONS_MAX: "sessions",
     settings.SESSION_ANSWERS_MAX: "unconfirmed answers of this session",
@@ -81,42 +81,48 @@ _COUNTED: Final = {
 }
 
 
-def _bound(result: OpResult, unnamed: str) -> str:
-    """The bound that was reached. `unnamed`: the candidates, if the result names none."""
+def _describe_bound(result: OpResult, fallback: str) -> str:
+    """The message for the bound that `result` names. Older members name none; `fallback` lists the candidates."""
     setting = result.detail.decode()
     if setting == STREAM_BOUNDS:
         return "the stream is full and a group still needs its oldest event"
-    if setting in _COUNTED:
-        return f"there are too many {_COUNTED[setting]} ({setting})"
-    return f"there are too many {unnamed}"
+    if setting in _BOUND_DESCRIPTIONS:
+        return f"there are too many {_BOUND_DESCRIPTIONS[setting]} ({setting})"
+    return f"there are too many {fallback}"
 
 
-_REFUSALS: Final[dict[int, Callable[[OpResult], KvError]]] = {
+_ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
     PRECONDITION_FAILED: lambda result: PreconditionFailed(
         f"the key's mod_revision is {result.revision}" if result.revision else "the key is absent"
     ),
     SUPERSEDED: lambda _: IdempotencyConflict(
-        "under this idempotency key a write at level one was superseded, which changed nothing; send it under another"
+        "this idempotency key belongs to a write at level one that was superseded and changed nothing; use a new key"
     ),
-    IDEMPOTENCY_CONFLICT: lambda _: IdempotencyConflict("another request was sent under this idempotency key before"),
+    IDEMPOTENCY_CONFLICT: lambda _: IdempotencyConflict(
+        "this idempotency key was already used for a different request"
+    ),
     EXPIRED: lambda _: IdempotencyExpired(
-        "the session has expired, or this write was answered before and its answer is not kept any more"
+        "the session has expired, or this write was already answered and its result is no longer kept"
     ),
-    FULL: lambda result: Overloaded(_bound(result, "leases, sessions, answers or idempotency keys"), retry_after_s=5.0),
+    FULL: lambda result: Overloaded(
+        _describe_bound(result, "leases, sessions, answers or idempotency keys"), retry_after_s=5.0
+    ),
     TOO_LARGE: lambda result: TooLarge(
         f"one operation would change, attach or read too much ({result.version:,}); do it in smaller parts"
     ),
-    LEASE_NOT_FOUND: lambda _: LeaseNotFound("there is no such lease: it has expired or was revoked, or never was"),
+    LEASE_NOT_FOUND: lambda _: LeaseNotFound("there is no such lease: it has expired, was revoked, or never existed"),
     AUTH_OLD: lambda result: AuthChanged(f"users or roles have changed; the auth revision is {result.revision}"),
     AUTH_REFUSED: lambda result: AuthRefused(result.detail.decode()),
     AUTH_NOT_FOUND: lambda result: AuthNotFound(result.detail.decode()),
     STREAM_NOT_FOUND: lambda result: StreamNotFound(
-        f"there is no such {'group of consumers' if result.version else 'stream'}"
+        f"there is no such {'consumer group' if result.version else 'stream'}"
     ),
-    STREAM_FULL: lambda result: StreamFull(_bound(result, "streams, groups, consumers, events or pending events")),
+    STREAM_FULL: lambda result: StreamFull(
+        _describe_bound(result, "streams, groups, consumers, events or pending events")
+    ),
     GROUP_EXISTS: lambda _: GroupExists("the stream has a group of this name already"),
     EVENT_ID_LOW: lambda _: EventIdLow("the id of a new event must be above that of the last one"),
-    EVENT_NOT_PENDING: lambda _: EventNotPending("an event to be acknowledged is not pending (any more)"),
+    EVENT_NOT_PENDING: lambda _: EventNotPending("an event to be acknowledged is not pending"),
     WRONG_TYPE: lambda _: WrongType("the name holds a Redis list, hash, set or sorted set; delete it with DEL first"),
     COMPACTED: lambda result: Compacted(f"the history is already compacted up to revision {result.revision}"),
 }

@@ -36,7 +36,7 @@ class Entry:
 
 
 NO_ENTRY = Entry(0, 0, 0)
-"""For writes that are in no entry, or not known to be."""
+"""The `Entry` of writes that were refused, or whose outcome is unknown."""
 
 Result = OpResult | KvError | str
 """The outcome of one operation: what the state machine returned, why it was not (known to be) applied, or, at level
@@ -53,7 +53,7 @@ class Written(NamedTuple):
 
 
 CollectionsListener = Callable[[Iterable[bytes] | None, Sequence[tuple[bytes, bytes]]], None]
-"""(names that received elements, (channel, message) of each PUBLISH). None for the names: a snapshot was installed."""
+"""Receives the names that gained elements (None after a snapshot), and the (channel, message) of each PUBLISH."""
 
 
 class Pending:
@@ -64,41 +64,41 @@ class Pending:
     raise or block. The attributes belong to the node, which sets only those that the request needs.
     """
 
-    __slots__ = ("at", "bucket", "count", "ended", "key", "level", "ops", "owner", "size")
+    __slots__ = ("at", "bucket", "count", "ended", "key", "level", "ops", "owner", "read_index", "size")
 
     at: float
     """The deadline, in event loop time."""
     bucket: dict[Any, None] | None
-    """The `Deadlines` bucket that times it out, or None if it has none. It must leave the bucket on completion."""
+    """The `Deadlines` bucket that will time it out, or None. It is removed from the bucket when it completes."""
     count: int
-    """For writes, the number of operations, which equals the number of results. For a read, the read index that it
-    waits to have applied, or 0 until there is such a wait.
-    """
+    """The number of operations of a write, which equals the number of its results."""
     ended: bool
-    """Set once it is completed, or handed over to a task or the hint log. From then on deadlines, read rounds and
-    proposal results must ignore it, so that it completes only once.
+    """Set when it completes, or is handed to a task or to the hint log. Deadlines, read rounds and proposals ignore it
+    from then on, so that it completes only once.
     """
     key: bytes
     """The key of a `read`."""
     level: Level
     """The requested consistency level."""
     ops: Sequence[Op]
-    """The operations of a write at QUORUM or ALL; emptied when it is refused, to release the values."""
+    """The operations of a write at QUORUM or ALL. Emptied when the write fails, to release the values."""
     owner: Any
-    """The `Reads` or `Writes` service that handles it, and that receives the future-like calls below."""
+    """The service that handles it (`Reads`, `Writes` or a worker's replica); the future-like methods delegate to it."""
+    read_index: int
+    """The log index that a read waits to have applied; 0 until ReadIndex has returned one that is not applied yet."""
     size: int
     """The bytes of `ops` as submitted, which count against the limit on waiting writes until it completes."""
 
     def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
-        """The outcomes of its writes are `results[first : first + count]`."""
+        """Receive the outcomes of its writes, which are `results[first : first + count]`."""
         raise NotImplementedError
 
     def on_read(self, answer: ReadAnswer) -> None:
-        """The result of its read."""
+        """Receive the result of its read."""
         raise NotImplementedError
 
     def on_error(self, error: KvError) -> None:
-        """Its read has failed."""
+        """Receive the error of its read."""
         raise NotImplementedError
 
     def on_fresh(self) -> None:
@@ -125,15 +125,15 @@ class Pending:
 
     def set_exception(self, error: Exception) -> None:
         """Its deadline has passed, or its proposal has failed."""
-        self.owner.gave_up(self, error)
+        self.owner.on_failed(self, error)
 
 
-class Ended(Protocol):
-    """The end of a watch."""
+class WatchEnd(Protocol):
+    """Why a watch ended, and where to resume it."""
 
     @property
     def why(self) -> str:
-        """lagged, compacted or closed."""
+        """ "lagged", "compacted" or "closed"."""
 
     @property
     def revision(self) -> int:
@@ -141,20 +141,20 @@ class Ended(Protocol):
 
 
 class Watch(Protocol):
-    """A watch of some keys."""
+    """A stream of the changes to a key, prefix or range."""
 
     @property
     def revision(self) -> int:
         """All changes up to this revision have been returned."""
 
-    async def changes(self, at: float) -> list[Event] | Ended:
+    async def changes(self, at: float) -> list[Event] | WatchEnd:
         """The next changes, in whole revisions; an empty list if there are none by loop time `at`."""
 
     def wake(self) -> None:
         """Makes `changes` return an empty list as soon as it has returned all that is applied now."""
 
     def close(self) -> None:
-        """Ends it. Idempotent."""
+        """End the watch. Idempotent."""
 
 
 class Backup(Protocol):
@@ -164,13 +164,13 @@ class Backup(Protocol):
     """The index of the last log entry that it contains."""
 
     size: int
-    """In bytes."""
+    """Its size in bytes."""
 
     async def read(self, offset: int) -> bytes:
         """The next bytes from `offset` on; none at the end."""
 
     def close(self) -> None:
-        """Releases it. Idempotent."""
+        """Release the file. Idempotent."""
 
 
 class Writer(Protocol):
@@ -261,8 +261,9 @@ class NodeStore(DataStore, Protocol):
         """Ends every watch; its client can resume it."""
 
     async def backup(self, *, level: Level, timeout_s: float) -> Backup:
-        """A backup of everything that was acknowledged before; at level ONE, of what this node has. Raises Overloaded,
-        StorageFull.
+        """Open a backup that contains every acknowledged write; at level ONE, only what this node has applied.
+
+        Raises Overloaded and StorageFull.
         """
 
     # -- state that is not replicated
@@ -286,7 +287,7 @@ class NodeStore(DataStore, Protocol):
         """The highest stamp that this node has seen."""
 
     def observe_stamp(self, stamp: Stamp) -> None:
-        """Makes later writes here get a higher stamp than a client's, unless that is beyond the allowed clock drift."""
+        """Advance the hybrid clock past a client's stamp, unless that exceeds the allowed clock drift."""
 
     def ready(self) -> str | None:
         """None if the node can serve, otherwise the reason."""

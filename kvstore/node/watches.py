@@ -51,7 +51,7 @@ _Range = tuple[bytes, bytes | None]
 _revision: Final = itemgetter(0)
 
 
-class Watched(NamedTuple):
+class WatchTarget(NamedTuple):
     """The target of a watch: one key, or a prefix. `within` restricts it to a range, whose end is exclusive (None:
     unbounded).
     """
@@ -60,13 +60,13 @@ class Watched(NamedTuple):
     prefix: bool
     within: _Range | None = None
 
-    def simplified(self) -> "Watched":
+    def simplified(self) -> "WatchTarget":
         """The same target, without a range that excludes nothing."""
         whole = self.key, prefix_end(self.key) if self.prefix else successor(self.key)
         return self._replace(within=None) if self.within == whole else self
 
 
-class Ended(NamedTuple):
+class WatchEnd(NamedTuple):
     """Why a watch ended, and the revision to resume from."""
 
     why: Literal["lagged", "compacted", "closed"]
@@ -74,14 +74,14 @@ class Ended(NamedTuple):
 
 
 class Event(Change):
-    """A change with its encodings (W5)."""
+    """A change, with a cache of its encodings that all watches share (W5)."""
 
     size: int
     """The bytes of its key and of both values."""
     _encodings: dict[Callable[[Change], bytes], bytes]
 
     @classmethod
-    def of(cls, revision: int, key: bytes, record: Record | None, previous: Record | None) -> "Event":
+    def create(cls, revision: int, key: bytes, record: Record | None, previous: Record | None) -> "Event":
         """A new event, not yet encoded."""
         event = cls(revision, key, record, previous)
         event.size = len(key) + (len(record.value) if record else 0) + (len(previous.value) if previous else 0)
@@ -105,7 +105,7 @@ class Event(Change):
 
 
 class Batch:
-    """The events of one target in some whole revisions. `offsets[n]` is the size of the first n."""
+    """The events of one watch target over a run of whole revisions. `offsets[n]` is the size of the first n events."""
 
     __slots__ = ("events", "offsets")
 
@@ -115,8 +115,10 @@ class Batch:
 
 
 class _Reader:
-    """A call of `Watch.changes` that waits. Thousands can be due together, so they resume in slices. `done` and
-    `set_exception` are for `Deadlines`.
+    """A waiting call of `Watch.changes`.
+
+    Thousands can be due together, so they are resumed in slices. `done` and `set_exception` let `Deadlines` time it
+    out.
     """
 
     __slots__ = ("_woken", "future")
@@ -144,7 +146,7 @@ class _Reader:
 class Watch:
     """One watch; made by `Watches.open`. It is paused until its first read, so an unread one holds nothing."""
 
-    def __init__(self, watches: "Watches", deadlines: Deadlines, watched: Watched, start: int) -> None:
+    def __init__(self, watches: "Watches", deadlines: Deadlines, watched: WatchTarget, start: int) -> None:
         self.watched = watched
         self.revision = start - 1
         """All changes up to this revision have been delivered."""
@@ -153,7 +155,7 @@ class Watch:
         self.state: Literal["synced", "unsynced", "paused"] = "paused"
         self.overflowed = False
         """Whether its queue has been full since it was last synced."""
-        self.ended: Ended | None = None
+        self.ended: WatchEnd | None = None
         self._watches = watches
         self._deadlines = deadlines
         self._queue: list[Event] = []
@@ -164,7 +166,7 @@ class Watch:
         self._progress_at: int | None = None
         """The revision for which a progress notification was requested."""
 
-    async def changes(self, at: float) -> list[Event] | Ended:
+    async def changes(self, at: float) -> list[Event] | WatchEnd:
         """The next changes, in whole revisions. An empty list, at loop time `at` or after `wake`, means that everything
         up to `revision` has been delivered.
         """
@@ -197,7 +199,7 @@ class Watch:
     def close(self) -> None:
         """Close the watch. Idempotent."""
         self._take_queue()
-        self.end(Ended("closed", self.revision + 1))
+        self.end(WatchEnd("closed", self.revision + 1))
 
     def _resume(self) -> None:
         if self.state == "paused" and self.ended is None:
@@ -210,11 +212,11 @@ class Watch:
             self._account = None
         return events
 
-    def _evicted(self, _error: Overloaded) -> None:
+    def _on_evicted(self, _error: Overloaded) -> None:
         first_dropped = self._take_queue()[0].revision
         self._pause(first_dropped - 1)
         if self.ended is not None:
-            self.ended = Ended("lagged", first_dropped)
+            self.ended = WatchEnd("lagged", first_dropped)
 
     def _pause(self, position: int) -> None:
         self._watches.unregister(self)
@@ -243,7 +245,7 @@ class Watch:
 
     @property
     def queued(self) -> tuple[int, int]:
-        """The number of queued changes, and the revision up to which the reader is current."""
+        """The number of queued changes, and the revision up to which the reader has received all changes."""
         return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered
 
     def offer(self, batch: Batch) -> None:
@@ -266,10 +268,10 @@ class Watch:
         if self.state != "unsynced":  # one large response costs less than many small ones
             self.wake_reader()
         if self._queue_bytes > limits.BUFFER_SMALL_BYTES and len(self._queue) > 1:  # one large value is shared
-            self._account = self._account or self._watches.budget.account("watches", self._evicted)
+            self._account = self._account or self._watches.budget.account("watches", self._on_evicted)
             self._account.set(self._queue_bytes - limits.BUFFER_SMALL_BYTES)
 
-    def end(self, ended: Ended) -> None:
+    def end(self, ended: WatchEnd) -> None:
         """End the watch. Its reader still gets the queued changes."""
         if self.ended is None:
             self.ended = ended
@@ -277,7 +279,7 @@ class Watch:
             self.wake_reader()
 
     def synced(self) -> None:
-        """It has caught up."""
+        """Mark the watch as caught up with the dispatched changes."""
         self.state, self.overflowed = "synced", False
         if self._queue:
             self.wake_reader()
@@ -288,7 +290,7 @@ class Watch:
             self._reader.wake()
 
 
-class _Index:
+class _WatchIndex:
     """Watches by their target, so that a change finds them in a few lookups."""
 
     def __init__(self) -> None:
@@ -317,9 +319,9 @@ class _Index:
                 if not self._prefix_lengths[len(key)]:
                     del self._prefix_lengths[len(key)]
 
-    async def dispatch(self, changes: Sequence[RawChange], among: Container[Watch]) -> None:
-        """Offer `changes`, which are whole revisions, to the matching watches that are `among` these."""
-        events = _Events(changes)
+    async def dispatch(self, changes: Sequence[RawChange], eligible: Container[Watch]) -> None:
+        """Offer `changes`, which are whole revisions, to the matching watches that are in `eligible`."""
+        events = _LazyEvents(changes)
         for target, positions in (await self._match(changes)).items():
             by_key: list[int] = []
             for within, same in list(self._targets.get(target, {}).items()):
@@ -327,11 +329,11 @@ class _Index:
                 if within is not None:
                     by_key = by_key or sorted(positions, key=events.key_at)
                     selected = events.within(by_key, within)
-                watches = [watch for watch in same if watch in among] if selected else []
+                watches = [watch for watch in same if watch in eligible] if selected else []
                 offers = min(_OFFER_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # those of the first slice
                 await slices.take(1 + offers + (len(same) + len(selected)) // _LOOKUPS_PER_ITEM)
                 if watches:
-                    await _offer(Batch(await events.at(selected)), watches, among)
+                    await _offer(Batch(await events.at(selected)), watches, eligible)
 
     async def _match(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
         """For each watched key and prefix, the positions of its changes."""
@@ -348,7 +350,7 @@ class _Index:
         return matched
 
 
-class _Events(dict[int, Event]):
+class _LazyEvents(dict[int, Event]):
     """The events of `changes` by position, each made when a watch first needs it."""
 
     def __init__(self, changes: Sequence[RawChange]) -> None:
@@ -356,7 +358,7 @@ class _Events(dict[int, Event]):
 
     def __missing__(self, position: int) -> Event:
         revision, key, after, before, _ = self._changes[position]
-        event = self[position] = Event.of(
+        event = self[position] = Event.create(
             revision, key, None if after is None else record_of(after), None if before is None else record_of(before)
         )
         return event
@@ -371,20 +373,20 @@ class _Events(dict[int, Event]):
         return self._changes[position][1]
 
     def within(self, by_key: list[int], within: _Range) -> list[int]:
-        """Of positions that are sorted by their keys: those in a range, ascending."""
+        """The ascending positions of the changes in a key range. `by_key` lists the candidates, sorted by key."""
         start, end = within
         last = len(by_key) if end is None else bisect_left(by_key, end, key=self.key_at)
         return sorted(by_key[bisect_left(by_key, start, key=self.key_at) : last])
 
 
-async def _offer(batch: Batch, watches: list[Watch], among: Container[Watch]) -> None:
+async def _offer(batch: Batch, watches: list[Watch], eligible: Container[Watch]) -> None:
     weight = _OFFER_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
     at_once = max(1, limits.SLICE_ITEMS_MAX // weight)
     for first in range(0, len(watches), at_once):
         if first:
             await slices.take(limits.SLICE_ITEMS_MAX)
         for watch in watches[first : first + at_once]:
-            if watch in among:  # it may have been paused or closed meanwhile
+            if watch in eligible:  # it may have been paused or closed meanwhile
                 watch.offer(batch)
 
 
@@ -404,16 +406,16 @@ class Watches:
         self._all: WeakKeyDictionary[Watch, None] = WeakKeyDictionary()
         self._task: asyncio.Task[None] | None = None
 
-        self._synced = _Index()
+        self._synced = _WatchIndex()
         self.dispatched = 0
         """Changes up to this revision have been offered to the synced watches."""
         self._dispatching = 0
-        """Those up to this one are being offered. A watch that is behind it cannot be synced."""
+        """Changes up to this revision are being offered. A watch that is behind it cannot be synced."""
         self._captured = 0
-        """Those up to this one are in the backlog, where a compaction does not reach them."""
+        """Changes up to this revision are in the backlog, where compaction cannot remove them."""
         self._backlog: list[RawChange] = []
 
-        self._unsynced = _Index()
+        self._unsynced = _WatchIndex()
         self._scanned = limits.REVISION_MAX
         """The revision that the current pass over the history has reached."""
         self._scanning: dict[Watch, None] = {}
@@ -422,7 +424,7 @@ class Watches:
     def __len__(self) -> int:
         return len(self._all)
 
-    def open(self, watched: Watched, start: int) -> Watch:
+    def open(self, watched: WatchTarget, start: int) -> Watch:
         """A watch of the changes at revision `start` and above. Raises Compacted, or Overloaded."""
         if len(self._all) >= limits.WATCHES_MAX:
             raise Overloaded(f"{len(self._all)} watches are open on this node", read=True, retry_after_s=5.0)
@@ -452,26 +454,26 @@ class Watches:
     def close(self) -> None:
         """End all watches; their clients can resume on another node."""
         for watch in list(self._all):
-            watch.end(Ended("closed", watch.revision + 1))
+            watch.end(WatchEnd("closed", watch.revision + 1))
 
     # -- called by a watch
 
     def queue_bytes_max(self) -> int:
-        """The size at which a queue is full now (W6)."""
+        """The current byte limit of a watch's queue: small while the memory budget is tight (W6)."""
         tight = self.budget.used > self.budget.bytes_max * limits.WATCH_BUFFER_SHARE
         return limits.BUFFER_SMALL_BYTES if tight else limits.WATCH_QUEUE_BYTES_MAX
 
     def register(self, watch: Watch) -> None:
-        """Make a paused watch synced or unsynced."""
+        """Activate a paused watch: as synced if it is current, otherwise as unsynced."""
         if not self.active:
             self._skip_to_present()
         self.active += 1
-        self._place(watch)
+        self._insert(watch)
 
     def unregister(self, watch: Watch) -> None:
         """Pause a watch."""
         if watch.state != "paused":
-            self._displace(watch)
+            self._remove(watch)
             self.active -= 1
             if not self.active:
                 self._backlog = []
@@ -483,7 +485,7 @@ class Watches:
         self._all.pop(watch, None)
         self.awaiting_progress.pop(watch, None)
 
-    def _place(self, watch: Watch) -> None:
+    def _insert(self, watch: Watch) -> None:
         if watch.position >= self._dispatching:
             watch.synced()
             self._synced.add(watch)
@@ -492,7 +494,7 @@ class Watches:
             self._unsynced.add(watch)
             self._start()
 
-    def _displace(self, watch: Watch) -> None:
+    def _remove(self, watch: Watch) -> None:
         (self._synced if watch.state == "synced" else self._unsynced).remove(watch)
         self._scanning.pop(watch, None)
         watch.position, watch.state = watch.offered, "paused"
@@ -531,10 +533,10 @@ class Watches:
             # A snapshot or a compaction has removed changes. The scan ends the watches that needed them.
             synced = list(self._synced.watches)
             for watch in synced:
-                self._displace(watch)
+                self._remove(watch)
             self._skip_to_present()
             for watch in synced:
-                self._place(watch)
+                self._insert(watch)
         changes, self._backlog = self._backlog, []
         self._dispatching = self._captured
         if changes and self._synced.watches:
@@ -551,7 +553,7 @@ class Watches:
             return
         ahead = [watch for watch in waiting if watch.position >= self._scanned]
         if not ahead:
-            await self._gather()
+            await self._start_scan_pass()
             return
         begin = min(watch.position for watch in ahead)
         if begin < machine.compacted:
@@ -568,11 +570,11 @@ class Watches:
                 if watch in self._scanning:
                     watch.position = end
                     if end >= self._dispatching:
-                        self._displace(watch)
-                        self._place(watch)
+                        self._remove(watch)
+                        self._insert(watch)
         self._scanning = {}
 
-    async def _gather(self) -> None:
+    async def _start_scan_pass(self) -> None:
         """Prepare a new pass. Watches tend to resume in bursts, so wait briefly while each iteration brings more."""
         for _ in range(_GATHER_TURNS_MAX):
             before = len(self._unsynced.watches)
@@ -587,9 +589,9 @@ class Watches:
         async for part in slices.split(watches, weight=_OFFER_ITEMS):
             for watch in part:
                 if watch.overflowed:
-                    watch.end(Ended("lagged", watch.position + 1))
+                    watch.end(WatchEnd("lagged", watch.position + 1))
                 else:
-                    watch.end(Ended("compacted", self.state.machine.compacted + 1))
+                    watch.end(WatchEnd("compacted", self.state.machine.compacted + 1))
 
     async def _report_progress(self) -> None:
         async for part in slices.split(list(self.awaiting_progress)):

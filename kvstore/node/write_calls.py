@@ -17,7 +17,7 @@ from kvstore.model.results import (
 from kvstore.node.store import Written
 
 CALL_WRITE: Final = "write"
-"""Forwards one operation. The first releases send this."""
+"""Forwards a single operation; only the earliest releases send it."""
 
 CALL_WRITES: Final = "writes"
 
@@ -26,13 +26,13 @@ Attempt = Written | KvError | None
 """The outcome of one operation; None if it was not proposed anywhere."""
 
 
-def wire_of(written: Written) -> list[Any]:
+def encode_written(written: Written) -> list[Any]:
     """A successful write as it is sent to a peer."""
     return [*written.result, written.required, written.acked]
 
 
-def written_of(wire: Any) -> Written | None:
-    """The inverse of `wire_of`; None for anything else."""
+def decode_written(wire: Any) -> Written | None:
+    """The inverse of `encode_written`; None for anything else."""
     match wire:
         case [int(), int(), int(), bytes(), int(required), int(acked)]:
             return Written(OpResult(*wire[:4]), required, acked)
@@ -42,7 +42,7 @@ def written_of(wire: Any) -> Written | None:
 def encode_attempt(attempt: Attempt) -> list[Any] | dict[str, Any] | None:
     """The outcome of one operation as it is sent to the follower."""
     if isinstance(attempt, Written):
-        return wire_of(attempt)
+        return encode_written(attempt)
     return None if attempt is None else attempt.to_problem()
 
 
@@ -52,7 +52,7 @@ def decode_attempt(leader: str, wire: Any) -> Attempt:
         return None
     if isinstance(wire, dict):
         return from_problem(wire)
-    return written_of(wire) or unparsable(leader)
+    return decode_written(wire) or unknown_format_error(leader)
 
 
 def parse_write_call(body: list[Any]) -> tuple[list[Op], Level, int]:
@@ -71,7 +71,7 @@ def parse_writes_call(body: list[Any]) -> tuple[list[Op], Level, int]:
         case _:
             raise BadRequest("forwarded writes are malformed")
     if len(ops) != len(items) or name not in (Level.QUORUM, Level.ALL) or not 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
-        raise BadRequest("forwarded writes have no valid form, level or timeout")
+        raise BadRequest("forwarded writes have an invalid operation, level or timeout")
     return ops, Level(name), timeout_ms
 
 
@@ -88,7 +88,7 @@ def _as_tuples(part: Any) -> Any:
     return tuple(map(_as_tuples, part)) if isinstance(part, list) else part
 
 
-def leader_lost(leader: str) -> KvError:
+def leader_lost_error(leader: str) -> KvError:
     """The error of a write that was in flight when the connection to `leader` ended."""
     return write_failures.error(
         write_failures.LEADER_GONE,
@@ -97,12 +97,10 @@ def leader_lost(leader: str) -> KvError:
 
 
 def final_error(error: KvError, lost_leader: str | None) -> KvError:
-    """A refusal of a retry does not prove that `lost_leader` has not proposed the write: its outcome stays unknown."""
-    return leader_lost(lost_leader) if lost_leader is not None and error.outcome == "not_applied" else error
+    """The error to report for a retry. If a lost leader may have proposed the first attempt, the outcome is unknown."""
+    return leader_lost_error(lost_leader) if lost_leader is not None and error.outcome == "not_applied" else error
 
 
-def unparsable(leader: str) -> KvError:
+def unknown_format_error(leader: str) -> KvError:
     """The error of a write whose response from `leader` this build cannot parse."""
-    return write_failures.error(
-        write_failures.LEADER_GONE, f"the leader {leader} answered in a form that is not known here"
-    )
+    return write_failures.error(write_failures.LEADER_GONE, f"the leader {leader} sent a response in an unknown format")

@@ -19,8 +19,9 @@ from kvstore.raft.proposals import PendingProposals
 
 
 class Appender:
-    """Takes proposals from the host and appends them, as many as the disks of a majority can take. `requested`: the
-    host has proposals that were not taken yet.
+    """Appends the host's proposals to the log, as many as the disks of a majority can take.
+
+    `requested` is set while the host has proposals that were not taken yet.
     """
 
     def __init__(self, context: Context, host: Host, pending: PendingProposals) -> None:
@@ -32,7 +33,7 @@ class Appender:
     def take(self, lead: Leadership) -> bool:
         """Append the waiting proposals. False if this node is full but a majority is not, so another should lead."""
         context = self._context
-        if context.full or context.reserve_used or not context.journal.ample(context.burst_bytes):
+        if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):
             context.check_room()
         full = lead.storage_full
         if context.full and not full:
@@ -56,7 +57,7 @@ class Appender:
             if full and (size > bytes_max or not journal.fits(len(REGULAR) + len(command))):
                 refusal = write_failures.error(
                     write_failures.STORAGE_FULL,
-                    "the disks of a majority are full, and what is kept for deletes is used up",
+                    "the disks of a majority are full, and their reserve for deletes is used up",
                 )
                 self._pending.refuse(done, refusal)
                 continue

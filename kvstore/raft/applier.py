@@ -17,7 +17,7 @@ class Applier:
         self._host = host
         self._pending = pending
 
-    def slice(self) -> None:
+    def apply_slice(self) -> None:
         """Apply a slice of the committed entries, bounded in count and time."""
         core, host, entries = self._context.core, self._host, self._context.journal.entries
         first, last = (

@@ -15,8 +15,8 @@ from kvstore.transport.messages import AppendReply, Message, Transport
 class RaftSettings(NamedTuple):
     """Local settings, which never affect `apply`. Times are in seconds, sizes in bytes.
 
-    `bootstrap_incomplete`: see `FirstElection`. `lean_steps`: the fast path of kvstore.raft.node, disabled only for
-    comparisons.
+    `bootstrap_incomplete` lets the first election proceed without all initial members (`FirstElection`). `lean_steps`
+    enables the fast path of `kvstore.raft.node`; it is turned off only for comparisons.
     """
 
     heartbeat_s: float = 0.05
@@ -50,7 +50,9 @@ class Context:
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
         self.held: list[tuple[str, int, Message]] = []  # to be sent after this step's fsync
         self.disk = DiskSpeed(settings.heartbeat_s, settings.election_s_min)
-        self._partial: tuple[str, int, Message] | None = None  # the last reply that acknowledged less than it received
+        self._partial_reply: tuple[str, int, Message] | None = (
+            None  # the last reply that acknowledged less than it received
+        )
 
     @property
     def election_s_min(self) -> float:
@@ -69,7 +71,7 @@ class Context:
 
     @property
     def last(self) -> tuple[int, int]:
-        """(term, index) of the last entry: compares as Raft 5.4.1 compares logs."""
+        """(term, index) of the last entry. Comparing these tuples tells which log is more up to date (Raft 5.4.1)."""
         _, index, term = self.journal.entries[-1]
         return term, index
 
@@ -99,7 +101,7 @@ class Context:
             if type(message) is AppendReply:
                 index = message.index
                 if message.success and index > self.journal.durable_index:
-                    index, self._partial = self.journal.durable_index, (peer, term, message)
+                    index, self._partial_reply = self.journal.durable_index, (peer, term, message)
                 message = AppendReply(
                     message.term,
                     message.seq,
@@ -114,24 +116,24 @@ class Context:
                 )
             self.transport.send(peer, message)
 
-    def acknowledge_rest(self) -> None:
-        """A sync has ended: repeat the last reply if it could not acknowledge all of its entries."""
-        if self._partial is not None:
-            self.held.append(self._partial)
-            self._partial = None
+    def acknowledge_synced(self) -> None:
+        """After a background sync, repeat the last reply if it could acknowledge only part of its entries."""
+        if self._partial_reply is not None:
+            self.held.append(self._partial_reply)
+            self._partial_reply = None
 
     def discard(self) -> None:
         """Discard the held messages, because the fsync that they depend on has failed."""
         self.held.clear()
 
     def check_room(self) -> None:
-        """Update `full` (a burst does not fit without the journal's reserve) and `reserve_used` (nor with it)."""
-        if self.journal.ample(self.burst_bytes):
+        """Update `full` and `reserve_used`: whether a burst fails to fit without, and with, the reserve."""
+        if self.journal.fits_current_segment(self.burst_bytes):
             self.full = self.reserve_used = False
         else:
             self.full = not self.journal.room(self.burst_bytes)
             self.reserve_used = not self.journal.fits(self.burst_bytes)
 
     def drop(self) -> None:
-        """Count a message that a rule refused."""
+        """Count a peer message that was dropped as stale or malformed."""
         self.dropped_total += 1

@@ -133,11 +133,11 @@ class LogStore(Protocol):
         """Remember term and vote."""
 
     def set_commit(self, index: int) -> None:
-        """Remember the commit index, lazily."""
+        """Record the commit index; it becomes durable with a later sync."""
 
 
 class _EngineLog:
-    """The library's journal interface over ours."""
+    """Adapts `LogStore` to the library's journal interface."""
 
     def __init__(self, store: LogStore) -> None:
         self._store = store
@@ -167,12 +167,12 @@ class _EngineLog:
         """Closed by its owner."""
 
 
-def _theirs(name: str) -> Any:
+def _library_attribute(name: str) -> Any:
     """A read-only property that exposes the library's private attribute `name`."""
     return property(attrgetter(name))
 
 
-def _ours(name: str) -> Any:
+def _redirect_to(name: str) -> Any:
     """A property that redirects one of the library's private attributes to our attribute `name`."""
 
     def put(core: "Core", value: Any) -> None:
@@ -188,13 +188,13 @@ class Core(SyncObj):
     receives the engine's outgoing messages.
     """
 
-    role: int = _theirs("_SyncObj__raftState")
+    role: int = _library_attribute("_SyncObj__raftState")
     """FOLLOWER, CANDIDATE or LEADER."""
 
-    term: int = _theirs("_SyncObj__raftCurrentTerm")
+    term: int = _library_attribute("_SyncObj__raftCurrentTerm")
     """Current term."""
 
-    voted_for: str | None = _theirs("_SyncObj__votedForNodeId")
+    voted_for: str | None = _library_attribute("_SyncObj__votedForNodeId")
     """Vote in the current term."""
 
     commit_index: int
@@ -203,10 +203,10 @@ class Core(SyncObj):
     applied_index: int
     """Highest index applied."""
 
-    _SyncObj__raftCommitIndex = _ours("commit_index")
-    _SyncObj__raftLastApplied = _ours("applied_index")
+    _SyncObj__raftCommitIndex = _redirect_to("commit_index")
+    _SyncObj__raftLastApplied = _redirect_to("applied_index")
 
-    election_deadline: float = _theirs("_SyncObj__raftElectionDeadline")
+    election_deadline: float = _library_attribute("_SyncObj__raftElectionDeadline")
     """When a follower or candidate campaigns, in monotonic seconds."""
 
     def __init__(
@@ -285,7 +285,7 @@ class Core(SyncObj):
             super()._SyncObj__onBecomeLeader()
 
     def tick(self) -> None:
-        """Campaign, if it is time. A leader has nothing to do here."""
+        """Start an election if its timeout has expired. Does nothing on a leader."""
         if self.role != LEADER:
             self._enter(self._onTick, 0.0)
 
@@ -294,7 +294,7 @@ class Core(SyncObj):
         self._enter(self._SyncObj__onMessageReceived, self._peers[peer], message)
 
     def follows(self, peer: str, term: int) -> bool:
-        """Whether `peer` is known to lead `term`, the present one."""
+        """Whether this node is a follower of `peer` in `term`, and that is the current term."""
         node = self._SyncObj__raftLeader
         return self.role == FOLLOWER and term == self.term and node is not None and node.id == peer
 
@@ -311,7 +311,7 @@ class Core(SyncObj):
         """Whether `peer` is another member."""
         return peer in self._peers
 
-    def meet(self, peer: str) -> None:
+    def add_unknown_peer(self, peer: str) -> None:
         """Register a sender that is not a member according to this node's log, which may be behind (Raft 6).
 
         It may lead and campaign, but counts in no quorum: it is neither a voter nor a learner.
@@ -319,7 +319,7 @@ class Core(SyncObj):
         self._peers[peer] = _Peer(peer)
 
     def set_members(self, voters: Collection[str], learners: Collection[str]) -> None:
-        """Set the other voters and the learners. Learners are the library's read-only nodes, in no quorum."""
+        """Set the other voters and the learners. Learners become the library's read-only nodes, which do not vote."""
         names = {*voters, *learners}
         for removed in self._peers.keys() - names:
             self._SyncObj__connectedNodes.discard(self._peers.pop(removed))
@@ -381,7 +381,7 @@ class Core(SyncObj):
         soon = self.now_s + self._rng.uniform(0.0, within_s)
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
-    def call_election(self) -> None:
+    def expire_election_timeout(self) -> None:
         """Let the next tick campaign."""
         self._timeout = _NO_TIMEOUT
         self._SyncObj__raftElectionDeadline = self.now_s - 1.0

@@ -25,7 +25,7 @@ from kvstore.transport.messages import Peer, VoteReply, VoteRequest
 
 
 class FirstElection:
-    """Tracks the first members that have not reported an empty log. The wait ends for good once none is left."""
+    """Keeps a node with an empty directory from voting until all other initial members have reported an empty log."""
 
     def __init__(self, context: Context, *, incomplete: bool) -> None:
         journal = context.journal
@@ -37,7 +37,7 @@ class FirstElection:
         self._have_logs: set[str] = set()
 
     @property
-    def founds(self) -> bool:
+    def is_founder(self) -> bool:
         """Whether this process started with an empty directory like all other initial members.
 
         If so, it is the voter that the first configuration names. Otherwise it may have lost its disk, and with it that
@@ -59,7 +59,7 @@ class FirstElection:
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))
 
     def on_handshake(self, peer: Peer) -> bool:
-        """`peer` answered a handshake. True if this ended the waiting."""
+        """Record whether `peer` has a log. True if that ended the wait."""
         if not self.waits:
             return False
         if peer.has_log:
@@ -69,20 +69,20 @@ class FirstElection:
         return not self.waits
 
 
-# The gate's side of elections: which votes are granted, and when this node may campaign (rules R5 to R9).
-
-
 class Elections:
-    """Holds the engine's election deadline until a pre-vote is won, and feeds it only votes that count."""
+    """Decides which votes are granted and when this node may campaign.
 
-    def __init__(self, context: Context, founding: FirstElection) -> None:
+    It postpones the engine's election until a pre-vote is won, and passes it only valid votes.
+    """
+
+    def __init__(self, context: Context, first_election: FirstElection) -> None:
         self._context = context
-        self._founding = founding
+        self._first_election = first_election
         self._leader_contact_s = float("-inf")
         self._pre_votes: set[str] = set()
         self._pre_term = 0
         self._pre_vote_won = False
-        self._yielded = False  # to a voter with a higher priority, since the last message of a leader
+        self._deferred = False  # to a voter with a higher priority, since the last message of a leader
         self._transfer_term = 0
         self._votes: set[str] = set()
         self._votes_term = 0
@@ -90,32 +90,32 @@ class Elections:
     # -- campaigning
 
     def on_leader_message(self) -> None:
-        """A message of the present term's leader arrived: any pre-vote of ours is pointless (R7, R8)."""
+        """Record contact with the current leader, and abandon any pre-vote (R7, R8)."""
         self._leader_contact_s = self._context.now_s
         self._pre_votes.clear()
-        self._pre_vote_won = self._yielded = False
+        self._pre_vote_won = self._deferred = False
 
     def leader_lost(self) -> None:
-        """The leader's process closed its connection: do not wait for its silence to last a whole timeout."""
+        """The leader closed its connection: campaign soon, without waiting for the election timeout."""
         self._leader_contact_s = float("-inf")
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
-    def founded(self) -> None:
+    def on_founders_connected(self) -> None:
         """All first members of a new cluster are connected (M6): the election need not wait for a timeout."""
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
-    def campaign_at_once(self) -> None:
-        """The leader hands over (dissertation 3.10): no pre-vote, and the vote requests say that it is a transfer."""
+    def campaign_for_transfer(self) -> None:
+        """Campaign at the leader's request (dissertation 3.10): at once, without a pre-vote."""
         if self._context.name in self._context.voters:
             self._transfer_term = self._context.core.term + 1
-            self._context.core.call_election()
+            self._context.core.expire_election_timeout()
             self._context.core.tick()  # now: an append later in the same step would postpone the election
 
-    def wished_by_leader(self, term: int) -> bool:
+    def is_transfer_election(self, term: int) -> bool:
         """Whether the election in `term` is one that the leader requested."""
         return term == self._transfer_term
 
-    def hold_deadline(self) -> None:
+    def run_pre_vote_if_due(self) -> None:
         """When the election deadline passes, start a pre-vote; the engine campaigns only once that is won (R8)."""
         context = self._context
         core = context.core
@@ -129,7 +129,7 @@ class Elections:
         former = core.leader
         core.postpone_election()
         core.forget_leader()
-        if context.name not in context.voters or self._founding.waits or self._yields(former):
+        if context.name not in context.voters or self._first_election.waits or self._defers_to_priority(former):
             return
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1
@@ -139,14 +139,14 @@ class Elections:
             if peer != context.name:
                 context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
 
-    def _yields(self, former_leader: str | None) -> bool:
+    def _defers_to_priority(self, former_leader: str | None) -> bool:
         """Whether to let one timeout pass, so that a connected voter with a higher priority campaigns first."""
-        if self._yielded:
+        if self._deferred:
             return False
         context = self._context
         rivals = (name for name in context.voters if name not in (context.name, former_leader))
-        self._yielded = any(context.priority_of(name) > context.settings.priority for name in rivals)
-        return self._yielded
+        self._deferred = any(context.priority_of(name) > context.settings.priority for name in rivals)
+        return self._deferred
 
     # -- messages
 
@@ -158,7 +158,7 @@ class Elections:
         """
         context = self._context
         core = context.core
-        heeds = rules.heeds_vote_request(
+        considered = rules.considers_vote_request(
             transfer=message.transfer,
             leads=core.role == LEADER,
             since_leader_s=context.now_s - self._leader_contact_s,
@@ -166,7 +166,7 @@ class Elections:
         )
         # The candidate counts the response only if this node votes in its configuration. So a learner responds too: it
         # may have been promoted by an entry that it has not received yet, and then its vote is needed.
-        if not heeds:
+        if not considered:
             context.drop()
             context.trace("vote_ignored", term=message.term, of=peer, pre=message.pre)
             return
@@ -178,7 +178,7 @@ class Elections:
                 context.hold(peer, VoteReply(core.term, granted=False, pre=True))
         elif message.term < core.term:
             context.hold(peer, VoteReply(core.term, granted=False, pre=False))
-        elif rules.grants_again(core.term, core.voted_for, peer, message.term):
+        elif rules.repeats_vote(core.term, core.voted_for, peer, message.term):
             context.hold(peer, VoteReply(core.term, granted=True, pre=False))
         else:
             core.deliver(
@@ -192,7 +192,7 @@ class Elections:
             )
 
     def vote_reply(self, peer: str, message: VoteReply) -> None:
-        """R5: a response counts once, from a voter, and only for the current round."""
+        """Count a vote or pre-vote: once for each voter, and only for the current round (R5)."""
         context = self._context
         core = context.core
         if not message.granted:
@@ -206,7 +206,7 @@ class Elections:
                 if rules.is_majority(self._pre_votes, context.voters):
                     self._pre_votes.clear()
                     self._pre_vote_won = True
-                    core.call_election()
+                    core.expire_election_timeout()
             return
         if core.role != CANDIDATE or message.term != core.term or peer not in context.voters:
             context.drop()

@@ -30,7 +30,7 @@ class Diverged(Exception):
     """This node's committed log differs from the cluster's (R12), so it must stop serving requests."""
 
 
-def _readable(command: bytes) -> bool:
+def _is_valid_command(command: bytes) -> bool:
     """Whether a received entry is well formed and of one of our kinds, not one of the library's pickled kinds."""
     if command[:1] == b"" or command[0] not in KINDS:
         return False
@@ -42,11 +42,11 @@ def _readable(command: bytes) -> bool:
     return True
 
 
-def _well_formed(message: Append) -> bool:
+def _is_well_formed(message: Append) -> bool:
     """Whether the entries are readable, and their terms neither fall nor exceed the leader's."""
     before = message.prev_term
     for term, command in message.entries:
-        if not before <= term <= message.term or not _readable(command):
+        if not before <= term <= message.term or not _is_valid_command(command):
             return False
         before = term
     return before <= message.term
@@ -67,14 +67,14 @@ class Follower:
         self._reconfigure = reconfigure
         self._install = install
         self._incoming: IncomingSnapshot | None = None
-        self._incoming_of: tuple[int, int, int] = (0, 0, 0)
+        self._incoming_id: tuple[int, int, int] = (0, 0, 0)
         self._received = 0
-        self._agreed_term = self._replaced_term = -1
+        self._verified_term = self._replaced_term = -1
         self._keepalive_from_s = float("-inf")  # when the next may be answered
         self.sync_commit = False
-        self.freshness = StalenessTracker()
+        self.staleness = StalenessTracker()
 
-    def _leader_speaks(self, peer: str, term: int) -> bool:
+    def _is_current_term(self, peer: str, term: int) -> bool:
         """False if a leader's message has a stale term (R9). Raises EngineFault if this node leads the same term."""
         core = self._context.core
         if term < core.term:
@@ -84,25 +84,25 @@ class Follower:
         return True
 
     @property
-    def agrees(self) -> bool:
+    def log_verified(self) -> bool:
         """Whether the current leader's log is known to contain every entry committed here (R12).
 
         Also true while its snapshot is replacing them, before any newer state is served. That transfer may abort, so
         appends are still compared with the local log.
         """
-        return self._context.core.term in (self._agreed_term, self._replaced_term)
+        return self._context.core.term in (self._verified_term, self._replaced_term)
 
-    def _compare(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
+    def _check_divergence(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
         """Compare a part of the leader's log with the entries committed here (R12). Raises Diverged."""
         core, log = self._context.core, self._context.journal.entries
-        at = rules.contradiction(log, core.commit_index, index, term, entries)
+        at = rules.find_divergence(log, core.commit_index, index, term, entries)
         if at is not None:
             raise Diverged(
                 f"the log of the leader {peer} differs at index {at} from what {self._context.name} has committed, "
                 f"up to index {core.commit_index}"
             )
 
-    def is_usual(self, inbox: list[tuple[str, Message]]) -> bool:
+    def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
         """Whether a lean step (kvstore.raft.node) can handle `inbox`.
 
         That requires that no election is due, and that `inbox` holds only ReadIndex rounds and client entries that
@@ -113,7 +113,7 @@ class Follower:
             return False
         _, last, last_term = self._context.journal.entries[-1]
         term, leader = core.term, core.leader
-        if self._agreed_term != term or last_term != term:
+        if self._verified_term != term or last_term != term:
             return False
         for peer, message in inbox:
             if peer != leader:
@@ -130,35 +130,35 @@ class Follower:
         return True
 
     def read_round(self, peer: str, message: ReadRound) -> None:
-        """R11: confirm the leader, if this node still follows it."""
+        """Confirm a ReadIndex round (R11) if this node still follows `peer`, or handle its keepalive."""
         if message.round == KEEPALIVE:
             self._keepalive(peer, message.term)
         elif self._context.core.follows(peer, message.term):
             self._context.send(peer, ReadRoundReply(message.term, message.round))
 
     def _keepalive(self, peer: str, term: int) -> None:
-        """R15: data of the leader is arriving. Postpone the election, and respond as often as to heartbeats."""
+        """Bulk data from the leader is arriving (R15): postpone the election, and reply once per heartbeat interval."""
         context = self._context
-        if term != context.core.term or not self._leader_speaks(peer, term):
+        if term != context.core.term or not self._is_current_term(peer, term):
             return
-        self._contact(peer, term)
+        self._record_contact(peer, term)
         if context.now_s >= self._keepalive_from_s:
             self._keepalive_from_s = context.now_s + context.settings.heartbeat_s
             context.send(peer, ReadRoundReply(term, KEEPALIVE))
 
     def append(self, peer: str, message: Append) -> None:
-        """AppendEntries: normalised before the engine sees it; the reply is the gate's, not the engine's."""
+        """Handle AppendEntries. The engine sees it only after `rules.normalise_append`; the reply is built here."""
         context = self._context
         core, journal = context.core, context.journal
-        if not self._leader_speaks(peer, message.term):
+        if not self._is_current_term(peer, message.term):
             context.hold(peer, AppendReply(core.term, NO_MESSAGE, False, 0, 0, 0, 0))
             return
-        if not _well_formed(message):
+        if not _is_well_formed(message):
             context.drop()
             return
-        agreed = self._agreed_term == message.term
-        if not agreed:
-            self._compare(peer, message.prev_index, message.prev_term, message.entries)
+        verified = self._verified_term == message.term
+        if not verified:
+            self._check_divergence(peer, message.prev_index, message.prev_term, message.entries)
         fit = rules.normalise_append(
             journal.entries,
             core.commit_index,
@@ -169,21 +169,21 @@ class Follower:
         )
         if (
             isinstance(fit, rules.Accept)
-            and not agreed
+            and not verified
             and message.prev_index + len(message.entries) < core.commit_index
         ):
             _, *known = journal.entries[core.commit_index - journal.entries[0][1]]
             fit = rules.Reject(*known)  # it fits, but does not reach the commit index: request the rest
         if isinstance(fit, rules.Reject):
-            self._contact(peer, message.term)
+            self._record_contact(peer, message.term)
             self._reply(peer, message, success=False, index=fit.hint_index, hint_term=fit.hint_term)
             return
-        self._agreed_term = message.term
-        if not self._takes(fit.entries, message.reserve):
-            self._contact(peer, message.term)
+        self._verified_term = message.term
+        if not self._has_room_for(fit.entries, message.reserve):
+            self._record_contact(peer, message.term)
             self._reply(peer, message, success=True, index=fit.prev_index)
             return
-        if agreed and fit.prev_index == journal.entries[-1][1] and core.follows(peer, message.term):
+        if verified and fit.prev_index == journal.entries[-1][1] and core.follows(peer, message.term):
             core.extend(fit.entries, fit.commit)
         else:
             self._replace_tail(peer, message.term, fit)
@@ -191,7 +191,7 @@ class Follower:
             self._reconfigure()  # a configuration takes effect when appended or truncated (M1)
         self._on_leader_message()
         self.sync_commit = self.sync_commit or message.sync_commit
-        self._note_freshness(message)
+        self._record_freshness(message)
         self._reply(peer, message, success=True, index=fit.matched)
 
     def _reply(self, peer: str, message: Append, *, success: bool, index: int, hint_term: int = 0) -> None:
@@ -215,15 +215,15 @@ class Follower:
         if not self._context.engine_accepted:
             raise EngineFault(f"the engine refused an append that fits, from index {fit.prev_index} on")
 
-    def _note_freshness(self, message: Append) -> None:
+    def _record_freshness(self, message: Append) -> None:
         made_s = self._context.tokens.seconds(message.echo, self._context.now_s)
         if made_s is not None and message.majority_age_us < UNCONFIRMED_US:
-            self.freshness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
+            self.staleness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
 
-    def _takes(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
+    def _has_room_for(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
         """Whether there is room for the entries. With `reserve`, they may use the reserve if they fit into it.
 
-        Entries that do not fit would stall this node. No-ops and configurations may also use the reserve's kept part:
+        Entries that do not fit would stall this node. No-ops and configurations may also use the election reserve:
         without them no leader could serve reads.
 
         The flags reported to the leader use the leader's own threshold, so that both sides mean the same. They never
@@ -233,7 +233,7 @@ class Follower:
         size = 0
         for command, _, _ in entries:
             size += form.ENTRY_OVERHEAD_BYTES + len(command)
-        if journal.ample(size + context.burst_bytes):
+        if journal.fits_current_segment(size + context.burst_bytes):
             context.full = context.reserve_used = False
             return True
         fits = not entries or journal.room(size)
@@ -245,52 +245,52 @@ class Follower:
         context.reserve_used = context.reserve_used or not fits
         return fits
 
-    def _contact(self, peer: str, term: int) -> None:
+    def _record_contact(self, peer: str, term: int) -> None:
         """Update the engine's term and election deadline with an empty append, which leaves its log unchanged."""
         self._context.core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": 0})
         self._on_leader_message()
 
     def snapshot_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        """InstallSnapshot. One at or below the commit index is not needed: it would move this node backwards."""
+        """Handle a chunk of InstallSnapshot. A snapshot at or below the commit index is only acknowledged."""
         context = self._context
         core = context.core
         if message.offset + len(message.data) > message.size:
             context.drop()
             return
-        if not self._leader_speaks(peer, message.term):
+        if not self._is_current_term(peer, message.term):
             context.hold(peer, SnapshotReply(core.term, NO_MESSAGE, 0, 0, done=False))
             return
-        self._contact(peer, message.term)
-        self._compare(peer, message.index, message.index_term)
+        self._record_contact(peer, message.term)
+        self._check_divergence(peer, message.index, message.index_term)
         if message.index <= core.commit_index:
-            self.abandon()
+            self.abort_snapshot()
             context.hold(peer, SnapshotReply(core.term, message.seq, message.index, message.size, done=True))
             return
         self._replaced_term = message.term
-        of = (message.index, message.index_term, message.size)
+        snapshot_id = (message.index, message.index_term, message.size)
         done, room = False, True
         try:
-            if self._incoming is None or self._incoming_of != of:
-                self.abandon()
-                self._incoming, self._incoming_of = context.snapshots.incoming(*of), of
+            if self._incoming is None or self._incoming_id != snapshot_id:
+                self.abort_snapshot()
+                self._incoming, self._incoming_id = context.snapshots.incoming(*snapshot_id), snapshot_id
             if message.offset == self._received:
-                done = self._take_chunk(self._incoming, message)
+                done = self._write_chunk(self._incoming, message)
         except StorageFull:
             # Report it instead of stalling, which would also delay the step's other held messages.
-            self.abandon()
+            self.abort_snapshot()
             room = False
         context.hold(peer, SnapshotReply(core.term, message.seq, message.index, self._received, done=done, room=room))
 
-    def _take_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
+    def _write_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
         """Write the next chunk. True once the snapshot is complete and installed."""
         incoming.write(message.offset, message.data)
         self._received += len(message.data)
         if self._received < message.size:
             return False
         self._incoming = None
-        return self._complete(incoming)
+        return self._install_received(incoming)
 
-    def _complete(self, incoming: IncomingSnapshot) -> bool:
+    def _install_received(self, incoming: IncomingSnapshot) -> bool:
         """Verify and install; a snapshot that was damaged on its way is discarded and requested again."""
         try:
             info = incoming.commit()
@@ -298,11 +298,11 @@ class Follower:
             self._received = 0
             self._context.drop()
             return False
-        self._agreed_term = self._replaced_term
+        self._verified_term = self._replaced_term
         self._install(info)
         return True
 
-    def abandon(self) -> None:
+    def abort_snapshot(self) -> None:
         """Discard a partially received snapshot."""
         if self._incoming is not None:
             self._incoming.abort()

@@ -19,7 +19,7 @@ AllDone = Callable[[KvError | None], None]
 
 
 class Loop(Protocol):
-    """What a member needs of an event loop; asyncio's has it, a simulator's too."""
+    """The part of an event loop that a member uses; asyncio and the simulator both provide it."""
 
     def call_soon(self, callback: Callable[[], None]) -> Any:
         """Run after the present callback."""
@@ -53,7 +53,7 @@ class Host(Protocol):
         """Role, term or known leader changed."""
 
     def call(self, peer: str, message: Call | Return) -> None:
-        """A message of a peer's service layer."""
+        """Handle a call or response from a peer's service layer."""
 
     def peer_gone(self, peer: str) -> None:
         """A connection from or to `peer` ended: responses in flight may never arrive."""
@@ -63,14 +63,14 @@ class Host(Protocol):
 
 
 class Objection(NamedTuple):
-    """Why a membership change cannot begin; `passes` is true if the obstacle is temporary."""
+    """Why a membership change cannot begin, and whether the obstacle is `temporary`."""
 
     text: str
-    passes: bool
+    temporary: bool
 
 
 class Status(NamedTuple):
-    """A moment's view of the engine. `match` and `applied` are empty unless this node leads."""
+    """A snapshot of the engine's role and indices. `match` and `applied` are empty unless this node leads."""
 
     role: str
     leader: str | None
@@ -83,8 +83,10 @@ class Status(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """What a follower that catches up still needs: the rest of a snapshot (0 of 0 bytes without one), then `log_bytes`.
-    `snapshots_installed`: since it was last up to date. If it gets another, it does not keep up with the writes.
+    """The data that a lagging follower still needs: the rest of a snapshot (0 bytes if none), then `log_bytes` of log.
+
+    `snapshots_installed` counts since it was last up to date; a second one means that it cannot keep up with the
+    writes.
     """
 
     snapshot_bytes: int
@@ -115,7 +117,7 @@ class Engine(Protocol):
         """Highest index applied."""
 
     @property
-    def founds(self) -> bool:
+    def is_founder(self) -> bool:
         """Whether this process started with an empty directory, like all other initial members."""
 
     @property
@@ -138,10 +140,10 @@ class Engine(Protocol):
         """If this node leads, send the commit index to `peer`, or to every follower, before the next entries."""
 
     def staleness_s(self) -> float:
-        """How old the applied state may be at most; infinity if that is not known."""
+        """An upper bound on the staleness of the applied state, in seconds; infinity if unknown."""
 
-    def when_fresh(self, than_s: float, done: Callable[[], None]) -> None:
-        """Call `done` when the applied state is at most `than_s` old."""
+    def when_fresh(self, staleness_s_max: float, done: Callable[[], None]) -> None:
+        """Call `done` when the applied state is at most `staleness_s_max` old."""
 
     def cancel_when_fresh(self, done: Callable[[], None]) -> None:
         """Cancel a call of `when_fresh`."""
@@ -164,16 +166,16 @@ class Engine(Protocol):
     def unreachable(self) -> list[str]:
         """Voters without a connection, or (on the leader) silent for an election timeout."""
 
-    def answers(self, name: str, since_s: float = float("-inf")) -> bool:
+    def is_responsive(self, name: str, since_s: float = float("-inf")) -> bool:
         """Whether this leader is connected to `name` and has had a response from it within an election timeout.
 
         The request must have been sent after `since_s`, during this leadership, and while `name` was a member.
         """
 
     def probe(self) -> float:
-        """Send every follower a heartbeat now. Returns the `since_s` for `answers` that excludes earlier ones."""
+        """Send every follower a heartbeat now. Returns the `since_s` for `is_responsive` that excludes earlier ones."""
 
-    def heard_within(self, name: str, seconds: float) -> bool:
+    def has_contact_within(self, name: str, seconds: float) -> bool:
         """Whether this node leads, and has received at least a keepalive of its follower `name` within `seconds`."""
 
     def backlogs(self) -> dict[str, Backlog]:
@@ -183,7 +185,7 @@ class Engine(Protocol):
         """The handshake of the present outgoing connection to `name`, or None while there is none."""
 
     def refusal(self, name: str) -> str | None:
-        """Why there is no connection to `name` although its process runs: one side refuses the other."""
+        """Why the handshake with `name` was rejected by either side, or None."""
 
     def send(self, peer: str, message: Call | Return) -> bool:
-        """A message to another service layer; False if there is no connection."""
+        """Send a call or response to a peer's service layer. False if there is no connection."""

@@ -1,6 +1,6 @@
 """When and where the journal is synced.
 
-The journal is synced either inline in the step or in the background. A leader syncs entries in the background because
+It is synced either inline in the step or in the background. A leader syncs entries in the background because
 its followers write at the same time. On a slow disk a follower does too, so that it keeps responding to heartbeats
 and reads; on a fast one, handing the sync to a thread would cost more than it saves.
 """
@@ -16,8 +16,10 @@ from kvstore.util.clock import Clock
 
 
 class JournalSync:
-    """`took` receives the duration of each sync in seconds; `synced` is called when one that may let this member commit
-    or acknowledge entries has ended, or has failed.
+    """Syncs the journal inline or in the background.
+
+    `on_duration` receives the seconds that each sync took. `synced` is called after a background sync, and after a sync
+    that lets a lone voter commit.
     """
 
     def __init__(
@@ -25,29 +27,29 @@ class JournalSync:
         context: Context,
         clock: Clock,
         executor: DiskExecutor,
-        took: Callable[[float], None],
+        on_duration: Callable[[float], None],
         synced: Callable[[], None],
     ) -> None:
         self._context = context
         self._clock = clock
         self._executor = executor
-        self._took = took
+        self._on_duration = on_duration
         self._synced = synced
 
-    def sync(self, lead: Leadership | None, *, commit_too: bool, waited_for: bool) -> None:
+    def sync(self, lead: Leadership | None, *, commit_too: bool, blocking: bool) -> None:
         """Sync the buffered records, or start a background sync.
 
-        `commit_too`: sync even if only the commit index has changed. `waited_for`: be durable on return. Raises
+        `commit_too`: sync even if only the commit index has changed. `blocking`: be durable on return. Raises
         StorageFull, and JournalFailed, also for an earlier background sync.
         """
         journal = self._context.journal
         if journal.failed:
             journal.check()
         force = commit_too and journal.commit_index > journal.durable_commit
-        if not waited_for and self._may_sync_in_background(lead, force):
+        if not blocking and self._may_sync_in_background(lead, force):
             if (journal.dirty or force) and not journal.background_sync:
                 began = self._clock.monotonic()
-                journal.sync_in_background(self._executor, partial(self._ended, began))
+                journal.sync_in_background(self._executor, partial(self._on_background_sync_done, began))
                 self._context.disk.syncing_since_s = began
         elif journal.dirty or force or journal.background_sync:
             began = self._clock.monotonic()
@@ -66,13 +68,13 @@ class JournalSync:
             return bool(lead.peers) and not context.held and (context.disk.slow or not force)
         return context.disk.slow and all(type(message) is AppendReply for _, _, message in context.held)
 
-    def _ended(self, began: float) -> None:
+    def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None
         self._measure(began)
-        self._context.acknowledge_rest()
+        self._context.acknowledge_synced()
         self._synced()
 
     def _measure(self, began: float) -> None:
         ended = self._clock.monotonic()
         self._context.disk.observe(began, ended)
-        self._took(ended - began)
+        self._on_duration(ended - began)

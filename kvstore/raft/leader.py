@@ -14,7 +14,7 @@ from kvstore.errors import NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import AllDone, Backlog, ReadDone
-from kvstore.raft.progress import Progress, SnapshotSending
+from kvstore.raft.progress import Progress, SnapshotTransfer
 from kvstore.raft.reads import ReadRounds
 from kvstore.raft.staleness import UNCONFIRMED_US
 from kvstore.transport.messages import (
@@ -46,8 +46,8 @@ _confirmed_s = attrgetter("confirmed_s")
 class Leadership:
     """The leader's side of replication in one term.
 
-    `progress` covers all other members, learners too; `peers` names those that vote. `everywhere` holds the (index,
-    callback) of each write that waits for all voters (level ALL).
+    `progress` covers all other members, learners too; `peers` names those that vote. `level_all_waiters` holds the
+    (index, callback) of each write that waits for all voters (level ALL).
     """
 
     def __init__(self, context: Context) -> None:
@@ -57,30 +57,30 @@ class Leadership:
         self.peers: list[str] = []
         self._followers: list[tuple[str, Progress]] = []  # the items of `progress`
         self._voters: list[Progress] = []  # excluding this node
-        self._votes = False
+        self._is_voter = False
         self._voters_total = 0
         # Replication starts at this leader's own first entry.
-        self._meet_members(context.last[1])
+        self._track_members(context.last[1])
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
         self._seq = 0
-        self.everywhere: list[tuple[int, AllDone]] = []
+        self.level_all_waiters: list[tuple[int, AllDone]] = []
         self._sent_commit = 0
         self._last_index = context.last[1]
         self._appended_s = -_NEVER
-        self._busy = False
+        self._appending_often = False
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
         self._majority_age_us = UNCONFIRMED_US
         self._frees_room = False
 
     def end(self) -> None:
-        """End the leadership and fail the waiting reads and level ALL callbacks, which have applied nothing."""
+        """End the leadership: close snapshot transfers, and fail the waiting reads and level ALL callbacks."""
         for progress in self.progress.values():
             progress.drop_snapshot()
         for read_done in self.reads.abort():
             read_done(0, NoLeader("the node that was to confirm the read is no longer the leader", read=True))
-        waiting, self.everywhere = self.everywhere, []
+        waiting, self.level_all_waiters = self.level_all_waiters, []
         for _, all_done in waiting:
             all_done(NoLeader("the leader changed"))
 
@@ -92,10 +92,10 @@ class Leadership:
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         return True
 
-    def is_usual(self, inbox: list[tuple[str, Message]]) -> bool:
+    def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
         """Whether a lean step (kvstore.raft.node) can handle `inbox` in the current state."""
         now_s = self._context.now_s
-        if self.everywhere or now_s > self.heartbeat_at or now_s >= self._majority_until_s:
+        if self.level_all_waiters or now_s > self.heartbeat_at or now_s >= self._majority_until_s:
             return False
         for _, progress in self._followers:
             if not progress.room or progress.snapshot is not None:
@@ -114,9 +114,9 @@ class Leadership:
         """A configuration took effect: start replicating to new members, and stop for removed ones."""
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
-        self._meet_members(self._context.last[1] + 1)
+        self._track_members(self._context.last[1] + 1)
 
-    def _meet_members(self, next_index: int) -> None:
+    def _track_members(self, next_index: int) -> None:
         context = self._context
         for name in context.others:
             if name not in self.progress:
@@ -124,7 +124,7 @@ class Leadership:
         self._followers = list(self.progress.items())
         self.peers = [name for name in context.voters if name != context.name]
         self._voters = [self.progress[name] for name in self.peers]
-        self._votes = context.name in context.voters
+        self._is_voter = context.name in context.voters
         self._voters_total = len(context.voters)
 
     # -- connections
@@ -146,14 +146,14 @@ class Leadership:
 
     def lag_s(self, peer: str) -> float:
         """Seconds since `peer` last answered."""
-        return self._context.now_s - self.progress[peer].contact_s
+        return self._context.now_s - self.progress[peer].last_reply_s
 
     def silence_s(self, peer: str) -> float:
         """Seconds since any message showed that `peer` follows this leader, less the leader's own stalls."""
         return self._context.now_s - self.progress[peer].silent_since_s
 
-    def has_answered(self, peer: str, since_s: float) -> bool:
-        """Whether `peer` has answered an append that was sent after `since_s`, and since it is a member."""
+    def has_replied_since(self, peer: str, since_s: float) -> bool:
+        """Whether `peer` has replied to an append that was sent after `since_s`, and during its current membership."""
         progress = self.progress.get(peer)
         return progress is not None and progress.confirmed_s > since_s
 
@@ -169,31 +169,33 @@ class Leadership:
         return self._majority_s(map(_confirmed_s, self._voters))
 
     def _majority_s(self, others_s: Iterable[float]) -> float:
-        """The latest time that a majority of the voters has reached: the others at `others_s`, this node now."""
-        times_s = [self._context.now_s, *others_s] if self._votes else [*others_s]
+        """The latest time by which a majority was in contact: the others at `others_s`, this node now."""
+        times_s = [self._context.now_s, *others_s] if self._is_voter else [*others_s]
         return rules.majority_time(times_s, self._voters_total)
 
     def has_majority(self) -> bool:
-        """R10: whether a majority was heard within an election timeout. Call it before `heartbeat_due`: the time by
-        which a heartbeat is late is this node's own stall, in which followers had nothing to respond to (R14).
+        """Check-quorum (R10): whether a majority has been in contact within an election timeout.
+
+        Call it before `heartbeat_due`: a late heartbeat is this node's own stall, which must not count as the
+        followers' silence (R14).
         """
         context = self._context
         if (late_s := context.now_s - self.heartbeat_at) > context.settings.heartbeat_s:
             for _, progress in self._followers:
-                progress.excused_s = min(progress.silent_since_s + late_s, context.now_s)
+                progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
         self._majority_until_s = self._majority_s(map(_silent_since_s, self._voters)) + context.election_s_min
         return self._context.now_s < self._majority_until_s
 
     @property
     def storage_full(self) -> bool:
         """Whether fewer than a majority of the voters have room for more entries."""
-        able: int = sum(map(_room, self._voters)) + (self._votes and not self._context.full)
+        able: int = sum(map(_room, self._voters)) + (self._is_voter and not self._context.full)
         return 2 * able <= self._voters_total
 
     @property
     def reserve_used(self) -> bool:
         """Whether fewer than a majority of the voters have room for deletes in their reserve."""
-        able: int = sum(map(_reserve, self._voters)) + (self._votes and not self._context.reserve_used)
+        able: int = sum(map(_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
         return 2 * able <= self._voters_total
 
     def holders(self, index: int) -> int:
@@ -207,9 +209,10 @@ class Leadership:
     # -- followers that catch up
 
     def needed_index(self, bytes_max: int) -> int | None:
-        """The lowest index after which a live follower needs the log, of those that need at most `bytes_max` of it.
+        """The lowest index after which a live follower still needs the log; None if no follower does.
 
-        A follower is silent while it loads a snapshot, so it gets more time than an election timeout.
+        Followers that need more than `bytes_max` of log are ignored. A follower is silent while it loads a snapshot, so
+        it counts as live for longer than an election timeout.
         """
         context, journal = self._context, self._context.journal
         needed = []
@@ -223,7 +226,7 @@ class Leadership:
         return min(needed, default=None)
 
     def backlogs(self) -> dict[str, Backlog]:
-        """The connected followers that get a snapshot, or are further behind than the tail of the log that is kept."""
+        """The backlog of each connected follower that receives a snapshot or lags by more than `log_keep_bytes`."""
         context, backlogs = self._context, {}
         for peer, progress in self._followers:
             if (sending := progress.snapshot) is not None:
@@ -231,12 +234,12 @@ class Leadership:
                 backlogs[peer] = Backlog(
                     sending.info.size, sending.acknowledged, log_bytes, progress.snapshots_installed
                 )
-            elif progress.match and context.transport.peer(peer) is not None and not self._is_current(progress):
+            elif progress.match and context.transport.peer(peer) is not None and not self._is_caught_up(progress):
                 log_bytes = context.journal.bytes_since(progress.match)
                 backlogs[peer] = Backlog(0, 0, log_bytes, progress.snapshots_installed)
         return backlogs
 
-    def _is_current(self, progress: Progress) -> bool:
+    def _is_caught_up(self, progress: Progress) -> bool:
         context, journal = self._context, self._context.journal
         committed_bytes = journal.bytes_since(progress.match) - journal.bytes_since(context.core.commit_index)
         return progress.match >= journal.entries[0][1] and committed_bytes <= context.settings.log_keep_bytes
@@ -247,13 +250,13 @@ class Leadership:
         """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
         core, journal = self._context.core, self._context.journal
         others = map(_match, self._voters)
-        held = [journal.durable_index, *others] if self._votes else [*others]
+        held = [journal.durable_index, *others] if self._is_voter else [*others]
         index = rules.committed(journal.entries, core.commit_index, self.term, held)
         if index > core.commit_index:
             core.commit_index = index
             journal.set_commit(index)
 
-    def lacks_own_copy(self) -> bool:
+    def sync_could_commit(self) -> bool:
         """Whether syncing this node's log could advance the commit index."""
         commit = self._context.core.commit_index
         for progress in self._voters:
@@ -268,11 +271,11 @@ class Leadership:
         context, now_s = self._context, self._context.now_s
         commit, last = context.core.commit_index, context.journal.entries[-1][1]
         if last > self._last_index:
-            self._busy = now_s - self._appended_s < COMMIT_DELAY_S_MAX
+            self._appending_often = now_s - self._appended_s < COMMIT_DELAY_S_MAX
             self._last_index, self._appended_s = last, now_s
         unsent = commit > self._sent_commit
-        notify = self.send_commit_at < now_s or (unsent and not self._busy)
-        due = due or ((notify or unsent) and bool(self.everywhere))
+        notify = self.send_commit_at < now_s or (unsent and not self._appending_often)
+        due = due or ((notify or unsent) and bool(self.level_all_waiters))
         if due or notify:
             self._sent_commit, self.send_commit_at = commit, _NEVER
         elif unsent and self.send_commit_at == _NEVER:
@@ -281,7 +284,7 @@ class Leadership:
         for peer, progress in self._followers:
             if progress.next > last and not due and progress.snapshot is None:
                 if notify:
-                    self._send_notice(peer)
+                    self._send_commit_notice(peer)
                 continue
             if context.transport.peer(peer) is None:
                 continue
@@ -289,13 +292,13 @@ class Leadership:
                 begun, age_s = True, now_s - self.confirmed_s()
                 self._majority_age_us = int(age_s * 1e6) + 1 if age_s < 1e6 else UNCONFIRMED_US
                 self._frees_room = self.storage_full
-            served += self._serve(peer, progress, due)
+            served += self._replicate_to(peer, progress, due)
         # Entries do the work of a heartbeat, except that they repeat no read round and no request of level ALL.
-        if served and served == len(self._followers) and not (self.reads.in_round or self.everywhere):
+        if served and served == len(self._followers) and not (self.reads.in_round or self.level_all_waiters):
             self.heartbeat_at = now_s + context.settings.heartbeat_s
 
-    def _serve(self, peer: str, progress: Progress, due: bool) -> bool:
-        """Returns whether entries were sent."""
+    def _replicate_to(self, peer: str, progress: Progress, due: bool) -> bool:
+        """Send `peer` entries, snapshot chunks or a heartbeat. Returns whether entries were sent."""
         sent = False
         if progress.snapshot is None and progress.next <= self._context.journal.entries[0][1]:
             self._begin_snapshot(peer, progress)
@@ -308,15 +311,15 @@ class Leadership:
         return sent
 
     def send_commit(self, peer: str | None) -> bool:
-        """A client waits for the commit index at `peer`, or at any follower. Returns whether that takes a step."""
+        """Send the commit index to `peer` now, or with None to all followers. True if that needs a step."""
         if peer is not None:
-            self._send_notice(peer)
+            self._send_commit_notice(peer)
         elif self._context.core.commit_index > self._sent_commit:
             self.send_commit_at = 0.0
             return True
         return False
 
-    def _send_notice(self, peer: str) -> None:
+    def _send_commit_notice(self, peer: str) -> None:
         """Send `peer` the commit index now, unless it was sent already. A commit notice needs no reply: if it is lost
         or rejected, the next append carries the index.
         """
@@ -363,7 +366,7 @@ class Leadership:
         first = log[0][1]
         prev = progress.next - 1 if progress.next > first else first
         self._seq += 1
-        progress.sends(self._seq, context.now_s, len(entries), size)
+        progress.on_sent(self._seq, context.now_s, len(entries), size)
         progress.commit_sent = context.core.commit_index
         context.transport.send(
             peer,
@@ -373,7 +376,7 @@ class Leadership:
                 prev,
                 log[prev - first][2],
                 context.core.commit_index,
-                bool(self.everywhere),
+                bool(self.level_all_waiters),
                 self._frees_room,
                 entries,
                 progress.clock,
@@ -382,14 +385,14 @@ class Leadership:
         )
 
     def _begin_snapshot(self, peer: str, progress: Progress) -> None:
-        if self._context.now_s < progress.snapshot_from_s:
+        if self._context.now_s < progress.snapshot_retry_at_s:
             return
         opened = self._context.snapshots.open_latest()
         if opened is not None:
-            progress.snapshot = SnapshotSending(*opened)
+            progress.snapshot = SnapshotTransfer(*opened)
             self._context.trace("snapshot_sending", to=peer, index=opened[0].index, bytes=opened[0].size)
 
-    def _send_chunks(self, peer: str, sending: SnapshotSending) -> None:
+    def _send_chunks(self, peer: str, sending: SnapshotTransfer) -> None:
         info = sending.info
         while (chunk := sending.next_chunk()) is not None:
             self._seq += 1
@@ -398,7 +401,7 @@ class Leadership:
                 peer, SnapshotChunk(self.term, self._seq, info.index, info.term, chunk[0], info.size, chunk[1])
             )
 
-    # -- answers
+    # -- replies
 
     def append_reply(self, peer: str, message: AppendReply) -> None:
         """Handle an append reply, which is of this term (R4). A success never moves the next index back."""
@@ -407,24 +410,24 @@ class Leadership:
         if progress is None or message.seq == NO_MESSAGE or message.index > log[-1][1]:
             self._context.drop()
             return
-        progress.answered(message, self._context.now_s)
+        progress.on_reply(message, self._context.now_s)
         if message.success:
             if not message.room:
                 # The follower accepted nothing: resend the pipelined entries once it has room.
                 progress.restart(progress.match + 1, self._seq + 1)
             elif progress.snapshot is not None and message.index >= log[0][1]:
                 progress.drop_snapshot()
-            elif progress.snapshots_installed and self._is_current(progress):
+            elif progress.snapshots_installed and self._is_caught_up(progress):
                 progress.snapshots_installed = 0
         elif progress.snapshot is not None:
-            progress.snapshot.passed_over(message.seq)
-        elif progress.counts(message.seq):
-            if message.index < progress.held:
-                self._went_back(peer, progress, message.index)
+            progress.snapshot.resend_if_lost(message.seq)
+        elif progress.is_current_rejection(message.seq):
+            if message.index < progress.previous_match:
+                self._log_lost_entries(peer, progress, message.index)
             following = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
             progress.restart(following, self._seq + 1)
 
-    def _went_back(self, peer: str, progress: Progress, index: int) -> None:
+    def _log_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
         """Log that a follower has lost acknowledged entries, which are then sent again.
 
         A rejection below its acknowledged index means that its data directory has reverted to an earlier state.
@@ -432,12 +435,12 @@ class Leadership:
         _logger.error(
             "follower_went_back",
             member=peer,
-            acknowledged=progress.held,
+            acknowledged=progress.previous_match,
             holds=index,
             advice="Its data directory was put back from a copy, or its disk has lost what was synced. It may have "
             "forgotten votes too: with another failure, acknowledged writes can be lost.",
         )
-        progress.held = 0
+        progress.previous_match = 0
 
     def snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
         """Continue with the next chunks, or with entries once the snapshot is installed."""
@@ -445,18 +448,18 @@ class Leadership:
         if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
             self._context.drop()
             return
-        progress.heard_s = progress.contact_s = self._context.now_s
+        progress.last_message_s = progress.last_reply_s = self._context.now_s
         if not message.room:
             progress.drop_snapshot()
             self._context.trace("snapshot_refused", to=peer, index=message.index, reason="no_room")
-            progress.snapshot_from_s = self._context.now_s + limits.SNAPSHOT_RETRY_S_MIN
+            progress.snapshot_retry_at_s = self._context.now_s + limits.SNAPSHOT_RETRY_S_MIN
         elif not message.done:
-            progress.snapshot.answered(message.offset)
+            progress.snapshot.on_reply(message.offset)
         else:
             progress.drop_snapshot()
             self._context.trace("snapshot_sent", to=peer, index=message.index)
             progress.snapshots_installed += 1
-            progress.holds(message.index)
+            progress.advance_match(message.index)
             progress.restart(progress.match + 1, self._seq + 1)
 
     # -- reads
@@ -466,7 +469,7 @@ class Leadership:
         self.reads.add(done)
 
     def send_read_round(self) -> None:
-        """R11: start a round if reads wait and this leader has committed in its own term."""
+        """Start a ReadIndex round if reads wait and this leader has committed an entry of its own term (R11)."""
         core = self._context.core
         if not rules.may_read(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
             return
@@ -477,22 +480,22 @@ class Leadership:
 
     def repeat_read_round(self) -> None:
         """At a heartbeat, repeat the round: the request or a response may have been lost with a connection."""
-        number = self.reads.again()
+        number = self.reads.round_in_flight()
         if number is not None:
             for peer in self.peers:
                 self._context.send(peer, ReadRound(self.term, number))
 
     def read_reply(self, peer: str, message: ReadRoundReply) -> None:
-        """Only answers of this term arrive here. A keepalive has the number of no round, so it confirms no read."""
+        """Handle a ReadIndex reply of this term. A keepalive counts as contact, but confirms no read."""
         if (progress := self.progress.get(peer)) is not None:
-            progress.heard_s = self._context.now_s
-        self.reads.answered(peer, message.round)
+            progress.last_message_s = self._context.now_s
+        self.reads.on_reply(peer, message.round)
 
     # -- level ALL
 
     def when_all_have(self, index: int, done: AllDone) -> None:
         """Call `done` once every voter has applied `index` and made a commit index that covers it durable."""
-        self.everywhere.append((index, done))
+        self.level_all_waiters.append((index, done))
         self.send_commit_at = 0.0  # send it at once, and request that it be made durable
 
     def behind(self, index: int) -> list[str]:
@@ -509,7 +512,7 @@ class Leadership:
     @property
     def wants_commit_durable(self) -> bool:
         """Whether this leader itself must make its commit index durable now."""
-        return any(index > self._context.journal.durable_commit for index, _ in self.everywhere)
+        return any(index > self._context.journal.durable_commit for index, _ in self.level_all_waiters)
 
     def resolve(self) -> None:
         """Answer the reads and the level ALL writes whose condition is met by now."""
@@ -517,12 +520,12 @@ class Leadership:
             confirmed, index = self.reads.confirmed()
             for read_done in confirmed:
                 read_done(index, None)
-        if self.everywhere:
-            waiting, self.everywhere = self.everywhere, []
+        if self.level_all_waiters:
+            waiting, self.level_all_waiters = self.level_all_waiters, []
             met = []
             for index, all_done in waiting:
                 if self.behind(index):
-                    self.everywhere.append((index, all_done))
+                    self.level_all_waiters.append((index, all_done))
                 else:
                     met.append(all_done)
             for all_done in met:

@@ -1,4 +1,4 @@
-"""Changes of members, and the configuration in effect."""
+"""Membership changes, one at a time (dissertation 4), and the configuration that is in effect on this member."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
@@ -11,10 +11,10 @@ from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalDone
 from kvstore.raft.proposals import PendingProposals
 
-# Changes of membership, one at a time (dissertation 4): pure rules about configurations and the log.
+# The rules:
 #
 # M1  A configuration is effective as soon as it is appended, committed or not. If its entry is truncated, the one
-#     before it is effective again: it is folded anew from the log and, below the log, from the snapshot.
+#     before it is effective again: it is recomputed from the log and, below the log, from the snapshot.
 # M2  At most one voter is added or removed at a time, so that any two majorities of neighbouring configurations
 #     overlap.
 # M3  No change begins while the one before is not committed, nor before the leader has committed an entry of its term
@@ -39,7 +39,7 @@ LogEntry = tuple[bytes, int, int]
 
 
 def to_command(configuration: Configuration) -> bytes:
-    """The log entry's bytes, its kind first."""
+    """Encode `configuration` as a log entry's command."""
     packed: bytes = msgpack.packb(configuration.as_wire())
     return bytes((KIND,)) + packed
 
@@ -53,7 +53,7 @@ def from_command(command: bytes) -> Configuration:
     return Configuration.from_wire(wire)
 
 
-def folded(entries: Sequence[LogEntry], below: Configuration, up_to: int | None = None) -> Configuration:
+def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_to: int | None = None) -> Configuration:
     """The latest configuration in `entries` up to index `up_to` (default: all), else `below` (M1)."""
     for command, index, _ in reversed(entries):
         if command[0] == KIND and (up_to is None or index <= up_to):
@@ -62,27 +62,27 @@ def folded(entries: Sequence[LogEntry], below: Configuration, up_to: int | None 
 
 
 def objection(
-    present: Configuration, members: tuple[Member, ...], *, commit_index: int, may_begin: bool
+    present: Configuration, members: tuple[Member, ...], *, commit_index: int, own_term_committed: bool
 ) -> Objection | None:
     """Why the change from `present` to `members` cannot begin now, or None.
 
     A change adds or removes at most one voter (M2), and needs the previous change and an entry of the leader's term to
     be committed (M3).
     """
-    if not may_begin:
-        return Objection("the leader has not committed an entry of its own term yet", passes=True)
+    if not own_term_committed:
+        return Objection("the leader has not committed an entry of its own term yet", temporary=True)
     if present.index > commit_index:
-        return Objection("another change is under way; one at a time", passes=True)
+        return Objection("another membership change is in progress; only one at a time is allowed", temporary=True)
     voters = {member.name for member in members if member.voter}
     if not voters:
-        return Objection("a cluster needs at least one voter", passes=False)
+        return Objection("a cluster needs at least one voter", temporary=False)
     if len(voters ^ set(present.voters)) > 1:
-        return Objection("only one voter can be added or removed at a time", passes=False)
+        return Objection("only one voter can be added or removed at a time", temporary=False)
     return None
 
 
 def with_identities(present: Configuration, known: Mapping[str, str]) -> tuple[Member, ...]:
-    """M5: the members with identities filled in where they were not bound yet."""
+    """The members, with each unbound identity taken from `known` (M5)."""
     return tuple(
         member if member.identity else member._replace(identity=known.get(member.name, ""))
         for member in present.members
@@ -95,7 +95,7 @@ def with_addresses(present: Configuration, found: Mapping[str, str]) -> tuple[Me
 
 
 def with_learner(present: Configuration, name: str, peer: str) -> tuple[Member, ...]:
-    """M4: the members and a new learner."""
+    """The members plus the new member `name`, which starts as a learner (M4)."""
     return tuple(sorted([*present.members, Member(name, peer, "", False, "")]))
 
 
@@ -109,18 +109,19 @@ def without(present: Configuration, name: str) -> tuple[Member, ...]:
     return tuple(member for member in present.members if member.name != name)
 
 
-# The configuration in effect on this member, kept in step with its log (rules M1 to M3 of membership.py).
-
-
 class ActiveConfiguration:
-    """`changed` is called whenever another configuration took effect; `initial` holds below the log's first entry."""
+    """Keeps this member's configuration in step with its log.
+
+    `changed` is called whenever another configuration takes effect. `initial` applies until the log or a snapshot has
+    one.
+    """
 
     def __init__(self, context: Context, initial: Configuration, changed: Callable[[], None]) -> None:
         self._context = context
         self._initial = initial
         self._changed = changed
 
-    def take(self) -> None:
+    def apply_to_engine(self) -> None:
         """Give the engine the configuration of the journal."""
         others = [each for each in self._context.journal.configuration.members if each.name != self._context.name]
         self._context.core.set_members(
@@ -131,7 +132,7 @@ class ActiveConfiguration:
         """Make `configuration` the active one, unless it already is."""
         if configuration != self._context.journal.configuration:
             self._context.journal.set_configuration(configuration)
-            self.replaced()
+            self.on_replaced()
 
     def learn(self, configuration: Configuration) -> None:
         """Adopt the members reported to a joining node, until its log has a configuration. No vote depends on them.
@@ -141,26 +142,28 @@ class ActiveConfiguration:
         if self._context.journal.configuration.index == 0:
             self.adopt(configuration)
 
-    def replaced(self) -> None:
+    def on_replaced(self) -> None:
         """Propagate a change of the journal's configuration to the engine and the host."""
-        self.take()
+        self.apply_to_engine()
         self._changed()
 
-    def refold(self) -> None:
+    def recompute(self) -> None:
         """Recompute the configuration from the log, after one was appended or truncated (M1)."""
-        self.adopt(folded(self._context.journal.entries, self._below_log()))
+        self.adopt(latest_configuration(self._context.journal.entries, self._below_log()))
 
     def at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
-        return folded(self._context.journal.entries, self._below_log(), index)
+        return latest_configuration(self._context.journal.entries, self._below_log(), index)
 
     def change(
         self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalDone, *, leads: bool
     ) -> Objection | None:
         """Append a configuration with these members, effective at once. Returns the objection, if any (M2, M3)."""
         core, journal = self._context.core, self._context.journal
-        may_begin = leads and rules.may_read(rules.term_at(journal.entries, core.commit_index), core.term)
-        why_not = objection(journal.configuration, members, commit_index=core.commit_index, may_begin=may_begin)
+        own_term_committed = leads and rules.may_read(rules.term_at(journal.entries, core.commit_index), core.term)
+        why_not = objection(
+            journal.configuration, members, commit_index=core.commit_index, own_term_committed=own_term_committed
+        )
         if why_not is not None:
             return why_not
         index = journal.entries[-1][1] + 1

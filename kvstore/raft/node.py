@@ -21,8 +21,8 @@ A step runs on the event loop, is triggered by an event or a deadline, and is ne
 triggers it at once; proposals wait briefly, so that they share an entry.
 
 Most steps only carry client entries and take the fast path, a lean step: the same phases in the same order, without
-those that have nothing to do. `_is_usual` alone decides. A full step would make the same changes and send the same
-messages.
+those that have nothing to do. `_allows_lean_step` alone decides. A full step would make the same changes and send the
+same messages.
 """
 
 import math
@@ -47,7 +47,7 @@ from kvstore.raft.membership import ActiveConfiguration
 from kvstore.raft.proposals import PendingProposals
 from kvstore.raft.staleness import FreshnessWaiters, TokenClock
 from kvstore.raft.timer import StepTimer
-from kvstore.raft.tracing import Seen, trace_change, why_it_ends
+from kvstore.raft.tracing import RoleState, end_of_leadership_reason, trace_change
 from kvstore.raft.transfer import LeadershipTransfer, best_target
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal
@@ -61,7 +61,7 @@ _CALLS: Final = (wire.Call, wire.Return)
 
 
 class RaftNode:
-    """The engine as the service layer sees it (`interfaces.Engine`). All calls on the event loop."""
+    """The consensus engine of one member; implements `interfaces.Engine`. Call it only on the event loop."""
 
     def __init__(
         self,
@@ -89,31 +89,33 @@ class RaftNode:
         self._host = host
         self._context = context = Context(name, settings, journal, snapshots)
         context.trace = trace
-        self._founding = FirstElection(context, incomplete=settings.bootstrap_incomplete)
-        self._elections = Elections(context, self._founding)
-        self._syncing = JournalSync(context, clock, executor, synced, self._synced)
-        self._seats = ActiveConfiguration(context, initial, self._members_changed)
-        self._following = Follower(context, self._elections.on_leader_message, self._seats.refold, self._install)
+        self._first_election = FirstElection(context, incomplete=settings.bootstrap_incomplete)
+        self._elections = Elections(context, self._first_election)
+        self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
+        self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
+        self._follower = Follower(
+            context, self._elections.on_leader_message, self._configuration_tracker.recompute, self._install
+        )
         self.leadership: Leadership | None = None  # exactly while this node leads
         self._inbox: list[tuple[str, wire.Message]] = []
         self._pending = PendingProposals()
-        self._proposing = Appender(context, host, self._pending)
+        self._appender = Appender(context, host, self._pending)
         self._applier = Applier(context, clock, host, self._pending)
-        self._handover: LeadershipTransfer | None = None
+        self._transfer: LeadershipTransfer | None = None
         self._append_due = False
         self._stalled = False
         self._stall_timer: Any = None
         self._scheduled = False
         self._timer = StepTimer(context, clock, loop, self._step)
         self._stopped = False
-        self._seen: Seen = (0, 0, None)
+        self._last_role_state: RoleState = (0, 0, None)
         self.leader_changes_total = self._last_leader_term = 0
         self._reads_before = (0, 0)
         self._freshness_waiters = FreshnessWaiters()
         self._core = context.core = Core(
             name=name,
             store=journal,
-            sink=self._engine_sent,
+            sink=self._on_engine_message,
             rng=random.Random(rng.getrandbits(64)),
             heartbeat_s=settings.heartbeat_s,
             election_s_min=settings.election_s_min,
@@ -121,7 +123,7 @@ class RaftNode:
             applied_index=applied_index,
             commit_index=max(journal.commit_index, applied_index),
         )
-        self._seats.take()
+        self._configuration_tracker.apply_to_engine()
 
     # -- queries
 
@@ -141,7 +143,7 @@ class RaftNode:
 
         None on a stopped member, and until the leader's log is known to contain the entries committed here (R12).
         """
-        return self._core.leader if not self._stopped and (self.leads or self._following.agrees) else None
+        return self._core.leader if not self._stopped and (self.leads or self._follower.log_verified) else None
 
     @property
     def term(self) -> int:
@@ -155,32 +157,33 @@ class RaftNode:
 
     @property
     def has_log(self) -> bool:
-        """Whether the log holds anything that a leader has put there."""
+        """Whether the log holds any entry beyond the initial one."""
         return self._journal.entries[-1][1] > 1
 
     @property
-    def founds(self) -> bool:
-        """Whether this node began with an empty directory, like all other first members; see `FirstElection`."""
-        return self._founding.founds
+    def is_founder(self) -> bool:
+        """Whether this node began with an empty directory, like all other initial members; see `FirstElection`."""
+        return self._first_election.is_founder
 
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The members whose handshake this node needs before it takes part in a new cluster's first election (M6)."""
-        return self._founding.waits_for
+        return self._first_election.waits_for
 
     @property
     def dropped_total(self) -> int:
-        """Messages that a rule refused."""
+        """The number of peer messages that were dropped as stale or malformed."""
         return self._context.dropped_total
 
     def staleness_s(self) -> float:
-        """How old the applied state may be at most: nothing acknowledged longer ago is missing from it. Infinity if
-        that is not known.
+        """An upper bound on the staleness of the applied state, in seconds; infinity if unknown.
+
+        The state contains every write that was acknowledged longer ago than that.
         """
-        self._enter()
+        self._read_clock()
         core = self._core
         if self.leadership is None:
-            return self._context.now_s - self._following.freshness.as_of(core.applied_index)
+            return self._context.now_s - self._follower.staleness.as_of(core.applied_index)
         if core.applied_index < core.commit_index:
             return float("inf")
         return self._context.now_s - self.leadership.confirmed_s()
@@ -222,7 +225,7 @@ class RaftNode:
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
-        return self._seats.at(index)
+        return self._configuration_tracker.at(index)
 
     def holders(self, index: int) -> int:
         """How many voters are known to hold `index` durably."""
@@ -237,7 +240,7 @@ class RaftNode:
     def unreachable(self) -> list[str]:
         """Voters without a connection, or (on the leader) silent for an election timeout."""
         others = [name for name in self._context.voters if name != self.name]
-        self._enter()
+        self._read_clock()
         lead, patience = self.leadership, self._context.election_s_min
         return [
             name
@@ -245,28 +248,32 @@ class RaftNode:
             if self._context.transport.peer(name) is None or (lead is not None and lead.silence_s(name) > patience)
         ]
 
-    def answers(self, name: str, since_s: float = -math.inf) -> bool:
-        """See Engine."""
-        self._enter()
+    def is_responsive(self, name: str, since_s: float = -math.inf) -> bool:
+        """Whether this leader is connected to `name`, and `name` has recently replied to an append sent after
+        `since_s`.
+        """
+        self._read_clock()
         lead = self.leadership
         return (
             lead is not None
-            and lead.has_answered(name, since_s)
+            and lead.has_replied_since(name, since_s)
             and self._context.transport.peer(name) is not None
             and lead.lag_s(name) <= self._context.election_s_min
         )
 
-    def heard_within(self, name: str, seconds: float) -> bool:
-        """See Engine."""
+    def has_contact_within(self, name: str, seconds: float) -> bool:
+        """Whether this node leads and has received a message from its follower `name` within `seconds`."""
         progress = None if self.leadership is None else self.leadership.progress.get(name)
-        return progress is not None and progress.match > 0 and self._clock.monotonic() - progress.heard_s < seconds
+        return (
+            progress is not None and progress.match > 0 and self._clock.monotonic() - progress.last_message_s < seconds
+        )
 
     def backlogs(self) -> dict[str, Backlog]:
-        """See Engine."""
+        """The followers that are catching up, by name; empty unless this node leads."""
         return {} if self.leadership is None else self.leadership.backlogs()
 
     def keepalive(self, peer: str) -> wire.Message | None:
-        """The keepalive for bulk data that is sent to `peer` now; None unless one of the two leads the other (R15)."""
+        """The keepalive to interleave with bulk data for `peer` (R15); None unless one of the two leads the other."""
         if self.leadership is not None:
             return wire.ReadRound(self.leadership.term, wire.KEEPALIVE) if peer in self.leadership.progress else None
         follows = not self._stopped and not self._stalled and peer == self._core.leader
@@ -277,7 +284,7 @@ class RaftNode:
         return self._context.transport.peer(name)
 
     def refusal(self, name: str) -> str | None:
-        """Why `name` and this node have no connection although both run."""
+        """Why the handshake with `name` was rejected by either side, or None."""
         return self._context.transport.refusal(name)
 
     # -- requests of the service layer
@@ -291,7 +298,7 @@ class RaftNode:
         self._wake()
 
     def probe(self) -> float:
-        """See Engine."""
+        """Send every follower a heartbeat now. Returns the `since_s` for `is_responsive` that excludes earlier ones."""
         self._append_due = True
         self._wake()
         return math.nextafter(self._clock.monotonic(), -math.inf)
@@ -301,9 +308,9 @@ class RaftNode:
         if self.leadership is not None and self.leadership.send_commit(peer):
             self._wake()
 
-    def when_fresh(self, than_s: float, done: Callable[[], None]) -> None:
-        """Call `done` once the applied state is at most `than_s` old; never, if it does not become so."""
-        self._freshness_waiters.add(than_s, done)
+    def when_fresh(self, staleness_s_max: float, done: Callable[[], None]) -> None:
+        """Call `done` once the applied state is at most `staleness_s_max` old; never, if it does not become so."""
+        self._freshness_waiters.add(staleness_s_max, done)
         self._wake()
 
     def cancel_when_fresh(self, done: Callable[[], None]) -> None:
@@ -320,28 +327,34 @@ class RaftNode:
 
     def transfer(self, target: str | None, done: AllDone) -> None:
         """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
-        self._enter()
-        if self.leadership is None or self._handover is not None:
-            done(NoLeader("this node does not lead" if self.leadership is None else "a transfer is under way"))
+        self._read_clock()
+        if self.leadership is None or self._transfer is not None:
+            done(
+                NoLeader(
+                    "this node does not lead"
+                    if self.leadership is None
+                    else "another leadership transfer is in progress"
+                )
+            )
             return
         target = target or best_target(self._context, self.leadership)
         if target not in self.leadership.peers:
             done(NoLeader("there is no other voter to hand over to"))
             return
-        self._handover = LeadershipTransfer(self._context, self.leadership, target, done)
+        self._transfer = LeadershipTransfer(self._context, self.leadership, target, done)
         self._context.trace("handover", term=self._core.term, to=target)
         self._wake()
 
     def change(self, members: tuple[Member, ...], done: ProposalDone) -> Objection | None:
         """Append a configuration with these members, effective at once (M1). Returns the objection, if any (M2, M3)."""
-        self._enter()
-        why_not = self._seats.change(members, self._pending, done, leads=self.leads)
+        self._read_clock()
+        objection = self._configuration_tracker.change(members, self._pending, done, leads=self.leads)
         self._wake()
-        return why_not
+        return objection
 
     def learn_members(self, configuration: Configuration) -> None:
         """The members as reported to a joining node, valid until its own log has a configuration."""
-        self._seats.learn(configuration)
+        self._configuration_tracker.learn(configuration)
 
     def send(self, peer: str, message: wire.Call | wire.Return) -> bool:
         """A message between service layers; False if there is no connection."""
@@ -351,10 +364,10 @@ class RaftNode:
 
     def peer_connected(self, peer: Peer) -> None:
         """Messages to `peer` can be sent from now on."""
-        self._enter()
+        self._read_clock()
         self._core.connected(peer.name)
-        if self._founding.on_handshake(peer):
-            self._elections.founded()
+        if self._first_election.on_handshake(peer):
+            self._elections.on_founders_connected()
         if self.leadership is not None:
             self.leadership.connected(peer.name)
             self._append_due = True
@@ -370,7 +383,7 @@ class RaftNode:
     def peer_lost(self, name: str) -> None:
         """The incoming connection was closed by the other side."""
         if name == self._core.leader:
-            self._enter()
+            self._read_clock()
             self._elections.leader_lost()
             self._wake()
         self._host.peer_gone(name)
@@ -388,31 +401,31 @@ class RaftNode:
 
     # -- scheduling
 
-    def _enter(self) -> None:
+    def _read_clock(self) -> None:
         """Read the clock into the context and the core."""
         self._context.now_s = self._core.now_s = self._clock.monotonic()
 
     def start(self, transport: Transport) -> None:
         """Start participating over `transport`. Unless it is the only voter, it campaigns after a timeout."""
         self._context.transport = transport
-        self._enter()
+        self._read_clock()
         self._context.tokens = TokenClock(self._context.now_s, self._rng.getrandbits(40))
         self._core.postpone_election()
         if self._context.voters == (self.name,):
-            self._core.call_election()
+            self._core.expire_election_timeout()
         self._wake()
 
     def stop(self) -> None:
         """Stop stepping. Unsynced writes are lost, as in a crash."""
         self._stopped = True
         self._timer.cancel()
-        self._following.abandon()
+        self._follower.abort_snapshot()
         if self.leadership is not None:
             self._end_leadership(self.leadership)
 
     def kick(self) -> None:
         """Signal that the host has new proposals."""
-        self._proposing.requested = True
+        self._appender.requested = True
         self._wake()
 
     def _wake(self) -> None:
@@ -429,12 +442,12 @@ class RaftNode:
             return
         try:
             self._context.now_s = self._core.now_s = self._clock.monotonic()
-            if not self._is_usual():
-                self._whole_step()
+            if not self._allows_lean_step():
+                self._full_step()
             elif self.leadership is None:
-                self._follow_lean()
+                self._lean_follower_step()
             else:
-                self._lead_lean(self.leadership)
+                self._lean_leader_step(self.leadership)
         except StorageFull:
             self._stall()
         except Exception as error:
@@ -444,7 +457,7 @@ class RaftNode:
             due_s = self._core.election_deadline if lead is None else min(lead.heartbeat_at, lead.send_commit_at)
             self._timer.schedule(due_s)
 
-    def _is_usual(self) -> bool:
+    def _allows_lean_step(self) -> bool:
         """Whether a lean step is enough: only client entries, their acknowledgements and reads are pending.
 
         Elections, membership changes, snapshots, transfers, a full disk, level ALL and due timers need a full step.
@@ -452,29 +465,29 @@ class RaftNode:
         if self._stalled or self._context.full or self._freshness_waiters.waiting or not self._settings.lean_steps:
             return False
         if self.leadership is None:
-            return self._following.is_usual(self._inbox)
-        return self._handover is None and not self._append_due and self.leadership.is_usual(self._inbox)
+            return self._follower.allows_lean_step(self._inbox)
+        return self._transfer is None and not self._append_due and self.leadership.allows_lean_step(self._inbox)
 
-    def _follow_lean(self) -> None:
+    def _lean_follower_step(self) -> None:
         core, journal = self._core, self._journal
         inbox, self._inbox = self._inbox, []
         for peer, message in inbox:
             if type(message) is wire.Append:
-                self._following.append(peer, message)
+                self._follower.append(peer, message)
             elif type(message) is wire.ReadRound:
-                self._following.read_round(peer, message)
+                self._follower.read_round(peer, message)
         if journal.dirty or journal.failed or journal.background_sync:
-            self._syncing.sync(None, commit_too=False, waited_for=False)
+            self._journal_sync.sync(None, commit_too=False, blocking=False)
         if self._context.held:
             self._context.release()
         if core.applied_index < core.commit_index:
-            self._applier.slice()
-        if self._pending.answers:
+            self._applier.apply_slice()
+        if self._pending.completions:
             self._pending.resolve()
         if core.applied_index < core.commit_index:
             self._wake()
 
-    def _lead_lean(self, lead: Leadership) -> None:
+    def _lean_leader_step(self, lead: Leadership) -> None:
         core, journal = self._core, self._journal
         inbox, self._inbox = self._inbox, []
         highest = journal.durable_index  # the highest acknowledged index: only a new one moves the commit index
@@ -488,22 +501,22 @@ class RaftNode:
         if highest > core.commit_index:
             lead.commit()
         if core.applied_index < core.commit_index:
-            self._applier.slice()
-        if self._proposing.requested:
-            self._proposing.take(lead)
+            self._applier.apply_slice()
+        if self._appender.requested:
+            self._appender.take(lead)
         if lead.reads.waiting:
             lead.send_read_round()
         lead.replicate(False)
         if journal.dirty or journal.failed:
-            self._syncing.sync(lead, commit_too=False, waited_for=False)
-        if self._pending.answers:
+            self._journal_sync.sync(lead, commit_too=False, blocking=False)
+        if self._pending.completions:
             self._pending.resolve()
-        if lead.reads.in_round or lead.everywhere:
+        if lead.reads.in_round or lead.level_all_waiters:
             lead.resolve()
         if core.applied_index < core.commit_index:
             self._wake()
 
-    def _whole_step(self) -> None:
+    def _full_step(self) -> None:
         if self._stalled:
             self._sync()
             self._stalled = False
@@ -511,50 +524,50 @@ class RaftNode:
         for peer, message in inbox:
             self._receive(peer, message)
         if self._timer.may_campaign:
-            self._elections.hold_deadline()
+            self._elections.run_pre_vote_if_due()
             self._core.tick()
         if self.leadership is not None:
-            self._advance(self.leadership)
-        answers_first = self.leadership is None and not self._following.sync_commit
-        if not answers_first:
-            self._applier.slice()
-        self._note_changes()
+            self._advance_leader(self.leadership)
+        replies_first = self.leadership is None and not self._follower.sync_commit
+        if not replies_first:
+            self._applier.apply_slice()
+        self._sync_role()
         if self.leadership is not None:
             self._take_proposals(self.leadership)
-            self._lead(self.leadership)
+            self._send_to_followers(self.leadership)
         self._sync()
         self._context.release()
-        if answers_first:
-            self._applier.slice()
+        if replies_first:
+            self._applier.apply_slice()
         self._resolve()
 
     def _receive(self, peer: str, message: wire.Message) -> None:
         core = self._core
-        if self._founding.waits and not isinstance(message, wire.Append | wire.SnapshotChunk):
+        if self._first_election.waits and not isinstance(message, wire.Append | wire.SnapshotChunk):
             self._context.drop()  # M6: adopting a term would make its directory look as if it had voted
             return
         if not core.knows(peer):
-            core.meet(peer)
+            core.add_unknown_peer(peer)
         match message:
             case wire.Append():
-                self._following.append(peer, message)
+                self._follower.append(peer, message)
             case wire.SnapshotChunk():
-                self._following.snapshot_chunk(peer, message)
+                self._follower.snapshot_chunk(peer, message)
             case wire.VoteRequest():
                 self._elections.vote_request(peer, message)
             case wire.VoteReply():
                 self._elections.vote_reply(peer, message)
             case wire.ReadRound():
-                self._following.read_round(peer, message)
+                self._follower.read_round(peer, message)
             case wire.TimeoutNow():
                 if message.term == core.term and peer == core.leader:
-                    self._elections.campaign_at_once()
+                    self._elections.campaign_for_transfer()
             case wire.AppendReply() | wire.SnapshotReply() | wire.ReadRoundReply():
-                self._receive_answer(peer, message)
+                self._receive_reply(peer, message)
             case _:
                 self._context.drop()
 
-    def _receive_answer(self, peer: str, message: wire.AppendReply | wire.SnapshotReply | wire.ReadRoundReply) -> None:
+    def _receive_reply(self, peer: str, message: wire.AppendReply | wire.SnapshotReply | wire.ReadRoundReply) -> None:
         """Dispatch a reply. A higher term ends this leadership; a lower one is dropped (R4, Raft 5.1)."""
         lead = self.leadership
         if message.term > self._core.term:
@@ -568,7 +581,7 @@ class RaftNode:
         else:
             lead.read_reply(peer, message)
 
-    def _advance(self, lead: Leadership) -> None:
+    def _advance_leader(self, lead: Leadership) -> None:
         """On the leader: commit (R13), step down without a majority (R10), and schedule heartbeats."""
         if self._core.role != LEADER or self._core.term != lead.term:
             return
@@ -578,75 +591,75 @@ class RaftNode:
         elif lead.heartbeat_due():
             self._append_due = True
 
-    def _note_changes(self) -> None:
-        """Begin or end a leadership where the engine changed its role, and notify the host."""
+    def _sync_role(self) -> None:
+        """Start or end the `Leadership` to match the engine's role, and notify the host of any change."""
         core = self._core
         leads = core.role == LEADER
         if self.leadership is not None and not (leads and core.term == self.leadership.term):
             self._end_leadership(self.leadership)
             if not leads:
                 core.postpone_election()  # the deadline of a former leader is from before it led
-            self._loop.call_later(2 * self._settings.election_s_max, self._give_up_waiting)
+            self._loop.call_later(2 * self._settings.election_s_max, self._fail_stale_proposals)
         if leads and self.leadership is None:
             self.leadership = Leadership(self._context)
             self._append_due = True
         seen = (core.role, core.term, self.leader)
-        if seen != self._seen:
+        if seen != self._last_role_state:
             if seen[2] is not None and core.term != self._last_leader_term:  # not the same leader, found again
                 self.leader_changes_total, self._last_leader_term = self.leader_changes_total + 1, core.term
-            trace_change(self._context.trace, self._seen, seen)
-            self._seen = seen
+            trace_change(self._context.trace, self._last_role_state, seen)
+            self._last_role_state = seen
             self._host.leadership_changed()
 
     def _end_leadership(self, lead: Leadership) -> None:
-        why = why_it_ends(
+        why = end_of_leadership_reason(
             stopped=self._stopped,
-            handed_over=self._handover is not None,
+            handed_over=self._transfer is not None,
             outdated=self._core.term > lead.term and not self._stalled,
             no_room=self._stalled,
         )
         self._context.trace("leadership_ended", term=lead.term, reason=why)
         self._reads_before = self.reads_served()
         self.leadership = None
-        if self._handover is not None:
-            self._pending.later(self._handover.ended)
-            self._handover = None
+        if self._transfer is not None:
+            self._pending.defer(self._transfer.ended)
+            self._transfer = None
         lead.end()
 
-    def _synced(self) -> None:
+    def _on_synced(self) -> None:
         """A sync has completed or failed. Usually the followers were faster, and no step is needed."""
         lead, journal = self.leadership, self._journal
-        counts = lead is not None and journal.durable_index > self._core.commit_index and lead.lacks_own_copy()
-        if counts or journal.dirty or journal.failed or self._context.held or self._handover is not None:
+        may_commit = lead is not None and journal.durable_index > self._core.commit_index and lead.sync_could_commit()
+        if may_commit or journal.dirty or journal.failed or self._context.held or self._transfer is not None:
             self._wake()
 
-    def _give_up_waiting(self) -> None:
+    def _fail_stale_proposals(self) -> None:
         """Some time after a loss of leadership, fail that term's open proposals with an unknown outcome."""
-        self._pending.unknown(write_failures.LEADERSHIP_LOST, but_term=self._core.term if self.leads else None)
+        self._pending.fail_unknown(write_failures.LEADERSHIP_LOST, but_term=self._core.term if self.leads else None)
         self._pending.resolve()
 
     def _take_proposals(self, lead: Leadership) -> None:
         """Append the waiting proposals. Also rechecks disk space, at each heartbeat and while the disk is full."""
-        if self._handover is not None or not (self._proposing.requested or self._append_due or self._context.full):
+        if self._transfer is not None or not (self._appender.requested or self._append_due or self._context.full):
             return
-        if not self._proposing.take(lead) and self._append_due:
+        if not self._appender.take(lead) and self._append_due:
             self.transfer(None, lambda _error: None)  # waiting proposals go to the next leader
 
-    def _lead(self, lead: Leadership) -> None:
+    def _send_to_followers(self, lead: Leadership) -> None:
         if self._append_due:
             lead.repeat_read_round()
         lead.send_read_round()
         lead.replicate(self._append_due)
         self._append_due = False
-        if self._handover is not None and not self._handover.step():
-            self._handover = None
+        if self._transfer is not None and not self._transfer.step():
+            self._transfer = None
             self._wake()
 
     def _sync(self) -> None:
         lead = self.leadership
-        commit_too = self._following.sync_commit or (lead is not None and lead.wants_commit_durable)
-        self._following.sync_commit = False
-        self._syncing.sync(lead, commit_too=commit_too, waited_for=self._handover is not None)
+        commit_too = self._follower.sync_commit or (lead is not None and lead.wants_commit_durable)
+        self._follower.sync_commit = False
+        self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
 
     def _stall(self) -> None:
         """Stall until the disk has room: nothing is written and no held message is sent.
@@ -659,11 +672,11 @@ class RaftNode:
         self._inbox.clear()
         if self.leadership is not None and self.leadership.peers:
             self._core.step_down(self._core.term)
-            self._note_changes()
+            self._sync_role()
         if self._stall_timer is None:
-            self._stall_timer = self._loop.call_later(self._settings.heartbeat_s, self._stall_passed)
+            self._stall_timer = self._loop.call_later(self._settings.heartbeat_s, self._retry_after_stall)
 
-    def _stall_passed(self) -> None:
+    def _retry_after_stall(self) -> None:
         self._stall_timer = None
         self._wake()
 
@@ -679,13 +692,13 @@ class RaftNode:
 
     def _fail(self, error: Exception) -> None:
         self.stop()
-        self._pending.unknown(write_failures.STOPPED)
+        self._pending.fail_unknown(write_failures.STOPPED)
         self._pending.resolve()
         self._host.failed(error)
 
-    # -- what the engine says
+    # -- messages from the engine
 
-    def _engine_sent(self, peer: str, message: dict[str, Any]) -> None:
+    def _on_engine_message(self, peer: str, message: dict[str, Any]) -> None:
         """Vote requests and grants wait for the fsync. The engine's reply to an append is replaced by the gate's."""
         kind = message["type"]
         if kind == "request_vote":
@@ -694,7 +707,7 @@ class RaftNode:
                 message["last_log_index"],
                 message["last_log_term"],
                 pre=False,
-                transfer=self._elections.wished_by_leader(message["term"]),
+                transfer=self._elections.is_transfer_election(message["term"]),
             )
             self._context.hold(peer, request)
         elif kind == "response_vote":
@@ -717,11 +730,11 @@ class RaftNode:
         """Replace the state with a received snapshot, and the log too unless it holds the snapshot's last entry."""
         core, journal = self._core, self._journal
         offset = info.index - journal.entries[0][1]
-        goes_on = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
-        if not goes_on:
+        log_matches = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
+        if not log_matches:
             journal.reset(info.index, info.term, info.configuration)
-            self._seats.replaced()
-        self._pending.unknown(write_failures.COVERED, up_to=info.index)
+            self._configuration_tracker.on_replaced()
+        self._pending.fail_unknown(write_failures.COVERED, up_to=info.index)
         self._host.restore(self._context.snapshots.frames(info))
         core.applied_index = info.index
         core.commit_index = max(core.commit_index, info.index)
@@ -735,7 +748,7 @@ class RaftNode:
         """
         if self._stopped:
             return False
-        self._enter()
+        self._read_clock()
         journal, keep_bytes = self._journal, self._settings.log_keep_bytes
         # A received snapshot may have taken the place of this one meanwhile, and not be applied yet.
         covered = min(info.index, self._core.applied_index)

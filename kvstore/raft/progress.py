@@ -8,15 +8,18 @@ from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport.messages import AppendReply
 
 
-class SnapshotSending:
+class SnapshotTransfer:
     """A snapshot transfer to one follower, pipelined a few chunks ahead of the acknowledgements."""
 
     def __init__(self, info: SnapshotInfo, file: File) -> None:
         self.info = info
         self.file = file
         self.sent = 0
+        """The offset of the next chunk to send; never below `acknowledged`."""
         self.acknowledged = 0
+        """The number of bytes that the follower has reported."""
         self.last_seq = 0
+        """The sequence number of the last chunk that was sent."""
 
     def next_chunk(self) -> tuple[int, bytes] | None:
         """The (offset, bytes) to send next; None if all is sent or the window is full."""
@@ -28,13 +31,13 @@ class SnapshotSending:
         self.sent += len(data)
         return offset, data
 
-    def answered(self, offset: int) -> None:
+    def on_reply(self, offset: int) -> None:
         """The follower holds `offset` bytes. If that is outside the window, sending resumes from there."""
         if offset < self.acknowledged or offset > self.sent:
             self.sent = offset
         self.acknowledged = offset
 
-    def passed_over(self, seq: int) -> None:
+    def resend_if_lost(self, seq: int) -> None:
         """Message `seq` was answered. If it was sent after the last chunk, resend the unacknowledged chunks.
 
         Replies arrive in order, so those chunks or their replies were lost.
@@ -44,32 +47,36 @@ class SnapshotSending:
 
 
 class Progress:
-    """The replication progress and flow control of one follower, in one leadership. Times are monotonic seconds."""
+    """The replication progress and flow control of one follower ("it" below), in one leadership.
 
-    def __init__(self, next_index: int = 1, contact_s: float = float("-inf")) -> None:
+    Times are monotonic seconds.
+    """
+
+    def __init__(self, next_index: int = 1, last_reply_s: float = float("-inf")) -> None:
         self.match = 0
         """The highest index known to be durable on the follower. It only rises, until a reconnect resets it to 0."""
         self.next = next_index
         """The next index to send; always above `match`. It advances on sending, and only `restart` lowers it."""
-        self.heard_s = self.contact_s = contact_s
-        """`heard_s`: when any message, even a keepalive, last showed that it follows this leader; for liveness only
-        (R10). `contact_s`: when it last replied to an append or a snapshot chunk; never after `heard_s`.
-        """
-        self.excused_s = contact_s
-        """`heard_s`, moved forward by the leader's own stalls since then (R14); never in the future."""
-        self._under_way: deque[tuple[int, int]] = deque()
+        self.last_message_s = last_reply_s
+        """When any message, even a keepalive, last showed that it follows this leader. Used for liveness only."""
+        self.last_reply_s = last_reply_s
+        """When it last replied to an append or a snapshot chunk; never after `last_message_s`."""
+        self.excused_until_s = last_reply_s
+        """`last_message_s`, moved forward by the leader's own stalls since then; never in the future."""
+        self._in_flight: deque[tuple[int, int]] = deque()
         """(sequence number, bytes) of each unanswered append with entries, oldest first."""
-        self._bytes_under_way = 0
-        """The sum of the bytes in `_under_way`."""
-        self._rejects_from = 0
+        self._in_flight_bytes = 0
+        """The sum of the bytes in `_in_flight`."""
+        self._first_valid_seq = 0
         """The first sequence number since the last `restart`; rejections of earlier messages are stale (R4)."""
         self._sent_at: deque[tuple[int, float]] = deque(maxlen=limits.IN_FLIGHT_TIMES_MAX)
         """(sequence number, send time) of the latest unanswered appends, heartbeats included, oldest first."""
         self.clock = 0
-        """The highest clock token that it has reported on this connection; appends echo it for bounded staleness."""
+        """The highest clock token that it has reported on this connection. Appends echo it (`kvstore.raft.staleness`).
+        """
         self.confirmed_s = float("-inf")
         """The send time of the latest append that it answered; it knew no later term then. Never decreases."""
-        self.held = 0
+        self.previous_match = 0
         """The highest `match` of earlier connections. A rejection below it reveals lost data, and resets it to 0."""
         self.applied = 0
         """The highest applied index that it has reported on this connection."""
@@ -81,9 +88,9 @@ class Progress:
         """Whether, by its last append reply, its disk has room for entries without using the reserve."""
         self.reserve = True
         """Whether, by its last append reply, its disk reserve still has room for deletes."""
-        self.snapshot: SnapshotSending | None = None
+        self.snapshot: SnapshotTransfer | None = None
         """The snapshot transfer in progress, which owns an open file. No entries are sent while it is set."""
-        self.snapshot_from_s = 0.0
+        self.snapshot_retry_at_s = 0.0
         """The earliest start of the next snapshot transfer, after it refused one for lack of room."""
         self.snapshots_installed = 0
         """The number of snapshots that it has installed on this connection since it was last up to date."""
@@ -91,31 +98,31 @@ class Progress:
     @property
     def silent_since_s(self) -> float:
         """The start of its silence, not counting the leader's own stalls (R14)."""
-        return max(self.heard_s, self.excused_s)
+        return max(self.last_message_s, self.excused_until_s)
 
     def may_send(self) -> bool:
-        """Whether another append with entries fits into the bounds."""
+        """Whether the flow-control window has room for another append with entries."""
         return (
-            self._bytes_under_way < limits.IN_FLIGHT_BYTES_MAX and len(self._under_way) < limits.IN_FLIGHT_MESSAGES_MAX
+            self._in_flight_bytes < limits.IN_FLIGHT_BYTES_MAX and len(self._in_flight) < limits.IN_FLIGHT_MESSAGES_MAX
         )
 
-    def sends(self, seq: int, now_s: float, entries: int, size: int) -> None:
+    def on_sent(self, seq: int, now_s: float, entries: int, size: int) -> None:
         """Record that append `seq` is sent now, with `entries` entries of `size` bytes in total."""
         self._sent_at.append((seq, now_s))
         if entries:
             self.next += entries
-            self._under_way.append((seq, size))
-            self._bytes_under_way += size
+            self._in_flight.append((seq, size))
+            self._in_flight_bytes += size
 
-    def answered(self, message: AppendReply, now_s: float) -> None:
+    def on_reply(self, message: AppendReply, now_s: float) -> None:
         """Record a reply. Its request and all earlier ones are no longer in flight.
 
         It also proves that the follower knew of no later term when the request was sent.
         """
-        self.heard_s = self.contact_s = now_s
-        seq, under_way, sent_at = message.seq, self._under_way, self._sent_at
-        while under_way and under_way[0][0] <= seq:
-            self._bytes_under_way -= under_way.popleft()[1]
+        self.last_message_s = self.last_reply_s = now_s
+        seq, in_flight, sent_at = message.seq, self._in_flight, self._sent_at
+        while in_flight and in_flight[0][0] <= seq:
+            self._in_flight_bytes -= in_flight.popleft()[1]
         while sent_at and sent_at[0][0] <= seq:
             number, sent_s = sent_at.popleft()
             if number == seq and sent_s > self.confirmed_s:
@@ -128,25 +135,25 @@ class Progress:
             self.commit_durable = message.commit_durable
         self.room, self.reserve = message.room, message.reserve
         if message.success:
-            self.holds(message.index)
+            self.advance_match(message.index)
 
-    def holds(self, index: int) -> None:
-        """The follower has the log up to `index`. This never lowers `match` or `next`."""
+    def advance_match(self, index: int) -> None:
+        """Record that the follower has the log up to `index`. This never lowers `match` or `next`."""
         if index > self.match:
             self.match = index
         if index >= self.next:
             self.next = index + 1
 
-    def counts(self, seq: int) -> bool:
-        """Whether a rejection of message `seq` counts; messages from before the last restart are stale (R4)."""
-        return seq >= self._rejects_from
+    def is_current_rejection(self, seq: int) -> bool:
+        """Whether message `seq` was sent since the last `restart`. Rejections of earlier ones are stale (R4)."""
+        return seq >= self._first_valid_seq
 
     def restart(self, next_index: int, next_seq: int) -> None:
-        """Sending starts afresh from `next_index`, with message `next_seq`, after a rejection or a new connection."""
+        """Resume sending at `next_index`, with message `next_seq`, after a rejection or a new connection."""
         self.next = next_index
-        self._under_way.clear()
-        self._bytes_under_way = 0
-        self._rejects_from = next_seq
+        self._in_flight.clear()
+        self._in_flight_bytes = 0
+        self._first_valid_seq = next_seq
 
     def reconnected(self, last: int, next_seq: int) -> None:
         """Forget the follower's progress and clock, because the new connection may lead to a new process.
@@ -154,13 +161,13 @@ class Progress:
         Until it replies, sending resumes after its last acknowledged entry, or after `last` if it has none.
         """
         self.restart((self.match or last) + 1, next_seq)
-        self.held = max(self.held, self.match)
+        self.previous_match = max(self.previous_match, self.match)
         self.match = self.clock = self.applied = self.commit_durable = self.commit_sent = 0
         self.snapshots_installed = 0
         self._sent_at.clear()
 
     def drop_snapshot(self) -> None:
-        """Give up sending a snapshot."""
+        """Abort the snapshot transfer, if there is one, and close its file."""
         if self.snapshot is not None:
             self.snapshot.file.close()
             self.snapshot = None

@@ -14,16 +14,16 @@ from kvstore.write_failures import WriteFailure
 
 
 class PendingProposals:
-    """Each proposal is completed once. `answers` are gathered while a step runs and given at its end (`resolve`)."""
+    """Completes each proposal exactly once. A step collects `completions`, and `resolve` calls them at its end."""
 
     def __init__(self) -> None:
         self._open: dict[int, tuple[int, ProposalDone]] = {}
-        self.answers: list[tuple[ProposalDone, Any, int, KvError | None]] = []
+        self.completions: list[tuple[ProposalDone, Any, int, KvError | None]] = []
 
     def add(self, index: int, term: int, done: ProposalDone) -> None:
         """A proposal was appended at `index` in `term`."""
         if index in self._open:  # an earlier leadership's entry at this index was overwritten
-            self.unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
+            self.fail_unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
         self._open[index] = (term, done)
 
     def applied(self, index: int, term: int, result: Any) -> None:
@@ -33,27 +33,27 @@ class PendingProposals:
             return
         proposed_in, done = waiting
         if proposed_in == term:
-            self.answers.append((done, result, index, None))
+            self.completions.append((done, result, index, None))
         else:
-            self.answers.append((done, None, index, write_failures.error(write_failures.REPLACED)))
+            self.completions.append((done, None, index, write_failures.error(write_failures.REPLACED)))
 
-    def unknown(self, fate: WriteFailure, *, but_term: int | None = None, up_to: int | None = None) -> None:
-        """Fail open proposals with `fate`, except those of `but_term` and those above index `up_to`."""
+    def fail_unknown(self, failure: WriteFailure, *, but_term: int | None = None, up_to: int | None = None) -> None:
+        """Fail open proposals with `failure`, except those of `but_term` and those above index `up_to`."""
         for index, (proposed_in, _) in list(self._open.items()):
             if proposed_in != but_term and (up_to is None or index <= up_to):
                 _, done = self._open.pop(index)
-                self.refuse(done, write_failures.error(fate))
+                self.refuse(done, write_failures.error(failure))
 
     def refuse(self, done: ProposalDone, error: KvError) -> None:
         """Call `done` with `error` at the end of the step."""
-        self.answers.append((done, None, 0, error))
+        self.completions.append((done, None, 0, error))
 
-    def later(self, answer: Callable[[], None]) -> None:
-        """Another callback for the end of the step."""
-        self.answers.append((lambda *_: answer(), None, 0, None))
+    def defer(self, callback: Callable[[], None]) -> None:
+        """Run `callback` at the end of the step."""
+        self.completions.append((lambda *_: callback(), None, 0, None))
 
     def resolve(self) -> None:
         """Complete the proposals whose outcome is known by now."""
-        answers, self.answers = self.answers, []
-        for done, result, index, error in answers:
+        completions, self.completions = self.completions, []
+        for done, result, index, error in completions:
             done(result, index, error)

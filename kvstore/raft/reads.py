@@ -32,7 +32,7 @@ class ReadRounds:
         self._group = group
         self.waiting: list[ReadDone] = []
         self.in_round: list[ReadDone] = []
-        self._answers: set[str] = set()
+        self._confirmed_by: set[str] = set()
         self._index = 0
         self.round = 0
         self.reads_total = 0
@@ -49,30 +49,30 @@ class ReadRounds:
         if self.in_round or not self.waiting:
             return None
         self.in_round, self.waiting = self.waiting, []
-        self._answers = {self._group.name}
+        self._confirmed_by = {self._group.name}
         self._index = commit_index
         self.round += 1
         self.reads_total += len(self.in_round)
         return self.round
 
-    def again(self) -> int | None:
+    def round_in_flight(self) -> int | None:
         """The number of the round in flight, to resend in case a reply was lost; None if there is none."""
         return self.round if self.in_round else None
 
-    def answered(self, peer: str, number: int) -> None:
+    def on_reply(self, peer: str, number: int) -> None:
         """`peer` confirmed round `number` in this leader's term."""
         if self.in_round and number == self.round:
-            self._answers.add(peer)
+            self._confirmed_by.add(peer)
 
     def confirmed(self) -> tuple[list[ReadDone], int]:
         """The reads that are confirmed, with their read index; empty while the round lacks a majority."""
-        if not self.in_round or not is_majority(self._answers, self._group.voters):
+        if not self.in_round or not is_majority(self._confirmed_by, self._group.voters):
             return [], 0
         done, self.in_round = self.in_round, []
         return done, self._index
 
     def abort(self) -> list[ReadDone]:
-        """All reads that still wait; they fail because this node is no longer the leader."""
+        """Remove and return all waiting reads, for the caller to fail when the leadership ends."""
         rest = self.in_round + self.waiting
         self.in_round, self.waiting = [], []
         return rest

@@ -114,12 +114,12 @@ def normalise_append(
     return Accept(before[1], before[2], new, matched, min(leader_commit, matched))
 
 
-def contradiction(
+def find_divergence(
     log: Sequence[LogEntry], commit: int, prev_index: int, prev_term: int, entries: Sequence[tuple[int, bytes]] = ()
 ) -> int | None:
-    """R12: where a leader's log is known to differ from what is committed here, or None.
+    """The first index at which a leader's log is known to differ from the entries committed here, or None (R12).
 
-    Terms never fall along a log. This also detects conflicts where there is no entry to compare: in the compacted
+    Terms never fall along a log. So conflicts are also detected where there is no entry to compare: in the compacted
     prefix, and after the commit index.
     """
     first = log[0][1]
@@ -132,9 +132,9 @@ def contradiction(
 
 
 def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint_term: int) -> int:
-    """R3, the leader's side: the index to send from next; never at or below what is known to match.
+    """The leader's next index for a follower that rejected an append with this hint (R3); always above `match`.
 
-    At or below the log's first entry if even that one is not what the follower has there: it needs a snapshot. Never
+    A result at or below the log's first index means that the follower needs a snapshot. It is never
     below 2: every log begins with the same entry 1, and entries before it do not exist.
     """
     index, term = last_at_or_below_term(log, hint_index, hint_term)
@@ -153,12 +153,12 @@ def committed(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[in
 
 
 def log_is_current(own: tuple[int, int], other: tuple[int, int]) -> bool:
-    """Raft 5.4.1: whether a log that ends in `other` is at least as current as one that ends in `own` (term, index)."""
+    """Whether a log whose last (term, index) is `other` is at least as up to date as `own` (Raft 5.4.1)."""
     return other >= own
 
 
 def is_majority(names: Collection[str], voters: Collection[str]) -> bool:
-    """R5: whether `names` holds more than half of `voters`; others in it do not count."""
+    """Whether `names` includes more than half of `voters`. Non-voters do not count (R5)."""
     return 2 * len(set(names) & set(voters)) > len(voters)
 
 
@@ -169,21 +169,21 @@ def majority_time(confirmed_s: Sequence[float], voters: int) -> float:
     return latest[needed - 1] if len(latest) >= needed else float("-inf")
 
 
-def heeds_vote_request(*, transfer: bool, leads: bool, since_leader_s: float, election_s_min: float) -> bool:
+def considers_vote_request(*, transfer: bool, leads: bool, since_leader_s: float, election_s_min: float) -> bool:
     """Whether to consider a vote or pre-vote request: only for a transfer, or without a live leader (R7)."""
     return transfer or not (leads or since_leader_s < election_s_min)
 
 
-def grants_pre_vote(term: int, asked_term: int, own_log: tuple[int, int], other_log: tuple[int, int]) -> bool:
-    """Whether this node would vote for the candidate in `asked_term` (R8). The answer is not binding."""
-    return asked_term > term and log_is_current(own_log, other_log)
+def grants_pre_vote(term: int, candidate_term: int, own_log: tuple[int, int], other_log: tuple[int, int]) -> bool:
+    """Whether this node would vote for the candidate in `candidate_term` (R8). The answer is not binding."""
+    return candidate_term > term and log_is_current(own_log, other_log)
 
 
-def grants_again(term: int, voted_for: str | None, asker: str, asked_term: int) -> bool:
-    """Whether this node has already voted for `asker` in this term (R6)."""
-    return asked_term == term and voted_for == asker
+def repeats_vote(term: int, voted_for: str | None, candidate: str, candidate_term: int) -> bool:
+    """Whether this node has already voted for `candidate` in this term (R6)."""
+    return candidate_term == term and voted_for == candidate
 
 
 def may_read(commit_term: int | None, term: int) -> bool:
-    """R11: whether the leader's commit index covers an entry of its own term."""
+    """Whether the leader has committed an entry of its own term, which ReadIndex requires (R11)."""
     return commit_term == term

@@ -1,4 +1,4 @@
-"""How fresh the state of a member is, without any request: the basis of reads at level ONE with bounded staleness.
+"""Bounded staleness for reads at level ONE: a follower learns from appends alone how old its state may be.
 
 The leader sends with every append its commit index, and how long ago a majority had last confirmed it
 (`majority_age`): nothing can have been acknowledged before that moment that this commit index does not cover. How
@@ -19,7 +19,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 UNCONFIRMED_US: Final = (1 << 62) - 1
-"""A `majority_age` that says: not confirmed in this term, or nothing of this term is committed."""
+"""The `majority_age` of a leader that is not yet confirmed, or has committed nothing, in its term."""
 
 _RECORDS_MAX: Final = 64
 
@@ -44,7 +44,10 @@ class TokenClock:
 
 
 class StalenessTracker:
-    """The leader's commit indices, until they are applied. Bounded; an omitted one only makes the state staler."""
+    """Tracks up to which time a follower's applied state is known to be complete.
+
+    It keeps a bounded number of unapplied commit indices; dropping one only overestimates the staleness.
+    """
 
     def __init__(self) -> None:
         self._records: deque[tuple[int, float]] = deque()
@@ -59,7 +62,7 @@ class StalenessTracker:
             records.append((commit_index, as_of_s))
 
     def as_of(self, applied_index: int) -> float:
-        """As of when the state is fresh, in monotonic seconds; minus infinity if that is not known."""
+        """The latest monotonic time at which the applied state was known to be current; minus infinity if none."""
         records = self._records
         while records and records[0][0] <= applied_index:
             self._as_of_s = max(self._as_of_s, records.popleft()[1])
@@ -72,28 +75,28 @@ class FreshnessWaiters:
     def __init__(self) -> None:
         self.waiting: list[tuple[float, int, Callable[[], None]]] = []  # a heap
         self._count = 0
-        self._given_up: set[Callable[[], None]] = set()
+        self._cancelled: set[Callable[[], None]] = set()
 
-    def add(self, than_s: float, done: Callable[[], None]) -> None:
-        """Let `done` be `due` once the state is at most `than_s` old."""
+    def add(self, staleness_s_max: float, done: Callable[[], None]) -> None:
+        """Register `done`; `due` returns it once the state is at most `staleness_s_max` old."""
         self._count += 1
-        heappush(self.waiting, (-than_s, self._count, done))
+        heappush(self.waiting, (-staleness_s_max, self._count, done))
 
     def forget(self, done: Callable[[], None]) -> None:
         """Cancel `add`. Cancelled entries are removed once they are half of all."""
-        self._given_up.add(done)
-        if 2 * len(self._given_up) > len(self.waiting):
-            self.waiting = [waiting for waiting in self.waiting if waiting[2] not in self._given_up]
+        self._cancelled.add(done)
+        if 2 * len(self._cancelled) > len(self.waiting):
+            self.waiting = [waiting for waiting in self.waiting if waiting[2] not in self._cancelled]
             heapify(self.waiting)
-            self._given_up.clear()
+            self._cancelled.clear()
 
     def due(self, staleness_s: float) -> list[Callable[[], None]]:
         """Remove and return the callbacks whose staleness bound is met."""
         met = []
         while self.waiting and staleness_s <= -self.waiting[0][0]:
             done = heappop(self.waiting)[2]
-            if done in self._given_up:
-                self._given_up.discard(done)
+            if done in self._cancelled:
+                self._cancelled.discard(done)
             else:
                 met.append(done)
         return met

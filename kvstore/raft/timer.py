@@ -41,7 +41,7 @@ class StepTimer:
 
     @property
     def may_campaign(self) -> bool:
-        """False while a message of the leader may have arrived before the election deadline, and not been read."""
+        """Whether the sockets were read after the election deadline, so that no heartbeat can be waiting."""
         core = self._context.core
         return core.role != FOLLOWER or core.leader is None or core.election_deadline <= self._read_until_s
 

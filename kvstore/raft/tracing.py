@@ -3,11 +3,11 @@
 from kvstore.raft.core import FOLLOWER, LEADER, ROLE_NAMES
 from kvstore.telemetry.logging import Trace
 
-Seen = tuple[int, int, str | None]
+RoleState = tuple[int, int, str | None]
 """Role, term, leader."""
 
 
-def trace_change(trace: Trace, before: Seen, now: Seen) -> None:
+def trace_change(trace: Trace, before: RoleState, now: RoleState) -> None:
     """Trace a change of role. A lone voter wins before it is ever observed as a candidate."""
     role, term, leader = now
     began = role != FOLLOWER and (term != before[1] or before[0] == FOLLOWER)
@@ -18,8 +18,8 @@ def trace_change(trace: Trace, before: Seen, now: Seen) -> None:
     trace("role", role=ROLE_NAMES[role], term=term, leader=leader)
 
 
-def why_it_ends(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
-    """Why a leadership ended. Without any of these: a majority did not respond in time."""
+def end_of_leadership_reason(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
+    """The reason for the trace: the first flag that is set, or else "no_majority"."""
     if stopped:
         return "stopped"
     if handed_over:

@@ -19,21 +19,24 @@ class LeadershipTransfer:
         self._context = context
         self._lead = lead
         self._done = done
-        self._give_up_s = context.now_s + context.settings.election_s_max * context.disk.stretch(context.now_s)
-        self._told = False
+        self._deadline_s = context.now_s + context.settings.election_s_max * context.disk.stretch(context.now_s)
+        self._timeout_now_sent = False
 
     def step(self) -> bool:
         """Advance the transfer; False once it is aborted."""
         context = self._context
-        if context.now_s > self._give_up_s:
+        if context.now_s > self._deadline_s:
             self._done(NoLeader(f"{self.target} did not take over in time; this node still leads"))
             return False
         if self.target not in context.voters:
             self._done(NoLeader(f"{self.target} was removed meanwhile; this node still leads"))
             return False
         last = context.journal.entries[-1][1]
-        if not self._told and self._lead.progress[self.target].match == last == context.journal.durable_index:
-            self._told = True
+        if (
+            not self._timeout_now_sent
+            and self._lead.progress[self.target].match == last == context.journal.durable_index
+        ):
+            self._timeout_now_sent = True
             context.send(self.target, TimeoutNow(self._lead.term))
         return True
 

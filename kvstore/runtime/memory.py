@@ -17,7 +17,7 @@ import structlog
 from kvstore import limits
 from kvstore.config import ServerConfig
 from kvstore.node.node import Node
-from kvstore.storage.disk import Disk, read_whole, write_whole
+from kvstore.storage.disk import Disk, read_file, write_file_atomically
 from kvstore.util.shrinkage import ShrinkDetector
 
 log = structlog.get_logger("kvstore.server")
@@ -58,7 +58,7 @@ async def set_default_bound(node: Node, disk: Disk, directory: str, memory: int)
             await asyncio.sleep(_POLL_S)
         initial = node.machine.data_bytes
         try:
-            write_whole(disk, directory, INITIAL_SIZE_FILE, [b"%d\n" % initial])
+            write_file_atomically(disk, directory, INITIAL_SIZE_FILE, [b"%d\n" % initial])
         except OSError as error:
             log.warning("initial_data_size_not_recorded", error=str(error))
     default = int(memory * limits.DATA_MEMORY_SHARE)
@@ -91,7 +91,7 @@ async def return_free_memory(used_bytes: Callable[[], int]) -> None:
 
 def _recorded_size(disk: Disk, directory: str) -> int | None:
     try:
-        return int(read_whole(disk, os.path.join(directory, INITIAL_SIZE_FILE), _FILE_BYTES_MAX))
+        return int(read_file(disk, os.path.join(directory, INITIAL_SIZE_FILE), _FILE_BYTES_MAX))
     except (OSError, ValueError):
         return None
 

@@ -138,7 +138,7 @@ def node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str
         ("kv_raft_dropped_messages_total", lambda: engine.dropped_total),
         ("kv_raft_read_rounds_total", lambda: engine.reads_served()[0]),
         ("kv_raft_reads_total", lambda: engine.reads_served()[1]),
-        ("kv_read_index_questions_total", lambda: reads.questions_total),
+        ("kv_read_index_questions_total", lambda: reads.requests_total),
         ("kv_read_index_forwarded_total", lambda: reads.forwarded_total),
         ("kv_clock_offset_seconds", lambda: _offsets(node)),
         ("kv_staleness_seconds", engine.staleness_s),
@@ -298,4 +298,4 @@ def _backlogs(node: Node) -> dict[str, float]:
 
 
 def _offsets(node: Node) -> dict[str, float]:
-    return {name: ms / 1_000 for name, ms in node.clock_watch.offsets_ms.items()} if node.engine.leads else {}
+    return {name: ms / 1_000 for name, ms in node.clock_monitor.offsets_ms.items()} if node.engine.leads else {}

@@ -8,12 +8,12 @@ from kvstore import limits
 from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError, Unauthenticated
 from kvstore.model.permissions import Need
-from kvstore.node.store import Backup, Ended, Watch
+from kvstore.node.store import Backup, Watch, WatchEnd
 from kvstore.node.watches import Event
 
 
 class _Closed(NamedTuple):
-    """A `kvstore.node.store.Ended`."""
+    """A `kvstore.node.store.WatchEnd`."""
 
     why: Literal["closed"]
     revision: int
@@ -35,7 +35,7 @@ class GuardedWatch:
         """All changes up to this revision have been returned."""
         return self._watch.revision
 
-    async def changes(self, at: float) -> list[Event] | Ended:
+    async def changes(self, at: float) -> list[Event] | WatchEnd:
         """The next changes, or the end. Changes that the caller may no longer see are dropped, and the end names the
         first of their revisions: a client that resumes with a new token misses nothing.
         """

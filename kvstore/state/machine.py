@@ -166,7 +166,7 @@ class Machine:
         return key in self._contents.idempotency_keys
 
     @property
-    def hint_keys_full(self) -> bool:
+    def hint_idempotency_keys_full(self) -> bool:
         """Whether as many idempotency keys of level ONE writes are remembered as may be (rule I4)."""
         contents = self._contents
         return contents.idempotency_keys.of_hints >= contents.settings[IDEMPOTENCY_KEYS_MAX]

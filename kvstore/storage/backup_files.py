@@ -19,7 +19,7 @@ _DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
 
 
-class Ending:
+class BackupTrailer:
     """Builds the trailer of a backup of `size` bytes, all of which must be passed to `add`."""
 
     def __init__(self, size: int) -> None:
@@ -32,7 +32,7 @@ class Ending:
         """The next part of the backup."""
         self._digest.update(part)
 
-    def made(self) -> bytes:
+    def finish(self) -> bytes:
         """The trailer, once the whole backup has been added."""
         before = bytes(self._zeros) + _END.pack(_MAGIC, self._size, b"")[:-_DIGEST_BYTES]
         self.add(before)

@@ -161,7 +161,7 @@ class OsDisk:
         return room.f_bavail * room.f_frsize
 
 
-def read_whole(disk: Disk, path: str, bytes_max: int) -> bytes:
+def read_file(disk: Disk, path: str, bytes_max: int) -> bytes:
     """All of a small file. Raises OSError when it is larger than `bytes_max`."""
     file = disk.open(path)
     try:
@@ -172,7 +172,7 @@ def read_whole(disk: Disk, path: str, bytes_max: int) -> bytes:
         file.close()
 
 
-def write_whole(disk: Disk, directory: str, name: str, pieces: Iterable[bytes]) -> None:
+def write_file_atomically(disk: Disk, directory: str, name: str, pieces: Iterable[bytes]) -> None:
     """Durably put a file in place: temporary file, fsync, rename, directory fsync."""
     temporary = os.path.join(directory, name + ".tmp")
     if disk.exists(temporary):
@@ -196,7 +196,7 @@ _Done = Callable[[OSError | None], None]
 
 
 class DiskThread:
-    """See `DiskExecutor`. An executor's futures would cost several times as much as handing over one call."""
+    """A `DiskExecutor` with its own thread. It avoids futures, which would cost several times as much per call."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

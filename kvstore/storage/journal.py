@@ -40,7 +40,7 @@ from kvstore.storage.segments import RESERVE, Recovered, Segment, SegmentFiles, 
 _NOT_AN_ENTRY: Final = 0
 
 
-def _shown(name: str) -> Any:
+def _read_only(name: str) -> Any:
     """A read-only property for the private attribute `name`, without the cost of a Python call."""
     return property(attrgetter(name))
 
@@ -48,27 +48,27 @@ def _shown(name: str) -> Any:
 State = tuple[int, str | None, int, Configuration]
 """Term, vote, commit index, configuration."""
 
-Written = tuple[int, tuple[int, int], State, list[tuple[int, int]], bool]
+WrittenGroup = tuple[int, tuple[int, int], State, list[tuple[int, int]], bool]
 """The state that is durable once a written group is synced: its end offset, (index, term) of the last entry, the
-`State`, the group's `cuts`, and whether it began a new segment.
+`State`, the group's `truncations`, and whether it began a new segment.
 """
 
 
 class Group:
     """Buffered records, two pieces each, joined only when they are written. `size` is in bytes.
 
-    `cuts` are the (index, term) after which a record of this group truncates the log. `only_entries`: no other kind of
-    record was added.
+    `truncations` are the (index, term) after which a record of this group truncates the log. `only_entries`: no other
+    kind of record was added.
     """
 
-    __slots__ = ("any", "cuts", "indices", "only_entries", "pieces", "size")
+    __slots__ = ("any", "indices", "only_entries", "pieces", "size", "truncations")
 
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
         self.indices: list[int] = []  # of the entry that each record is, or _NOT_AN_ENTRY
         self.size = 0
         self.any = False
-        self.cuts: list[tuple[int, int]] = []
+        self.truncations: list[tuple[int, int]] = []
         self.only_entries = True
 
     def add(self, record: bytes) -> None:
@@ -110,36 +110,36 @@ class Journal:
     the list is never empty and stays the same object.
     """
 
-    term: int = _shown("_term")
+    term: int = _read_only("_term")
     """Current term."""
 
-    voted_for: str | None = _shown("_voted_for")
+    voted_for: str | None = _read_only("_voted_for")
     """The candidate that this node voted for in the current term."""
 
-    commit_index: int = _shown("_commit_index")
+    commit_index: int = _read_only("_commit_index")
     """Highest index known to be committed; at least that of the base."""
 
-    configuration: Configuration = _shown("_configuration")
+    configuration: Configuration = _read_only("_configuration")
     """The configuration in effect, as last set."""
 
-    durable_index: int = _shown("_durable_index")
+    durable_index: int = _read_only("_durable_index")
     """Last index up to which the log in memory is durable; a truncation lowers it at once."""
 
-    durable_commit: int = _shown("_durable_commit")
+    durable_commit: int = _read_only("_durable_commit")
     """The commit index as of the last sync."""
 
-    dirty: bool = _shown("_group.any")
+    dirty: bool = _read_only("_group.any")
     """Whether `sync` has something to write. The commit index alone does not count: it goes with the next group."""
 
-    only_entries: bool = _shown("_group.only_entries")
+    only_entries: bool = _read_only("_group.only_entries")
     """Whether all buffered records are entries."""
 
-    failed: str | None = _shown("_failed")
+    failed: str | None = _read_only("_failed")
     """Why the journal rejects all calls, or None."""
 
     _written: State
 
-    background_sync: DiskExecutor | None = _shown("_executor")
+    background_sync: DiskExecutor | None = _read_only("_executor")
     """The executor of the background sync in progress, or None."""
 
     def __init__(self, files: SegmentFiles, found: Recovered, entropy: Callable[[int], bytes]) -> None:
@@ -168,15 +168,15 @@ class Journal:
         self._dropped: list[Entry] = []
 
         # Tiny segments keep a tiny part.
-        self._kept_bytes = min(limits.JOURNAL_KEPT_BYTES, files.segment_bytes // 8)
+        self._election_reserve_bytes = min(limits.JOURNAL_KEPT_BYTES, files.segment_bytes // 8)
         # The bytes of a group in addition to its records.
-        self._around_bytes = form.GROUP_BYTES + form.COMMIT_BYTES + (SEAL_BYTES if files.vault.has_keys else 0)
+        self._group_overhead_bytes = form.GROUP_BYTES + form.COMMIT_BYTES + (SEAL_BYTES if files.vault.has_keys else 0)
 
         self._drop_below = 0  # segments with a lower number are not needed any more
         self._compacted = False  # since it was opened; the first time also removes what a crash has left
         self._group = Group()
         self._durable_index = 0
-        self._note_durable()
+        self._mark_all_durable()
 
     @classmethod
     def open(
@@ -202,9 +202,9 @@ class Journal:
         sequences = files.sequences()
         if sequences:
             found = recover(disk, files, sequences)
-            files.adopt()
+            files.open_preallocated()
         else:
-            files.adopt()
+            files.open_preallocated()
             found = first_segment(files, entropy)
         found.make_durable(segment_bytes)
         disk.sync_dir(directory)
@@ -243,7 +243,7 @@ class Journal:
     def append(self, command: bytes, index: int, term: int) -> None:
         """Add an entry. `index` must be the last plus one, `term` not below the last. Raises ValueError."""
         if self._failed:
-            self._refuse()
+            self._raise_failed()
         entries, group = self.entries, self._group
         _, last_index, last_term = entries[-1]
         if index != last_index + 1 or term < last_term:
@@ -259,7 +259,7 @@ class Journal:
     def truncate(self, index: int) -> None:
         """Drop entries from `index` on; nothing happens if there are none. Raises ValueError for a committed one."""
         self.check()
-        self._finish()
+        self._wait_for_background_sync()
         if index <= self._commit_index:
             raise ValueError(f"entry {index} is committed (up to {self._commit_index}) and can never be dropped")
         keep = index - self.entries[0][1]
@@ -270,7 +270,7 @@ class Journal:
         if index <= self._durable_index:
             _, last_index, last_term = self.entries[-1]
             self._group.add(form.truncate_record(last_index, last_term))
-            self._group.cuts.append((last_index, last_term))
+            self._group.truncations.append((last_index, last_term))
             self._durable_index = last_index
 
     def set_term(self, term: int, voted_for: str | None) -> None:
@@ -286,29 +286,34 @@ class Journal:
         self._group.add(form.term_record(term, voted_for))
 
     def set_commit(self, index: int) -> None:
-        """Remember the commit index, lazily; a lower one changes nothing. Raises ValueError beyond the log's end."""
+        """Record the commit index, which is written with the next group. A lower index changes nothing.
+
+        Raises ValueError for an index beyond the end of the log.
+        """
         if self._failed:
-            self._refuse()
+            self._raise_failed()
         if index > self.entries[-1][1]:
             raise ValueError(f"entry {index} cannot be committed: the log ends with entry {self.entries[-1][1]}")
         if index > self._commit_index:
             self._commit_index = index
 
     def set_configuration(self, configuration: Configuration) -> None:
-        """Remember the configuration in effect. A truncation does not bring back the one before: set it again."""
+        """Record the configuration in effect. A truncation does not restore the previous one; the caller
+        must set it.
+        """
         self.check()
         if configuration != self._configuration:
             self._configuration = configuration
             self._group.add(form.configuration_record(configuration))
 
     def sync(self, *, force_commit: bool = False, reserve: bool = False) -> None:
-        """Make everything durable, as one group. `force_commit`: the commit index too, if that is all there is.
+        """Write and sync the buffered records as one group. `force_commit`: even if only the commit index changed.
 
         Raises StorageFull with nothing written (`reserve`: only when the reserve is used up too), and JournalFailed.
         """
-        self._finish()
+        self._wait_for_background_sync()
         if self._failed:
-            self._refuse()
+            self._raise_failed()
         commits = self._commit_index > self._durable_commit
         if self._group.any or (force_commit and commits):
             written = self._write_group(commits, reserve)
@@ -316,63 +321,64 @@ class Journal:
                 self._file.sync()
             except OSError as error:
                 self._fail(error)
-            self._is_durable(written)
+            self._mark_durable(written)
         if self._dropped or self._drop_below:
-            self._tidy()
+            self._free_dropped()
 
     def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None]) -> None:
-        """Write the buffered group and sync it in the background. Requires `only_entries` and no sync `under_way`.
+        """Write the buffered group and sync it in the background. Requires `only_entries` and no `background_sync`.
 
         `done` is called on the loop after success or failure; `check` then raises a failure. Raises like
         `sync(reserve=True)`.
         """
         if self._failed:
-            self._refuse()
+            self._raise_failed()
         if self._dropped or self._drop_below:
-            self._tidy()
+            self._free_dropped()
         written = self._write_group(self._commit_index > self._durable_commit, reserve=True)
         self._executor = executor
         executor.start(self._file.sync, partial(self._background_sync_done, written, done))
 
-    def _background_sync_done(self, written: Written, done: Callable[[], None], error: OSError | None) -> None:
+    def _background_sync_done(self, written: WrittenGroup, done: Callable[[], None], error: OSError | None) -> None:
         self._executor = None
         try:
             if error is not None:
                 self._fail(error)
-            self._is_durable(written)
+            self._mark_durable(written)
         except JournalFailed:
             pass  # `check` raises it
         done()
 
-    def _finish(self) -> None:
+    def _wait_for_background_sync(self) -> None:
         """Wait for the background sync, if any."""
         if self._executor is not None:
             self._executor.finish()
             self.check()
 
-    def ample(self, size: int) -> bool:
-        """Whether a sync with a command of `size` bytes more finds room in the present segment, the reserve untouched:
-        then `room` and `fits` need not be called.
+    def fits_current_segment(self, size: int) -> bool:
+        """Whether another command of `size` bytes fits into the current segment, with the reserve intact.
+
+        A cheap test: if it is true, so are `room` and `fits`.
         """
-        needed = self._group.size + self._around_bytes + form.ENTRY_OVERHEAD_BYTES + size
-        return self._failed is None and self._offset + needed <= self._capacity and RESERVE in self._files.stock
+        needed = self._group.size + self._group_overhead_bytes + form.ENTRY_OVERHEAD_BYTES + size
+        return self._failed is None and self._offset + needed <= self._capacity and RESERVE in self._files.preallocated
 
     def room(self, size: int = 0) -> bool:
-        """Whether a sync with a command of `size` bytes more would find room and leave the reserve untouched.
+        """Whether another command of `size` bytes can be synced without using the reserve.
 
         False while the reserve is in use, so that ordinary writes do not exhaust it.
         """
         self.check()
-        if RESERVE not in self._files.stock:
-            with self._fatal():
+        if RESERVE not in self._files.preallocated:
+            with self._failing_on_os_error():
                 self._files.replenish()
-            if RESERVE not in self._files.stock:
+            if RESERVE not in self._files.preallocated:
                 return False
         needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
         if self._offset + needed <= self._capacity:
             return True
-        with self._fatal():
-            return self._files.spare_takes(needed)
+        with self._failing_on_os_error():
+            return self._files.spare_fits(needed)
 
     def fits(self, size: int, *, kept: bool = False) -> bool:
         """Whether a sync with another command of `size` bytes would fit, using the reserve.
@@ -380,19 +386,20 @@ class Journal:
         The part of the reserve that is kept for terms and votes counts only with `kept`.
         """
         needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
-        kept_bytes = 0 if kept else self._kept_bytes
+        kept_bytes = 0 if kept else self._election_reserve_bytes
         if not self._files.next_bytes:
             return self._offset + needed + kept_bytes <= self._capacity
         return self._offset + needed <= self._capacity or self._files.next_bytes >= needed + kept_bytes
 
     def renew(self) -> None:
-        """Begin another segment if the last one is not written by the active key. Raises StorageFull, with nothing
-        changed, and JournalFailed.
+        """Begin a new segment unless the current one is encrypted with the active key.
+
+        Raises StorageFull, with nothing changed, and JournalFailed.
         """
         self.check()
         if self._segments[-1].key_id != self._files.vault.active:
-            self._finish()
-            self._roll(0, reserve=False)
+            self._wait_for_background_sync()
+            self._roll_segment(0, reserve=False)
 
     def compact(self, index: int, keep_bytes: int) -> None:
         """A durable snapshot covers the log up to `index`: drop whole segments that are not needed any more.
@@ -410,7 +417,7 @@ class Journal:
             self._drop_below = successor.sequence
         if not self._compacted:
             self._compacted, self._drop_below = True, self._drop_below or self._segments[0].sequence
-        self._tidy()
+        self._free_dropped()
 
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
         """A durable snapshot replaced the log: it begins with (NOOP, index, term) now, durably on return.
@@ -418,17 +425,17 @@ class Journal:
         A crash leaves the old log or the new one, whole. Raises StorageFull (the old log stays) and JournalFailed.
         """
         self.check()
-        self._finish()
+        self._wait_for_background_sync()
         if index < self._commit_index:
             raise ValueError(f"a snapshot up to entry {index} would take back entries up to {self._commit_index}")
         state = state_header(form.STARTS_LOG, (index, term), self._term, self._voted_for, index, configuration)
-        self._begin(state, 0, reserve=True)
+        self._begin_segment(state, 0, reserve=True)
         del self._segments[:-1]
         self._dropped += self.entries
         self.entries[:] = [(NOOP, index, term)]
         self._bytes = array("Q", [0])
         self._commit_index, self._configuration = index, configuration
-        self._note_durable()
+        self._mark_all_durable()
         self._drop_segment()
 
     def bytes_since(self, index: int) -> int:
@@ -449,24 +456,24 @@ class Journal:
                 if self._offset + self._group_bytes <= self._capacity:
                     self.sync(force_commit=True)
                 self._write_mark()
-                with self._fatal():
+                with self._failing_on_os_error():
                     self._file.sync()
         finally:
             self._failed = _CLOSED
             self._file.close()
             self._files.close()
 
-    # -- what is lined up, and what is written
+    # -- writing groups
 
     @property
     def _group_bytes(self) -> int:
-        return self._group.size + self._around_bytes
+        return self._group.size + self._group_overhead_bytes
 
-    def _write_group(self, commits: bool, reserve: bool) -> Written:
+    def _write_group(self, commits: bool, reserve: bool) -> WrittenGroup:
         size = self._group_bytes
-        begun = self._offset + size > self._capacity
-        if begun:
-            self._roll(size, reserve)
+        new_segment = self._offset + size > self._capacity
+        if new_segment:
+            self._roll_segment(size, reserve)
         group, self._group = self._group, Group()
         head = form.group_record(self._salt, self._offset, self._durable_offset)
         commit = form.commit_record(self._commit_index) if commits else b""
@@ -478,19 +485,19 @@ class Journal:
         self._offset += len(data)
         self._unmarked = True
         state = (self._term, self._voted_for, self._commit_index, self._configuration)
-        return self._offset, self.entries[-1][1:], state, group.cuts, begun
+        return self._offset, self.entries[-1][1:], state, group.truncations, new_segment
 
-    def _is_durable(self, written: Written) -> None:
-        self._durable_offset, self._written_last, self._written, cuts, begun = written
+    def _mark_durable(self, written: WrittenGroup) -> None:
+        self._durable_offset, self._written_last, self._written, truncations, new_segment = written
         self._durable_index, self._durable_commit = self._written_last[0], self._written[2]
-        for cut in cuts:
+        for cut in truncations:
             for segment in self._segments:
                 segment.cut(*cut)
-        if begun:
-            with self._fatal():
+        if new_segment:
+            with self._failing_on_os_error():
                 self._files.replenish()
 
-    def _note_durable(self) -> None:
+    def _mark_all_durable(self) -> None:
         """Record that the whole in-memory state is durable, and clear the buffer."""
         _, index, term = self.entries[-1]
         self._group = Group()
@@ -500,16 +507,16 @@ class Journal:
 
     # -- segments
 
-    def _roll(self, room: int, reserve: bool) -> None:
-        """Begin the next segment with the state as it is on disk; the group that did not fit changes it from there."""
+    def _roll_segment(self, room: int, reserve: bool) -> None:
+        """Begin the next segment. Its header holds the durable state, to which the buffered group then applies."""
         term, voted_for, commit_index, configuration = self._written
         state = state_header(0, self._written_last, term, voted_for, commit_index, configuration)
-        self._begin(state, room, reserve=reserve)
+        self._begin_segment(state, room, reserve=reserve)
 
-    def _begin(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> None:
+    def _begin_segment(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> None:
         salt = self._entropy(form.SALT_BYTES)
         header = state._replace(sequence=self._segments[-1].sequence + 1, previous_end=self._offset, salt=salt)
-        with self._fatal():
+        with self._failing_on_os_error():
             if self._offset > self._durable_offset:
                 self._file.sync()  # a mark at the end, which the new header is about to call durable
             segment, file, start = self._files.begin(header, room, reserve=reserve)
@@ -519,7 +526,7 @@ class Journal:
         self._file, self._salt = file, salt
         self._offset = self._durable_offset = start
 
-    def _tidy(self) -> None:
+    def _free_dropped(self) -> None:
         """Free a slice of the dropped entries, and at most one segment."""
         del self._dropped[-_FREED_ENTRIES_MAX:]
         if self._drop_below:
@@ -535,15 +542,15 @@ class Journal:
             del self.entries[:gone], self._bytes[:gone]
         if segments[0].sequence >= self._drop_below:
             self._drop_below = 0
-        with self._fatal():
-            self._files.remove_void(segments[0].sequence)
+        with self._failing_on_os_error():
+            self._files.remove_obsolete(segments[0].sequence)
             self._files.replenish()
 
     def _write_mark(self) -> None:
         """Append an empty group whose mark covers all earlier groups. It holds no data, so it need not be synced."""
         if not self._unmarked or self._offset + form.GROUP_BYTES > self._capacity:
             return
-        with self._fatal():
+        with self._failing_on_os_error():
             self._file.pwrite(form.group_record(self._salt, self._offset, self._durable_offset), self._offset)
         self._offset += form.GROUP_BYTES
         self._unmarked = False
@@ -553,17 +560,17 @@ class Journal:
     def check(self) -> None:
         """Raises JournalFailed if it has failed, or is closed."""
         if self._failed:
-            self._refuse()
+            self._raise_failed()
 
-    def _refuse(self) -> NoReturn:
-        raise JournalFailed(f"the journal takes nothing any more: {self._failed}")
+    def _raise_failed(self) -> NoReturn:
+        raise JournalFailed(f"the journal is unusable: {self._failed}")
 
     def _fail(self, error: OSError) -> NoReturn:
         self._failed = str(error)
         raise JournalFailed(f"the journal could not be written: {error}") from error
 
     @contextmanager
-    def _fatal(self) -> Iterator[None]:
+    def _failing_on_os_error(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

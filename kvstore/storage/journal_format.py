@@ -74,7 +74,7 @@ ADVICE: Final = (
     "Do not delete it. If the other nodes form a majority, remove this node from the cluster, move its data directory "
     "away and add it again as a new member; else put back a good copy of the file."
 )
-_NEWER: Final = "Start the version of kvstore that wrote it, or a later one."
+_NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 
 _BLOCK: Final = 4096
 _PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length of all of it
@@ -85,8 +85,8 @@ _KIND = struct.Struct("<IB")
 _ENTRY = struct.Struct("<IBQQ")
 _GROUP = struct.Struct("<8sQQ")
 _TERM = struct.Struct("<QB")
-_TWO = struct.Struct("<QQ")
-_ONE = struct.Struct("<Q")
+_TWO_INTEGERS = struct.Struct("<QQ")
+_ONE_INTEGER = struct.Struct("<Q")
 
 _value = google_crc32c.value
 _extend = google_crc32c.extend
@@ -95,16 +95,16 @@ _pack_entry = _ENTRY.pack
 _pack_group = struct.Struct("<IB8sQQ").pack
 _pack_commit = struct.Struct("<IBQ").pack
 
-_ENTRY_FIXED = 1 + _TWO.size
+_ENTRY_FIXED = 1 + _TWO_INTEGERS.size
 GROUP_BYTES: Final = _RECORD.size + _GROUP.size
-COMMIT_BYTES: Final = _RECORD.size + _ONE.size
-ENTRY_OVERHEAD_BYTES: Final = _RECORD.size + _TWO.size
+COMMIT_BYTES: Final = _RECORD.size + _ONE_INTEGER.size
+ENTRY_OVERHEAD_BYTES: Final = _RECORD.size + _TWO_INTEGERS.size
 
 Entry = tuple[bytes, int, int]
 
 
 class WrappedKey(NamedTuple):
-    """The data key of an encrypted segment, and what the header binds it to."""
+    """The encrypted data key of a segment, with the header bytes that authenticate it (`context`)."""
 
     key_id: int
     wrapped: bytes
@@ -184,7 +184,9 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     version, flags, key_id, start, sequence, salt, *numbers = _HEADER.unpack_from(data, _PREAMBLE.size)
     tail_at = _PREAMBLE.size + _HEADER.size
     if version != (ENCRYPTED_VERSION if key_id else FORMAT_VERSION) or flags & ~STARTS_LOG:
-        raise CorruptData(path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER)
+        raise CorruptData(
+            path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
+        )
     key: WrappedKey | None = None
     if key_id:
         fixed, wrapped = data[_PREAMBLE.size : tail_at], data[tail_at : tail_at + WRAPPED_BYTES]
@@ -193,12 +195,12 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     padding = data[length:start]
     if padding.count(0) != len(padding):
         offset = length + len(padding) - len(padding.lstrip(b"\0"))
-        raise CorruptData(path, offset, "the zeros behind the segment header have changed", ADVICE)
+        raise CorruptData(path, offset, "the padding after the segment header is not all zeros", ADVICE)
     try:
         voted_for, wire = msgpack.unpackb(data[tail_at:length])
         configuration = Configuration.from_wire(wire)
-    except (ValueError, TypeError, msgpack.UnpackException) as broken:
-        raise CorruptData(path, 16, f"the segment header makes no sense: {broken}", ADVICE) from broken
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise CorruptData(path, 16, f"the segment header is malformed: {error}", ADVICE) from error
     previous_end, base_index, base_term, term, commit_index = numbers
     header = SegmentHeader(
         flags, sequence, salt, previous_end, base_index, base_term, term, voted_for, commit_index, configuration, key
@@ -213,30 +215,30 @@ def entry_head(command: bytes, index: int, term: int) -> bytes:
 
 
 def group_record(salt: bytes, offset: int, mark: int) -> bytes:
-    """The record that begins a group at `offset`, when all below `mark` is known to be durable."""
+    """Encode the record that begins a group at `offset`. The segment is known to be durable up to `mark`."""
     rest = _pack_group(1 + _GROUP.size, KIND_GROUP, salt, offset, mark)
     return _pack_crc(_value(rest)) + rest
 
 
 def term_record(term: int, voted_for: str | None) -> bytes:
-    """Term and vote."""
+    """Encode a record of the term and the vote."""
     name = b"" if voted_for is None else voted_for.encode()
     return _record(KIND_TERM, _TERM.pack(term, voted_for is not None) + name)
 
 
 def truncate_record(last_index: int, last_term: int) -> bytes:
     """A record that truncates the log after this entry."""
-    return _record(KIND_TRUNCATE, _TWO.pack(last_index, last_term))
+    return _record(KIND_TRUNCATE, _TWO_INTEGERS.pack(last_index, last_term))
 
 
 def commit_record(index: int) -> bytes:
-    """The commit index."""
-    rest = _pack_commit(1 + _ONE.size, KIND_COMMIT, index)
+    """Encode a record of the commit index."""
+    rest = _pack_commit(1 + _ONE_INTEGER.size, KIND_COMMIT, index)
     return _pack_crc(_value(rest)) + rest
 
 
 def configuration_record(configuration: Configuration) -> bytes:
-    """The configuration in effect."""
+    """Encode a record of the configuration in effect."""
     return _record(KIND_CONFIGURATION, msgpack.packb(configuration.as_wire()))
 
 
@@ -246,7 +248,7 @@ def _record(kind: int, body: bytes) -> bytes:
 
 
 class LogState:
-    """What the journal remembers, built up record by record. `entries[0]` is the base."""
+    """The state of the journal, rebuilt record by record during recovery. `entries[0]` is the base."""
 
     def __init__(self, header: SegmentHeader) -> None:
         self.entries: list[Entry] = [(NOOP, header.base_index, header.base_term)]
@@ -271,24 +273,24 @@ class LogState:
         return True
 
 
-class Records(NamedTuple):
-    """What replaying a segment found: where the good records end, the last mark, where the last group begins."""
+class ReplayResult(NamedTuple):
+    """The offsets found by replaying a segment: the end of its valid records, its last mark, and its last group."""
 
     end: int
     mark: int
     last_group: int
 
 
-def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> Records:
+def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> ReplayResult:
     """Apply the records from `start` on to `state`, up to the first that is not whole.
 
-    Raises CorruptData for a record with a good checksum that cannot follow what stands before it.
+    Raises CorruptData for a record that has a valid checksum but contradicts the records before it.
     """
     position = mark = last_group = start
     size = len(data)
     entries = state.entries
     append = entries.append
-    unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO.unpack_from, _value
+    unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _value
     fixed, body_at = _ENTRY_FIXED, _RECORD.size
     index = entries[-1][1]
     while position + body_at <= size:
@@ -300,7 +302,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
             found, term = unpack_two(data, position + body_at)
             index += 1
             if found != index:
-                raise CorruptData(path, position, f"entry {found} stands where entry {index} belongs", ADVICE)
+                raise CorruptData(path, position, f"found entry {found} where entry {index} was expected", ADVICE)
             append((data[position + 25 : after], index, term))
         elif kind == KIND_GROUP:
             last_group = position
@@ -311,18 +313,18 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
                 raise CorruptData(path, position, problem, ADVICE)
             index = entries[-1][1]
         position = after
-    return Records(position, mark, last_group)
+    return ReplayResult(position, mark, last_group)
 
 
 def read_group(record: bytes, salt: bytes, position: int, path: str) -> int:
-    """The mark in a GROUP record that stands at `position`. Raises CorruptData if it was made for another place."""
+    """The mark of the GROUP record at `position`. Raises CorruptData if its salt or offset does not match."""
     mark = 0
-    right = len(record) == GROUP_BYTES
-    if right:
+    valid = len(record) == GROUP_BYTES
+    if valid:
         found_salt, offset, mark = _GROUP.unpack_from(record, _RECORD.size)
-        right = found_salt == salt and offset == position and mark <= position
-    if not right:
-        raise CorruptData(path, position, "a group stands here that was written for another place", ADVICE)
+        valid = found_salt == salt and offset == position and mark <= position
+    if not valid:
+        raise CorruptData(path, position, "this group was written for another segment or offset", ADVICE)
     return mark
 
 
@@ -333,14 +335,14 @@ def _set_term(state: LogState, body: bytes) -> str | None:
 
 
 def _truncate(state: LogState, body: bytes) -> str | None:
-    last_index, last_term = _TWO.unpack(body)
+    last_index, last_term = _TWO_INTEGERS.unpack(body)
     if state.truncate(last_index, last_term):
         return None
-    return f"the log is cut behind entry {last_index} of term {last_term}, which it does not hold"
+    return f"the log is truncated after entry {last_index} of term {last_term}, which it does not hold"
 
 
 def _set_commit(state: LogState, body: bytes) -> str | None:
-    (state.commit_index,) = _ONE.unpack(body)
+    (state.commit_index,) = _ONE_INTEGER.unpack(body)
     return None
 
 
@@ -358,17 +360,17 @@ _APPLY: dict[int, Callable[[LogState, bytes], str | None]] = {
 
 
 def _apply(state: LogState, kind: int, body: bytes) -> str | None:
-    """Apply one of the rarer records; a problem, or None."""
+    """Apply a record that is neither an entry nor a group. Returns a description of what is wrong with it, or None."""
     apply = _APPLY.get(kind)
     if apply is None:
         return f"a record of kind {kind} is not known here"
     try:
         return apply(state, body)
-    except (struct.error, ValueError, TypeError, msgpack.UnpackException) as broken:
-        return f"a record of kind {kind} makes no sense: {broken}"
+    except (struct.error, ValueError, TypeError, msgpack.UnpackException) as error:
+        return f"a record of kind {kind} is malformed: {error}"
 
 
-def later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
+def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
     """The offset of a later group whose mark proves that offset `bad` was durable (case 2 above), or None."""
     place = data.find(salt, bad)
     while place >= 0:
@@ -382,7 +384,7 @@ def later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
 
 
 def _group_at(data: bytes, position: int, salt: bytes) -> bytes | None:
-    """The group record that would stand at `position` with the mark that is found there."""
+    """Re-encode the GROUP record at `position` from the mark stored there, for comparison; None if it is cut short."""
     body: Any = data[position + _RECORD.size : position + GROUP_BYTES]
     if len(body) < _GROUP.size:
         return None
@@ -418,8 +420,8 @@ def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> 
     return b"".join((group, _CRC.pack(_extend(_value(head), sealed)), head, sealed))
 
 
-def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: str, cipher: Cipher) -> Records:
-    """As `journal_format.replay`, for an encrypted segment."""
+def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: str, cipher: Cipher) -> ReplayResult:
+    """Like `replay`, for an encrypted segment."""
     position = mark = last_group = start
     size = len(data)
     group = b""
@@ -435,9 +437,9 @@ def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: s
             _open_group(cipher, data[position + _RECORD.size : after], group, state, path, position)
             group = b""
         else:
-            raise CorruptData(path, position, f"a record of kind {kind} has no place here: all are encrypted", ADVICE)
+            raise CorruptData(path, position, f"an unencrypted record of kind {kind} in an encrypted segment", ADVICE)
         position = after
-    return Records(position, mark, last_group)
+    return ReplayResult(position, mark, last_group)
 
 
 def _open_group(cipher: Cipher, body: bytes, group: bytes, state: LogState, path: str, position: int) -> None:
@@ -448,7 +450,7 @@ def _open_group(cipher: Cipher, body: bytes, group: bytes, state: LogState, path
         raise CorruptData(path, position, problem, ADVICE) from None
     try:
         found = replay(records, 0, _NO_SALT, state, path)
-    except CorruptData as broken:
-        raise CorruptData(path, position, f"within an encrypted group: {broken.problem}", ADVICE) from broken
+    except CorruptData as error:
+        raise CorruptData(path, position, f"within an encrypted group: {error.problem}", ADVICE) from error
     if found.end != len(records):
         raise CorruptData(path, position, "an encrypted group does not end with a record", ADVICE)

@@ -30,11 +30,10 @@ NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class Segment:
-    """One file of the journal in use.
+    """One segment file of the journal.
 
-    `before_index` is the last index of the log when it was begun; (`base_index`, `base_term`) is what the log would
-    begin with if this were its first segment: the same, unless the log was cut below it later. `key_id`: of the key
-    that its `cipher` was made with.
+    `before_index` is the log's last index when the segment was begun. (`base_index`, `base_term`) is the entry that its
+    records follow: the same index, unless the log was later truncated below it. `key_id` names the key of its `cipher`.
     """
 
     __slots__ = ("base_index", "base_term", "before_index", "cipher", "key_id", "path", "sequence")
@@ -63,8 +62,9 @@ class Segment:
 
 
 class SegmentFiles:
-    """The files in `directory`, each of `segment_bytes`, or more where one group needs more. Those that are begun are
-    encrypted if `vault` says so. `stock`: the preallocated files, SPARE and RESERVE.
+    """The segment files in `directory`, each of `segment_bytes` unless one group needs more.
+
+    New segments are encrypted with the active key of `vault`. `preallocated` holds the open SPARE and RESERVE files.
     """
 
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, vault: Vault = NO_KEYS) -> None:
@@ -72,50 +72,50 @@ class SegmentFiles:
         self._disk = disk
         self._directory = directory
         self.segment_bytes = segment_bytes
-        self.stock: dict[str, File] = {}
+        self.preallocated: dict[str, File] = {}
 
     def sequences(self) -> list[int]:
-        """Numbers of the segments that are there, in order."""
+        """The sequence numbers of the segments on disk, ascending."""
         names = self._disk.list(self._directory)
         stems = [name.removesuffix(_SUFFIX) for name in names if name.endswith(_SUFFIX)]
         return sorted(int(stem) for stem in stems if stem.isdecimal())
 
     def path(self, sequence: int) -> str:
-        """Where segment `sequence` is."""
-        return self._place(f"{sequence:016d}{_SUFFIX}")
+        """The path of segment `sequence`."""
+        return self._path_of(f"{sequence:016d}{_SUFFIX}")
 
-    def adopt(self) -> None:
-        """Take over what an earlier process left as spare or reserve. It may have begun a header in one."""
+    def open_preallocated(self) -> None:
+        """Open the spare and reserve files of an earlier process, and erase any header that it began in them."""
         for name in (RESERVE, SPARE):
-            path = self._place(name)
+            path = self._path_of(name)
             if self._disk.exists(path):
                 file = self._disk.open(path)
                 file.pwrite(bytes(min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)), 0)
-                self.stock[name] = file
+                self.preallocated[name] = file
 
     def replenish(self) -> bool:
-        """Make what is missing of reserve and spare, in this order. True if both are there now."""
+        """Create the reserve, then the spare, if missing. True if both exist now."""
         for name in (RESERVE, SPARE):
-            if name not in self.stock and not self._create(name):
+            if name not in self.preallocated and not self._create(name):
                 return False
-            if self.stock[name].size() < self.segment_bytes and not self._allocate(name, self.segment_bytes):
+            if self.preallocated[name].size() < self.segment_bytes and not self._allocate(name, self.segment_bytes):
                 # A half-allocated file would waste the little space that is left.
-                self.stock.pop(name).close()
-                self._disk.remove(self._place(name))
+                self.preallocated.pop(name).close()
+                self._disk.remove(self._path_of(name))
                 return False
         return True
 
-    def spare_takes(self, size: int) -> bool:
+    def spare_fits(self, size: int) -> bool:
         """Whether a segment with `size` bytes of records can be begun without the reserve. The spare grows for it."""
-        if SPARE not in self.stock and not self.replenish():
+        if SPARE not in self.preallocated and not self.replenish():
             return False
         needed = limits.SEGMENT_HEADER_BYTES + size
-        return self.stock[SPARE].size() >= needed or self._allocate(SPARE, needed)
+        return self.preallocated[SPARE].size() >= needed or self._allocate(SPARE, needed)
 
     @property
     def next_bytes(self) -> int:
-        """What the next segment could hold, spare or reserve; 0 if there is neither."""
-        return self.segment_bytes - limits.SEGMENT_HEADER_BYTES if self.stock else 0
+        """The capacity of the next segment, spare or reserve; 0 if there is neither."""
+        return self.segment_bytes - limits.SEGMENT_HEADER_BYTES if self.preallocated else 0
 
     def begin(self, header: form.SegmentHeader, room: int, *, reserve: bool) -> tuple[Segment, File, int]:
         """Durably begin a segment with at least `room` bytes for records; also the offset where they start.
@@ -123,21 +123,21 @@ class SegmentFiles:
         Raises StorageFull, with nothing changed, if the disk has no room for it.
         """
         self.replenish()
-        name = SPARE if SPARE in self.stock else RESERVE
-        if name not in self.stock or (name == RESERVE and not reserve):
+        name = SPARE if SPARE in self.preallocated else RESERVE
+        if name not in self.preallocated or (name == RESERVE and not reserve):
             raise StorageFull("there is no room for another segment of the journal")
         key_id, cipher = self.vault.active, None
         if key_id == PLAIN:
             head = form.encode_header(header)
         else:
             head, cipher = form.encode_sealed_header(header, self.vault, key_id)
-        if self.stock[name].size() < len(head) + room and not self._allocate(name, len(head) + room):
+        if self.preallocated[name].size() < len(head) + room and not self._allocate(name, len(head) + room):
             raise StorageFull(f"there is no room for {room} bytes of journal")
-        file = self.stock.pop(name)
+        file = self.preallocated.pop(name)
         file.pwrite(head, 0)
         file.sync()
         path = self.path(header.sequence)
-        self._disk.rename(self._place(name), path)
+        self._disk.rename(self._path_of(name), path)
         self._disk.sync_dir(self._directory)
         return Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher), file, len(head)
 
@@ -147,7 +147,7 @@ class SegmentFiles:
             return None
         return self.vault.unwrap(self.path(head.sequence), head.key.key_id, head.key.wrapped, head.key.context)
 
-    def remove_void(self, before: int) -> None:
+    def remove_obsolete(self, before: int) -> None:
         """Remove all segments below `before`. A crash may resurrect them, which is harmless.
 
         With encryption the removal is durable on return, because their key may be discarded afterwards.
@@ -160,17 +160,17 @@ class SegmentFiles:
 
     def close(self) -> None:
         """Close spare and reserve; they stay for the next start."""
-        while self.stock:
-            self.stock.popitem()[1].close()
+        while self.preallocated:
+            self.preallocated.popitem()[1].close()
 
-    def _place(self, name: str) -> str:
+    def _path_of(self, name: str) -> str:
         return os.path.join(self._directory, name)
 
     def _create(self, name: str) -> bool:
         if self._disk.free_bytes(self._directory) < self.segment_bytes:
             return False
         try:
-            self.stock[name] = self._disk.open(self._place(name), create=True)
+            self.preallocated[name] = self._disk.open(self._path_of(name), create=True)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
@@ -179,7 +179,7 @@ class SegmentFiles:
 
     def _allocate(self, name: str, size: int) -> bool:
         try:
-            self.stock[name].allocate(size)
+            self.preallocated[name].allocate(size)
         except OSError as error:
             if error.errno not in NO_ROOM:
                 raise
@@ -188,10 +188,10 @@ class SegmentFiles:
 
 
 class Recovered:
-    """All that `recover` found. `tail` is to be written at `mark` and synced before anything new is written.
+    """The state that `recover` read from disk.
 
-    It holds the records above the last mark once more (a failed fsync may have left them in memory only), and zeros
-    over what was torn.
+    `tail` must be written at `mark` and synced before anything new is written. It repeats the records after the last
+    mark, which a failed fsync may have left in the page cache only, and overwrites a torn group with zeros.
     """
 
     def __init__(self, state: form.LogState, segments: list[Segment], file: File, salt: bytes) -> None:
@@ -216,7 +216,7 @@ class Recovered:
         self.file.sync()
 
 
-def last_by_other_key(segments: Sequence[Segment], key_id: int) -> int:
+def last_index_before_key(segments: Sequence[Segment], key_id: int) -> int:
     """The last index written before the trailing segments that use `key_id`.
 
     Once a snapshot covers it, the earlier segments can be dropped. 0 if all segments use that key, or the last one does
@@ -246,9 +246,7 @@ def first_segment(files: SegmentFiles, entropy: Callable[[int], bytes]) -> Recov
 
 
 def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
-    """Read the journal back by the rule at the head of `journal_format`. Changes nothing. Raises CorruptData, and
-    WrongKey.
-    """
+    """Read the journal by the recovery rules of `journal_format`, without writing. Raises CorruptData and WrongKey."""
     heads = _headers(disk, files, sequences)
     ciphers = [files.cipher_of(head) for head in heads]
     state = form.LogState(heads[0])
@@ -267,18 +265,18 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
         file = disk.open(path)
         try:
             if file.size() > limits.SEGMENT_BYTES_MAX:
-                raise CorruptData(path, file.size(), "no segment is as long as this", form.ADVICE)
+                raise CorruptData(path, file.size(), "the file is larger than any segment can be", form.ADVICE)
             data = file.pread(file.size(), 0)
         except (OSError, CorruptData):
             file.close()
             raise
         if place + 1 < len(heads):
             file.close()
-            _replay_earlier(data, heads[place + 1].previous_end, state, path, cipher)
+            _replay_closed_segment(data, heads[place + 1].previous_end, state, path, cipher)
         else:
             recovered = Recovered(state, segments, file, head.salt)
             try:
-                _replay_last(data, recovered, path, cipher)
+                _replay_last_segment(data, recovered, path, cipher)
             except CorruptData:
                 file.close()
                 raise
@@ -317,14 +315,14 @@ def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form
 
 def _replay(
     data: bytes, start: int, salt: bytes, state: form.LogState, path: str, cipher: Cipher | None
-) -> form.Records:
+) -> form.ReplayResult:
     if cipher is None:
         return form.replay(data, start, salt, state, path)
     return replay_sealed(data, start, salt, state, path, cipher)
 
 
-def _replay_earlier(data: bytes, end: int, state: form.LogState, path: str, cipher: Cipher | None) -> None:
-    """A segment with a successor was durable up to its `end`, and zeros from there on."""
+def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: str, cipher: Cipher | None) -> None:
+    """Replay a segment that has a successor. It must be intact up to `end`, and hold only zeros after that."""
     head, start = form.decode_header(data, path)
     if end < start:
         raise CorruptData(path, end, "the segment after it says that it ended within its header", form.ADVICE)
@@ -334,14 +332,14 @@ def _replay_earlier(data: bytes, end: int, state: form.LogState, path: str, ciph
     unused = data[end:]
     if unused.count(0) != len(unused):
         offset = len(data) - len(unused.lstrip(b"\0"))
-        raise CorruptData(path, offset, "the zeros behind the last record have changed", form.ADVICE)
+        raise CorruptData(path, offset, "the padding after the last record is not all zeros", form.ADVICE)
 
 
-def _replay_last(data: bytes, recovered: Recovered, path: str, cipher: Cipher | None) -> None:
-    """The segment that is written to may end in a group that was never finished."""
+def _replay_last_segment(data: bytes, recovered: Recovered, path: str, cipher: Cipher | None) -> None:
+    """Replay the newest segment, which may end in a torn group."""
     head, start = form.decode_header(data, path)
     found = _replay(data, start, head.salt, recovered.state, path, cipher)
-    later = form.later_mark(data, found.end, head.salt)
+    later = form.find_later_mark(data, found.end, head.salt)
     if later is not None:
         problem = f"a record that was durable has changed (the group at offset {later} says so)"
         raise CorruptData(path, found.end, problem, form.ADVICE)

@@ -31,7 +31,7 @@ from kvstore.node import queries
 from kvstore.node.awaited_writes import submit_future, write_answer
 from kvstore.node.membership.connections import Connections
 from kvstore.node.node import Node
-from kvstore.node.recovery.directory import Bootstrap, Opened, cluster_id_of, open_directory
+from kvstore.node.recovery.directory import Bootstrap, DataDirectory, cluster_id_of, open_directory
 from kvstore.node.store import DataStore
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.rules import term_at
@@ -312,8 +312,8 @@ class SimCluster:
                 ),
                 cluster_id=identity.cluster_id,
                 events=node,
-                authorise=connections.authorise,
-                stranger=connections.accept_stranger,
+                authorize=connections.authorize,
+                stranger=connections.accept_non_member,
                 has_log=lambda: node.engine.has_log,
                 on_incoming=connections.peer_connected,
                 rng=rng,
@@ -361,7 +361,7 @@ class SimCluster:
         first = {each: f"{each}:{PORT}" for each in self.first_names}
         return cluster_id_of(Bootstrap(name, first, ""), random.Random(0))
 
-    def _check_recovered(self, name: str, opened: Opened) -> None:
+    def _check_recovered(self, name: str, opened: DataDirectory) -> None:
         before = self.monitors.get(name)
         if before is None:
             return

@@ -180,7 +180,7 @@ class Registry:
 
     hello: messages.Hello
     events: TransportEvents
-    authorise: Callable[[Peer], str | None]
+    authorize: Callable[[Peer], str | None]
     stranger: Callable[[Peer], bool]
     has_log: Callable[[], bool]
     call_later: CallLater
@@ -209,7 +209,7 @@ class Registry:
             return f"{expected} was dialed, {hello.name} is here"
         if hello.name not in self.known and not self.stranger(peer_of(hello)):
             return f"{hello.name} is not a peer of {self.hello.name}"
-        return self.authorise(peer_of(hello))
+        return self.authorize(peer_of(hello))
 
     def misnamed(self, link: "Link", name: str, *, dialed: bool) -> str | None:
         """Why the certificate at the other end of `link` is not that of `name`, or None."""

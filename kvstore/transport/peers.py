@@ -50,7 +50,7 @@ class PeerTransport:
         hello: Peer,
         cluster_id: str,
         events: TransportEvents,
-        authorise: Callable[[Peer], str | None],
+        authorize: Callable[[Peer], str | None],
         listen: Address | None = None,
         peers: Mapping[str, Address] = _NO_PEERS,
         stranger: Callable[[Peer], bool] = lambda _peer: False,
@@ -65,7 +65,7 @@ class PeerTransport:
         """`listen` may name port 0 (see `address`), or be None for a node that is not dialed before `listen` is called.
         `peers` are the others.
 
-        `authorise` returns why a peer is refused, or None, for incoming and outgoing connections. `stranger` returns
+        `authorize` returns why a peer is refused, or None, for incoming and outgoing connections. `stranger` returns
         whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` is sent in every
         handshake. `call_later` replaces the loop's own, `rng` the jitter of dialing. With `tls`, every connection uses
         it. `on_incoming` is called for each peer that has connected. `connector` opens the connections to a host and
@@ -95,7 +95,7 @@ class PeerTransport:
         )
         later = call_later or _loop_call_later
         log = RepeatLog(hello.name)
-        self._hub = Registry(greeting, events, authorise, stranger, has_log, later, log, on_incoming, tls)
+        self._hub = Registry(greeting, events, authorize, stranger, has_log, later, log, on_incoming, tls)
         self._gate = None if tls is None else tls.gate(self._accept)
         self._ready = self._hub.ready
         self._listen = listen

@@ -26,10 +26,10 @@ from kvstore.node.applied import AppliedState
 from kvstore.node.awaited_writes import write_one
 from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.queries import Query, State, execute
-from kvstore.node.reads import Fresh
+from kvstore.node.reads import AwaitedFreshness
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
-from kvstore.node.watches import Watch, Watched
-from kvstore.node.writes import SAME_DEADLINE_S, parts
+from kvstore.node.watches import Watch, WatchTarget
+from kvstore.node.writes import DEADLINE_GROUPING_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.transport.messages import Peer
@@ -202,7 +202,7 @@ class Replica(AppliedState):
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
         alone = id(pending) if not plain or (context is not None and context.traceparent) else 0
-        group = level, int(at / SAME_DEADLINE_S), self._auth_revision, idempotent, alone
+        group = level, int(at / DEADLINE_GROUPING_S), self._auth_revision, idempotent, alone
         self._writes.setdefault(group, []).append(pending)
         self.link.flush_soon()
 
@@ -257,7 +257,7 @@ class Replica(AppliedState):
             arguments = "get", (pending.key,), level, at - self._loop.time()
             done = partial(self._freshened, [pending])
             self.link.request("wait_until_fresh", arguments, done, at=at + limits.WORKER_GRACE_S, read=True)
-        elif (group := self._reads.get(like := (level, int(at / SAME_DEADLINE_S)))) is not None:
+        elif (group := self._reads.get(like := (level, int(at / DEADLINE_GROUPING_S)))) is not None:
             group.append(pending)
         else:
             self._reads[like] = [pending]
@@ -279,7 +279,7 @@ class Replica(AppliedState):
                 log.exception("answer_failed")
 
     async def _fresh(self, level: Level, timeout_s: float) -> None:
-        waiting = Fresh(self._loop)
+        waiting = AwaitedFreshness(self._loop)
         self.freshen(waiting, level, self._loop.time() + timeout_s)
         await waiting.future
 
@@ -323,7 +323,7 @@ class Replica(AppliedState):
             start = self.machine.revision + 1
         else:
             await self.link.call("check_fence", timeout_s=timeout_s)
-        return self.watches.open(Watched(key, prefix, within), start)
+        return self.watches.open(WatchTarget(key, prefix, within), start)
 
     # -- state that is not replicated
 

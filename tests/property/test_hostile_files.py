@@ -216,7 +216,7 @@ def test_lengths_of_4_gib_take_no_memory() -> None:
             with (directory / "j" / f"{1:016d}.seg").open("wb") as file:
                 file.write(segment(how))
                 file.truncate(6 << 30)
-            with pytest.raises(CorruptData, match="no segment"):
+            with pytest.raises(CorruptData, match="larger than any segment"):
                 Journal.open(OsDisk(), str(directory / "j"), segment_bytes=SEGMENT_BYTES, vault=KEYS[how])
 
 

@@ -266,7 +266,7 @@ def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     for check in ("ample", "room", "fits"):
         monkeypatch.setattr(cluster.node(empty).engine._journal, check, lambda *_, **__: False)
     cluster.run_for(1.0)
-    assert cluster.node(leader).engine.answers(empty)
+    assert cluster.node(leader).engine.is_responsive(empty)
     assert not cluster.node(empty).engine.has_log
     with pytest.raises(MembershipRefused, match=f"{empty} cannot be reached or cannot vote yet"):
         cluster.run(cluster.call(leader, lambda node: node.membership.remove(other, 2.0)))

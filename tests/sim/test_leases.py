@@ -9,7 +9,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import WriteAnswer
 from kvstore.model.transactions import transaction
 from kvstore.node import queries
-from kvstore.node.lease_timers import ENDED_MAX
+from kvstore.node.lease_timers import STALE_HEAP_ENTRIES_MAX
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import batch_of, new_lease, put_item
@@ -95,7 +95,7 @@ def test_repeated_ttl_puts_leak_no_timers(cluster: SimCluster) -> None:
     assert len(node.machine.leases) == 1
     timers = node.leases._timers
     assert timers is not None
-    assert max(len(timers._heap), len(timers._ends)) <= ENDED_MAX + 200
+    assert max(len(timers._heap), len(timers._expires_at)) <= STALE_HEAP_ENTRIES_MAX + 200
 
 
 def test_a_lease_that_is_kept_alive_by_any_node_stays(cluster: SimCluster) -> None:

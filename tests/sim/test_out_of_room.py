@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.errors import KvError, StorageFull
 from kvstore.model import commands, transactions
+from kvstore.node import awaited_writes
 from kvstore.raft.context import RaftSettings
 from kvstore.service.batch import BatchItem
 from kvstore.testing import SimCluster
@@ -87,7 +88,7 @@ def test_operations_adding_no_data_work_at_the_quota(cluster):
 
     def transact(*steps):
         op = transactions.transaction((), steps, ())
-        return cluster.run(cluster.call(follower, lambda n: transact(n, op, level=QUORUM, timeout_s=2)))
+        return cluster.run(cluster.call(follower, lambda n: awaited_writes.transact(n, op, level=QUORUM, timeout_s=2)))
 
     assert cluster.run(cluster.call(follower, lambda node: node.open_session(timeout_s=2)))
     assert transact((commands.OP_DELETE, b"a")).succeeded

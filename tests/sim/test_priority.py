@@ -99,7 +99,7 @@ def test_an_unhealthy_member_gets_no_leadership(start, fault):
 def test_handovers_that_fail_become_rarer(start, monkeypatch):
     cluster = start(n2=90)
     transfer(cluster, "n1")
-    monkeypatch.setattr(running(cluster, "n2").engine._elections, "campaign_at_once", lambda: None)
+    monkeypatch.setattr(running(cluster, "n2").engine._elections, "campaign_for_transfer", lambda: None)
     counts = running(cluster, "n1").trace.counts
     before = counts["handover"]
     cluster.run_for(7 * limits.PRIORITY_SETTLE_S)

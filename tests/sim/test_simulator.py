@@ -99,16 +99,16 @@ def test_tracing_does_not_change_the_history():
 
 def test_lean_step_is_equivalent_to_a_full_step(monkeypatch):
     """Nodes send the same bytes at the same times, whether some take lean steps or none does."""
-    decide, lean = RaftNode._is_usual, []
+    decide, lean = RaftNode._allows_lean_step, []
 
     def decided(node: RaftNode) -> bool:
         lean.append(decide(node))
         return lean[-1]
 
-    monkeypatch.setattr(RaftNode, "_is_usual", decided)
+    monkeypatch.setattr(RaftNode, "_allows_lean_step", decided)
     mixed = [simulate(seed, members=True).trace_hash for seed in range(8)]
     assert sum(lean) > len(lean) / 4
-    monkeypatch.setattr(RaftNode, "_is_usual", lambda _node: False)
+    monkeypatch.setattr(RaftNode, "_allows_lean_step", lambda _node: False)
     assert [simulate(seed, members=True).trace_hash for seed in range(8)] == mixed
 
 

@@ -97,7 +97,7 @@ def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch)
     former = cluster.leader()
     engine = running(cluster, former).engine
     slow_down(cluster)
-    monkeypatch.setattr(engine._elections, "hold_deadline", engine._core.postpone_election)  # it never campaigns
+    monkeypatch.setattr(engine._elections, "run_pre_vote_if_due", engine._core.postpone_election)  # it never campaigns
     engine._core.resign()
     cluster.run_for(0.06)
     for name in others(former):

@@ -13,7 +13,7 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import Change
 from kvstore.model.transactions import transaction
 from kvstore.node.node import Node
-from kvstore.node.watches import Ended, Watch
+from kvstore.node.watches import Watch, WatchEnd
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 
@@ -33,7 +33,7 @@ class Reader:
 
     def __init__(self, cluster: SimCluster, name: str, key: bytes, *, prefix: bool, start: int | None) -> None:
         self.seen: list[Change] = []
-        self.ended: Ended | KvError | None = None
+        self.ended: WatchEnd | KvError | None = None
         self.slow = False
 
         async def read(node: Node) -> None:
@@ -48,7 +48,7 @@ class Reader:
                     await asyncio.sleep(0.01)
                     continue
                 changes = await watch.changes(loop.time() + 1.0)
-                if isinstance(changes, Ended):
+                if isinstance(changes, WatchEnd):
                     self.ended = changes
                 else:
                     self.seen += changes
@@ -136,7 +136,7 @@ def test_slow_reader_continues_from_the_history_while_it_is_kept(
     reader.slow = False
     cluster.run_for(0.5)
     assert [row[0] for row in reader.events] == (revisions[:5] if compacted else revisions)
-    assert reader.ended == (Ended("lagged", revisions[5]) if compacted else None)
+    assert reader.ended == (WatchEnd("lagged", revisions[5]) if compacted else None)
 
 
 def test_snapshot_install_ends_watches_that_would_have_a_gap(
@@ -158,7 +158,7 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
     assert node is not None
     assert node.compaction.installed_total >= 1
     assert reader.events == []
-    assert isinstance(reader.ended, Ended)
+    assert isinstance(reader.ended, WatchEnd)
     assert reader.ended.why == "compacted"
     again = Reader(cluster, behind, b"k", prefix=False, start=node.machine.compacted + 1)
     cluster.run_for(1.0)
@@ -198,7 +198,7 @@ def test_watch_resumed_under_faults_sees_every_change_once(seed: int) -> None:
                     break
         cluster.run_for(rng.random())
         seen += [row[0] for row in reader.events]
-        reader.ended = Ended("closed", 0)
+        reader.ended = WatchEnd("closed", 0)
         cluster.network.heal_all()
         if fault == "pause":
             cluster.resume(victim)

@@ -21,7 +21,7 @@ from kvstore.errors import KvError, LocalError
 
 if TYPE_CHECKING:
     from kvstore.model.results import ClusterView
-    from kvstore.node.recovery.new_cluster import Remains
+    from kvstore.node.recovery.new_cluster import SurvivorSummary
 
 _LOST: dict[int | None, str] = {
     0: "",
@@ -151,7 +151,7 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     alone = bootstrap_of(config)._replace(members={config.name: str(config.advertised("peer"))})
     rng = random.SystemRandom()
     vault = vault_of(flags, config_path)
-    with new_cluster.held(old) as left:
+    with new_cluster.locked_or_copied(old) as left:
         _warn(old, new_cluster.examine(OsDisk(), left, alone, rng, vault))
         if not yes and not click.confirm("kv: create a new cluster from this data?", err=True):
             output.message("nothing was changed")
@@ -165,7 +165,7 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     return Exit.OK
 
 
-def _warn(old: str, left: "Remains") -> None:
+def _warn(old: str, left: "SurvivorSummary") -> None:
     output.message(
         f"{old}: node {left.identity.name} of cluster {left.identity.cluster_id}, voters {', '.join(left.voters)}"
     )

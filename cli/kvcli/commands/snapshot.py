@@ -21,7 +21,7 @@ from kvstore.errors import LocalError, NewerFormat
 if TYPE_CHECKING:
     from kvstore.client import LevelName
     from kvstore.encryption.envelope import Vault
-    from kvstore.node.recovery.new_cluster import Backup
+    from kvstore.node.recovery.new_cluster import BackupSummary
 
 # The settings that define a member; the others are given when it starts.
 _MEMBER: Final = (
@@ -198,7 +198,7 @@ class _Stream:
         """Nothing follows the written data."""
 
 
-def _inspect(file: str, vault: "Vault") -> "Backup | int":
+def _inspect(file: str, vault: "Vault") -> "BackupSummary | int":
     """The backup's summary; or, for an encrypted backup without keys, its key number after verifying the checksums."""
     from kvstore.node.recovery.new_cluster import inspect
     from kvstore.storage.backup_files import BackupDisk
@@ -217,7 +217,7 @@ def _show_sealed(file: str, key_id: int) -> None:
     output.write_line(f"{file}: encrypted with key {key_id}, {size:,} bytes")
 
 
-def _show(file: str, backup: "Backup | int") -> None:
+def _show(file: str, backup: "BackupSummary | int") -> None:
     if isinstance(backup, int):
         _show_sealed(file, backup)
         return
@@ -249,7 +249,7 @@ def _show(file: str, backup: "Backup | int") -> None:
         output.write_line(f"{file}: revision {backup.revision}, {keys}, {backup.snapshot.size:,} bytes, {wrote}")
 
 
-def _types(backup: "Backup") -> str:
+def _types(backup: "BackupSummary") -> str:
     from kvcli.display.typed_keys import counted_types
 
     strings = backup.keys - backup.collections - backup.streams

@@ -80,7 +80,7 @@ def keepalives_unlogged() -> Iterator[None]:
 def checkpoints_ignored() -> Iterator[None]:
     """A new leader gives every lease its whole time to live."""
     with mock.patch.object(
-        LeaseTimers, "_first_s", lambda self, lease: self._state.machine.leases.ttl_ms(lease) / 1000
+        LeaseTimers, "_initial_s", lambda self, lease: self._state.machine.leases.ttl_ms(lease) / 1000
     ):
         yield
 

@@ -114,7 +114,7 @@ def no_drain() -> Iterator[None]:
 @contextmanager
 def no_overlay() -> Iterator[None]:
     """A read at level ONE does not show what its node has pending."""
-    with mock.patch.object(Overlay, "over", return_value=None):
+    with mock.patch.object(Overlay, "visible_entry", return_value=None):
         yield
 
 
@@ -123,9 +123,9 @@ def delay_is_free() -> Iterator[None]:
     """A message is taken for as fresh as the moment at which it arrives."""
 
     def note_freshness(self: Follower, message: Append) -> None:
-        self.freshness.record(message.commit_index, self._context.now_s - message.majority_age_us / 1e6)
+        self.staleness.record(message.commit_index, self._context.now_s - message.majority_age_us / 1e6)
 
-    with mock.patch.object(Follower, "_note_freshness", note_freshness):
+    with mock.patch.object(Follower, "_record_freshness", note_freshness):
         yield
 
 

@@ -69,7 +69,7 @@ def commit_beyond_match() -> Iterator[None]:
 @contextmanager
 def termless_replies() -> Iterator[None]:
     """R4 off (fact 4): an answer counts for whoever leads now, whatever it was an answer to."""
-    receive = RaftNode._receive_answer
+    receive = RaftNode._receive_reply
 
     def handle_message(self: RaftNode, peer: str, message: Any) -> None:
         lead = self.leadership
@@ -78,7 +78,7 @@ def termless_replies() -> Iterator[None]:
             message = AppendReply(lead.term, lead._seq, *fields)
         receive(self, peer, message)
 
-    with mock.patch.object(RaftNode, "_receive_answer", handle_message):
+    with mock.patch.object(RaftNode, "_receive_reply", handle_message):
         yield
 
 
@@ -213,8 +213,8 @@ def late_snapshot() -> Iterator[None]:
 def no_pre_vote() -> Iterator[None]:
     """R7 and R8 off (fact 5): who hears nothing campaigns at once, and everybody listens. Safe, but terms rise."""
     with (
-        mock.patch.object(Elections, "hold_deadline", return_value=None),
-        mock.patch.object(rules, "heeds_vote_request", return_value=True),
+        mock.patch.object(Elections, "run_pre_vote_if_due", return_value=None),
+        mock.patch.object(rules, "considers_vote_request", return_value=True),
     ):
         yield
 
@@ -222,7 +222,7 @@ def no_pre_vote() -> Iterator[None]:
 @contextmanager
 def losses_unnoticed() -> Iterator[None]:
     """R12 off: what this node has committed is taken to be in the log of every leader."""
-    with mock.patch.object(Follower, "_compare", return_value=None):
+    with mock.patch.object(Follower, "_check_divergence", return_value=None):
         yield
 
 

@@ -18,16 +18,16 @@ from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
-from kvstore.node.recovery.directory import Opened
+from kvstore.node.recovery.directory import DataDirectory
 from kvstore.raft.core import REGULAR
 from kvstore.util.clock import Clock
 
 
-def resume_clock(clock: HybridClock, opened: Opened) -> None:
+def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
     """Advance `clock` past every stamp that this node may have applied before it stopped.
 
     The commit index is synced lazily, so more entries may have been applied than a restart knows. The stamps of all
-    entries after the snapshot are therefore computed as the state machine would (rules 5 and 8 there).
+    entries after the snapshot are therefore computed as the state machine would (its rules SM5 and SM8).
     """
     machine = opened.machine
     last = machine.last_stamp[:2]
@@ -58,11 +58,14 @@ CALL_CLOCK: Final = "clock"
 CHECK_EVERY_S: Final = 1.0
 RESPONSE_S_MAX: Final = 0.5
 # A longer round trip makes the measured offset too imprecise.
-ROUND_TRIP_PART_OF_DRIFT: Final = 0.5
+ROUND_TRIP_SHARE_OF_DRIFT_MAX: Final = 0.5
 
 
-class ClockWatch:
-    """Runs on every node. `clock` is the system's; `offsets_ms` are the voters' clocks relative to this leader's."""
+class ClockMonitor:
+    """Compares the voters' wall clocks on the leader, and answers the leader's clock requests on followers.
+
+    `clock` is the system clock. `offsets_ms` holds each voter's offset from this leader.
+    """
 
     def __init__(
         self,
@@ -96,7 +99,7 @@ class ClockWatch:
         self._timer = self._context.loop.call_later(CHECK_EVERY_S, self._check)
 
     def close(self) -> None:
-        """Stop."""
+        """Stop the checks."""
         self._log_clock.end()
         for running in (self._timer, self._task):
             if running is not None:
@@ -117,17 +120,17 @@ class ClockWatch:
         if term is not None:
             self._log_clock.begin()
             self._expiry_clock.lead(term, self._log_clock.unapplied())
-            self._task = self._context.loop.create_task(self._compare())
+            self._task = self._context.loop.create_task(self._compare_clocks())
 
     def _check(self) -> None:
         self.start()
-        self._bring_hybrid_back()
+        self._reset_hybrid_if_ahead()
         if not self._context.engine.leads:
             self._alarms.keep(CLOCK_DRIFT, ())  # the present leader raises its own
         elif self._task is None:
-            self._task = self._context.loop.create_task(self._compare())
+            self._task = self._context.loop.create_task(self._compare_clocks())
 
-    def _bring_hybrid_back(self) -> None:
+    def _reset_hybrid_if_ahead(self) -> None:
         """Reset a hybrid clock that a wrong wall clock has left far ahead, once no write depends on its value: none is
         pending here, and all that the log held when it was found ahead has been applied.
         """
@@ -141,48 +144,51 @@ class ClockWatch:
             self._hybrid.reset(*right)
             self._ahead_at_index = None
 
-    async def _compare(self) -> None:
+    async def _compare_clocks(self) -> None:
         engine, task = self._context.engine, asyncio.current_task()
         try:
             self.offsets_ms = {engine.name: 0.0}
-            self._judge_early()
+            self._release_if_confirmed()
             await asyncio.gather(*(self._measure(name) for name in engine.configuration.voters if name != engine.name))
-            self._judge()
+            self._evaluate()
         finally:
             if self._task is task:
                 self._task = None
                 self._log_clock.release()
 
-    def _judge_early(self) -> None:
+    def _release_if_confirmed(self) -> None:
         """Release held writes as soon as a majority confirms this leader's clock."""
-        if self._log_clock.holding and self._judge():
+        if self._log_clock.holding and self._evaluate():
             self._log_clock.release()
 
-    def _judge(self) -> bool:
-        """Act on the clocks that are known. Returns whether a majority confirms this leader's."""
+    def _evaluate(self) -> bool:
+        """Update the drift alarms, then correct log time or hand over. True if a majority confirms this clock."""
         engine, drift_ms = self._context.engine, self._state.machine.clock_drift_ms_max
         voters = engine.configuration.voters
         if not engine.leads or 2 * len(self.offsets_ms) <= len(voters):
             return False
         self._alarms.keep(CLOCK_DRIFT, voters)
         middle = median(self.offsets_ms.values())
-        off = {name: offset - middle for name, offset in self.offsets_ms.items() if abs(offset - middle) > drift_ms}
+        outliers = {
+            name: offset - middle for name, offset in self.offsets_ms.items() if abs(offset - middle) > drift_ms
+        }
         for name in self.offsets_ms:
-            if name in off:
+            if name in outliers:
+                offset_ms = outliers[name]
                 detail = (
-                    f"the clock of {name} is {off[name]:+.0f} ms from the median; at most {drift_ms} ms are allowed"
+                    f"the clock of {name} is {offset_ms:+.0f} ms from the median; at most {drift_ms} ms are allowed"
                 )
                 self._alarms.set(Alarm(CLOCK_DRIFT, name, detail))
             else:
                 self._alarms.clear(CLOCK_DRIFT, name)
-        if engine.name not in off:
+        if engine.name not in outliers:
             self._log_clock.correct()
             return True
         status = engine.status()
-        right = [name for name in self.offsets_ms if name not in off and name in status.match]
+        right = [name for name in self.offsets_ms if name not in outliers and name in status.match]
         if right:
             target = max(right, key=lambda name: (status.match[name], name))
-            log.warning("clock_off", offset_ms=off[engine.name], hands_over_to=target)
+            log.warning("clock_off", offset_ms=outliers[engine.name], hands_over_to=target)
             engine.transfer(target, lambda _error: None)
         return False
 
@@ -203,11 +209,11 @@ class ClockWatch:
             case _:
                 return
         took_ms = (self._clock.monotonic() - began_s) * 1000
-        if took_ms > ROUND_TRIP_PART_OF_DRIFT * self._state.machine.clock_drift_ms_max:
+        if took_ms > ROUND_TRIP_SHARE_OF_DRIFT_MAX * self._state.machine.clock_drift_ms_max:
             return
         self._hybrid.observe(Stamp(ms, counter, name, 0))
         self.offsets_ms[name] = float(wall_ms - (began_ms + took_ms / 2))
-        self._judge_early()
+        self._release_if_confirmed()
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
         follows = peer == self._context.engine.leader

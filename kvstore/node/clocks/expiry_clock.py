@@ -6,7 +6,7 @@ No key expires early as long as the clock never advances faster than real time a
 2. A leader's clock can be behind its predecessor's, never ahead of it. So a reading of a later term replaces the
    estimate, and within a term the highest one counts.
 3. A new leader continues from its estimate, unless its log ends with a reading of a later term.
-4. Entries can be old when they are applied. Only a reading that the leader sends directly (`ClockWatch`) proves that
+4. Entries can be old when they are applied. Only a reading that the leader sends directly (`ClockMonitor`) proves that
    the estimate is current. A leader without that proof marks its entries as `resumed` (rule D4).
 """
 
@@ -26,7 +26,7 @@ _RAISE_LEVEL: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
 
 
 class ExpiryClock:
-    """`monotonic` returns seconds."""
+    """Estimates the expiry clock on a follower, and drives it on the leader. `monotonic` returns seconds."""
 
     def __init__(self, monotonic: Callable[[], float], state: MachineOwner) -> None:
         self._monotonic = monotonic
@@ -48,7 +48,7 @@ class ExpiryClock:
         return int(self._monotonic() * 1000 + (self._led_offset_ms if self._led_term else self._offset_ms))
 
     def applied(self) -> None:
-        """Entries have been applied."""
+        """Update the estimate from the last applied entry."""
         deadlines = self._state.machine.deadlines
         reading = deadlines.clock_term, deadlines.clock_ms
         if reading != self._applied:
@@ -58,13 +58,13 @@ class ExpiryClock:
                 self._is_current = True
 
     def replaced(self) -> None:
-        """The state has been loaded from a snapshot."""
+        """Update the estimate after the state was loaded from a snapshot."""
         machine = self._state.machine
         self._applied = machine.deadlines.clock_term, machine.deadlines.clock_ms
         self._observe(machine.applied_term, machine.deadlines.clock_ms)
 
     def received(self, term: int, ms: int) -> None:
-        """Record a result of the leader's `shared`. It counts only once this log is known to match that leader's."""
+        """Record a reading from the leader. It counts only once this node has applied an entry of that term."""
         if term == self._state.machine.applied_term:
             self._observe(term, ms)
             self._is_current = True
@@ -103,12 +103,12 @@ class ExpiryClock:
         return bool(self._led_term) and not self._is_current
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
-        """The reading for the next entry, which has `ops`; None before the one that raises the feature level to 8."""
+        """The reading to put into the next entry, which holds `ops`; None below feature level 8."""
         self._is_logged = self._is_logged or self._state.machine.feature_level >= DEADLINES or _RAISE_LEVEL in ops
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
     def shared(self) -> tuple[int, int] | None:
-        """(term, reading) for followers. None until a downtime is logged: a successor would not know of it."""
+        """The (term, reading) to send to followers; None until a downtime is in the log, where a successor finds it."""
         machine = self._state.machine
         if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):
             return None

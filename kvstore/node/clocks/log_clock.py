@@ -69,9 +69,9 @@ class SteadyClock:
 
 
 class LogClock:
-    """Every node keeps a lower bound of log time, so that it can continue it as the leader.
+    """Keeps log time. Followers track a lower bound of it, so that they can continue it when they are elected.
 
-    While `holding`, the leader appends nothing but what `take_step` returns. `entries` is the log.
+    While `holding` is set, the leader appends only what `take_step` returns. `entries` is the Raft log.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class LogClock:
         self.set(self._applied_time[0])
 
     def set(self, ms: int) -> None:
-        """Log time is `ms` now."""
+        """Set log time to `ms`."""
         self._offset_ms = ms - self._wall.monotonic() * 1000
 
     def applied(self, time: tuple[int, int]) -> None:
@@ -129,8 +129,8 @@ class LogClock:
         return Stamp(ms, counter, name, 0)
 
     def reading(self) -> list[int]:
-        """For followers: the applied index that a reading is valid for (0: none), and the reading."""
-        return [self._state.machine.applied_index if self._settled else 0, self.now_ms()]
+        """[applied index, log time] for followers. The index is 0 while the log has unapplied entries."""
+        return [self._state.machine.applied_index if self._is_settled else 0, self.now_ms()]
 
     def unapplied(self) -> Sequence[tuple[bytes, int, int]]:
         """The entries of the log that are not applied yet, last first."""
@@ -149,9 +149,9 @@ class LogClock:
         self.holding = founding or abs(self._gap_ms()) > self._wall.drift_ms_max()
 
     def end(self) -> None:
-        """This node is not the leader any more. Whether a step in its log takes effect is not known yet."""
+        """Stop acting as the leader. A step in the log may still be lost, so fall back to the applied time."""
         self._applied_time = self._state.machine.last_time
-        if not self._settled:
+        if not self._is_settled:
             self.set(self._applied_time[0])
         if self._task is not None:
             self._task.cancel()
@@ -165,7 +165,7 @@ class LogClock:
             self._context.engine.kick()
 
     def correct(self) -> None:
-        """This leader's wall clock agrees with a majority: bring log time to it."""
+        """Bring log time to the wall clock. Call it once a majority has confirmed this leader's wall clock."""
         gap_ms = abs(self._gap_ms())
         if self._task is not None or self._wall.jumped or gap_ms <= self._wall.drift_ms_max():
             return
@@ -176,7 +176,7 @@ class LogClock:
             self._task = self._context.loop.create_task(self._close_gap())
 
     def take_step(self) -> list[tuple[bytes, ProposalDone]]:
-        """The entry of a step, if one is to be appended."""
+        """The log entry for a pending clock step, as a proposal; empty if there is none."""
         step, self._step = self._step, None
         if step is None:
             return []
@@ -189,7 +189,7 @@ class LogClock:
         return [(commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0)), done)]
 
     @property
-    def _settled(self) -> bool:
+    def _is_settled(self) -> bool:
         """Whether this clock depends on no entry that may still be lost."""
         return self._task is None and self._all_applied()
 
@@ -207,7 +207,7 @@ class LogClock:
         task = asyncio.current_task()
         try:
             # Only the state after the whole log says whether anything can expire.
-            if await self._until(self._all_applied):
+            if await self._wait_until(self._all_applied):
                 await self._step_or_follow()
         finally:
             if self._task is task:
@@ -218,7 +218,7 @@ class LogClock:
         machine, gap_ms = self._state.machine, self._gap_ms()
         wanted = abs(gap_ms) > limits.CLOCK_GAP_MS_MAX
         if wanted and machine.feature_level < CLOCK_STEPS:
-            wanted = (gap_ms < 0 or machine.has_expiring_data) and await self._all_know_steps()
+            wanted = (gap_ms < 0 or machine.has_expiring_data) and await self._all_support_steps()
         if not wanted:
             self.set(self._wall.wall_ms())
             return
@@ -229,16 +229,16 @@ class LogClock:
             self.set(to_ms)
             log.warning("log_time_stepped", by_ms=gap_ms)
 
-    async def _all_know_steps(self) -> bool:
+    async def _all_support_steps(self) -> bool:
         """Whether all members support clock steps. Waits briefly, because some connect late after a full restart."""
 
         def lacking() -> tuple[list[str], list[str]]:
-            return self._features.lacking(CLOCK_STEPS, self._context.engine.configuration.names)
+            return self._features.unsupported_by(CLOCK_STEPS, self._context.engine.configuration.names)
 
-        await self._until(lambda: bool(lacking()[0]) or not lacking()[1])
+        await self._wait_until(lambda: bool(lacking()[0]) or not lacking()[1])
         return not any(lacking())
 
-    async def _until(self, condition: Callable[[], bool]) -> bool:
+    async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Wait for `condition`; False if it does not come true in time."""
         deadline = self._context.in_s(limits.CLOCK_STEP_WAIT_S_MAX)
         while not condition():

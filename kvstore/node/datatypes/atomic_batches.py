@@ -1,4 +1,5 @@
-"""Writes runs (`kvstore.model.steps`) in a session of this node, so that they can be retried after a change of leaders.
+"""Writes atomic batches (`kvstore.model.steps`) in a session of this node, so that they can be retried after a change
+of leaders.
 
 Redis clients have no idempotency keys. Without the session, every push that was in flight during an election would end
 with an unknown outcome.
@@ -28,7 +29,7 @@ from kvstore.model.steps import Guard, Step, StepResult, ttl_ms_of, unpack_resul
 from kvstore.node.store import NodeStore
 from kvstore.state.sessions import NODE_USER
 
-_TRANSIENT: Final = (NoLeader, NoQuorum, Discarded)
+_TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded)
 
 
 class _Session:
@@ -46,7 +47,7 @@ class _Session:
 
 
 class AtomicBatchWriter:
-    """Writes the runs of one node's clients."""
+    """Writes the atomic batches of one node's clients."""
 
     def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
@@ -70,7 +71,7 @@ class AtomicBatchWriter:
         if self._loop.time() < self._deadlines_refused_until:
             return False
         try:
-            await self._attempts(commands.expire_keys(0), Level.QUORUM, self._loop.time() + timeout_s)
+            await self._write_with_retries(commands.expire_keys(0), Level.QUORUM, self._loop.time() + timeout_s)
         except UpgradeIncomplete:
             self._deadlines_refused_until = self._loop.time() + limits.EXPIRY_RETRY_S
             return False
@@ -96,7 +97,7 @@ class AtomicBatchWriter:
         session = await self._usable_session(timeout_s / 2)
         if session is None:
             op = commands.checked(commands.atomic_batch(guards, steps), auth_revision)
-            return await self._attempts(op, level, until)
+            return await self._write_with_retries(op, level, until)
         session.used_s = self._loop.time()
         sequence = session.last = session.last + 1
         session.in_flight[sequence] = None
@@ -104,7 +105,7 @@ class AtomicBatchWriter:
             commands.atomic_batch(guards, steps, (session.number, sequence, session.floor)), auth_revision
         )
         try:
-            return await self._attempts(op, level, until)
+            return await self._write_with_retries(op, level, until)
         except (IdempotencyExpired, IdempotencyConflict):
             if self._session is session:
                 self._session = None
@@ -112,7 +113,7 @@ class AtomicBatchWriter:
         finally:
             del session.in_flight[sequence]
 
-    async def _attempts(self, op: Op, level: Level, until: float) -> tuple[StepResult, ...] | None:
+    async def _write_with_retries(self, op: Op, level: Level, until: float) -> tuple[StepResult, ...] | None:
         unknown: KvError | None = None
         while True:
             try:
@@ -124,17 +125,17 @@ class AtomicBatchWriter:
                     unknown = error
                     retry = commands.has_token(op) and not isinstance(error, IdempotencyExpired)
                 else:
-                    retry = isinstance(error, _TRANSIENT)
+                    retry = isinstance(error, _TRANSIENT_ERRORS)
                 if not retry or self._loop.time() + limits.ATOMIC_BATCH_RETRY_S >= until:
                     # A refusal says nothing about an earlier attempt.
                     raise (unknown if unknown is not None and error.outcome == "not_applied" else error) from None
             await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
 
     async def _usable_session(self, timeout_s: float) -> _Session | None:
-        """The session for the next run. None if none opens in time or it is full: the run is then sent only once."""
+        """The session for the next batch. None if none opens in time or it is full; the batch is then not retried."""
         machine = self._store.machine
         if machine.feature_level < COLLECTIONS:
-            return None  # the run may be refused, and should then leave nothing in the log
+            return None  # the batch may be refused, and should then leave nothing in the log
         idle_s_max = machine.settings[SESSION_WINDOW_MS] / 2_000
         gone = self._session is not None and machine.session_user(self._session.number) == ""
         if self._session is None or gone or self._loop.time() - self._session.used_s > idle_s_max:

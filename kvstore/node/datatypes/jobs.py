@@ -26,8 +26,8 @@ _KOMBU_PRIORITIES: Final = range(1, 10)
 _KOMBU_ROUTE_BYTES_MAX: Final = 1_024
 
 
-class Sizes(NamedTuple):
-    """The jobs of one queue; None where the keys do not tell. `running` includes those that workers have prefetched."""
+class QueueSizes(NamedTuple):
+    """The job counts of one queue; None where the keys do not reveal one. `running` includes prefetched jobs."""
 
     queue: bytes
     waiting: int | None
@@ -37,11 +37,11 @@ class Sizes(NamedTuple):
 
 
 class JobQueue(NamedTuple):
-    """A queue that was found."""
+    """A job queue: its database, its library and its job counts."""
 
     database: int
     library: str
-    sizes: Sizes
+    sizes: QueueSizes
 
 
 def job_queues(database: int | None, now_ms: int) -> Query[list[JobQueue]]:
@@ -74,13 +74,13 @@ class _Database(NamedTuple):
         return sum(len(self.machine.collections.get(self.prefix + name) or ()) for name in names)
 
     def suffixes(self, start: bytes) -> list[bytes]:
-        """What follows `start` in the names that begin with it."""
+        """The rest of each name that begins with `start`."""
         start = self.prefix + start
         names = islice(self.machine.names(start, prefix_end(start)), limits.JOB_KEYS_EXAMINED_MAX)
         return [name.removeprefix(start) for name in names]
 
     def folders(self, start: bytes) -> Iterator[bytes]:
-        """Each distinct NAME among the collections that begin with `start`, NAME and a colon."""
+        """Each distinct NAME of the collections whose names have the form `start` + NAME + ":..."."""
         first = start = self.prefix + start
         for _ in range(limits.JOB_KEYS_EXAMINED_MAX):
             name = next(self.machine.collections.names(first, prefix_end(start)), None)
@@ -96,26 +96,26 @@ def _members(collection: Set) -> Iterable[bytes]:
     return islice(collection.fields, limits.JOB_KEYS_EXAMINED_MAX)
 
 
-def _arq(keys: _Database) -> Iterator[Sizes]:
-    """A job stays in its sorted set while it runs. Its score is the time at which it is due."""
+def _arq_queues(keys: _Database) -> Iterator[QueueSizes]:
+    """The queues of arq. A job stays in its sorted set while it runs, scored by the time at which it is due."""
     in_progress = dict.fromkeys(keys.suffixes(b"arq:in-progress:"))
     for name in sorted({b"arq:queue" + each.removesuffix(b":health-check") for each in keys.suffixes(b"arq:queue")}):
         jobs = keys.get(name, SortedSet)
         running = len(jobs.scores.keys() & in_progress.keys())
         scheduled = len(jobs.ranks(keys.now_ms, 1, float("inf"), 0))
-        yield Sizes(name, max(len(jobs) - running - scheduled, 0), running, scheduled)
+        yield QueueSizes(name, max(len(jobs) - running - scheduled, 0), running, scheduled)
 
 
-def _bullmq(keys: _Database) -> Iterator[Sizes]:
+def _bullmq_queues(keys: _Database) -> Iterator[QueueSizes]:
     for name in keys.folders(b"bull:"):
         if keys.length(b"bull:%b:meta" % name):
             states = (b"wait", b"paused", b"prioritized", b"active", b"delayed", b"failed")
             *waiting, running, scheduled, failed = (keys.length(b"bull:%b:%b" % (name, each)) for each in states)
-            yield Sizes(name, sum(waiting), running, scheduled, failed)
+            yield QueueSizes(name, sum(waiting), running, scheduled, failed)
 
 
-def _celery(keys: _Database) -> Iterator[Sizes]:
-    """Bindings name the queues. The hash `unacked` has the jobs that workers hold, also those with a countdown."""
+def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
+    """The queues of Celery, found by their bindings. The hash `unacked` has the jobs that workers hold."""
     routes: dict[tuple[bytes, bytes], bytes] = {}
     for exchange in keys.suffixes(b"_kombu.binding."):
         for_control = exchange.endswith((b".pidbox", b"celeryev"))
@@ -128,7 +128,7 @@ def _celery(keys: _Database) -> Iterator[Sizes]:
     held = Counter(routes.get(_kombu_route(message)) for message in unacked.values() if countable)
     for name in sorted(set(routes.values())):
         waiting = keys.length(name, *(b"%b%b%d" % (name, _KOMBU_SEPARATOR, each) for each in _KOMBU_PRIORITIES))
-        yield Sizes(name, waiting, held[name] if countable else None)
+        yield QueueSizes(name, waiting, held[name] if countable else None)
 
 
 def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
@@ -141,47 +141,47 @@ def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
     return exchange.encode(), routing_key.encode()
 
 
-def _dramatiq(keys: _Database) -> Iterator[Sizes]:
-    """A hash has the messages of a queue until they are acknowledged, a list the ids of those that wait."""
+def _dramatiq_queues(keys: _Database) -> Iterator[QueueSizes]:
+    """The queues of Dramatiq. A hash has all unacknowledged messages, a list the ids of those that wait."""
     hashes = (each.removesuffix(b".msgs") for each in keys.suffixes(b"dramatiq:") if each.endswith(b".msgs"))
     for name in sorted({each.removesuffix(b".DQ").removesuffix(b".XQ") for each in hashes}):
         parts = (b"", b".msgs", b".DQ.msgs", b".XQ.msgs")
         waiting, unfinished, scheduled, failed = (keys.length(b"dramatiq:" + name + part) for part in parts)
-        yield Sizes(name, waiting, max(unfinished - waiting, 0), scheduled, failed)
+        yield QueueSizes(name, waiting, max(unfinished - waiting, 0), scheduled, failed)
 
 
-def _huey(keys: _Database) -> Iterator[Sizes]:
-    """Only `ReliableHuey` has a list of running jobs, so a missing list does not mean that none runs."""
+def _huey_queues(keys: _Database) -> Iterator[QueueSizes]:
+    """The queues of Huey. Only `ReliableHuey` lists its running jobs, so without that list their number is unknown."""
     starts = (b"huey.redis.", b"huey.running.", b"huey.schedule.", b"huey.due.")
     for name in sorted({name for start in starts for name in keys.suffixes(start)}):
         waiting, running, scheduled, due = (keys.length(start + name) for start in starts)
-        yield Sizes(name, waiting, running or None, scheduled + due)
+        yield QueueSizes(name, waiting, running or None, scheduled + due)
 
 
-def _rq(keys: _Database) -> Iterator[Sizes]:
+def _rq_queues(keys: _Database) -> Iterator[QueueSizes]:
     for key in sorted(_members(keys.get(b"rq:queues", Set))):
         name = key.removeprefix(b"rq:queue:")
         running = keys.length(b"rq:wip:" + name, key + b":intermediate")
         scheduled, failed = keys.length(b"rq:scheduled:" + name), keys.length(b"rq:failed:" + name)
-        yield Sizes(name, keys.length(key), running, scheduled, failed)
+        yield QueueSizes(name, keys.length(key), running, scheduled, failed)
 
 
-def _taskiq(keys: _Database) -> Iterator[Sizes]:
-    """A stream with the group of RedisStreamBroker, or the list of ListQueueBroker."""
+def _taskiq_queues(keys: _Database) -> Iterator[QueueSizes]:
+    """The queues of Taskiq: the stream of RedisStreamBroker, or the list of ListQueueBroker."""
     if waiting := keys.length(b"taskiq"):
-        yield Sizes(b"taskiq", waiting)
+        yield QueueSizes(b"taskiq", waiting)
     stream = keys.machine.streams.get(keys.prefix + b"taskiq")
     if stream is not None and b"taskiq" in stream.groups:
         group = stream.groups[b"taskiq"]
-        yield Sizes(b"taskiq", stream.lag(group), len(group.pending))
+        yield QueueSizes(b"taskiq", stream.lag(group), len(group.pending))
 
 
-_LIBRARIES: Final[dict[str, Callable[[_Database], Iterator[Sizes]]]] = {
-    "arq": _arq,
-    "bullmq": _bullmq,
-    "celery": _celery,
-    "dramatiq": _dramatiq,
-    "huey": _huey,
-    "rq": _rq,
-    "taskiq": _taskiq,
+_LIBRARIES: Final[dict[str, Callable[[_Database], Iterator[QueueSizes]]]] = {
+    "arq": _arq_queues,
+    "bullmq": _bullmq_queues,
+    "celery": _celery_queues,
+    "dramatiq": _dramatiq_queues,
+    "huey": _huey_queues,
+    "rq": _rq_queues,
+    "taskiq": _taskiq_queues,
 }

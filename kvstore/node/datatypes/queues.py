@@ -67,7 +67,7 @@ class Waiters:
         try:
             while (left_s := until - self._loop.time()) > 0:
                 self._wake(names)
-                woken = self._woken(waiter, min(left_s, limits.QUEUE_CHECK_S))
+                woken = self._wait_until_woken(waiter, min(left_s, limits.QUEUE_CHECK_S))
                 if await (woken if interruptible is None else interruptible(woken)):
                     await slices.take(_POP_ITEMS)
                     if (result := await attempt()) is not None:
@@ -87,7 +87,7 @@ class Waiters:
             self._wake(names)
 
     @staticmethod
-    async def _woken(waiter: _Waiter, timeout_s: float) -> bool:
+    async def _wait_until_woken(waiter: _Waiter, timeout_s: float) -> bool:
         if not waiter.woken.done():
             await asyncio.wait([waiter.woken], timeout=timeout_s)
         return waiter.woken.done()
@@ -110,8 +110,9 @@ class Waiters:
 
 
 class Handouts:
-    """Settles hand-outs (rule R5 of `kvstore.model.steps`) in the background, many in one run. What cannot be settled
-    returns to its queue when its lease ends.
+    """Releases or returns hand-outs (`kvstore.model.steps`) in the background, many in one atomic batch.
+
+    A hand-out that cannot be settled returns to its queue when its lease ends.
     """
 
     def __init__(self, writer: AtomicBatchWriter, loop: asyncio.AbstractEventLoop) -> None:

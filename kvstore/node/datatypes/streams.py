@@ -35,9 +35,10 @@ _WAIT_S_MAX: Final = 30.0
 _TURN_S_MAX: Final = 1.0
 
 
-def claim_refusal(machine: Machine, op: Op) -> StreamFull | None:
-    """A forced claim makes events pending that were not. It is bounded here, by the state that this node has applied,
-    so concurrent claims may exceed the bound together.
+def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
+    """The error if a forced claim would exceed the group's bound on pending events, else None.
+
+    The check uses this node's applied state, so concurrent claims may exceed the bound together.
     """
     op = plain(op)
     if op[0] != OP_CONSUME or op[1] != CONSUME_CLAIM:
@@ -179,18 +180,18 @@ async def next_events(
                 # The group may have been created just now.
                 size = await store.view(queries.stream(name, waiting, as_consumer=True), timeout_s=timeout_s)
             if size is None:
-                raise _no_group(name, group)
+                raise _group_not_found(name, group)
             sizes[name] = min(size, limits.EVENTS_BYTES_AT_ONCE_MAX)
-        got: dict[bytes, Delivered] = {}
+        by_stream: dict[bytes, Delivered] = {}
         for name, size in sizes.items():
             if size:
                 op = consume(CONSUME_NEW, name, group, consumer, count, size, int(no_ack))
                 delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
                 if delivered.events:
-                    got[name] = delivered
+                    by_stream[name] = delivered
         left_s = until - loop.time()
-        if got or (level is Level.QUORUM and (wait_s is None or left_s <= 0)):
-            return got
+        if by_stream or (level is Level.QUORUM and (wait_s is None or left_s <= 0)):
+            return by_stream
         if wait_s is None or left_s <= 0:
             level = Level.QUORUM  # only a linearizable read may conclude that there is nothing
         else:
@@ -199,7 +200,7 @@ async def next_events(
             level = Level.ONE if woken else Level.QUORUM
 
 
-def _no_group(stream: bytes, group: bytes) -> StreamNotFound:
+def _group_not_found(stream: bytes, group: bytes) -> StreamNotFound:
     stream_name, group_name = (name[:64].decode(errors="backslashreplace") for name in (stream, group))
     return StreamNotFound(f"stream {stream_name!r} does not exist, or has no group {group_name!r}")
 
@@ -227,15 +228,15 @@ async def idle_events(
 
     any_idle = await store.view(queries.stream(name, waiting, as_consumer=True), timeout_s=timeout_s)
     if any_idle is None:
-        raise _no_group(name, group)
+        raise _group_not_found(name, group)
     if not any_idle:
         return Delivered(())
     size = limits.EVENTS_BYTES_AT_ONCE_MAX
-    first, given = FIRST_ID, Delivered(())
-    while not given.events:
+    first, delivered = FIRST_ID, Delivered(())
+    while not delivered.events:
         op = consume(CONSUME_IDLE, name, group, consumer, idle_ms, first, count, 0, size)
-        given = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
-        first = given.next_id
+        delivered = unpack_delivered((await store.write(op, timeout_s=timeout_s)).result.detail)
+        first = delivered.next_id
         if first == FIRST_ID:
             break
-    return given
+    return delivered

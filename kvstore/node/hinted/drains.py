@@ -22,7 +22,7 @@ ROUND_S_MAX: Final = 1.0
 
 
 class Drains:
-    """`drained` wakes the requests that wait for this node's hints; its owner notifies it of each position."""
+    """Runs and serves drains. `drained` holds the waits for this node's hints, by position in the hint log."""
 
     def __init__(self, context: NodeContext, hints: HintLog, drained: AppliedWaits) -> None:
         self._context = context
@@ -30,7 +30,7 @@ class Drains:
         self._drained = drained
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
         self._round: asyncio.Task[None] | None = None
-        self._unanswered: set[str] = set()
+        self._outstanding: set[str] = set()
         context.calls.serve(CALL_DRAIN, self._serve)
 
     async def all(self, at: float, *, read: bool) -> tuple[str, ...]:
@@ -38,34 +38,34 @@ class Drains:
         while True:
             unreachable = self._context.engine.unreachable()
             if unreachable:
-                raise self._refusal("unreachable", tuple(unreachable), read)
+                raise self._unreachable_error("unreachable", tuple(unreachable), read)
             voters = self._context.engine.configuration.voters
             future: asyncio.Future[tuple[str, ...]] = self._context.loop.create_future()
             self._waiting.append(future)
             if self._round is None:
-                self._round = self._context.loop.create_task(self._rounds())
+                self._round = self._context.loop.create_task(self._run_rounds())
             try:
                 missing: tuple[str, ...] = await self._context.deadlines.wait(future, at)
             except Expired:
-                raise self._refusal("without an answer", tuple(sorted(self._unanswered)), read) from None
+                raise self._unreachable_error("no response from", tuple(sorted(self._outstanding)), read) from None
             if not missing and voters == self._context.engine.configuration.voters:
                 return voters
             if missing and self._context.loop.time() + ROUND_S_MAX > at:
-                raise self._refusal("unreachable, or busy with writes at level one", missing, read)
+                raise self._unreachable_error("unreachable, or busy with writes at level one", missing, read)
             await self._context.leaders.pause(at)  # a voter may refuse immediately each time
 
-    def _refusal(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
+    def _unreachable_error(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
         voters = len(self._context.engine.configuration.voters)
         detail = f"level all needs every voter; {how}: {', '.join(missing)}"
         return write_failures.error(write_failures.NOT_DRAINED, detail, read=read, required=voters, missing=missing)
 
-    async def _rounds(self) -> None:
+    async def _run_rounds(self) -> None:
         try:
             while self._waiting:
                 waiters, self._waiting = self._waiting, []
                 at = self._context.in_s(ROUND_S_MAX)
                 voters = self._context.engine.configuration.voters
-                self._unanswered = set(voters)
+                self._outstanding = set(voters)
                 answers = await asyncio.gather(*(self._drain_member(name, at) for name in voters))
                 missing = tuple(name for name, drained in zip(voters, answers, strict=True) if not drained)
                 for future in waiters:
@@ -77,15 +77,15 @@ class Drains:
     async def _drain_member(self, name: str, at: float) -> bool:
         try:
             if name == self._context.engine.name:
-                await self.own(at)
+                await self.drain_local(at)
             else:
                 await self._context.calls.call(name, CALL_DRAIN, [], at)
         except (Expired, NotSent, PeerGone, KvError):
             return False
-        self._unanswered.discard(name)
+        self._outstanding.discard(name)
         return True
 
-    async def own(self, at: float) -> None:
+    async def drain_local(self, at: float) -> None:
         """Wait until this node's current hints are applied locally. Raises Expired."""
         while True:
             epoch, position = self._hints.epoch, self._hints.last_position
@@ -97,7 +97,7 @@ class Drains:
     async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
         self._context.fence.check(read=True)
         try:
-            await self.own(self._context.in_s(ROUND_S_MAX))
+            await self.drain_local(self._context.in_s(ROUND_S_MAX))
         except Expired:
             raise MembersUnreachable("this node's writes at level one are not applied yet") from None
         return []

@@ -45,7 +45,7 @@ from kvstore.node.quota import Quota
 from kvstore.state.machine import Machine, MachineOwner
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal, JournalFailed
-from kvstore.storage.segments import Segment, last_by_other_key
+from kvstore.storage.segments import Segment, last_index_before_key
 
 log = structlog.get_logger()
 
@@ -66,13 +66,13 @@ class Hint(NamedTuple):
 
     @property
     def idempotency_key(self) -> bytes | None:
-        """Its idempotency key."""
+        """The write's idempotency key, or None."""
         idempotency_key: bytes | None = self.op[-1]
         return idempotency_key
 
 
 class HintLog:
-    """To be used on the event loop only. `on_failure` is called when the log cannot be written any more."""
+    """The durable queue of this node's hints. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -91,7 +91,7 @@ class HintLog:
         executor: Callable[[], DiskExecutor | None] = lambda: None,
         quota: Quota | None = None,
     ) -> None:
-        """`wake` is called whenever there is more to
+        """`on_failure` is called when the log can no longer be written. `wake` is called whenever there is more to
         forward, `synced` with the duration of each sync. `executor` returns the background executor to use while the
         disk is too slow for the event loop. Raises CorruptData.
         """
@@ -170,19 +170,19 @@ class HintLog:
         """
         if idempotency_key is not None and (known := self._by_idempotency_key.get(idempotency_key)) is not None:
             done: asyncio.Future[Hint] = self._loop.create_future()
-            done.set_result(self._repetition(known, kind, key, value))
+            done.set_result(self._check_retry(known, kind, key, value))
             return done
-        if idempotency_key is not None and self._state.machine.hint_keys_full:
+        if idempotency_key is not None and self._state.machine.hint_idempotency_keys_full:
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
             full.names_full = True
             raise full
         return self._append(kind, key, value, idempotency_key)
 
-    def _repetition(self, known: Hint, kind: int, key: bytes, value: bytes) -> Hint:
+    def _check_retry(self, known: Hint, kind: int, key: bytes, value: bytes) -> Hint:
         op = known.op
         before = request_digest(op[0], op[1], op[2] if op[0] == OP_PUT else b"", None)
         if before != request_digest(kind, key, value, None):
-            raise IdempotencyConflict("this idempotency key belongs to another request")
+            raise IdempotencyConflict("this idempotency key was already used for a different request")
         return known
 
     def _append(self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
@@ -219,11 +219,11 @@ class HintLog:
             return
         if executor is not None and self._unsynced and journal.only_entries:
             with suppress(StorageFull, JournalFailed):  # `_sync` meets the same error, and handles it
-                journal.sync_in_background(executor, partial(self._flushed, self._monotonic()))
+                journal.sync_in_background(executor, partial(self._on_flushed, self._monotonic()))
                 return
         self._sync()
 
-    def _flushed(self, began: float) -> None:
+    def _on_flushed(self, began: float) -> None:
         self._synced(self._monotonic() - began)
         durable = sum(hint.position <= self._journal.durable_index for hint, _ in self._unsynced)
         done, self._unsynced = self._unsynced[:durable], self._unsynced[durable:]
@@ -242,7 +242,7 @@ class HintLog:
         try:
             self._journal.sync(reserve=reserve)
         except StorageFull as full:
-            self._undo(unsynced, full)
+            self._roll_back(unsynced, full)
             if reserve:
                 self._on_failure(full)
             return
@@ -262,7 +262,7 @@ class HintLog:
                 future.set_result(hint)
         self._wake()
 
-    def _undo(self, unsynced: list[tuple[Hint, "asyncio.Future[Hint]"]], full: StorageFull) -> None:
+    def _roll_back(self, unsynced: list[tuple[Hint, "asyncio.Future[Hint]"]], full: StorageFull) -> None:
         """Undo writes for which the disk had no room after all. None of them was written."""
         self._journal.truncate(unsynced[0][0].position)
         self._sequence = unsynced[0][0].sequence - 1
@@ -357,12 +357,12 @@ class HintLog:
         if not self._journal.room(limits.HINT_OVERHEAD_BYTES):
             return
         try:
-            self._note()
+            self._write_state_record()
             self._journal.compact(self._durable_position, 0)
         except JournalFailed as failed:
             self._on_failure(failed)
 
-    def _note(self) -> None:
+    def _write_state_record(self) -> None:
         """Write a record with the clock and the retirement flag. Raises StorageFull, with nothing written, and
         JournalFailed.
         """
@@ -386,11 +386,11 @@ class HintLog:
         needed. Raises StorageFull and JournalFailed.
         """
         self._journal.renew()
-        behind = last_by_other_key(self._journal.segments, key_id)
+        behind = last_index_before_key(self._journal.segments, key_id)
         if behind and not self._unsynced and (self._durable_position >= behind or not self.unsettled):
             self._durable_position = max(self._durable_position, behind)
             self._journal.set_commit(self._durable_position)
-            self._note()  # the clock's value may be stored nowhere else
+            self._write_state_record()  # the clock's value may be stored nowhere else
             self._journal.compact(behind, 0)
 
     def retire(self, retired: bool) -> None:
@@ -399,7 +399,7 @@ class HintLog:
             self._sync()
             self.retired = retired
             try:
-                self._note()
+                self._write_state_record()
             except JournalFailed as failed:
                 self._on_failure(failed)
                 raise
@@ -439,7 +439,7 @@ class HintLog:
         first, last = self._spans.get(epoch, (1, 0))
         return first <= sequence <= last
 
-    def present_name(self, epoch: int, sequence: int) -> tuple[int, int]:
+    def current_id(self, epoch: int, sequence: int) -> tuple[int, int]:
         """The current epoch and sequence number of a hint, which change when it is moved."""
         name = (epoch, sequence)
         while (moved := self._moved.get(name)) is not None:
@@ -460,17 +460,17 @@ def unapplied(journal: Journal, machine: Machine, node: str) -> int:
 
 def _read_record(command: bytes, position: int) -> tuple[int, int, Op | None, int, int]:
     try:
-        return _read(command)
-    except (ValueError, TypeError, msgpack.UnpackException) as broken:
+        return _decode_record(command)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CorruptData(
             os.path.join(DIRECTORY, f"record {position}"),
             0,
-            f"a write at level ONE of a form that this build does not know ({broken})",
+            f"a write at level ONE in a format that this version does not know ({error})",
             "Start the version that wrote it, and let it hand its writes over first.",
-        ) from broken
+        ) from error
 
 
-def _read(command: bytes) -> tuple[int, int, Op | None, int, int]:
+def _decode_record(command: bytes) -> tuple[int, int, Op | None, int, int]:
     """The epoch, sequence number, operation and clock value of a record. A record without a hint has no operation,
     and the retirement flag as its sequence number. Raises ValueError, TypeError or msgpack.UnpackException if it is
     malformed.

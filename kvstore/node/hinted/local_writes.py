@@ -20,7 +20,7 @@ from kvstore.node.context import NodeContext
 from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.node.hinted.receipts import receipt_id
 from kvstore.node.hinted.retirement import Retirement
-from kvstore.node.recovery.directory import Opened
+from kvstore.node.recovery.directory import DataDirectory
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result
 from kvstore.state.machine import MachineOwner
 
@@ -32,30 +32,32 @@ class VoterStatus:
     everything it had committed when it stopped, and everything committed before it became a voter.
     """
 
-    def __init__(self, context: NodeContext, opened: Opened, retirement: Retirement, committed: Configuration) -> None:
+    def __init__(
+        self, context: NodeContext, opened: DataDirectory, retirement: Retirement, committed: Configuration
+    ) -> None:
         """`committed`: the members at the commit index with which this node starts."""
         self._context = context
         self._name = opened.identity.name
         self._identity = opened.identity.identity
         self._retirement = retirement
         journal = opened.journal
-        self._named = self.votes_in(journal.configuration)
+        self._listed_as_voter = self.votes_in(journal.configuration)
         self.serves_from = journal.commit_index if self.votes_in(committed) else journal.configuration.index
         """The log index that a read at level ONE waits for."""
 
     @property
-    def _votes(self) -> bool:
-        """Whether it is a voter, as far as it knows: the first configuration has no identities."""
-        if self._named:
+    def _is_voter(self) -> bool:
+        """Whether this node is a voter, as far as it knows. The first configuration has no identities to compare."""
+        if self._listed_as_voter:
             return True
         engine = self._context.engine
         own = engine.configuration.member(self._name)
-        return own is not None and own.voter and not own.identity and engine.founds
+        return own is not None and own.voter and not own.identity and engine.is_founder
 
     @property
-    def acts_alone(self) -> bool:
-        """Whether it serves level ONE locally. A removed member is not notified, and misses later writes at ALL."""
-        return self._votes and not self._retirement.retired
+    def serves_level_one(self) -> bool:
+        """Whether this node may serve level ONE without a leader: it is a voter and has not retired."""
+        return self._is_voter and not self._retirement.retired
 
     def refusal(self, level: Level, *, read: bool) -> KvError | None:
         """The reason to refuse a request, or None. A new node refuses level ONE: it may have lost its disk, in which
@@ -69,8 +71,8 @@ class VoterStatus:
 
     def members_changed(self, configuration: Configuration) -> None:
         """Adapt to a new configuration."""
-        before, self._named = self._votes, self.votes_in(configuration)
-        if self._named and not before:
+        before, self._listed_as_voter = self._is_voter, self.votes_in(configuration)
+        if self._listed_as_voter and not before:
             self.serves_from = configuration.index
 
     def votes_in(self, configuration: Configuration) -> bool:
@@ -83,7 +85,7 @@ class VoterStatus:
         )
 
 
-_AT_ONE: Final = Entry(0, 1, 1)
+_LOCAL_ENTRY: Final = Entry(0, 1, 1)
 
 
 class LocalWrites:
@@ -101,7 +103,7 @@ class LocalWrites:
         results: list[Any] = []
         for op in ops:
             try:
-                results.append(self._enter(op))
+                results.append(self._accept(op))
             except KvError as refused:
                 results.append(refused)
         entered = [place for place, each in enumerate(results) if not isinstance(each, KvError)]
@@ -116,22 +118,22 @@ class LocalWrites:
             if not left:
                 for place in entered:
                     results[place] = self._result_of(results[place])
-                pending.on_result(results, 0, _AT_ONE)
+                pending.on_result(results, 0, _LOCAL_ENTRY)
 
         for place in entered:
             results[place].add_done_callback(done)
 
-    def _result_of(self, taken: "asyncio.Future[Hint]") -> Result:
+    def _result_of(self, accepted: "asyncio.Future[Hint]") -> Result:
         """The result of a write at level ONE, once it is durable locally or has failed."""
-        if taken.cancelled():
+        if accepted.cancelled():
             return write_failures.error(write_failures.STOPPED, level=Level.ONE)
-        if (failed := taken.exception()) is None:
-            return receipt_id(self._name, taken.result())
+        if (failed := accepted.exception()) is None:
+            return receipt_id(self._name, accepted.result())
         assert isinstance(failed, KvError)
         failed.level = Level.ONE
         return failed
 
-    def _enter(self, op: Op) -> "asyncio.Future[Hint]":
+    def _accept(self, op: Op) -> "asyncio.Future[Hint]":
         level = Level.ONE
         body, idempotency_token = commands.split_token(commands.plain(op))
         if body[0] not in (commands.OP_PUT, commands.OP_DELETE):
@@ -141,11 +143,11 @@ class LocalWrites:
         if idempotency_token is not None and not isinstance(idempotency_token, bytes):
             raise BadRequest("a write at level one takes an idempotency key, but no session")
         if is_of_user(idempotency_token) and self._state.machine.feature_level < OF_USERS:
-            raise UpgradeIncomplete("idempotency keys do not belong to users yet", level=level)
+            raise UpgradeIncomplete("per-user idempotency keys need every member to be upgraded first", level=level)
         if (refused := self._status.refusal(level, read=False)) is not None:
             raise refused
-        if not self._status.acts_alone:
-            raise NotAVoter(f"{self._name} is no voter, or about to be removed: ask another node", level=level)
+        if not self._status.serves_level_one:
+            raise NotAVoter(f"{self._name} is not a voter, or is about to be removed: ask another node", level=level)
         try:
             return self._hints.enter(
                 body[0], body[1], body[2] if body[0] == commands.OP_PUT else b"", idempotency_token

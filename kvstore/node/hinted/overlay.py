@@ -19,7 +19,7 @@ from kvstore.state.past import Shown
 
 
 class OverlayEntry(NamedTuple):
-    """One pending hint of a key; `value` is None for a delete, `idempotency_key` its idempotency key."""
+    """One pending hint of a key; `value` is None for a delete."""
 
     position: int
     stamp: Stamp
@@ -38,7 +38,7 @@ class OverlaySubscriber(Protocol):
 
 
 class Overlay:
-    """Key -> its pending hints, oldest first."""
+    """The pending hints of each key, oldest first."""
 
     def __init__(self) -> None:
         self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
@@ -74,10 +74,10 @@ class Overlay:
 
     def record(self, machine: Machine, key: bytes) -> Record | None:
         """The record of `key` as a read at level ONE sees it."""
-        pending = self.over(machine, key)
-        return machine.get(key) if pending is None else as_record(pending)
+        pending = self.visible_entry(machine, key)
+        return machine.get(key) if pending is None else to_record(pending)
 
-    def over(self, machine: Machine, key: bytes) -> OverlayEntry | None:
+    def visible_entry(self, machine: Machine, key: bytes) -> OverlayEntry | None:
         """The pending hint that a read of `key` shows instead of the applied state, or None."""
         for pending in reversed(self._keys.get(key, ())):
             if pending.idempotency_key is None or not machine.remembers(pending.idempotency_key):
@@ -88,12 +88,12 @@ class Overlay:
         """The records that replace the applied ones in a read of this range; see `Machine.range`."""
         records: Shown = SortedDict()
         for key in self._keys.irange(start, end, inclusive=(True, False)):
-            pending = self.over(machine, key)
+            pending = self.visible_entry(machine, key)
             if pending is not None:
-                records[key] = as_record(pending)
+                records[key] = to_record(pending)
         return records
 
 
-def as_record(pending: OverlayEntry) -> Record | None:
+def to_record(pending: OverlayEntry) -> Record | None:
     """The record that a read returns for a hint, without revisions; None for a delete."""
     return None if pending.value is None else Record(pending.value, 0, 0, 0, 0, pending.stamp)

@@ -44,16 +44,16 @@ def receipt_id(node: str, hint: Hint) -> str:
 
 
 def parse_receipt_id(text: str) -> ReceiptId:
-    """The reverse of `str`. Raises BadRequest."""
+    """Parse the text form of a `ReceiptId`. Raises BadRequest."""
     parts = text.rsplit(".", 2)
     try:
         node, epoch, sequence = parts[0], int(parts[1], 16), int(parts[2])
     except (IndexError, ValueError):
-        raise BadRequest("a receipt's id looks like NODE.EPOCH.SEQUENCE", read=True) from None
+        raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True) from None
     parsed = ReceiptId(node, epoch, sequence)
     in_bounds = 0 < len(node) <= limits.NAME_CHARS_MAX and 0 < epoch <= _NUMBER_MAX and 0 < sequence <= _NUMBER_MAX
     if str(parsed) != text or not in_bounds:
-        raise BadRequest("a receipt's id looks like NODE.EPOCH.SEQUENCE", read=True)
+        raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True)
     return parsed
 
 
@@ -78,16 +78,16 @@ class Receipts:
     async def get(self, text: str, at: float) -> Receipt:
         """The receipt with this id. Raises BadRequest, and MembersUnreachable if it needs an unreachable origin."""
         wanted = parse_receipt_id(text)
-        settled = self._settled(wanted)
+        settled = self._from_applied_state(wanted)
         if settled is not None:
             return settled
         engine = self._context.engine
         if wanted.node == engine.name:
-            return await self._own(wanted, at)
+            return await self._at_origin(wanted, at)
         if wanted.node not in engine.configuration.names:
             await self._catch_up(at)
             if wanted.node not in engine.configuration.names:
-                return self._settled(wanted) or self._without_result(wanted)
+                return self._from_applied_state(wanted) or self._without_result(wanted)
         try:
             timeout_ms = max(int((at - self._context.loop.time()) * 1000), 1)
             answer = await self._context.calls.call(
@@ -103,26 +103,26 @@ class Receipts:
                 missing=(wanted.node,),
             ) from None
 
-    def _settled(self, wanted: ReceiptId) -> Receipt | None:
+    def _from_applied_state(self, wanted: ReceiptId) -> Receipt | None:
         """The receipt according to the local applied state, or None."""
         epoch, sequence = wanted.epoch, wanted.sequence
         if wanted.node == self._context.engine.name:
-            epoch, sequence = self._hints.present_name(epoch, sequence)
+            epoch, sequence = self._hints.current_id(epoch, sequence)
         result = self._state.machine.hint_result(wanted.node, epoch, sequence)
-        return None if result is None else _of_result(str(wanted), result)
+        return None if result is None else _receipt_of_result(str(wanted), result)
 
-    def _pending(self, wanted: ReceiptId) -> Receipt | None:
-        pending = self._hints.is_pending(*self._hints.present_name(wanted.epoch, wanted.sequence))
+    def _from_hint_log(self, wanted: ReceiptId) -> Receipt | None:
+        pending = self._hints.is_pending(*self._hints.current_id(wanted.epoch, wanted.sequence))
         return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
 
-    async def _own(self, wanted: ReceiptId, at: float) -> Receipt:
+    async def _at_origin(self, wanted: ReceiptId, at: float) -> Receipt:
         """The receipt at its origin. It catches up before it reports an unknown write: after a restart its state may
         lack writes that it had already applied and dropped from the hint log.
         """
-        receipt = self._settled(wanted) or self._pending(wanted)
+        receipt = self._from_applied_state(wanted) or self._from_hint_log(wanted)
         if receipt is None:
             await self._catch_up(at)
-            receipt = self._settled(wanted) or self._pending(wanted)
+            receipt = self._from_applied_state(wanted) or self._from_hint_log(wanted)
         if receipt is not None:
             return receipt
         return self._without_result(wanted)
@@ -131,7 +131,7 @@ class Receipts:
         """The receipt of a write without a result: either the result has expired, or the write was lost."""
         name = wanted.epoch, wanted.sequence
         if wanted.node == self._context.engine.name:
-            name = self._hints.present_name(*name)
+            name = self._hints.current_id(*name)
         machine = self._state.machine
         last = machine.last_hint(wanted.node, name[0])
         expired = name[0] < machine.oldest_epoch(wanted.node) if last is None else name[1] <= last
@@ -144,13 +144,13 @@ class Receipts:
             case _:
                 raise BadRequest("a forwarded receipt is malformed", read=True)
         if wanted.node != self._context.engine.name:
-            raise BadRequest("a receipt of another node", read=True)
+            raise BadRequest("the forwarded receipt belongs to another node", read=True)
         self._context.fence.check(read=True)
-        receipt = await self._own(wanted, self._context.in_s(timeout_ms / 1000))
+        receipt = await self._at_origin(wanted, self._context.in_s(timeout_ms / 1000))
         return [receipt.state, receipt.revision, receipt.reason]
 
 
-def _of_result(text: str, result: OpResult) -> Receipt:
+def _receipt_of_result(text: str, result: OpResult) -> Receipt:
     if result.status == SUPERSEDED:
         return Receipt(text, Level.ONE, "superseded", None, None)
     if result.status == IDEMPOTENCY_CONFLICT:

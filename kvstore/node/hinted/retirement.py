@@ -31,7 +31,7 @@ DRAIN_S_MAX: Final = 1.0
 
 
 class Retirement:
-    """Both sides: the member that retires, and the leader that requests it."""
+    """Retires members on the leader, and serves that request on the member."""
 
     def __init__(self, context: NodeContext, drains: Drains, hints: HintLog) -> None:
         self._context = context
@@ -66,7 +66,7 @@ class Retirement:
         self._until = self._context.in_s(RETIRED_S)
         self._hints.retire(True)
         try:
-            await self._drains.own(self._context.in_s(DRAIN_S_MAX))
+            await self._drains.drain_local(self._context.in_s(DRAIN_S_MAX))
         except Expired:
             log.info("not_drained", pending=len(self._hints))
         return len(self._hints)

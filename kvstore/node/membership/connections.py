@@ -26,18 +26,18 @@ from kvstore.transport.peers import PeerTransport
 log = structlog.get_logger()
 
 REMOVED_LINGER_S: Final = 1.0
-LISTEN_AGAIN_S: Final = 1.0
+LISTEN_RETRY_S: Final = 1.0
 
 
-class Advertised(NamedTuple):
-    """The address that the directory `identity` advertises. `moved`: it advertised another one before."""
+class AdvertisedAddress(NamedTuple):
+    """The address that the data directory `identity` advertises, and whether it has `moved` from another."""
 
     identity: str
     address: Address
     moved: bool
 
 
-NONE_ADVERTISED: Final[Mapping[str, Advertised]] = {}
+NONE_ADVERTISED: Final[Mapping[str, AdvertisedAddress]] = {}
 
 
 class Connections:
@@ -61,7 +61,7 @@ class Connections:
         self._configuration = configuration
         self._transport: PeerTransport | None = None
         self._dialed: set[str] = set()
-        self._advertised: dict[str, Advertised] = {}
+        self._advertised: dict[str, AdvertisedAddress] = {}
         self._opening: asyncio.Task[None] | None = None
         self._started = False
 
@@ -90,7 +90,7 @@ class Connections:
         wanted = addresses_to_dial(self._own, configuration, self._name, self._advertised, fixed=self._fixed)
         if self._dialed - wanted.keys():
             # Delayed: a client that sent a node its own removal is still waiting there for the response.
-            self._loop.call_later(REMOVED_LINGER_S, self._drop_strangers)
+            self._loop.call_later(REMOVED_LINGER_S, self._drop_non_members)
         for name, addresses in wanted.items():
             first, *others = [(address.host, address.port) for address in addresses]
             transport.add_peer(name, first, *others)
@@ -105,23 +105,23 @@ class Connections:
                 await transport.listen(*self._listen)
             except OSError as error:
                 log.error("cannot_listen_for_peers", node=self._name, address=str(self._listen), problem=str(error))
-                await asyncio.sleep(LISTEN_AGAIN_S)  # there is no event for a port that becomes free
+                await asyncio.sleep(LISTEN_RETRY_S)  # there is no event for a port that becomes free
             else:
                 log.info("listens_for_peers", node=self._name, address=str(self._listen))
                 self._opening = None
                 return
 
-    def authorise(self, peer: Peer) -> str | None:
+    def authorize(self, peer: Peer) -> str | None:
         """Why `peer` is refused, or None."""
         member = self._configuration().member(peer.name)
         if member is None or member.identity in ("", peer.identity):
             return None
         return (
-            f"{peer.name} comes with identity {peer.identity}, but the member has {member.identity}: this is "
+            f"{peer.name} connected with identity {peer.identity}, but the member has {member.identity}: this is "
             "another data directory; remove the member and add it again"
         )
 
-    def accept_stranger(self, peer: Peer) -> bool:
+    def accept_non_member(self, peer: Peer) -> bool:
         """Whether a peer that is not a member is accepted; if so, it is dialed too. This node's own name is refused."""
         if self._transport is None or len(self._dialed) >= limits.PEERS_MAX or peer.name == self._name:
             return False
@@ -144,11 +144,11 @@ class Connections:
             before = self._advertised.get(peer.name)
             moved = before is not None and (before.identity, before.address) != (peer.identity, address)
             if before is None or moved:
-                self._advertised[peer.name] = Advertised(peer.identity, address, moved=moved)
+                self._advertised[peer.name] = AdvertisedAddress(peer.identity, address, moved=moved)
                 self.follow(self._configuration())
         transport.dial_back(peer.name)
 
-    def _drop_strangers(self) -> None:
+    def _drop_non_members(self) -> None:
         for former in self._dialed - set(self._configuration().names):
             self._dialed.discard(former)
             if self._transport is not None:
@@ -159,7 +159,7 @@ def addresses_to_dial(
     own: dict[str, Address],
     configuration: Configuration,
     me: str,
-    advertised: Mapping[str, Advertised] = NONE_ADVERTISED,
+    advertised: Mapping[str, AdvertisedAddress] = NONE_ADVERTISED,
     *,
     fixed: bool = False,
 ) -> dict[str, list[Address]]:

@@ -30,12 +30,12 @@ FORCE: Final = "force"
 RETIRE_S_MAX: Final = 2.0
 RETIRE_SHARE_MAX: Final = 0.75  # of the request's time: the rest is for contacting the voters and for the commit
 CHECK_EVERY_S: Final = 0.05
-CHECK_MARGIN_EVERY_S: Final = 0.005
+CHECK_MAJORITY_EVERY_S: Final = 0.005
 CHECK_SETTLED_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses can change
 
 
 class Membership:
-    """`identity` is the identity of this node's data directory."""
+    """Adds and removes members, and transfers leadership. `identity` is that of this node's data directory."""
 
     def __init__(self, context: NodeContext, applied: AppliedWaits, retirement: Retirement, identity: str) -> None:
         self._context = context
@@ -48,7 +48,7 @@ class Membership:
 
     async def add(self, name: str, peer: str, timeout_s: float) -> None:
         """Add `name` at `peer` (HOST:PORT) as a learner, which is promoted automatically. Raises KvError."""
-        await self._on_leader([ADD, name, peer], timeout_s)
+        await self._run_on_leader([ADD, name, peer], timeout_s)
 
     async def remove(self, name: str, timeout_s: float, *, force: bool = False) -> int | None:
         """Remove `name`; a leader transfers leadership first. Raises KvError.
@@ -56,13 +56,13 @@ class Membership:
         Without `force` this is refused while `name` is unreachable, or holds unreplicated writes at level ONE. Returns
         the number of such writes that were lost: 0 without `force`, None if unknown.
         """
-        return await self._on_leader([REMOVE, name, FORCE if force else ""], timeout_s)
+        return await self._run_on_leader([REMOVE, name, FORCE if force else ""], timeout_s)
 
     async def transfer(self, name: str | None, timeout_s: float) -> None:
         """Transfer leadership to `name`, or to the most up-to-date voter. Raises KvError."""
-        await self._on_leader([TRANSFER, name or "", ""], timeout_s)
+        await self._run_on_leader([TRANSFER, name or "", ""], timeout_s)
 
-    async def _on_leader(self, request: list[str], timeout_s: float) -> int | None:
+    async def _run_on_leader(self, request: list[str], timeout_s: float) -> int | None:
         at = self._context.in_s(timeout_s)
         while True:
             leader = self._engine.leader
@@ -106,18 +106,20 @@ class Membership:
             await self._transfer(name or None, at)
             return True, 0
         if verb == ADD:
-            await self._change(lambda now: _with_learner(now, name, detail), at)
+            await self._change(lambda current: _with_learner(current, name, detail), at)
             return True, 0
         if verb != REMOVE:
-            raise BadRequest(f"no such change of members: {verb!r}")
-        await self._await_margin(name, at)
+            raise BadRequest(f"unknown membership change: {verb!r}")
+        await self._wait_for_remaining_majority(name, at)
         if name == self._engine.name:
             await self._transfer(None, at)
             return False, None
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
         at = min(at, self._context.in_s(RETIRED_S / 2))  # the removal must be committed before the retirement ends
-        since_s = await self._await_margin(name, at)  # again: a voter may have failed during the retirement
-        await self._change(lambda now: self._without(now, name, since_s), at)
+        since_s = await self._wait_for_remaining_majority(
+            name, at
+        )  # again: a voter may have failed during the retirement
+        await self._change(lambda current: self._members_without(current, name, since_s), at)
         return True, lost
 
     async def _unreplicated_writes(self, name: str, at: float, *, force: bool) -> int | None:
@@ -143,26 +145,27 @@ class Membership:
             log.warning("writes_lost", member=name, writes=left)
         return left
 
-    def _without(self, now: Configuration, name: str, since_s: float) -> tuple[Member, ...]:
-        self._check_margin(name, since_s)
-        return membership.without(now, name)
+    def _members_without(self, current: Configuration, name: str, since_s: float) -> tuple[Member, ...]:
+        self._check_remaining_majority(name, since_s)
+        return membership.without(current, name)
 
-    async def _await_margin(self, name: str, at: float) -> float:
-        """Contact the voters afresh, and `_check_margin` once its result is known: it takes up to an election timeout
-        to distinguish a voter that has yet to respond from one that is down. Returns the time of the contact.
+    async def _wait_for_remaining_majority(self, name: str, at: float) -> float:
+        """Probe the voters, and raise MembershipRefused unless a majority would remain without `name`.
+
+        Telling a slow voter from a dead one takes up to an election timeout. Returns the time of the probe.
         """
         since_s = self._engine.probe()
         while (
             self._engine.leads
             and not self._leaves_majority(name, self._not_replicating(since_s))
             and self._leaves_majority(name, self._engine.unreachable())
-            and self._context.in_s(2 * CHECK_MARGIN_EVERY_S) < at
+            and self._context.in_s(2 * CHECK_MAJORITY_EVERY_S) < at
         ):
-            await asyncio.sleep(CHECK_MARGIN_EVERY_S)
-        self._check_margin(name, since_s)
+            await asyncio.sleep(CHECK_MAJORITY_EVERY_S)
+        self._check_remaining_majority(name, since_s)
         return since_s
 
-    def _check_margin(self, name: str, since_s: float) -> None:
+    def _check_remaining_majority(self, name: str, since_s: float) -> None:
         """Refuse the removal of `name` unless a majority of the remaining voters has replicated since `since_s`."""
         if not self._engine.leads:
             raise NoLeader("this node stopped leading before the change had begun")
@@ -187,12 +190,13 @@ class Membership:
         return set(self._engine.configuration.voters) - {name}
 
     def _not_replicating(self, since_s: float) -> list[str]:
-        """The other voters that have responded to nothing sent after `since_s`, or have acknowledged no entry to this
-        leader. Entry 1 is in every new log, and a voter that has nothing else may not vote (M6).
+        """The other voters that have not replied to an append sent after `since_s`, or have acknowledged no entry.
+
+        Entry 1 does not count: it is in every new log, and a voter that has nothing else may not vote (M6).
         """
         match = self._engine.status().match
         others = [voter for voter in self._engine.configuration.voters if voter != self._engine.name]
-        return [voter for voter in others if not self._engine.answers(voter, since_s) or match.get(voter, 0) <= 1]
+        return [voter for voter in others if not self._engine.is_responsive(voter, since_s) or match.get(voter, 0) <= 1]
 
     async def _change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
         """Make the change as soon as it can start, and wait until it is committed. `wanted` is evaluated again after
@@ -208,13 +212,13 @@ class Membership:
                     future.set_exception(error)
 
         while (objection := self._engine.change(wanted(self._engine.configuration), done)) is not None:
-            if not objection.passes or not await self._more_applied(at):
+            if not objection.temporary or not await self._wait_for_next_entry(at):
                 raise MembershipRefused(objection.text)
             if not self._engine.leads:
                 raise NoLeader("this node stopped leading before the change had begun")
         await self._context.deadlines.wait(future, at)
 
-    async def _more_applied(self, at: float) -> bool:
+    async def _wait_for_next_entry(self, at: float) -> bool:
         """Wait until this node has applied another entry; a temporary objection can only be lifted by one."""
         try:
             await self._applied.wait(self._context.deadlines, self._engine.applied_index + 1, at)
@@ -248,7 +252,7 @@ class Membership:
         self._timer = self._context.loop.call_later(delay_s, self._check_members)
 
     def close(self) -> None:
-        """Stop."""
+        """Stop the periodic check."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -260,7 +264,7 @@ class Membership:
         known = {self._engine.name: self._identity}
         addresses = {}
         for member in present.members:
-            if (peer := self._engine.peer(member.name)) is not None and self._engine.answers(member.name):
+            if (peer := self._engine.peer(member.name)) is not None and self._engine.is_responsive(member.name):
                 known[member.name] = peer.identity
                 if peer.found:
                     addresses[member.name] = peer.address
@@ -272,21 +276,21 @@ class Membership:
             for member in present.members:
                 match = status.match.get(member.name, 0)
                 caught_up = match > 0 and status.last_index - match <= membership.PROMOTE_ENTRIES_MAX
-                if not member.voter and member.identity and caught_up and self._engine.answers(member.name):
+                if not member.voter and member.identity and caught_up and self._engine.is_responsive(member.name):
                     wanted = membership.with_promoted(present, member.name)
                     break
         if wanted != present.members:
             self._engine.change(wanted, _log_change)
 
 
-def _with_learner(now: Configuration, name: str, peer: str) -> tuple[Member, ...]:
-    if now.member(name) is not None:
+def _with_learner(current: Configuration, name: str, peer: str) -> tuple[Member, ...]:
+    if current.member(name) is not None:
         raise MembershipRefused(f"{name} is a member already")
-    if any(member.peer == peer for member in now.members):
+    if any(member.peer == peer for member in current.members):
         raise MembershipRefused(f"{peer} is the address of another member")
-    if len(now.members) >= limits.MEMBERS_MAX:
+    if len(current.members) >= limits.MEMBERS_MAX:
         raise MembershipRefused(f"a cluster has at most {limits.MEMBERS_MAX} members")
-    return membership.with_learner(now, name, peer)
+    return membership.with_learner(current, name, peer)
 
 
 def _log_change(_result: Any, index: int, error: KvError | None) -> None:

@@ -12,7 +12,7 @@ import msgspec
 from kvstore.errors import KvError
 from kvstore.model.membership import Member
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, odd_ones
+from kvstore.node.alarms import DIVERGENCE, Alarm, Alarms, minority_nodes
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
@@ -39,25 +39,26 @@ class Digests:
     def __init__(self) -> None:
         self._kept: dict[int, int] = {}
 
-    def note(self, machine: Machine) -> None:
-        """To be called after each applied entry."""
+    def record(self, machine: Machine) -> None:
+        """Keep the digest if the applied index is a multiple of DIGEST_EVERY."""
         if machine.applied_index % DIGEST_EVERY == 0:
             self._kept[machine.applied_index] = machine.digest
             if len(self._kept) > DIGESTS_KEPT:
                 del self._kept[min(self._kept)]
 
     def clear(self) -> None:
-        """A snapshot replaced the state."""
+        """Forget all digests, after a snapshot has replaced the state."""
         self._kept.clear()
 
-    def shown(self, machine: Machine) -> dict[int, int]:
-        """Index -> digest, the present one included."""
+    def by_index(self, machine: Machine) -> dict[int, int]:
+        """The kept digests and the current one, by applied index."""
         return {**self._kept, machine.applied_index: machine.digest}
 
 
 class _Survey(NamedTuple):
-    """Collected while the members are queried: the leader's backlogs, and the members that sent data but no response
-    in time. On a slow link, the call waits behind entries.
+    """Side results of querying the members: the leader's backlogs, and the `busy` members.
+
+    A busy member is sending data but did not respond in time; on a slow link the call waits behind entries.
     """
 
     backlogs: dict[str, Backlog]
@@ -79,9 +80,9 @@ class Overview:
         self._state = context.state
         context.calls.serve(CALL_STATUS, self._serve)
 
-    def _own(self) -> list[Any]:
+    def _local_status(self) -> list[Any]:
         status = self._engine.status()
-        shown = sorted(self.digests.shown(self._state.machine).items())
+        shown = sorted(self.digests.by_index(self._state.machine).items())
         return [
             status.role,
             status.applied_index,
@@ -93,12 +94,12 @@ class Overview:
         ]
 
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
-        return [*self._own(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._own()
+        return [*self._local_status(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._local_status()
 
     async def _query(self, name: str, survey: _Survey) -> list[Any] | None:
         if name == self._engine.name:
             survey.backlogs.update(self._engine.backlogs())
-            return self._own()
+            return self._local_status()
         try:
             at = self._context.in_s(STATUS_TIMEOUT_S)
             response = await self._context.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
@@ -106,7 +107,7 @@ class Overview:
                 survey.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
             return list(msgspec.convert(response[:_STATUS_FIELDS], _Status))
         except Expired:
-            if self._engine.heard_within(name, STATUS_TIMEOUT_S):
+            if self._engine.has_contact_within(name, STATUS_TIMEOUT_S):
                 survey.busy.add(name)
             return None
         except (NotSent, PeerGone, KvError, msgspec.ValidationError):
@@ -120,7 +121,7 @@ class Overview:
         answers = await asyncio.gather(*(self._query(member.name, survey) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
-        self._compare([member.name for member in members], answers)
+        self._compare_digests([member.name for member in members], answers)
         at = max(common, default=None)
         return ClusterView(
             self._cluster_id,
@@ -130,13 +131,13 @@ class Overview:
             status.commit_index,
             self._state.machine.revision,
             [
-                self._member(member, response, status.match.get(member.name), at, survey)
+                self._member_view(member, response, status.match.get(member.name), at, survey)
                 for member, response in zip(members, answers, strict=True)
             ],
             self._all_alarms(answers),
         )
 
-    def _compare(self, names: list[str], answers: list[list[Any] | None]) -> None:
+    def _compare_digests(self, names: list[str], answers: list[list[Any] | None]) -> None:
         """Raise an alarm if two digests of one index differ. A member that has detected its own divergence is left out.
         A node without a leader may be the one that diverged (R12), so it does not compare.
         """
@@ -149,10 +150,10 @@ class Overview:
             for index, digest in response[4]:
                 seen.setdefault(index, {})[name] = digest
         for index, held in seen.items():
-            odd = odd_ones(held, self._engine.name)
-            for name in odd:
-                right = next(each for each in held if each not in odd)
-                detail = f"{name} and {right} hold different content at log index {index}"
+            minority = minority_nodes(held, self._engine.name)
+            for name in minority:
+                majority_node = next(each for each in held if each not in minority)
+                detail = f"{name} and {majority_node} hold different content at log index {index}"
                 self._alarms.set(Alarm(DIVERGENCE, name, detail))
 
     def _all_alarms(self, answers: list[list[Any] | None]) -> list[dict[str, str]]:
@@ -161,7 +162,7 @@ class Overview:
         alarms |= {tuple(alarm[:2]): alarm for alarm in self._alarms}
         return [alarm._asdict() for _, alarm in sorted(alarms.items())]
 
-    def _member(
+    def _member_view(
         self, member: Member, response: list[Any] | None, match: int | None, at: int | None, survey: _Survey
     ) -> MemberView:
         name = member.name

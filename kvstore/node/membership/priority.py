@@ -20,7 +20,7 @@ CHECK_EVERY_S: Final = 0.5
 
 
 class PriorityHandover:
-    """Runs on every node from `start` to `close`, and acts while it leads. `priority` is this node's own."""
+    """While this node leads, hands over to a healthy voter whose priority is above its own, `priority`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, engine: RaftNode, alarms: Alarms, priority: int) -> None:
         self._loop = loop
@@ -37,7 +37,7 @@ class PriorityHandover:
         self._timer = self._loop.call_later(CHECK_EVERY_S, self._check)
 
     def close(self) -> None:
-        """Stop."""
+        """Stop the checks."""
         if self._timer is not None:
             self._timer.cancel()
 
@@ -61,13 +61,13 @@ class PriorityHandover:
             for name in lead.peers
             if (peer := engine.peer(name)) is not None
             and peer.priority > self._priority
-            and engine.answers(name)
+            and engine.is_responsive(name)
             and lead.progress[name].room
             and name not in unfit
         }
 
     def _hand_over(self, target: str, now_s: float) -> None:
-        """Each attempt pauses writes, and the target may fail or hand back. So repeated attempts become rarer."""
+        """Start a transfer to `target`, with exponential backoff: each attempt pauses writes, and may fail."""
         repeated = now_s - self._attempted_s < 2 * limits.PRIORITY_PAUSE_S_MAX
         self._pause_s = min(2 * self._pause_s, limits.PRIORITY_PAUSE_S_MAX) if repeated else limits.PRIORITY_SETTLE_S
         self._attempted_s = now_s

@@ -18,7 +18,7 @@ _RESPONSE_S_MAX: Final = 1.0
 
 
 class RemovalCheck:
-    """Both sides: the node that queries, and the leader that responds."""
+    """Asks the leader whether this node is still a member, and answers that question on the leader."""
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context

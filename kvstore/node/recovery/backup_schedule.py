@@ -35,8 +35,8 @@ log = structlog.get_logger()
 T = TypeVar("T")
 
 _SUFFIX: Final = ".kvsnap"
-_PARTIAL: Final = ".partial"
-_TIME: Final = "%Y%m%dT%H%M%SZ"
+_PARTIAL_SUFFIX: Final = ".partial"
+_TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
 
 
 class Schedule(NamedTuple):
@@ -74,7 +74,7 @@ class _DaemonWorker:
 
 
 class ScheduledBackups:
-    """Runs from `start` to `close`. `wall_ms` is the wall clock."""
+    """Writes backups on a schedule, from `start` until `close`."""
 
     def __init__(
         self,
@@ -121,10 +121,10 @@ class ScheduledBackups:
         every_s = self.schedule.every_s
         while True:
             try:
-                self.last_s = max(self.last_s, await self._call(self._prepare_directory))
+                self.last_s = max(self.last_s, await self._in_thread(self._prepare_directory))
                 due_s = self.last_s + every_s - self._wall_ms() / 1000
                 await asyncio.sleep(min(max(due_s, 0.0), every_s))
-                await self._make()
+                await self._take_backup()
             except Exception as error:  # the schedule must survive any failure
                 if not isinstance(error, (OSError, KvError, CorruptData)):
                     log.exception("backup_failed")
@@ -134,7 +134,7 @@ class ScheduledBackups:
             else:
                 self._alarms.clear(BACKUP_FAILED, self._node)
 
-    async def _call(self, call: Callable[[], T]) -> T:
+    async def _in_thread(self, call: Callable[[], T]) -> T:
         """Run `call` in the thread. A blocked call cannot be interrupted, so it raises the alarm and is waited for."""
         stalled_s = min(max(self.schedule.every_s, limits.BACKUP_STALLED_S_MIN), limits.BACKUP_STALLED_S_MAX)
         timer = self._loop.call_later(stalled_s, self._raise_alarm, f"it has not responded for {stalled_s:g} s")
@@ -146,30 +146,30 @@ class ScheduledBackups:
     def _raise_alarm(self, reason: str) -> None:
         self._alarms.set(Alarm(BACKUP_FAILED, self._node, f"no backup into {self.schedule.directory}: {reason}"))
 
-    async def _make(self) -> None:
+    async def _take_backup(self) -> None:
         backup = await self._backups.take(Level.ONE, limits.TIMEOUT_MS_MAX / 1000)
         try:
-            existing = await self._call(self._existing)
+            existing = await self._in_thread(self._list_backups)
             if not existing or existing[-1][0] != backup.index:
                 await self._write(backup)
                 self.made_total += 1
         finally:
             backup.close()
         self.last_s = self._wall_ms() / 1000
-        await self._call(self._remove_oldest)
+        await self._in_thread(self._remove_oldest)
 
     async def _write(self, backup: Backup) -> None:
-        moment = datetime.fromtimestamp(self._wall_ms() / 1000, UTC).strftime(_TIME)
+        moment = datetime.fromtimestamp(self._wall_ms() / 1000, UTC).strftime(_TIME_FORMAT)
         path = self._path(f"{self._stem}{backup.index:020d}-{moment}{_SUFFIX}")
-        file = await self._call(partial(self._disk.open, path + _PARTIAL, create=True))
+        file = await self._in_thread(partial(self._disk.open, path + _PARTIAL_SUFFIX, create=True))
         try:
             offset = 0
             while data := await backup.read(offset):
-                await self._call(partial(file.pwrite, data, offset))
+                await self._in_thread(partial(file.pwrite, data, offset))
                 offset += len(data)
-            await self._call(partial(self._commit, file, path))
+            await self._in_thread(partial(self._commit, file, path))
         finally:
-            self._worker.submit(partial(self._clean_up, file, path + _PARTIAL))
+            self._worker.submit(partial(self._clean_up, file, path + _PARTIAL_SUFFIX))
         log.info("backup", path=path, bytes=backup.size)
 
     def _path(self, name: str) -> str:
@@ -178,23 +178,23 @@ class ScheduledBackups:
     # -- in the thread
 
     def _prepare_directory(self) -> float:
-        """Create it and remove partial backups. Returns the time of the newest backup, or 0."""
+        """Create the directory and remove partial backups. Returns the time of the newest backup, or 0."""
         self._disk.mkdir(self.schedule.directory)
         for name in self._disk.list(self.schedule.directory):
-            if name.startswith(self._stem) and name.endswith(_SUFFIX + _PARTIAL):
+            if name.startswith(self._stem) and name.endswith(_SUFFIX + _PARTIAL_SUFFIX):
                 self._disk.remove(self._path(name))
-        existing = self._existing()
-        return datetime.strptime(existing[-1][1], _TIME).replace(tzinfo=UTC).timestamp() if existing else 0.0
+        existing = self._list_backups()
+        return datetime.strptime(existing[-1][1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp() if existing else 0.0
 
-    def _existing(self) -> list[tuple[int, str, str]]:
+    def _list_backups(self) -> list[tuple[int, str, str]]:
         """(log index, time, name) of this node's backups, sorted."""
         matches = (self._pattern.fullmatch(name) for name in self._disk.list(self.schedule.directory))
         return sorted((int(match[1]), match[2], match[0]) for match in matches if match)
 
     def _commit(self, file: File, path: str) -> None:
         file.sync()
-        check_snapshot(self._disk, path + _PARTIAL, self._vault)
-        self._disk.rename(path + _PARTIAL, path)
+        check_snapshot(self._disk, path + _PARTIAL_SUFFIX, self._vault)
+        self._disk.rename(path + _PARTIAL_SUFFIX, path)
         self._disk.sync_dir(self.schedule.directory)
 
     def _clean_up(self, file: File, partial_path: str) -> None:
@@ -203,5 +203,5 @@ class ScheduledBackups:
             self._disk.remove(partial_path)
 
     def _remove_oldest(self) -> None:
-        for _, _, name in self._existing()[: -self.schedule.keep]:
+        for _, _, name in self._list_backups()[: -self.schedule.keep]:
             self._disk.remove(self._path(name))

@@ -69,13 +69,13 @@ class Backups:
             raise Overloaded(f"{self._open} backups are being read from this node already", read=True)
         self._open += 1
         try:
-            info, file = await self._fresh(level, self._context.in_s(timeout_s))
+            info, file = await self._open_snapshot(level, self._context.in_s(timeout_s))
         except BaseException:
-            self._ended()
+            self._release()
             raise
-        return Backup(info, file, self._offload, self._ended)
+        return Backup(info, file, self._offload, self._release)
 
-    async def _fresh(self, level: Level, at: float) -> tuple[SnapshotInfo, File]:
+    async def _open_snapshot(self, level: Level, at: float) -> tuple[SnapshotInfo, File]:
         try:
             if level is not Level.ONE:
                 await self._catch_up(at)
@@ -83,7 +83,7 @@ class Backups:
         except Expired:
             raise DeadlineExceeded("the backup's snapshot was not written in time; retry shortly", read=True) from None
         except OSError as failed:
-            raise InternalError(f"the snapshot for it cannot be written: {failed}", read=True) from failed
+            raise InternalError(f"the backup's snapshot cannot be written: {failed}", read=True) from failed
 
-    def _ended(self) -> None:
+    def _release(self) -> None:
         self._open -= 1

@@ -15,7 +15,7 @@ from kvstore.errors import CorruptData, LocalError
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft import membership
 from kvstore.state.machine import Machine
-from kvstore.storage.disk import Disk, read_whole, write_whole
+from kvstore.storage.disk import Disk, read_file, write_file_atomically
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 
@@ -65,8 +65,8 @@ class Identity(NamedTuple):
     incarnation: int
 
 
-class Opened(NamedTuple):
-    """A data directory, ready for a member to run on."""
+class DataDirectory(NamedTuple):
+    """An opened and recovered data directory. `initial` is the configuration before the first log entry."""
 
     identity: Identity
     initial: Configuration
@@ -84,10 +84,10 @@ class Unfinished(LocalError):
 
 
 def cluster_id_of(bootstrap: Bootstrap, rng: random.Random) -> str:
-    """Every first member computes the same id, from token and names, or without a token from names and peer addresses;
-    a single node without a token takes a random one.
+    """The id of a new cluster, which every initial member computes alike.
 
-    With a token, behind tunnels, and for a node that does not know its own address, the addresses do not count.
+    It is a hash of the token and the members' names. Without a token it also covers their peer addresses, provided that
+    all members see the same ones. A single node without a token gets a random id.
     """
     token = bootstrap.cluster_token
     if len(bootstrap.members) == 1 and not token:
@@ -106,21 +106,21 @@ def open_directory(
     *,
     segment_bytes: int = limits.SEGMENT_BYTES,
     vault: Vault = NO_KEYS,
-) -> Opened:
+) -> DataDirectory:
     """Recover the directory, or initialize an empty one. New files are encrypted with `vault`. Raises WrongKey, and
     CorruptData with file, offset and remedy.
     """
     if disk.exists(os.path.join(directory, UNFINISHED)):
         raise Unfinished(
-            f"{directory}: a new cluster was being made here, and that has not ended. Give the same command again "
+            f"{directory}: a restore or recovery into this directory did not finish. Run the same command again "
             "(kv snapshot restore, kv member recover), then start the node"
         )
     disk.mkdir(directory)
     # Otherwise a power loss could lose the whole directory, including a vote.
     disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
-    identity, initial, begun = _identify(disk, directory, bootstrap, rng)
+    identity, initial, journal_exists = _load_identity(disk, directory, bootstrap, rng)
     snapshots = SnapshotStore(disk, os.path.join(directory, "snapshots"), vault)
-    if begun and not _has_files(disk, os.path.join(directory, "journal")):
+    if journal_exists and not _has_files(disk, os.path.join(directory, "journal")):
         raise CorruptData(
             os.path.join(directory, "journal"),
             0,
@@ -130,20 +130,20 @@ def open_directory(
     journal = Journal.open(
         disk, os.path.join(directory, "journal"), segment_bytes=segment_bytes, entropy=rng.randbytes, vault=vault
     )
-    if begun and not _has_files(disk, os.path.join(directory, "intents")):
+    if journal_exists and not _has_files(disk, os.path.join(directory, "intents")):
         raise CorruptData(
             os.path.join(directory, "intents"),
             0,
             "the hint log is missing, and with it writes that this node may have acknowledged",
             "Restore it from a backup, or replace this member by a new one.",
         )
-    machine = _recover(directory, journal, snapshots)
+    machine = _load_state(directory, journal, snapshots)
     # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
     info = snapshots.latest()
     if info is None and (journal.term, journal.entries[-1][1]) == (0, 1):
         identity, initial = _with_current_settings(disk, directory, identity, initial, bootstrap, rng)
     below_log = initial if info is None else info.configuration
-    journal.set_configuration(membership.folded(journal.entries, below_log))
+    journal.set_configuration(membership.latest_configuration(journal.entries, below_log))
     journal.sync()
     hints = Journal.open(
         disk,
@@ -152,9 +152,9 @@ def open_directory(
         entropy=rng.randbytes,
         vault=vault,
     )
-    if not begun:
-        write_identity(disk, directory, identity, initial, begun=True)
-    return Opened(identity, initial, journal, snapshots, machine, hints, vault)
+    if not journal_exists:
+        write_identity(disk, directory, identity, initial, journal_exists=True)
+    return DataDirectory(identity, initial, journal, snapshots, machine, hints, vault)
 
 
 def has_identity(disk: Disk, directory: str) -> bool:
@@ -175,13 +175,13 @@ def first_configuration(bootstrap: Bootstrap) -> Configuration:
     return Configuration(0 if joins else 1, tuple(sorted(members)))
 
 
-def _identify(
+def _load_identity(
     disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random
 ) -> tuple[Identity, Configuration, bool]:
     """The directory's identity, its first configuration, and whether its journal was created."""
     path = os.path.join(directory, IDENTITY_FILE)
     if disk.exists(path):
-        known, initial, begun = _read_identity(disk, path)
+        known, initial, journal_exists = _read_identity(disk, path)
         if known.name != bootstrap.name:
             raise CorruptData(
                 path,
@@ -200,34 +200,35 @@ def _identify(
             )
         cluster_id = bootstrap.joins or cluster_id_of(bootstrap, rng)
         identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 1)
-        initial, begun = first_configuration(bootstrap), False
-    write_identity(disk, directory, identity, initial, begun=begun)
-    return identity, initial, begun
+        initial, journal_exists = first_configuration(bootstrap), False
+    write_identity(disk, directory, identity, initial, journal_exists=journal_exists)
+    return identity, initial, journal_exists
 
 
 def _with_current_settings(
     disk: Disk, directory: str, identity: Identity, initial: Configuration, bootstrap: Bootstrap, rng: random.Random
 ) -> tuple[Identity, Configuration]:
-    """If the first start never reached an election, its settings may have been wrong. A new cluster of several members
-    then takes the current settings.
+    """Adopt the current settings if a new cluster of several members never held an election.
+
+    The settings of its first start may have been wrong.
     """
     wanted = first_configuration(bootstrap)
     if initial.index != 1 or wanted.index != 1 or len(wanted.members) < 2:
         return identity, initial
     current = identity._replace(cluster_id=cluster_id_of(bootstrap, rng))
     if (current, wanted) != (identity, initial):
-        write_identity(disk, directory, current, wanted, begun=True)
+        write_identity(disk, directory, current, wanted, journal_exists=True)
     return current, wanted
 
 
 def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool]:
     try:
-        stored = json.loads(read_whole(disk, path, IDENTITY_BYTES_MAX))
+        stored = json.loads(read_file(disk, path, IDENTITY_BYTES_MAX))
         known = Identity(
             str(stored["cluster_id"]), str(stored["name"]), str(stored["identity"]), int(stored["incarnation"])
         )
         initial = Configuration.from_wire(stored["configuration"])
-        begun = bool(stored["journal_begun"])
+        journal_exists = bool(stored["journal_begun"])
         if stored["format"] != FORMAT:
             raise ValueError(f"format {stored['format']!r}")
     except (ValueError, KeyError, TypeError) as broken:
@@ -237,16 +238,23 @@ def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool
             f"not an identity file ({broken})",
             "Restore it from a backup, or replace this member by a new one.",
         ) from broken
-    return known, initial, begun
+    return known, initial, journal_exists
 
 
-def write_identity(disk: Disk, directory: str, identity: Identity, initial: Configuration, *, begun: bool) -> None:
-    """Write the identity durably. `begun`: the journal exists, so a later start without it means data loss."""
-    stored = {"format": FORMAT, **identity._asdict(), "configuration": initial.as_wire(), "journal_begun": begun}
-    write_whole(disk, directory, IDENTITY_FILE, [json.dumps(stored).encode()])
+def write_identity(
+    disk: Disk, directory: str, identity: Identity, initial: Configuration, *, journal_exists: bool
+) -> None:
+    """Write the identity durably. `journal_exists`: the journal exists, so a later start without it means data loss."""
+    stored = {
+        "format": FORMAT,
+        **identity._asdict(),
+        "configuration": initial.as_wire(),
+        "journal_begun": journal_exists,
+    }
+    write_file_atomically(disk, directory, IDENTITY_FILE, [json.dumps(stored).encode()])
 
 
-def _recover(directory: str, journal: Journal, snapshots: SnapshotStore) -> Machine:
+def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore) -> Machine:
     """Load the snapshot, and make the log continue from it (avoids facts 10 and 11 of jepsen-like/regressions)."""
     info = snapshots.latest()
     base = journal.entries[0][1]
@@ -292,7 +300,7 @@ def _continue_log_from(journal: Journal, info: SnapshotInfo) -> None:
 
 
 # A process that was just killed may hold the lock until its last thread has ended.
-_PATIENCE_S: Final = 1.0
+_LOCK_WAIT_S: Final = 1.0
 _POLL_S: Final = 0.02
 
 
@@ -302,21 +310,21 @@ class DirectoryInUse(LocalError):
     exit_code = 7
 
 
-NAME: Final = "lock"
+LOCK_FILE: Final = "lock"
 
 
-def hold(directory: str, *, writes: bool = True) -> IO[str]:
+def lock_directory(directory: str, *, writes: bool = True) -> IO[str]:
     """Lock the directory until the returned file is closed. Blocks for at most a second. Raises DirectoryInUse; without
     `writes` also FileNotFoundError, if the directory was never locked.
     """
-    file = open(os.path.join(directory, NAME), "w" if writes else "r")  # noqa: SIM115 - held by the caller
-    give_up = time.monotonic() + _PATIENCE_S
+    file = open(os.path.join(directory, LOCK_FILE), "w" if writes else "r")  # noqa: SIM115 - held by the caller
+    deadline = time.monotonic() + _LOCK_WAIT_S
     while True:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return file
         except OSError:
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 file.close()
                 raise DirectoryInUse(f"{directory} is used by another process; stop that one first") from None
             time.sleep(_POLL_S)

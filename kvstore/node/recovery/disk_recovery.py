@@ -24,7 +24,7 @@ log = structlog.get_logger()
 
 
 class DiskRecovery:
-    """Runs from `start` to `close`."""
+    """Checks periodically whether a snapshot would free disk space, from `start` until `close`."""
 
     def __init__(
         self,
@@ -77,8 +77,9 @@ class DiskRecovery:
             await self._drop_history()
 
     async def _drop_history(self) -> None:
-        """A snapshot includes the history, which holds the values that were just deleted. If that is what keeps the
-        cluster from taking writes, the leader compacts it.
+        """Compact the key history if it keeps a full cluster from writing a snapshot; only on the leader.
+
+        A snapshot includes the history, which still holds the values that were just deleted.
         """
         machine = self._state.machine
         worthwhile = machine.history_bytes >= limits.DISK_RECOVERY_HISTORY_BYTES_MIN

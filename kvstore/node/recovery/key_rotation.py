@@ -19,7 +19,7 @@ from kvstore.node.hinted.hints import HintLog
 from kvstore.node.recovery.snapshots import Compaction
 from kvstore.state.machine import MachineOwner
 from kvstore.storage.journal import Journal
-from kvstore.storage.segments import last_by_other_key
+from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.snapshots import SnapshotStore
 
 log = structlog.get_logger()
@@ -53,7 +53,7 @@ class KeyRotation:
         self._rotated = asyncio.Event()
         self._since_s = 0.0
         self._task: asyncio.Task[None] | None = None
-        self._complained = False
+        self._warned = False
 
     def start(self) -> None:
         """Start, and also replace the files that an earlier process left."""
@@ -62,12 +62,12 @@ class KeyRotation:
             self._task = self._loop.create_task(self._run())
 
     def rotated(self) -> None:
-        """Notify it that the active key has changed."""
+        """Signal that the active key has changed."""
         self._since_s = self._loop.time()
         self._rotated.set()
 
     def close(self) -> None:
-        """Stop."""
+        """Cancel the rotation task."""
         if self._task is not None:
             self._task.cancel()
 
@@ -91,28 +91,30 @@ class KeyRotation:
                 continue
             while not self.done:
                 try:
-                    await self._renew()
+                    await self._replace_old_files()
                 except (KvError, OSError, Expired) as failed:
-                    if not self._complained:
+                    if not self._warned:
                         log.warning("renewal_waits", error=str(failed), active=self._vault.active)
-                    self._complained = True
+                    self._warned = True
                 except Exception as failed:  # a failed journal, for example, must stop the node
                     self._on_failure(failed)
                     return
                 # Polled: it may be waiting for disk space, for entries to be applied, or for followers.
                 await asyncio.sleep(limits.ENCRYPTION_RENEWAL_S)
-            self._complained = False
+            self._warned = False
             log.info("all_files_by_active_key", active=self._vault.active)
 
-    async def _renew(self) -> None:
+    async def _replace_old_files(self) -> None:
         self._journal.renew()
         self._hints.renew(self._vault.active)
-        machine, behind = self._state.machine, last_by_other_key(self._journal.segments, self._vault.active)
+        machine, old_key_index = self._state.machine, last_index_before_key(self._journal.segments, self._vault.active)
         newest = self._snapshots.latest()
-        lacks = not self._snapshots.current or (behind and (newest is None or newest.index < behind))
-        if lacks and machine.applied_index >= behind:
+        needs_snapshot = not self._snapshots.current or (
+            old_key_index and (newest is None or newest.index < old_key_index)
+        )
+        if needs_snapshot and machine.applied_index >= old_key_index:
             at = self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
             newest, file = await self._compaction.fresh(self._state, at)
             file.close()
-        if behind and newest is not None and self._loop.time() >= self._since_s + self._settle_s:
-            self._journal.compact(min(behind, newest.index, machine.applied_index), 0)
+        if old_key_index and newest is not None and self._loop.time() >= self._since_s + self._settle_s:
+            self._journal.compact(min(old_key_index, newest.index, machine.applied_index), 0)

@@ -5,7 +5,7 @@ and is copied if it is read-only. The new directory has a marker file until all 
 starts in it, and repeating the command starts over.
 
 The new directory has a snapshot, a new identity, and the members of the new cluster. Its cluster id is new, so no
-member of the old cluster is accepted. Rules N of `kvstore.state.contents` describe the new state.
+member of the old cluster is accepted. `kvstore.state.new_cluster` describes the new state.
 
 A restore makes one directory per member from the same backup; they derive the same id from the same inputs. A recovery
 makes a cluster of one. It keeps the member's whole log, including entries not known to be committed, and its own writes
@@ -26,36 +26,36 @@ from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.errors import CorruptData, LocalError, NewerFormat
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
-from kvstore.node.hinted.hints import DIRECTORY as HINTS
+from kvstore.node.hinted.hints import DIRECTORY as HINTS_DIRECTORY
 from kvstore.node.hinted.hints import unapplied
 from kvstore.node.recovery.directory import (
     IDENTITY_FILE,
+    LOCK_FILE,
     UNFINISHED,
     Bootstrap,
+    DataDirectory,
     Identity,
-    Opened,
     cluster_id_of,
     first_configuration,
     has_identity,
-    hold,
+    lock_directory,
     open_directory,
     write_identity,
 )
-from kvstore.node.recovery.directory import NAME as LOCK
 from kvstore.raft.core import REGULAR
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot, is_newer
 from kvstore.storage.backup_files import BackupDisk
-from kvstore.storage.disk import Disk, write_whole
+from kvstore.storage.disk import Disk, write_file_atomically
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, snapshot_head
 
 _ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
-_NEWER: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
+_NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
 # Entries that an empty directory may contain: those of a new volume, and those of a refused start.
-_NOTHING: Final = frozenset({"lost+found", LOCK, f"{UNFINISHED}.tmp"})
+_IGNORED_ENTRIES: Final = frozenset({"lost+found", LOCK_FILE, f"{UNFINISHED}.tmp"})
 _SNAPSHOTS: Final = "snapshots"
 # Entries that an interrupted attempt may leave.
-_MADE: Final = frozenset({UNFINISHED, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, HINTS})
+_UNFINISHED_ENTRIES: Final = frozenset({UNFINISHED, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, HINTS_DIRECTORY})
 
 
 class NotEmpty(LocalError):
@@ -64,7 +64,7 @@ class NotEmpty(LocalError):
     exit_code = 7
 
 
-class Backup(NamedTuple):
+class BackupSummary(NamedTuple):
     """The summary of a backup. `keys` are of all types; `stamp_ms` is the wall clock time of its last write."""
 
     snapshot: SnapshotInfo
@@ -78,7 +78,7 @@ class Backup(NamedTuple):
     streams: int = 0
 
 
-class Remains(NamedTuple):
+class SurvivorSummary(NamedTuple):
     """The summary of a surviving member. `last_index` and `last_term` are those of its last log entry; `uncommitted`
     entries are not known to be committed; `hints` counts its unapplied writes at level ONE.
     """
@@ -93,7 +93,7 @@ class Remains(NamedTuple):
     voters: tuple[str, ...]
 
 
-def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Backup:
+def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
     """The summary in a backup's header, after verifying all checksums. Raises CorruptData and WrongKey."""
     with _as_backup_errors(disk, path, vault):
         info = check_snapshot(disk, path, vault)
@@ -101,10 +101,10 @@ def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Backup:
         for frame in read_snapshot(disk, path, vault):
             loader.add(frame)
             return _summary(info, loader)
-        raise CorruptSnapshot("there is nothing in it")
+        raise CorruptSnapshot("the backup is empty")
 
 
-def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[Backup, Machine]:
+def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary, Machine]:
     """The summary and the state of a backup, which is fully read, counted and hashed. Raises CorruptData and
     WrongKey.
     """
@@ -138,11 +138,13 @@ def restore(
         text = f"{cluster_id}\n{backup.snapshot.index} {backup.snapshot.term} {backup.revision} {backup.digest:x}"
         cluster_id = hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
     identity = Identity(cluster_id, bootstrap.name, f"{rng.getrandbits(64):016x}", 0)
-    _write(disk, directory, machine, identity, first_configuration(bootstrap), hints=None, vault=vault)
+    _write_directory(disk, directory, machine, identity, first_configuration(bootstrap), hints=None, vault=vault)
     return identity
 
 
-def examine(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault = NO_KEYS) -> Remains:
+def examine(
+    disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault = NO_KEYS
+) -> SurvivorSummary:
     """The summary of a surviving member's directory. Raises CorruptData and WrongKey."""
     opened = _open(disk, directory, bootstrap, rng, vault)
     _, index, term = opened.journal.entries[-1]
@@ -153,7 +155,9 @@ def examine(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random
     voters = opened.journal.configuration.voters
     keys = len(machine) + len(machine.collections) + len(machine.streams)
     _close(opened)
-    return Remains(opened.identity, index, term, max(index - committed, 0), machine.revision, keys, hints, voters)
+    return SurvivorSummary(
+        opened.identity, index, term, max(index - committed, 0), machine.revision, keys, hints, voters
+    )
 
 
 def recover(
@@ -176,8 +180,8 @@ def recover(
         identity = opened.identity._replace(
             cluster_id=f"{rng.getrandbits(64):016x}", identity=f"{rng.getrandbits(64):016x}"
         )
-        hints = os.path.join(directory, HINTS)
-        _write(disk, into, opened.machine, identity, first_configuration(bootstrap), hints=hints, vault=vault)
+        hints = os.path.join(directory, HINTS_DIRECTORY)
+        _write_directory(disk, into, opened.machine, identity, first_configuration(bootstrap), hints=hints, vault=vault)
     finally:
         _close(opened)
     return identity
@@ -189,19 +193,19 @@ def _as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
     try:
         yield
     except NewerFormat as newer:
-        raise NewerFormat(path, newer.offset, newer.problem, _NEWER) from newer
+        raise NewerFormat(path, newer.offset, newer.problem, _NEWER_VERSION_ADVICE) from newer
     except CorruptData as broken:
         raise CorruptData(path, broken.offset, broken.problem, _ADVICE) from broken
     except CorruptSnapshot as broken:
         if is_newer(next(read_snapshot(disk, path, vault), b"")):
-            raise NewerFormat(path, 0, "an unknown format", _NEWER) from broken
+            raise NewerFormat(path, 0, "an unknown format", _NEWER_VERSION_ADVICE) from broken
         raise CorruptData(path, 0, str(broken), _ADVICE) from broken
 
 
-def _summary(info: SnapshotInfo, loader: MachineLoader) -> Backup:
+def _summary(info: SnapshotInfo, loader: MachineLoader) -> BackupSummary:
     header = loader.header
     collections, streams = header.get("collections", (0, 0, 0))[2], header.get("streams", (0,))[0]
-    return Backup(
+    return BackupSummary(
         info,
         header["revision"],
         header["compaction_revision"],
@@ -214,18 +218,18 @@ def _summary(info: SnapshotInfo, loader: MachineLoader) -> Backup:
     )
 
 
-def _open(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault) -> Opened:
+def _open(disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault) -> DataDirectory:
     if not has_identity(disk, directory):
         raise CorruptData(directory, 0, "this is not the data directory of a node", "Name another one.")
     return open_directory(disk, directory, bootstrap, rng, vault=vault)
 
 
-def _close(opened: Opened) -> None:
+def _close(opened: DataDirectory) -> None:
     opened.hints.close()
     opened.journal.close()
 
 
-def _apply_all(opened: Opened) -> None:
+def _apply_all(opened: DataDirectory) -> None:
     """Apply the whole log, including entries that are not known to be committed."""
     entries, machine = opened.journal.entries, opened.machine
     for command, index, term in entries[machine.applied_index + 1 - entries[0][1] :]:
@@ -235,7 +239,7 @@ def _apply_all(opened: Opened) -> None:
             machine.skip(index, term)
 
 
-def _write(
+def _write_directory(
     disk: Disk,
     directory: str,
     machine: Machine,
@@ -246,23 +250,23 @@ def _write(
     vault: Vault,
 ) -> None:
     """Write the new directory, marked as unfinished until it is durable. `hints`: a hint log to copy into it."""
-    entries = set(disk.list(directory)) - _NOTHING if disk.exists(directory) else set()
-    if entries and not (UNFINISHED in entries and entries <= _MADE):
-        raise NotEmpty(f"{directory}: there is something in it already; name a new directory")
+    entries = set(disk.list(directory)) - _IGNORED_ENTRIES if disk.exists(directory) else set()
+    if entries and not (UNFINISHED in entries and entries <= _UNFINISHED_ENTRIES):
+        raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
     disk.mkdir(directory)
     disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
-    with hold(directory):
-        write_whole(disk, directory, UNFINISHED, [b"A new cluster is being made here.\n"])
+    with lock_directory(directory):
+        write_file_atomically(disk, directory, UNFINISHED, [b"A new cluster is being made here.\n"])
         _remove_attempt(disk, directory)
         if hints is not None:
-            _copy_files(disk, hints, os.path.join(directory, HINTS))
+            _copy_files(disk, hints, os.path.join(directory, HINTS_DIRECTORY))
         index, term = machine.applied_index, machine.applied_term
         configuration = Configuration(index, members.members)
         writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS), vault).writer(index, term, configuration)
         for frame in machine.snapshot():
             writer.add(frame)
         writer.commit()
-        write_identity(disk, directory, identity, configuration, begun=False)
+        write_identity(disk, directory, identity, configuration, journal_exists=False)
         disk.remove(os.path.join(directory, UNFINISHED))
         disk.sync_dir(directory)
 
@@ -271,22 +275,22 @@ def _remove_attempt(disk: Disk, directory: str) -> None:
     """Remove the files of an interrupted attempt."""
     if has_identity(disk, directory):
         disk.remove(os.path.join(directory, IDENTITY_FILE))
-    for part in (_SNAPSHOTS, HINTS):
+    for part in (_SNAPSHOTS, HINTS_DIRECTORY):
         below = os.path.join(directory, part)
         for name in disk.list(below) if disk.exists(below) else ():
             disk.remove(os.path.join(below, name))
 
 
 @contextmanager
-def held(directory: str) -> Iterator[str]:
+def locked_or_copied(directory: str) -> Iterator[str]:
     """Lock the data directory and yield its path, or that of a copy if it is read-only. Raises DirectoryInUse."""
     if os.access(directory, os.W_OK) and all(os.access(path, os.W_OK) for path, _ in _files(directory)):
-        with hold(directory):
+        with lock_directory(directory):
             yield directory
         return
     with ExitStack() as stack:
         with suppress(FileNotFoundError):
-            stack.enter_context(hold(directory, writes=False))
+            stack.enter_context(lock_directory(directory, writes=False))
         copy = stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-recover-"))
         for path, relative in _files(directory):
             target = os.path.join(copy, relative)
@@ -298,7 +302,7 @@ def held(directory: str) -> Iterator[str]:
 def _files(directory: str) -> Iterator[tuple[str, str]]:
     """The full and the relative path of each file of a data directory."""
     for folder, folders, names in os.walk(directory):
-        folders[:] = [name for name in folders if name not in _NOTHING]
+        folders[:] = [name for name in folders if name not in _IGNORED_ENTRIES]
         for name in names:
             path = os.path.join(folder, name)
             yield path, os.path.relpath(path, directory)

@@ -30,8 +30,9 @@ Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class Compaction:
-    """Takes a snapshot when the log has grown by `log_bytes` since the last one, or the state has shrunk. One at a
-    time. `state_bytes` is the size of the state in the newest snapshot.
+    """Takes a snapshot, one at a time, when the log has grown by `log_bytes` or the state has shrunk.
+
+    `state_bytes` is the size of the state in the newest snapshot.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Compaction:
         self._task: asyncio.Task[None] | None = None
         self._waiting: list[asyncio.Future[None]] = []
         self._abandoned = False
-        self._covered = info.index if (info := snapshots.latest()) is not None else 1
+        self._last_snapshot_index = info.index if (info := snapshots.latest()) is not None else 1
         self.taken_total = 0
         self.installed_total = 0
         self.failed_total = 0
@@ -72,7 +73,7 @@ class Compaction:
 
     def consider(self, machine: Machine) -> None:
         """Begin a snapshot of `machine` as it is now, if the log has grown enough."""
-        if self._task is None and self._journal.bytes_since(self._covered) >= self._log_bytes:
+        if self._task is None and self._journal.bytes_since(self._last_snapshot_index) >= self._log_bytes:
             self._begin(machine)
 
     def consider_shrinkage(self, machine: Machine) -> None:
@@ -105,7 +106,7 @@ class Compaction:
 
     def installed(self, machine: Machine) -> None:
         """A leader's snapshot replaced the state, so a local one in progress is abandoned."""
-        self._covered = max(self._covered, machine.applied_index)
+        self._last_snapshot_index = max(self._last_snapshot_index, machine.applied_index)
         self._shrinkage.reset(machine.size_bytes)
         self._abandoned = True
         self.installed_total += 1
@@ -121,12 +122,12 @@ class Compaction:
                 log.warning("snapshot_failed", error=str(error))
             else:
                 log.exception("snapshot_failed")
-                failed = InternalError("the snapshot cannot be written; the log of the node says more")
+                failed = InternalError("the snapshot cannot be written; see the node's log")
             # Wait for more log before the next attempt; `disk_recovery` retries on a full disk.
-            self._covered = self._journal.entries[-1][1]
+            self._last_snapshot_index = self._journal.entries[-1][1]
         else:
             if info is not None:
-                self._covered = max(self._covered, info.index)
+                self._last_snapshot_index = max(self._last_snapshot_index, info.index)
                 self.taken_total += 1
                 self._done(info)
         finally:

@@ -102,7 +102,7 @@ def test_each_command_survives_a_kill_a_retry_and_a_repeat(encryption: bool, tmp
     # A repeated command may fail only because its work is already done.
     refused = sum(code != "0" for each in codes for code in each[1:])
     explanations = re.findall(
-        "is not a member|is a member already|there is something in it already|has no key|has a key", "".join(parts)
+        "is not a member|is a member already|the directory is not empty|has no key|has a key", "".join(parts)
     )
     assert len(explanations) >= refused, (done, parts)
     if not encryption:

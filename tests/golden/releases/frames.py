@@ -129,15 +129,15 @@ OPERATIONS = (
     log.consume(streams.CONSUME_OWN, b"s", b"g", b"c", 10, 1 << 20, streams.FIRST_ID),
     log.consume(streams.CONSUME_CLAIM, b"s", b"g", b"c", 5_000, (EVENT,), tuple(streams.Given()), 1 << 20),
     log.consume(streams.CONSUME_IDLE, b"s", b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20),
-    log.run([(b"k", 5, 7, b"")], STEPS),
-    log.run([], STEPS[:1], (41, 10, 6)),
+    log.atomic_batch([(b"k", 5, 7, b"")], STEPS),
+    log.atomic_batch([], STEPS[:1], (41, 10, 6)),
     (log.OP_LARGE_TXN, *TXN[1:]),
 )
 HAS_DEADLINES = features.LEVEL >= 8
 if HAS_DEADLINES:
     OPERATIONS += (log.expire_keys(1_000), log.checkpoint(4, [(2, 90_000)], convert=True))
 if features.LEVEL >= 8:
-    OPERATIONS += (log.run([], [(steps.STRING_INCREMENT, (b"k",), -2, 1)]),)
+    OPERATIONS += (log.atomic_batch([], [(steps.STRING_INCREMENT, (b"k",), -2, 1)]),)
 
 HINTS = [
     (log.OP_PUT, b"k", b"v", STAMP.ms, 0, None),

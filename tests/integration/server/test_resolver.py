@@ -53,7 +53,7 @@ async def pair():
             hello=Peer(name, name, 1, ""),
             cluster_id="c1",
             events=Mock(),
-            authorise=lambda _peer: None,
+            authorize=lambda _peer: None,
             stranger=lambda _peer: True,
             listen=("127.0.0.1", 0),
         )

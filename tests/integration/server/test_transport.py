@@ -145,7 +145,7 @@ async def test_nothing_that_was_sent_before_a_reconnect_arrives_after_it() -> No
 
 @on_every_loop
 async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> None:
-    a = Node("a", peers={"b": ("127.0.0.1", 1)}, authorise=lambda peer: None if peer.identity == "id-b" else "wiped")
+    a = Node("a", peers={"b": ("127.0.0.1", 1)}, authorize=lambda peer: None if peer.identity == "id-b" else "wiped")
     cases: list[tuple[dict[str, Any], str]] = [
         ({"name": "b", "cluster_id": "c2"}, connection.ANOTHER_CLUSTER),
         ({"name": "x"}, "x is not a peer of a"),
@@ -174,7 +174,7 @@ async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> No
 @on_every_loop
 async def test_refused_dialer_retries_and_is_accepted_once_the_cause_is_gone() -> None:
     answers = iter(("not yet", "not yet", "not yet"))
-    a, b = Node("a"), Node("b", authorise=lambda peer: next(answers, None))
+    a, b = Node("a"), Node("b", authorize=lambda peer: next(answers, None))
     async with started(a, b):
         b.transport.add_peer("a", ("127.0.0.1", 1))
         a.transport.add_peer("b", b.address)
@@ -190,7 +190,7 @@ async def test_refused_dialer_retries_and_is_accepted_once_the_cause_is_gone() -
 
 @on_every_loop
 async def test_dialer_refuses_an_unexpected_peer() -> None:
-    a = Node("a", peers={"c": ("127.0.0.1", 1)}, authorise=lambda peer: None if peer.identity == "id-b" else "wiped")
+    a = Node("a", peers={"c": ("127.0.0.1", 1)}, authorize=lambda peer: None if peer.identity == "id-b" else "wiped")
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
         wrong_hellos: list[dict[str, Any]] = [

@@ -48,8 +48,8 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
         hello=Peer("n1", "id of n1", 1, "", "127.0.0.1:1"),
         cluster_id=CLUSTER,
         events=Events(),
-        authorise=connections.authorise,
-        stranger=connections.accept_stranger,
+        authorize=connections.authorize,
+        stranger=connections.accept_non_member,
     )
     await connections.start(transport)
     try:

@@ -41,7 +41,7 @@ from kvstore.node.hinted.overlay import Overlay, OverlayEntry
 from kvstore.node.hinted.receipts import parse_receipt_id
 from kvstore.node.queries import Query, State
 from kvstore.node.store import Entry, Pending, Result, Written
-from kvstore.node.watches import Watch, Watched, Watches
+from kvstore.node.watches import Watch, Watches, WatchTarget
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
 from kvstore.telemetry.logging import ProtocolTrace
@@ -244,7 +244,7 @@ class MemoryStore:
         if self.watches is None:
             loop = asyncio.get_running_loop()
             self.watches = Watches(Deadlines(loop), self.budget, self)
-        return self.watches.open(Watched(key, prefix, within), self.revision + 1 if start is None else start)
+        return self.watches.open(WatchTarget(key, prefix, within), self.revision + 1 if start is None else start)
 
     async def backup(self, *, level: Level, timeout_s: float) -> "MemoryBackup":
         await self._record_call("backup", level, timeout_s)
@@ -376,7 +376,7 @@ class MemoryStore:
         for number, known in enumerate(self.pending):
             if idempotency_token is not None and known[-1] == idempotency_token:
                 if known[:-3] != body[:-1]:
-                    raise IdempotencyConflict("this idempotency key belongs to another request")
+                    raise IdempotencyConflict("this idempotency key was already used for a different request")
                 position = number
         if position == len(self.pending):
             self.pending.append((*body[:-1], stamp.ms, stamp.counter, idempotency_token))

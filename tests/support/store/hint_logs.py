@@ -63,7 +63,7 @@ class FakeMachine:
         self.at = epoch, mark
         self.applied: set[tuple[int, int]] = set()
         self.keys: set[bytes] = set()
-        self.hint_keys_full = False
+        self.hint_idempotency_keys_full = False
 
     def mark(self, node: str) -> tuple[int, int]:
         assert node == NODE

@@ -42,7 +42,7 @@ class LabNode:
         self.journal = Journal.open(disk, "/journal", segment_bytes=lab.segment_bytes)
         members = tuple(Member(each, "", "", not joins or each != name, "") for each in sorted({*lab.names, name}))
         initial = Configuration(0 if joins else 1, members)
-        self.journal.set_configuration(membership.folded(self.journal.entries, initial))
+        self.journal.set_configuration(membership.latest_configuration(self.journal.entries, initial))
         self.journal.sync()
         self.snapshots = SnapshotStore(disk, "/snapshots")
         self.member = RaftNode(

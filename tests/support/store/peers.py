@@ -108,7 +108,7 @@ class Node:
             listen=settings.pop("listen", ("127.0.0.1", 0)),
             peers=settings.pop("peers", {}),
             events=events,
-            authorise=settings.pop("authorise", lambda peer: None),
+            authorize=settings.pop("authorize", lambda peer: None),
             **settings,
         )
 

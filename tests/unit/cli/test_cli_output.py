@@ -275,7 +275,7 @@ def test_error_messages_match_the_golden_file() -> None:
         errors.TooLarge("the value has 1,048,577 bytes"),
         errors.BadRequest("the key is empty"),
         errors.InternalError("something is wrong"),
-        errors.IdempotencyConflict("another request was sent under this idempotency key before"),
+        errors.IdempotencyConflict("this idempotency key was already used for a different request"),
         errors.IdempotencyExpired("the session has expired"),
         errors.NotAVoter("n4 is no voter: its disk alone would promise nothing"),
         errors.Divergence("n1 and n2 hold different values", read=True),

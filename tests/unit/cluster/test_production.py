@@ -17,7 +17,7 @@ from kvcli.help.shapes import ELSEWHERE
 from kvcluster.production import wheel
 from kvcluster.production.plan import PlanError, new_plan
 from kvstore.config import load
-from kvstore.node.recovery.directory import hold
+from kvstore.node.recovery.directory import lock_directory
 from tests.support.cli.json_shapes import shape_of
 from tests.support.cli.kv_command import Kv
 from tests.support.commands import ROOT
@@ -106,7 +106,7 @@ def test_replacing_data_needs_the_flag_and_a_stopped_node(kv: Kv) -> None:
     data.mkdir(parents=True)
     (data / "identity.json").write_text("of another cluster")
     install(kv, code=4)
-    with hold(str(data)):
+    with lock_directory(str(data)):
         install(kv, "--replace-data", code=4)
     assert not Path("host/etc").exists()
     install(kv, "--replace-data")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvjepsen import held_disk
-from kvstore.storage.disk import OsDisk, OsFile, write_whole
+from kvstore.storage.disk import OsDisk, OsFile, write_file_atomically
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, SimDisk
 
@@ -110,7 +110,7 @@ def test_killed_journal_keeps_only_synced_entries(tmp_path: Path, monkeypatch: p
     with monkeypatch.context() as skipping:
         skipping.setattr(OsFile, "sync", lambda file: None)  # as the server with the bug `no-fsync` does
         journal.sync()
-    write_whole(OsDisk(), str(tmp_path), "whole", [b"in place"])
+    write_file_atomically(OsDisk(), str(tmp_path), "whole", [b"in place"])
     OsDisk().open(str(tmp_path / "new"), create=True).close()
     another_process()
     held_disk.install()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.node.alarms import odd_ones
+from kvstore.node.alarms import minority_nodes
 
 
 @pytest.mark.parametrize(
@@ -18,4 +18,4 @@ from kvstore.node.alarms import odd_ones
     ],
 )
 def test_members_that_differ_from_the_majority_are_named(held: dict[str, str], odd: list[str]) -> None:
-    assert odd_ones(held, "n2") == odd
+    assert minority_nodes(held, "n2") == odd

@@ -47,12 +47,12 @@ SET: Op = set_setting("history_revisions_max", 500)
 def test_first_operation_that_needs_a_level_raises_it_once() -> None:
     machine = Machine()
     assert machine.feature_level == 1
-    assert features(machine, n2=2, n3=LEVEL).before(put(b"k", b"v")) is None
-    before = features(machine, n2=2, n3=LEVEL).before(SET)
+    assert features(machine, n2=2, n3=LEVEL).level_change_for(put(b"k", b"v")) is None
+    before = features(machine, n2=2, n3=LEVEL).level_change_for(SET)
     assert before == set_setting(FEATURE_LEVEL, 2)
     apply(machine, before, SET)
     assert (machine.feature_level, machine.settings["history_revisions_max"]) == (2, 500)
-    assert features(machine, n2=1, n3=None).before(SET) is None
+    assert features(machine, n2=1, n3=None).level_change_for(SET) is None
 
 
 def test_comparison_in_any_position_may_require_a_level() -> None:
@@ -66,7 +66,7 @@ def test_comparison_in_any_position_may_require_a_level() -> None:
 @pytest.mark.parametrize(("peers", "missing"), [({"n2": 1, "n3": 2}, ("n2",)), ({"n2": None, "n3": 1}, ("n3", "n2"))])
 def test_an_old_or_silent_member_is_named(peers: dict[str, int | None], missing: tuple[str, ...]) -> None:
     with pytest.raises(UpgradeIncomplete) as refused:
-        features(Machine(), **peers).before(SET)
+        features(Machine(), **peers).level_change_for(SET)
     assert refused.value.missing == missing
     assert (refused.value.outcome, refused.value.status) == ("not_applied", 503)
     assert isinstance(from_problem(refused.value.to_problem()), UpgradeIncomplete)
@@ -78,13 +78,13 @@ def test_user_operations_raise_the_level_once_all_members_support_it() -> None:
         checked(auth(USER_ADD, "ann", b""), 1),
         put(b"k", b"v", None, key_of_user("a", b"1")),
     )
-    assert features(machine, n2=3).before(grant) == set_setting(FEATURE_LEVEL, 3)
+    assert features(machine, n2=3).level_change_for(grant) == set_setting(FEATURE_LEVEL, 3)
     for op in (owned, checked(owned, 7), open_session("ann")):
         with pytest.raises(UpgradeIncomplete):
-            features(machine, n2=3).before(op)
-        assert features(machine, n2=LEVEL).before(op) == set_setting(FEATURE_LEVEL, OF_USERS)
+            features(machine, n2=3).level_change_for(op)
+        assert features(machine, n2=LEVEL).level_change_for(op) == set_setting(FEATURE_LEVEL, OF_USERS)
         assert is_well_formed(op)
-    raised = features(machine, n2=LEVEL).before(grant)
+    raised = features(machine, n2=LEVEL).level_change_for(grant)
     assert raised == set_setting(FEATURE_LEVEL, OF_USERS)
     apply(machine, raised)
     features(machine, n2=None).check_leader("n2", owned)  # it is known to know it
@@ -144,6 +144,6 @@ def test_put_with_ttl_needs_level_4_even_with_auth() -> None:
     op = put(b"k", b"v", ttl_ms=1_000)
     for operation in (op, checked(op, 7)):
         with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
-            features(Machine(), n2=3).before(operation)
-        assert features(Machine(), n2=4).before(operation) == set_setting(FEATURE_LEVEL, 4)
+            features(Machine(), n2=3).level_change_for(operation)
+        assert features(Machine(), n2=4).level_change_for(operation) == set_setting(FEATURE_LEVEL, 4)
     assert required_level(checked(put(b"k", b"v"), 7)) == 3

@@ -185,7 +185,7 @@ def test_followers_that_refuse_entries_get_them_again_at_heartbeats_only(
 ) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
-        monkeypatch.setattr(node.journal, "ample", lambda _size: False)
+        monkeypatch.setattr(node.journal, "fits_current_segment", lambda _size: False)
         monkeypatch.setattr(node.journal, "room", lambda _size: False)
         monkeypatch.setattr(node.journal, "fits", lambda _size, kept=False: False)
     leader.propose(PUT)

@@ -410,7 +410,7 @@ def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
     assert [(hint.epoch, hint.sequence) for hint in moved] == [(copy.log.epoch, n) for n in (1, 2, 3, 4)]
     assert [hint.stamp[:2] for hint in moved] == [hint.stamp[:2] for hint in after]
     for old, new in zip(after, moved, strict=True):
-        assert copy.log.present_name(old.epoch, old.sequence) == (new.epoch, new.sequence)
+        assert copy.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
         assert not copy.log.is_pending(old.epoch, old.sequence)
         assert copy.log.is_pending(new.epoch, new.sequence)
     assert not copy.log.is_pending(before[0].epoch, before[0].sequence)
@@ -430,7 +430,7 @@ def test_moved_hints_are_durable_and_moved_once() -> None:
     assert again.pending() == moved
     assert again.log.epoch > moved[0].epoch
     for old, new in zip(acknowledged, moved, strict=True):  # its receipts name what they named
-        assert again.log.present_name(old.epoch, old.sequence) == (new.epoch, new.sequence)
+        assert again.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
 
 
 def test_a_receipt_is_found_although_its_write_was_moved_more_than_once() -> None:
@@ -440,7 +440,7 @@ def test_a_receipt_is_found_although_its_write_was_moved_more_than_once() -> Non
     moved = copy.pending()
     assert len(moved) == 3
     for old, new in zip(after, moved, strict=True):
-        assert copy.log.present_name(old.epoch, old.sequence) == (new.epoch, new.sequence)
+        assert copy.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
 
 
 def test_the_same_epoch_or_a_lower_one_in_the_state_moves_nothing() -> None:
@@ -486,13 +486,13 @@ def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
     opened = HintLogFixture(node_disk())
     opened.machine.keys.add(b"once")
     opened.add(b"k", b"again", b"once")
-    assert opened.log.overlay.over(opened.machine, b"k") is None
+    assert opened.log.overlay.visible_entry(opened.machine, b"k") is None
     assert len(opened.pending()) == 1
 
 
 def test_keyed_writes_are_refused_while_too_many_keys_are_remembered() -> None:
     opened = HintLogFixture(node_disk())
-    opened.machine.hint_keys_full = True
+    opened.machine.hint_idempotency_keys_full = True
     with pytest.raises(Overloaded, match="idempotency keys"):
         opened.submit(b"k", b"v", b"once")
     assert opened.add(b"k").sequence == 1

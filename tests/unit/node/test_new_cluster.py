@@ -34,12 +34,12 @@ from kvstore.model.streams import (
     pack_fields,
     unpack_delivered,
 )
-from kvstore.node.recovery.directory import Bootstrap, Opened, Unfinished, open_directory
-from kvstore.node.recovery.new_cluster import NotEmpty, examine, held, inspect, recover, restore, verify
+from kvstore.node.recovery.directory import Bootstrap, DataDirectory, Unfinished, open_directory
+from kvstore.node.recovery.new_cluster import NotEmpty, examine, inspect, locked_or_copied, recover, restore, verify
 from kvstore.raft.core import NO_OP, REGULAR
 from kvstore.state.machine import Compacted, Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
-from kvstore.storage.backup_files import BackupDisk, Ending
+from kvstore.storage.backup_files import BackupDisk, BackupTrailer
 from kvstore.storage.disk import OsDisk, OsFile
 from tests.support.store.backups import busy_machine, write_backup
 from tests.support.store.machines import apply, hint_put, load
@@ -47,7 +47,7 @@ from tests.support.store.machines import apply, hint_put, load
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
 
-def opened(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> Opened:
+def opened(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> DataDirectory:
     found = open_directory(OsDisk(), str(directory), Bootstrap(name, members, "token"), random.Random(1))
     found.hints.close()
     found.journal.close()
@@ -75,10 +75,10 @@ def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
     apply(machine, put(b"long", random.Random(1).randbytes(more)), at=3_004)
     path = Path(write_backup(machine, tmp_path / "snapshots"))
     plain, backup = inspect(BackupDisk(), str(path)), path.read_bytes()
-    ending = Ending(len(backup))
-    ending.add(backup)
-    path.write_bytes(backup + ending.made())
-    assert path.stat().st_size == len(backup) + ending.size
+    trailer = BackupTrailer(len(backup))
+    trailer.add(backup)
+    path.write_bytes(backup + trailer.finish())
+    assert path.stat().st_size == len(backup) + trailer.size
     assert path.stat().st_size % 512 == 32
     assert path.read_bytes()[-32:] == hashlib.sha256(path.read_bytes()[:-32]).digest()
     assert verify(BackupDisk(), str(path))[0] == inspect(BackupDisk(), str(path)) == plain
@@ -163,7 +163,7 @@ def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "new").mkdir()
     (tmp_path / "new" / "mine").write_text("precious")
     for _ in range(2):
-        with pytest.raises(NotEmpty, match="something in it"):
+        with pytest.raises(NotEmpty, match="is not empty"):
             made(path, tmp_path / "new")
         (tmp_path / "new" / "unfinished").touch()
     (tmp_path / "new" / "unfinished").unlink()
@@ -231,7 +231,7 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
     assert verify(BackupDisk(), path)[0] == inspect(BackupDisk(), path)
     made(path, tmp_path / "new")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    with held(str(tmp_path / "old")) as left:
+    with locked_or_copied(str(tmp_path / "old")) as left:
         assert examine(OsDisk(), left, alone, random.Random(1)).keys == 3
         recover(OsDisk(), left, str(tmp_path / "recovered"), alone, random.Random(2))
     assert not Path(left).exists()

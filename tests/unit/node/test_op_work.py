@@ -10,7 +10,7 @@ from kvstore.model import commands, steps, transactions
 from kvstore.model.commands import OP_DELETE_RANGE
 from kvstore.model.primitives import ZERO_STAMP
 from kvstore.model.streams import STREAM_ADD, STREAM_TRIM, TRIM_EVENTS, pack_fields
-from kvstore.node.op_work import changes_of
+from kvstore.node.op_work import estimate_changes
 from kvstore.node.proposals import Proposals
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
@@ -50,7 +50,9 @@ def machine():
 async def test_three_operations_share_an_entry_only_if_they_change_little(machine, monkeypatch, op, entries):
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 50)
     engine, loop = SimpleNamespace(kick=lambda: None), asyncio.get_running_loop()
-    proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0, changes_of=lambda op: changes_of(op, machine))
+    proposals = Proposals(
+        loop, engine, lambda: ZERO_STAMP, lambda: 0, estimate_changes=lambda op: estimate_changes(op, machine)
+    )
     for _ in range(3):
         proposals.add(op)
     assert len(proposals.take(full=False)) == entries

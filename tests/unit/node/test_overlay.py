@@ -5,7 +5,7 @@ import pytest
 from kvstore.model.commands import Origin, delete, put
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.node.hinted.overlay import Overlay, OverlayEntry, as_record
+from kvstore.node.hinted.overlay import Overlay, OverlayEntry, to_record
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, apply_hints, hint_delete, hint_put, small_machine
 
@@ -18,8 +18,8 @@ def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others()
     overlay, machine = Overlay(), Machine()
     overlay.add(b"k", pending(2, 10, b"first"))
     overlay.add(b"k", pending(3, 11, b"second"))
-    assert overlay.over(machine, b"k").value == b"second"
-    assert overlay.over(machine, b"other") is None
+    assert overlay.visible_entry(machine, b"k").value == b"second"
+    assert overlay.visible_entry(machine, b"other") is None
     assert len(overlay) == 1
 
 
@@ -28,9 +28,9 @@ def test_an_applied_write_uncovers_nothing_while_a_newer_one_of_its_key_is_pendi
     overlay.add(b"k", pending(2, 10))
     overlay.add(b"k", pending(3, 11))
     overlay.remove(b"k", 2)
-    assert overlay.over(machine, b"k").position == 3
+    assert overlay.visible_entry(machine, b"k").position == 3
     overlay.remove(b"k", 3)
-    assert overlay.over(machine, b"k") is None
+    assert overlay.visible_entry(machine, b"k") is None
     overlay.remove(b"k", 3)
     assert len(overlay) == 0
 
@@ -39,9 +39,9 @@ def test_pending_write_older_than_the_record_is_hidden() -> None:
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"k", b"theirs"), at=50)
     overlay.add(b"k", pending(2, 49))
-    assert overlay.over(machine, b"k") is None
+    assert overlay.visible_entry(machine, b"k") is None
     overlay.add(b"k", pending(3, 51))
-    assert overlay.over(machine, b"k").value == b"mine"
+    assert overlay.visible_entry(machine, b"k").value == b"mine"
 
 
 def test_pending_write_older_than_a_tombstone_is_hidden() -> None:
@@ -49,7 +49,7 @@ def test_pending_write_older_than_a_tombstone_is_hidden() -> None:
     apply(machine, put(b"k", b"theirs"), at=50)
     apply(machine, delete(b"k"), at=60)
     overlay.add(b"k", pending(2, 55))
-    assert overlay.over(machine, b"k") is None
+    assert overlay.visible_entry(machine, b"k") is None
 
 
 def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
@@ -61,7 +61,11 @@ def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
     overlay.add(b"a", pending(2, 55))
     overlay.add(b"never there", pending(3, 55))
     overlay.add(b"later", pending(4, 65))
-    assert [overlay.over(machine, key) is not None for key in (b"a", b"never there", b"later")] == [False, False, True]
+    assert [overlay.visible_entry(machine, key) is not None for key in (b"a", b"never there", b"later")] == [
+        False,
+        False,
+        True,
+    ]
 
 
 def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
@@ -71,9 +75,9 @@ def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
     stamp = machine.get(b"k").stamp
     assert stamp == Stamp(10, 0, "n1", 1)
     overlay.add(b"k", OverlayEntry(2, stamp, b"mine"))
-    assert overlay.over(machine, b"k") is not None
+    assert overlay.visible_entry(machine, b"k") is not None
     overlay.add(b"k", OverlayEntry(2, Stamp(10, 0, "n0", 99), b"mine"))
-    assert overlay.over(machine, b"k") is None
+    assert overlay.visible_entry(machine, b"k") is None
 
 
 def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
@@ -81,9 +85,9 @@ def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     machine, overlay = Machine(), Overlay()
     overlay.add(b"k", pending(2, 10, b"mine"))
     overlay.add(b"k", OverlayEntry(3, Stamp(12, 0, "n1", 3), None, b"once"))
-    assert overlay.over(machine, b"k").value is None
+    assert overlay.visible_entry(machine, b"k").value is None
     apply_hints(machine, Origin("n2", 1, 0, 1), hint_delete(b"k", 9, idempotency_key=b"once"), at=20)
-    assert overlay.over(machine, b"k").value == b"mine"
+    assert overlay.visible_entry(machine, b"k").value == b"mine"
     assert list(overlay.shown(machine, b"", None)) == [b"k"]
     apply_hints(
         machine,
@@ -114,5 +118,5 @@ def test_range_shows_winning_pending_writes_in_order_within_bounds(start, end, e
 
 
 def test_a_pending_write_has_no_revision_yet_and_a_pending_delete_no_record() -> None:
-    assert as_record(pending(2, 10)) == Record(b"mine", 0, 0, 0, 0, Stamp(10, 0, "n1", 2))
-    assert as_record(pending(2, 10, None)) is None
+    assert to_record(pending(2, 10)) == Record(b"mine", 0, 0, 0, 0, Stamp(10, 0, "n1", 2))
+    assert to_record(pending(2, 10, None)) is None

@@ -122,7 +122,7 @@ def test_paging_visits_every_key_once_even_with_byte_limits(
 def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: Case) -> None:
     page, _, _ = with_overlay(case.machine, case.overlay, b"", None, 100, None, False)
     for key, record in page:
-        shown = case.overlay.over(case.machine, key)
+        shown = case.overlay.visible_entry(case.machine, key)
         if shown is None:
             assert record == case.machine.get(key)
         else:

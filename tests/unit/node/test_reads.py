@@ -14,9 +14,9 @@ from kvstore.node.calls import Calls
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import AppliedWaits, Deadlines
 from kvstore.node.fence import Fence
-from kvstore.node.leader_watch import LeaderWatch
+from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.read_index import QuorumReads
-from kvstore.node.reads import Fresh, Reads
+from kvstore.node.reads import AwaitedFreshness, Reads
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 
@@ -47,9 +47,9 @@ async def reads() -> Reads:
     loop = asyncio.get_running_loop()
     deadlines, engine, fence = Deadlines(loop, bucket_s=0.001), cast(Engine, _Follower()), Fence("n1", loop, Alarms())
     calls = _Broken(loop, deadlines, lambda _peer, _message: False, first_id=1)
-    leaders = LeaderWatch(loop, deadlines, engine, fence, patience_s=1.0)
+    leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
-    status = SimpleNamespace(refusal=lambda *_, **__: None, acts_alone=True, serves_from=0)
+    status = SimpleNamespace(refusal=lambda *_, **__: None, serves_level_one=True, serves_from=0)
     some: Any = None
     return Reads(
         context,
@@ -67,7 +67,7 @@ async def reads() -> Reads:
 @pytest.mark.parametrize("level", [Level.QUORUM, Level.ALL])
 async def test_node_failure_is_reported_to_readers(reads: Reads, level: Level) -> None:
     loop = asyncio.get_running_loop()
-    waiting = [Fresh(loop) for _ in range(3)]
+    waiting = [AwaitedFreshness(loop) for _ in range(3)]
     for each in waiting:
         reads.wait(each, level, in_s(60))
     with capture_logs() as logged:

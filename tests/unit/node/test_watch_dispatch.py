@@ -10,7 +10,7 @@ from kvstore import limits
 from kvstore.model.commands import OP_PUT, compact, delete, put
 from kvstore.model.transactions import transaction
 from kvstore.node.deadlines import Deadlines
-from kvstore.node.watches import Ended, Watched, Watches
+from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import eventually
@@ -48,7 +48,7 @@ async def read_until_current(watch):
 
 async def test_one_change_reaches_many_watches_in_slices_and_is_encoded_once():
     store, encode = Store(), mock.Mock(return_value=b"encoded")
-    targets = [Watched(b"config", False), Watched(b"c", True), Watched(b"", True, (b"a", b"d"))]
+    targets = [WatchTarget(b"config", False), WatchTarget(b"c", True), WatchTarget(b"", True, (b"a", b"d"))]
     watches = [await store.synced(targets[number % 3]) for number in range(3_000)]
     readers = [asyncio.ensure_future(watch.changes(NEVER)) for watch in watches]
     await asyncio.sleep(0)
@@ -65,7 +65,7 @@ async def test_one_change_reaches_many_watches_in_slices_and_is_encoded_once():
 async def test_watches_that_resume_together_share_one_scan():
     store, keys, changes = Store(), 600, 6_000
     store.apply(*(put(b"%d" % (number % keys), b"") for number in range(changes)))
-    watches = [store.watches.open(Watched(b"%d" % number, False), 1 + number) for number in range(keys)]
+    watches = [store.watches.open(WatchTarget(b"%d" % number, False), 1 + number) for number in range(keys)]
     with (
         mock.patch.object(Machine, "changes", autospec=True, side_effect=Machine.changes) as read,
         TurnMeter() as meter,
@@ -81,7 +81,7 @@ async def test_watch_that_catches_up_gets_its_scattered_changes_together(monkeyp
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
     store = Store()
     store.apply(*(put(b"%d" % (number % 20), b"") for number in range(100)))
-    events = await store.watches.open(Watched(b"0", False), 1).changes(NEVER)
+    events = await store.watches.open(WatchTarget(b"0", False), 1).changes(NEVER)
     assert [event.revision for event in events] == [1, 21, 41, 61, 81]
 
 
@@ -90,18 +90,18 @@ async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
     store = Store()
     store.apply(*(put(b"other", b"") for _ in range(100)), put(b"k", b""))
-    first = asyncio.ensure_future(store.watches.open(Watched(b"k", False), 1).changes(NEVER))
+    first = asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(NEVER))
     later = []
     while not first.done():
         assert len(later) < limits.WATCHES_MAX // 2
-        later.append(asyncio.ensure_future(store.watches.open(Watched(b"k", False), 1).changes(NEVER)))
+        later.append(asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(NEVER)))
         await asyncio.sleep(0)
     assert {events[0].revision for events in await asyncio.gather(first, *later)} == {101}
 
 
 async def test_compaction_in_the_same_turn_does_not_end_a_synced_watch():
     store = Store()
-    watch = await store.synced(Watched(b"k", False))
+    watch = await store.synced(WatchTarget(b"k", False))
     store.apply(put(b"k", b""))
     store.apply(compact(1))
     assert await read_until_current(watch) == [(1, b"k")]
@@ -109,13 +109,13 @@ async def test_compaction_in_the_same_turn_does_not_end_a_synced_watch():
 
 async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it():
     store = Store()
-    behind = await store.synced(Watched(b"k", False))
-    future = store.watches.open(Watched(b"k", False), 4)
+    behind = await store.synced(WatchTarget(b"k", False))
+    future = store.watches.open(WatchTarget(b"k", False), 4)
     reading = asyncio.ensure_future(future.changes(NEVER))
     await asyncio.sleep(0)
     store.machine = Machine()
     store.apply(put(b"k", b""), put(b"k", b""), compact(2))
-    assert await behind.changes(NEVER) == Ended("compacted", 3)
+    assert await behind.changes(NEVER) == WatchEnd("compacted", 3)
     store.apply(put(b"k", b""), put(b"k", b""))
     assert [event.revision for event in await reading] == [4]
 
@@ -123,7 +123,7 @@ async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it
 async def test_queue_holds_a_bounded_number_of_bytes(monkeypatch):
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", 2_500)
     store = Store()
-    watch = await store.synced(Watched(b"", True))
+    watch = await store.synced(WatchTarget(b"", True))
     store.apply(*(put(b"%d" % number, bytes(1_000)) for number in range(7)))
     assert [len(await watch.changes(NEVER)) for _ in range(3)] == [3, 3, 1]
 
@@ -132,7 +132,7 @@ async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_no
     store = Store()
     budget = store.watches.budget
     budget.bytes_max = 8 << 20
-    watches = [await store.synced(Watched(b"", True)) for _ in range(20)]
+    watches = [await store.synced(WatchTarget(b"", True)) for _ in range(20)]
     store.apply(*(put(b"%d" % number, bytes(10_000)) for number in range(100)))
     await eventually(lambda: store.watches.dispatched == 100)
     assert 0 < budget.usage()["watches"] < budget.bytes_max // 2
@@ -152,10 +152,10 @@ async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monk
         monkeypatch.setattr(limits, f"{name}_MAX", rng.choice((1, 3, 20, 200)))
     keys = [b"a", b"a1", b"a2", b"a3", b"b"]
     targets = {
-        Watched(b"a", False): keys[:1],
-        Watched(b"a", True): keys[:4],
-        Watched(b"a", True, (b"a1", b"a3")): keys[1:3],
-        Watched(b"", True, (b"a3", None)): keys[3:],
+        WatchTarget(b"a", False): keys[:1],
+        WatchTarget(b"a", True): keys[:4],
+        WatchTarget(b"a", True, (b"a1", b"a3")): keys[1:3],
+        WatchTarget(b"", True, (b"a3", None)): keys[3:],
     }
 
     async def read(watched, start, watch):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from kvstore.model.commands import delete, put
 from kvstore.node.deadlines import Deadlines
-from kvstore.node.watches import Ended, Watched, Watches
+from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
 from tests.support.steady import eventually
@@ -25,7 +25,7 @@ async def test_progress_request_during_catch_up_reports_the_revision_reached() -
     machine = Machine()
     for _ in range(10):
         apply(machine, put(b"other", b""))
-    watch = watches_of(machine).open(Watched(b"k", False), 1)
+    watch = watches_of(machine).open(WatchTarget(b"k", False), 1)
     reading = asyncio.ensure_future(watch.changes(in_s(60)))
     await asyncio.sleep(0)  # it reads, and does not wait yet
     watch.wake()
@@ -37,7 +37,7 @@ async def test_progress_request_during_catch_up_reports_the_revision_reached() -
 async def test_progress_request_during_dispatch_is_answered_next() -> None:
     machine = Machine()
     watches = watches_of(machine)
-    watch = watches.open(Watched(b"k", False), 1)
+    watch = watches.open(WatchTarget(b"k", False), 1)
     assert await watch.changes(in_s(0.001)) == []
     apply(machine, put(b"k", b""))
     watches.applied()
@@ -54,7 +54,7 @@ async def test_progress_request_during_dispatch_is_answered_next() -> None:
 async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
     machine = Machine()
     watches = watches_of(machine)
-    watch = watches.open(Watched(b"k", False), 1)
+    watch = watches.open(WatchTarget(b"k", False), 1)
     assert await watch.changes(in_s(0.001)) == []
     for _ in range(3):
         apply(machine, put(b"k", b""))
@@ -63,14 +63,14 @@ async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
     watches.close()
     changes = await watch.changes(in_s(60))
     assert [change.revision for change in changes] == [1, 2, 3]  # type: ignore[union-attr]
-    assert await watch.changes(in_s(60)) == Ended("closed", 4)
+    assert await watch.changes(in_s(60)) == WatchEnd("closed", 4)
 
 
 async def test_range_watch_delivers_nothing_outside_its_range() -> None:
     machine = Machine()
     watches = watches_of(machine)
     apply(machine, put(b"a0", b""), put(b"a1", b""), put(b"a2", b""))
-    watch = watches.open(Watched(b"a", True, (b"a1", b"a2")), 1)
+    watch = watches.open(WatchTarget(b"a", True, (b"a1", b"a2")), 1)
     changes = [await watch.changes(in_s(60))]
     assert await watch.changes(in_s(0.001)) == []
     apply(machine, delete(b"a0"), delete(b"a1"), delete(b"a2"))

@@ -30,7 +30,7 @@ from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.fence import Fence
 from kvstore.node.hinted.drains import Drains
-from kvstore.node.leader_watch import LeaderWatch
+from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.proposals import Features, Proposals
 from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
@@ -59,7 +59,7 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     engine = cast(Engine, _Stalled())
     calls = Calls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     fence = Fence("n1", loop, Alarms())
-    leaders = LeaderWatch(loop, deadlines, engine, fence, patience_s=1.0)
+    leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
     proposals = Proposals(loop, engine, lambda: ZERO_STAMP, lambda: 0)
     return Writes(

@@ -2,7 +2,7 @@
 
 import random
 
-from kvstore.node.recovery.directory import Bootstrap, Opened, open_directory
+from kvstore.node.recovery.directory import Bootstrap, DataDirectory, open_directory
 from kvstore.raft.elections import FirstElection
 from kvstore.testing import SimDisk
 from kvstore.transport import messages as wire
@@ -77,7 +77,7 @@ def test_waiting_node_neither_votes_nor_adopts_terms() -> None:
 
 
 def test_wrong_peer_list_can_be_corrected_before_first_vote() -> None:
-    def started(disk: SimDisk, **others: str) -> Opened:
+    def started(disk: SimDisk, **others: str) -> DataDirectory:
         return open_directory(disk, "d", Bootstrap("n1", {"n1": "h:1", **others}, ""), random.Random(1))
 
     disk, right = SimDisk(), {"n2": "h:2", "n3": "h:3"}

@@ -32,14 +32,14 @@ def test_junk_is_no_configuration(junk: bytes) -> None:
 def test_last_configuration_in_the_log_is_effective() -> None:
     four = Configuration(3, members("a", "b", "c", "d"))
     log = [(b"\x01", 1, 0), (b"\x00x", 2, 1), entry(3, four), (b"\x00y", 4, 1)]
-    assert membership.folded(log, THREE) == four
-    assert membership.folded(log, THREE, up_to=2) == THREE
-    assert membership.folded(log[:2], THREE) == THREE
+    assert membership.latest_configuration(log, THREE) == four
+    assert membership.latest_configuration(log, THREE, up_to=2) == THREE
+    assert membership.latest_configuration(log[:2], THREE) == THREE
 
 
 def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
-    def objection(new: tuple[Member, ...], commit: int = 1, may_begin: bool = True) -> str | None:
-        found = membership.objection(THREE, new, commit_index=commit, may_begin=may_begin)
+    def objection(new: tuple[Member, ...], commit: int = 1, own_term_committed: bool = True) -> str | None:
+        found = membership.objection(THREE, new, commit_index=commit, own_term_committed=own_term_committed)
         return None if found is None else found.text
 
     assert objection(members("a", "b", "c", "d")) is None
@@ -48,7 +48,7 @@ def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
     assert "only one voter" in str(objection(members("a", "b", "c", "d", "e")))
     assert "only one voter" in str(objection(members("a", "b", "d")))
     assert "one at a time" in str(objection(members("a", "b"), commit=0))
-    assert "own term" in str(objection(members("a", "b"), may_begin=False))
+    assert "own term" in str(objection(members("a", "b"), own_term_committed=False))
     assert "at least one voter" in str(objection(members()))
 
 
@@ -80,7 +80,7 @@ def test_new_members_lag_is_measured_from_its_addition(lab: Lab) -> None:
     change(leader, membership.with_learner(leader.member.configuration, "n4", ""))
     assert leader.member.leadership is not None
     assert leader.member.leadership.lag_s("n4") == 0.0
-    assert not leader.member.answers("n4"), "it has not answered anything"
+    assert not leader.member.is_responsive("n4"), "it has not answered anything"
 
 
 def test_a_learner_gets_the_log_counts_in_no_quorum_and_never_campaigns(lab: Lab) -> None:

@@ -121,10 +121,10 @@ def test_only_voters_make_a_majority_and_each_counts_once(names: list[str], vote
 
 
 def test_active_leader_blocks_vote_requests_except_for_transfer() -> None:
-    assert not rules.heeds_vote_request(transfer=False, leads=False, since_leader_s=0.1, election_s_min=0.3)
-    assert not rules.heeds_vote_request(transfer=False, leads=True, since_leader_s=9.0, election_s_min=0.3)
-    assert rules.heeds_vote_request(transfer=False, leads=False, since_leader_s=0.3, election_s_min=0.3)
-    assert rules.heeds_vote_request(transfer=True, leads=True, since_leader_s=0.0, election_s_min=0.3)
+    assert not rules.considers_vote_request(transfer=False, leads=False, since_leader_s=0.1, election_s_min=0.3)
+    assert not rules.considers_vote_request(transfer=False, leads=True, since_leader_s=9.0, election_s_min=0.3)
+    assert rules.considers_vote_request(transfer=False, leads=False, since_leader_s=0.3, election_s_min=0.3)
+    assert rules.considers_vote_request(transfer=True, leads=True, since_leader_s=0.0, election_s_min=0.3)
 
 
 def test_a_pre_vote_needs_a_higher_term_and_a_current_log() -> None:
@@ -135,10 +135,10 @@ def test_a_pre_vote_needs_a_higher_term_and_a_current_log() -> None:
 
 
 def test_vote_is_repeated_only_for_same_candidate_and_term() -> None:
-    assert rules.grants_again(5, "a", "a", 5)
-    assert not rules.grants_again(5, "a", "b", 5)
-    assert not rules.grants_again(5, "a", "a", 6)
-    assert not rules.grants_again(5, None, "a", 5)
+    assert rules.repeats_vote(5, "a", "a", 5)
+    assert not rules.repeats_vote(5, "a", "b", 5)
+    assert not rules.repeats_vote(5, "a", "a", 6)
+    assert not rules.repeats_vote(5, None, "a", 5)
 
 
 def test_reject_hint_before_the_log_is_clamped() -> None:

@@ -44,7 +44,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.model.transactions import EQUAL, TARGET_EXISTS, BadTransaction, check, transaction, unpacked
-from kvstore.node.datatypes.streams import claim_refusal
+from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, contents_of, load, with_settings
 
@@ -141,7 +141,7 @@ def test_forced_claim_is_bounded_at_admission() -> None:
     def claim(*events: str, force: int = 1) -> list[str]:
         how = tuple(Given(force=force))
         op = consume(CONSUME_CLAIM, S, b"g", b"c", 0, tuple(map(parse_id, events)), how, 1_000)
-        if (refused := claim_refusal(machine, op)) is not None:
+        if (refused := check_claim_bound(machine, op)) is not None:
             raise refused
         return ids(one(machine, op))
 

@@ -17,7 +17,7 @@ from kvstore.storage import journal_format as form
 from kvstore.storage.disk import OsDisk
 from kvstore.storage.encrypted_file import check_if_sealed, create_sealed, open_clear, stored_size
 from kvstore.storage.journal import Journal
-from kvstore.storage.segments import last_by_other_key
+from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.snapshots import SnapshotStore, check_snapshot
 from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.journal_model import DIRECTORY, RECORDS_AT, node_disk, record_starts
@@ -158,7 +158,7 @@ def test_records_in_clear_are_refused_in_an_encrypted_segment() -> None:
     end = list(record_starts(data))[-1][0]
     command = b"\0forged"
     record = form.entry_head(command, journal.entries[-1][1] + 1, 1) + command
-    with pytest.raises(CorruptData, match="has no place here"):
+    with pytest.raises(CorruptData, match="an unencrypted record"):
         open_journal(rewrite(disk, FIRST, data[:end] + record + data[end + len(record) :]), vault(1))
 
 
@@ -188,7 +188,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
     journal.renew()
     add(journal)
     assert [segment.key_id for segment in journal.segments] == [1, 2]
-    behind = last_by_other_key(journal.segments, 2)
+    behind = last_index_before_key(journal.segments, 2)
     assert behind == journal.segments[-1].before_index
     with pytest.raises(WrongKey):
         open_journal(disk.after_crash(LOST), vault(2))
@@ -197,7 +197,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
     journal.compact(behind, 0)
     journal.sync(force_commit=True)
     assert open_journal(disk.after_crash(LOST), vault(2)).entries[1:] == journal.entries[1:]
-    assert last_by_other_key(journal.segments, 2) == 0
+    assert last_index_before_key(journal.segments, 2) == 0
 
 
 def test_journal_switches_from_plain_to_encrypted_and_back() -> None:

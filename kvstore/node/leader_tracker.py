@@ -19,7 +19,7 @@ from kvstore.raft.interfaces import Engine
 _RETRY_PAUSE_S: Final = 0.05
 
 
-class LeaderWatch:
+class LeaderTracker:
     """Tracks the leader and how long there has been none, and wakes the requests that wait for a change."""
 
     def __init__(
@@ -34,7 +34,7 @@ class LeaderWatch:
         self._deadlines = deadlines
         self._engine = engine
         self._fence = fence
-        self._patience_s = patience_s
+        self._election_wait_s = patience_s
         self.leader: str | None = None
         """The leader that the engine last reported."""
         self._leaderless_since: float | None = loop.time()
@@ -46,7 +46,7 @@ class LeaderWatch:
         self._last_message[peer] = self._loop.time()
 
     def changed(self) -> None:
-        """Role, term or leader changed."""
+        """Wake the waiters after a change of role, term or leader."""
         self.leader = self._engine.leader
         if self.leader is not None:
             self._leaderless_since = None
@@ -61,8 +61,8 @@ class LeaderWatch:
         """Voters that cannot be reached, as far as this node can tell now."""
         missing = set(self._engine.unreachable())
         since = self._leaderless_since
-        if since is not None and self._loop.time() - since > self._patience_s:
-            silent_since = self._loop.time() - self._patience_s
+        if since is not None and self._loop.time() - since > self._election_wait_s:
+            silent_since = self._loop.time() - self._election_wait_s
             for name in self._engine.configuration.voters:
                 if name != self._engine.name and self._last_message.get(name, float("-inf")) < silent_since:
                     missing.add(name)
@@ -88,7 +88,7 @@ class LeaderWatch:
 
     async def wait(self, at: float, *, read: bool) -> None:
         """Return when a leader is known. Raises NoQuorum or NoLeader, at loop time `at` at the latest."""
-        at = min(at, self._loop.time() + self._patience_s)
+        at = min(at, self._loop.time() + self._election_wait_s)
         while self._engine.leader is None:
             refusal = self._refusal(read=read)
             if refusal is not None:
@@ -113,6 +113,6 @@ class LeaderWatch:
             self._changed.pop(future, None)
 
     async def pause(self, at: float = math.inf) -> None:
-        """Before a retry: return when role, term or leader changes, or after a moment, by loop time `at`."""
+        """Pause before a retry: until the leadership changes, or briefly, but not beyond loop time `at`."""
         with suppress(KvError):
             await self.wait_change(min(at, self._loop.time() + _RETRY_PAUSE_S), read=True)
