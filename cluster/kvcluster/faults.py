@@ -1,8 +1,16 @@
-"""Which links a partition cuts: groups of nodes to directed pairs. No I/O.
+"""Network faults for a cluster that has link proxies: partitions, resets, delays and bandwidth limits.
 
-n1,n2|n3        n3 is cut off from n1 and n2, in both directions
-n1|n2|n3        every node is isolated
-n1,n2|n4,n5     n3 is in no group: it reaches every node, and is the bridge between the two halves
+    cluster = bring_up(directory, 3, proxy=True)
+    partition(cluster.topology, "n1|n2,n3")
+    heal(cluster.topology)
+
+Faults accumulate; `heal` ends all of them. Clients are not affected: they talk to the nodes directly.
+
+A partition is written as groups of nodes:
+
+    n1,n2|n3        n3 is cut off from n1 and n2, in both directions
+    n1|n2|n3        every node is isolated
+    n1,n2|n4,n5     n3 is in no group: it reaches every node, and is the bridge between the two halves
 """
 
 import json
@@ -32,9 +40,9 @@ def parse_groups(text: str, resolve: Callable[[str], str] = lambda name: name) -
         raise BadPartition(f"{text!r} does not name two groups of nodes; expected something like 'n1,n2|n3'")
     resolved = [[resolve(word) for word in group] for group in groups]
     names = [name for group in resolved for name in group]
-    twice = next((name for name in names if names.count(name) > 1), None)
-    if twice is not None:
-        raise BadPartition(f"{text!r} names {twice} twice")
+    duplicate = next((name for name in names if names.count(name) > 1), None)
+    if duplicate is not None:
+        raise BadPartition(f"{text!r} names {duplicate} twice")
     return resolved
 
 
@@ -50,15 +58,7 @@ def cut_pairs(groups: Sequence[Sequence[str]], *, one_way: bool = False) -> list
     ]
 
 
-# Faults on the links of a cluster that has link proxies: partitions, resets, delays, and their end.
-#
-#     cluster = bring_up(directory, 3, proxy=True)
-#     partition(cluster.topology, "n1|n2,n3")
-#     heal(cluster.topology)
-#
-# Faults accumulate; `heal` ends all of them. Clients are not affected: they talk to the nodes directly.
-
-_ANSWER_S_MAX: Final = 10.0
+_RESPONSE_S_MAX: Final = 10.0
 
 
 class NoProxies(LocalError):
@@ -75,35 +75,35 @@ def partition(
     reset: bool = False,
     resolve: Callable[[str], str] = lambda name: name,
 ) -> list[Pair]:
-    """Cut the nodes of each group off from those of the others; the links that were cut.
+    """Cut the nodes of each group off from those of the others, and return the links that were cut.
 
-    They are stalled: connections stay up and what is sent meanwhile arrives after healing. `reset`: connections are
-    reset and refused instead. `one_way`: only what a group sends to groups right of it is cut. For `groups` and
-    `resolve` see kvcluster.faults. Raises BadPartition, UnknownNode, NoProxies.
+    The links are stalled: connections stay up, and data sent meanwhile arrives after healing. `reset`: connections are
+    reset and refused instead. `one_way`: cut only the links from a group to the groups on its right. For `groups` and
+    `resolve` see `parse_groups`. Raises BadPartition, UnknownNode, NoProxies.
     """
     pairs = cut_pairs(parse_groups(groups, lambda word: topology.node(resolve(word)).name), one_way=one_way)
-    _order(topology, "reset" if reset else "stall", pairs)
+    _send_command(topology, "reset" if reset else "stall", pairs)
     return pairs
 
 
 def delay(topology: Topology, pairs: Sequence[Pair] | None, milliseconds: float) -> None:
     """Delay these links, or all, in both directions. Raises NoProxies."""
-    _order(topology, "delay", pairs, ms=milliseconds)
+    _send_command(topology, "delay", pairs, ms=milliseconds)
 
 
 def throttle(topology: Topology, pairs: Sequence[Pair] | None, mbit_per_s: float) -> None:
     """Limit the bandwidth of each of these links, or of all. Raises NoProxies."""
-    _order(topology, "throttle", pairs, mbit=mbit_per_s)
+    _send_command(topology, "throttle", pairs, mbit=mbit_per_s)
 
 
 def heal(topology: Topology) -> None:
     """End all link faults; stalled data is delivered. Raises NoProxies."""
-    _order(topology, "heal", None)
+    _send_command(topology, "heal", None)
 
 
 def faulty_links(topology: Topology) -> list[dict[str, Any]]:
     """The links that have a fault: `from`, `to`, `state`, `delay_ms`. Raises NoProxies."""
-    links = _order(topology, "show", None)
+    links = _send_command(topology, "show", None)
     return [
         {name: link[name] for name in ("from", "to", "state", "delay_ms")}
         for link in links
@@ -113,44 +113,44 @@ def faulty_links(topology: Topology) -> list[dict[str, Any]]:
 
 def link_counts(topology: Topology) -> dict[str, int]:
     """The counters of all links since their start: `resets_total`, `held_bytes_total`. Raises NoProxies."""
-    links = _order(topology, "show", None)
+    links = _send_command(topology, "show", None)
     return {name: sum(link[name] for link in links) for name in ("resets_total", "held_bytes_total")}
 
 
 def stall(topology: Topology, pairs: Sequence[Pair] | None) -> None:
     """Stall these links, or all; their data is delivered after healing. Raises NoProxies."""
-    _order(topology, "stall", pairs)
+    _send_command(topology, "stall", pairs)
 
 
 def reset(topology: Topology, pairs: Sequence[Pair] | None) -> None:
     """Reset the connections of these links, or of all, and refuse new ones. Raises NoProxies."""
-    _order(topology, "reset", pairs)
+    _send_command(topology, "reset", pairs)
 
 
-def _order(
+def _send_command(
     topology: Topology,
-    what: Literal["stall", "reset", "heal", "delay", "throttle", "show"],
+    action: Literal["stall", "reset", "heal", "delay", "throttle", "show"],
     pairs: Sequence[Pair] | None,
-    **more: float,
+    **arguments: float,
 ) -> list[dict[str, Any]]:
     if not topology.links:
         raise NoProxies(f"the cluster in {topology.directory} has no link proxies; start a new one with --proxy")
     try:
-        response = _command(topology, {"do": what, "links": pairs, **more})
+        response = _exchange(topology, {"do": action, "links": pairs, **arguments})
     except (OSError, ValueError) as error:
-        raise NoProxies(f"the link proxies of {topology.directory} do not answer: {error}") from error
+        raise NoProxies(f"the link proxies of {topology.directory} do not respond: {error}") from error
     if "error" in response:
-        raise NoProxies(f"the link proxies of {topology.directory} refuse: {response['error']}")
+        raise NoProxies(f"the link proxies of {topology.directory} rejected the command: {response['error']}")
     links: list[dict[str, Any]] = response["links"]
     return links
 
 
-def _command(topology: Topology, order: dict[str, Any]) -> dict[str, Any]:
+def _exchange(topology: Topology, command: dict[str, Any]) -> dict[str, Any]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-        connection.settimeout(_ANSWER_S_MAX)
+        connection.settimeout(_RESPONSE_S_MAX)
         with socket_path(topology.home(PROXIES)) as path:
             connection.connect(path)
-        connection.sendall(json.dumps(order).encode() + b"\n")
+        connection.sendall(json.dumps(command).encode() + b"\n")
         with connection.makefile("rb") as responses:
             response: dict[str, Any] = json.loads(responses.readline())
             return response

@@ -6,11 +6,19 @@ from pathlib import Path
 from typing import Final
 
 from kvcluster.supervisor import NO_ENV, PROGRAM, START_S_DEFAULT, Cluster, NodeEnded, Progress
-from kvcluster.topology import CLIENT, FILE_NAME, BadClusterDirectory, Certificates, Topology, locked, port_is_free
+from kvcluster.topology import (
+    CLIENT,
+    FILE_NAME,
+    BadClusterDirectory,
+    Certificates,
+    Topology,
+    lock_directory,
+    port_is_free,
+)
 from kvstore.tls import authority
 
 NODES_DEFAULT: Final = 3
-_ATTEMPTS: Final = 3
+_START_ATTEMPTS: Final = 3
 
 
 def bring_up(
@@ -34,7 +42,7 @@ def bring_up(
     BadClusterDirectory, CertError; processes that were started keep running.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    for _ in range(_ATTEMPTS - 1):
+    for _ in range(_START_ATTEMPTS - 1):
         cluster, created = _open_or_create(
             directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls
         )
@@ -55,14 +63,14 @@ def bring_up(
 
 def purge(cluster: Cluster) -> bool:
     """Stop the cluster and delete its files, and the directory if it is then empty. False if no node was running."""
-    ran = _remove(cluster)
+    was_running = _remove(cluster)
     directory = cluster.topology.directory
     if not any(directory.iterdir()):
         directory.rmdir()
-    return ran
+    return was_running
 
 
-def end(directory: Path, *, keep: bool = False) -> None:
+def destroy(directory: Path, *, keep: bool = False) -> None:
     """Kill the processes of the cluster in `directory`, if any. Deletes its files as `purge` does, unless data and logs
     are to be kept.
     """
@@ -89,7 +97,7 @@ def _open_or_create(
     tls: bool,
 ) -> tuple[Cluster, bool]:
     """The cluster in `directory`, and whether this call created it."""
-    with locked(directory):
+    with lock_directory(directory):
         if (directory / FILE_NAME).exists():
             cluster = Cluster.open(directory, progress, env, program)
             existing = len(cluster.topology.nodes)
@@ -133,11 +141,11 @@ def _stolen_port(cluster: Cluster, name: str) -> int | None:
 
 
 def _remove(cluster: Cluster) -> bool:
-    ran = cluster.down()
-    with locked(cluster.topology.directory):
+    was_running = cluster.down()
+    with lock_directory(cluster.topology.directory):
         (cluster.topology.directory / FILE_NAME).unlink(missing_ok=True)
         for name in cluster.topology.processes:
             shutil.rmtree(cluster.topology.home(name), ignore_errors=True)
         if cluster.topology.tls is not None:
             shutil.rmtree(cluster.topology.tls.directory, ignore_errors=True)
-    return ran
+    return was_running

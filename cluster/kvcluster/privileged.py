@@ -10,14 +10,8 @@ from typing import Final
 
 from kvstore.errors import LocalError
 
-# A file system image simulates a power loss.
-#
-# Data that was written but not synced is in the page cache of the mounted file system, and at most partly in the image.
-# So a copy of the image, taken while nothing writes, is what a machine would find after a power loss.
-
-
 # Much longer than a run, so that only synced data reaches the image, unless the kernel needs the memory.
-_OPTIONS: Final = "loop,noatime,commit=600"
+_MOUNT_OPTIONS: Final = "loop,noatime,commit=600"
 
 _BUSY_S_MAX: Final = 10.0
 _POLL_S: Final = 0.05
@@ -30,7 +24,11 @@ class MountFailed(LocalError):
 
 
 class Image:
-    """An ext4 file system of `size` bytes in the file `path`."""
+    """An ext4 file system of `size` bytes in the file `path`, for simulating a power loss.
+
+    Data that was written but not synced is in the page cache of the mounted file system, and at most partly in the
+    image. So a copy of the image, taken while nothing writes, is what a machine would find after a power loss.
+    """
 
     def __init__(self, path: Path, size: int) -> None:
         self.path = path
@@ -40,20 +38,20 @@ class Image:
         """Create an empty image. Raises MountFailed."""
         with self.path.open("wb") as file:
             file.truncate(self._size)
-        _do("mkfs.ext4", "-q", "-F", "-m", "0", str(self.path))
+        _run("mkfs.ext4", "-q", "-F", "-m", "0", str(self.path))
 
-    def mount(self, at: Path) -> None:
-        """Mount the image on the directory `at`. Raises MountFailed."""
-        _do("mount", "-o", _OPTIONS, str(self.path), str(at))
+    def mount(self, mount_point: Path) -> None:
+        """Mount the image on the directory `mount_point`. Raises MountFailed."""
+        _run("mount", "-o", _MOUNT_OPTIONS, str(self.path), str(mount_point))
 
-    def unmount(self, at: Path) -> None:
+    def unmount(self, mount_point: Path) -> None:
         """Unmount, retrying while busy: a killed process's files are closed shortly after its exit.
         Raises MountFailed.
         """
         deadline = time.monotonic() + _BUSY_S_MAX
         while True:
             try:
-                _do("umount", str(at))
+                _run("umount", str(mount_point))
                 return
             except MountFailed as error:
                 if "busy" not in str(error) or time.monotonic() >= deadline:
@@ -62,7 +60,7 @@ class Image:
 
     def copy(self, path: Path) -> "Image":
         """Copy the current content of the disk to a new image."""
-        _do("cp", "--sparse=always", str(self.path), str(path))
+        _run("cp", "--sparse=always", str(self.path), str(path))
         return Image(path, self._size)
 
     def remove(self) -> None:
@@ -81,13 +79,10 @@ def copy_tree(source: Path, target: Path) -> None:
             shutil.copy2(entry, target / entry.name)
 
 
-def _do(*command: str) -> None:
+def _run(*command: str) -> None:
     result = subprocess.run(command, capture_output=True, text=True)
     if result.returncode != 0:
         raise MountFailed(f"{command[0]}: {result.stderr.strip() or f'status {result.returncode}'}")
-
-
-# Packet loss: nftables drops packets to and from given ports on the loopback interface.
 
 
 class PacketsFailed(LocalError):
@@ -97,7 +92,9 @@ class PacketsFailed(LocalError):
 
 
 class Loss:
-    """Drops `percent` of the packets between `begin` and `end`, in a table of this process's own."""
+    """Packet loss: between `begin` and `end`, drops `percent` of the loopback packets to and from `ports`. Each
+    process uses its own nftables table.
+    """
 
     def __init__(self, ports: Sequence[int], percent: int) -> None:
         self._table = f"kv_loss_{os.getpid()}"
@@ -125,5 +122,5 @@ class Loss:
 def _nft(*words: str, rules: str = "") -> str:
     result = subprocess.run(["nft", *words], input=rules, capture_output=True, text=True)
     if result.returncode != 0:
-        raise PacketsFailed(f"nft says: {result.stderr.strip()}")
+        raise PacketsFailed(f"nft failed: {result.stderr.strip()}")
     return result.stdout

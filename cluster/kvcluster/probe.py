@@ -12,7 +12,7 @@ from kvstore.errors import LocalError
 PROBE_S: Final = 1.0
 
 
-def not_ready(node: NodeSpec, addresses: Collection[str]) -> str | None:
+def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
     """None if the node's /readyz returns 200, otherwise the reason. Another cluster's node may have taken the port; it
     is recognized by a peer address that is not among `addresses`.
     """
@@ -21,14 +21,14 @@ def not_ready(node: NodeSpec, addresses: Collection[str]) -> str | None:
         view = cluster_view(node)
         member = own_member(view) if view is not None and "members" in view else None
         if member is not None and member["peer"] not in addresses:
-            return f"does not hold {node.http}: it belongs to the node at {member['peer']}"
+            return f"does not own {node.http}: that port belongs to the node at {member['peer']}"
         return None
     if status == 0:
-        return f"does not answer ({body.decode(errors='replace')})"
+        return f"does not respond ({body.decode(errors='replace')})"
     try:
         return str(json.loads(body)["detail"])
     except (ValueError, KeyError, TypeError):
-        return f"answers {status}: {body[:200].decode(errors='replace').strip()}"
+        return f"responds with {status}: {body[:200].decode(errors='replace').strip()}"
 
 
 def cluster_view(node: NodeSpec) -> dict[str, Any] | None:

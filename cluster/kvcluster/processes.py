@@ -29,14 +29,14 @@ class Process(NamedTuple):
 
 def identify(pid: int) -> Process | None:
     """The process that has `pid` now, or None."""
-    stat = _stat(pid)
-    return None if stat is None else Process(pid, stat[1], _boot())
+    stat = _read_stat(pid)
+    return None if stat is None else Process(pid, stat[1], _boot_id())
 
 
 def state(process: Process) -> State:
     """The state of `process`. A zombie counts as dead."""
-    stat = _stat(process.pid)
-    if stat is None or stat[1] != process.started or process.boot != _boot() or stat[0] in "ZXx":
+    stat = _read_stat(process.pid)
+    if stat is None or stat[1] != process.started or process.boot != _boot_id() or stat[0] in "ZXx":
         return "dead"
     return "paused" if stat[0] in "Tt" else "running"
 
@@ -50,7 +50,7 @@ def send(process: Process, signum: signal.Signals) -> bool:
         except ProcessLookupError:
             return False
         return alive
-    fd = _open(process)
+    fd = _open_pidfd(process)
     if fd is None:
         return False
     try:
@@ -69,7 +69,7 @@ def wait_dead(process: Process, timeout_s: float) -> bool:
         while state(process) != "dead" and time.monotonic() < deadline:
             time.sleep(_POLL_S)
         return state(process) == "dead"
-    fd = _open(process)
+    fd = _open_pidfd(process)
     if fd is None:
         return True
     try:
@@ -91,7 +91,7 @@ def _has_pidfds() -> bool:
     return True
 
 
-def _open(process: Process) -> int | None:
+def _open_pidfd(process: Process) -> int | None:
     try:
         fd = os.pidfd_open(process.pid)
     except ProcessLookupError:
@@ -102,7 +102,7 @@ def _open(process: Process) -> int | None:
     return fd
 
 
-def _stat(pid: int) -> tuple[str, int] | None:
+def _read_stat(pid: int) -> tuple[str, int] | None:
     """The state letter and start time of `pid`. The command name before them may contain parentheses."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
@@ -111,5 +111,5 @@ def _stat(pid: int) -> tuple[str, int] | None:
     return fields[0], int(fields[19])
 
 
-def _boot() -> str:
+def _boot_id() -> str:
     return _BOOT_ID.read_text().strip()

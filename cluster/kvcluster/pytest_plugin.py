@@ -71,7 +71,7 @@ def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
 @pytest.fixture
 def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterFactory]:
     """A function that starts clusters. After the test they are killed; their files are kept only if it has failed."""
-    with _clusters(tmp_path, lambda: request.node.stash.get(_FAILED, False)) as start:
+    with _cluster_factory(tmp_path, lambda: request.node.stash.get(_FAILED, False)) as start:
         yield start
 
 
@@ -80,12 +80,12 @@ def kv_session_cluster(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[ClusterFactory]:
     """As `kv_cluster`, for fixtures of any scope. The clusters run until the end of the session."""
-    with _clusters(tmp_path_factory.mktemp("kv-clusters"), lambda: request.session.testsfailed > 0) as start:
+    with _cluster_factory(tmp_path_factory.mktemp("kv-clusters"), lambda: request.session.testsfailed > 0) as start:
         yield start
 
 
 @contextmanager
-def _clusters(parent: Path, failed: Callable[[], bool]) -> Iterator[ClusterFactory]:
+def _cluster_factory(parent: Path, failed: Callable[[], bool]) -> Iterator[ClusterFactory]:
     started: dict[Path, Cluster | None] = {}
 
     def start(
@@ -112,10 +112,10 @@ def _clusters(parent: Path, failed: Callable[[], bool]) -> Iterator[ClusterFacto
         with ExitStack() as finishing:
             for directory, cluster in started.items():
                 if (directory / FILE_NAME).exists():
-                    finishing.callback(_finish, cluster or Cluster.open(directory), directory, failed=failed())
+                    finishing.callback(_tear_down, cluster or Cluster.open(directory), directory, failed=failed())
 
 
-def _finish(cluster: Cluster, directory: Path, *, failed: bool) -> None:
+def _tear_down(cluster: Cluster, directory: Path, *, failed: bool) -> None:
     with ExitStack() as killing:
         for name in cluster.topology.processes:
             killing.callback(cluster.kill, name)

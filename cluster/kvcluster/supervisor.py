@@ -21,7 +21,7 @@ from typing import Any, Final, Literal
 
 from kvcluster import faults, probe, processes
 from kvcluster.processes import Process, State
-from kvcluster.topology import LOG, PROXIES, Topology, locked, port_is_free
+from kvcluster.topology import LOG, PROXIES, Topology, lock_directory, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
 from kvstore.errors import LocalError
@@ -50,7 +50,7 @@ class NotReady(LocalError):
 
 
 class NodeEnded(NotReady):
-    """A node ended instead of becoming ready. `name` says which."""
+    """The node `name` exited instead of becoming ready."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(message)
@@ -124,7 +124,7 @@ class Cluster:
             return None
 
     def state(self, name: str) -> State:
-        """running, paused or dead."""
+        """The state of the process `name`: "running", "paused" or "dead"."""
         process = self.process(name)
         if name in self._children:
             self._children[name].poll()
@@ -139,9 +139,10 @@ class Cluster:
         return self._describe(self.views())
 
     def status(self) -> dict[str, Any]:
-        """`describe`, plus each node's condition as `state` and its reported role (null if it does not respond).
+        """The result of `describe`, with each node's `state` (see `condition`) and `role` (null if it does not
+        respond).
 
-        With link proxies also `links`: those that have a fault, or null if the proxies do not respond.
+        With link proxies, `links` lists the links that have a fault, or is null if the proxies do not respond.
         """
         views = self.views()
         description = self._describe(views)
@@ -187,7 +188,7 @@ class Cluster:
 
     def up(self, timeout_s: float = START_S_DEFAULT) -> None:
         """Start or resume every node that is not running and wait until all are ready. Raises NotReady, NodeEnded."""
-        with locked(self.topology.directory):
+        with lock_directory(self.topology.directory):
             running = [name for name in self.topology.names if self.state(name) == "running"]
             if running == self.topology.names:
                 self._progress(f"the cluster in {self.topology.directory} is running already")
@@ -200,11 +201,11 @@ class Cluster:
 
     def start(self, name: str) -> None:
         """Start one node unless it runs, without waiting for it. Raises PortTaken."""
-        with locked(self.topology.directory):
+        with lock_directory(self.topology.directory):
             self._start(name)
 
     def kill(self, name: str) -> bool:
-        """SIGKILL, and wait for the end. False if it was dead already."""
+        """Send SIGKILL to a node, and wait until it has exited. False if it was dead already."""
         process = self.process(name)
         if process is None or not processes.send(process, signal.SIGKILL):
             return False
@@ -214,30 +215,30 @@ class Cluster:
         return True
 
     def pause(self, name: str) -> bool:
-        """SIGSTOP, and wait until it is stopped. False if it was dead."""
-        return self._signal_until(name, signal.SIGSTOP, "paused")
+        """Send SIGSTOP to a node, and wait until it is paused. False if it was dead."""
+        return self._signal_and_wait(name, signal.SIGSTOP, "paused")
 
     def resume(self, name: str) -> bool:
-        """SIGCONT. False if it was not paused."""
-        return self.state(name) == "paused" and self._signal_until(name, signal.SIGCONT, "running")
+        """Send SIGCONT to a node. False if it was not paused."""
+        return self.state(name) == "paused" and self._signal_and_wait(name, signal.SIGCONT, "running")
 
     def restart(self, name: str, timeout_s: float = START_S_DEFAULT) -> None:
         """Stop the node if it runs, start it, wait until it is ready. Raises NotReady, NodeEnded."""
-        with locked(self.topology.directory):
+        with lock_directory(self.topology.directory):
             self._stop([name])
             self._start(name)
         self.wait_ready([name], timeout_s)
 
     def stop(self, name: str) -> None:
         """Send SIGTERM to one node, kill it after a timeout, and wait for its end."""
-        with locked(self.topology.directory):
+        with lock_directory(self.topology.directory):
             self._stop([name])
 
     def down(self) -> bool:
         """Send SIGTERM to every node, kill them after a timeout, and wait for their end. False if no node was
         running.
         """
-        with locked(self.topology.directory):
+        with lock_directory(self.topology.directory):
             return bool(set(self._stop(self.topology.processes)) & set(self.topology.names))
 
     def wait_ready(self, names: Iterable[str], timeout_s: float) -> None:
@@ -248,12 +249,12 @@ class Cluster:
         reasons: dict[str, str] = {}
         while True:
             if self.topology.links and self.state(PROXIES) == "dead":
-                raise self._ended(PROXIES)
+                raise self._exit_error(PROXIES)
             for name in names:
                 if self.state(name) == "dead":
-                    raise self._ended(name)
+                    raise self._exit_error(name)
             for name in list(waiting):
-                reason = probe.not_ready(self.topology.node(name), self.topology.addresses(name))
+                reason = probe.readiness_error(self.topology.node(name), self.topology.addresses(name))
                 if reason is None:
                     waiting.remove(name)
                     self._progress(f"{name} is ready at {self.topology.node(name).http}")
@@ -272,9 +273,9 @@ class Cluster:
         """
         home.mkdir(parents=True, exist_ok=True)
         endpoints = {"KV_ENDPOINTS": ",".join(self.topology.endpoints)}
-        return self._spawn([*self._kv(), *command], home, endpoints)
+        return self._spawn([*self._kv_command(), *command], home, endpoints)
 
-    def _kv(self) -> list[str]:
+    def _kv_command(self) -> list[str]:
         return [self._program] if os.path.isabs(self._program) else [sys.executable, "-m", self._program]
 
     def _spawn(self, command: Sequence[str], home: Path, settings: Mapping[str, str]) -> "subprocess.Popen[bytes]":
@@ -358,7 +359,7 @@ class Cluster:
         if name == PROXIES:
             return [sys.executable, "-m", "kvcluster.proxies", "--dir", str(self.topology.directory)]
         spec = self.topology.node(name)
-        command = [*self._kv(), "serve", "--name", name]
+        command = [*self._kv_command(), "serve", "--name", name]
         command += [
             "--data-dir",
             str(self.topology.data_dir(name)),
@@ -376,7 +377,7 @@ class Cluster:
             command += ["--tls-cert", str(cert), "--tls-key", str(key), "--tls-ca", str(spec.tls.ca)]
         for node in self.topology.nodes:
             if node.name != name:
-                command += ["--peer", f"{node.name}={self.topology.dialed(name, node.name)}"]
+                command += ["--peer", f"{node.name}={self.topology.dial_address(name, node.name)}"]
         return command
 
     def _stop(self, names: list[str]) -> list[str]:
@@ -398,20 +399,22 @@ class Cluster:
             self.topology.pid_path(name).unlink(missing_ok=True)
         return [name for name, _ in signalled]
 
-    def _signal_until(self, name: str, signum: signal.Signals, wanted: State) -> bool:
+    def _signal_and_wait(self, name: str, signum: signal.Signals, wanted: State) -> bool:
         process = self.process(name)
         if process is None or not processes.send(process, signum):
             return False
         deadline = time.monotonic() + STOP_S_MAX
-        while (now := processes.state(process)) != wanted:
-            if now == "dead":
+        while (current := processes.state(process)) != wanted:
+            if current == "dead":
                 return False
             if time.monotonic() >= deadline:
-                raise NotReady(f"{name} (pid {process.pid}) is {now}, not {wanted}, {STOP_S_MAX:g} s after the signal")
+                raise NotReady(
+                    f"{name} (pid {process.pid}) is {current}, not {wanted}, {STOP_S_MAX:g} s after the signal"
+                )
             time.sleep(_POLL_S)
         return True
 
-    def _ended(self, name: str) -> NodeEnded:
+    def _exit_error(self, name: str) -> NodeEnded:
         child = self._children.get(name)
         code = None if child is None else child.poll()
         kind = NodeCorrupt if code == _EXIT_CORRUPT else NodeEnded
@@ -421,10 +424,11 @@ class Cluster:
 
 
 def _environment(module: str | None) -> dict[str, str]:
-    """This process's environment, without KV_PEERS for a single node and without a foreign token.
+    """The environment for a node: that of this process, without KV_PEERS and KV_CLUSTER_TOKEN_FILE.
 
-    The node starts in its own directory, so paths in settings are made absolute, and so is PYTHONPATH. That
-    leads to `module` and these packages; an executable of another release (None) has its own.
+    The node starts in its own directory, so paths in settings and in PYTHONPATH are made absolute. PYTHONPATH also gets
+    the roots of `module` and of this project. `module` is None for the executable of another release, which has its own
+    packages.
     """
     roots = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     for package in () if module is None else (*_PACKAGES, module.partition(".")[0]):
@@ -432,9 +436,9 @@ def _environment(module: str | None) -> dict[str, str]:
         if spec is not None and spec.origin is not None:
             roots.append(str(Path(spec.origin).parent.parent))
     paths = {setting.env for setting in SETTINGS if setting.kind in ("DIR", "FILE")}
-    kept = {
+    inherited = {
         name: os.path.abspath(value) if name in paths and value else value
         for name, value in os.environ.items()
         if name not in ("KV_PEERS", "KV_CLUSTER_TOKEN_FILE")
     }
-    return kept | {"PYTHONPATH": os.pathsep.join(dict.fromkeys(roots))}
+    return inherited | {"PYTHONPATH": os.pathsep.join(dict.fromkeys(roots))}

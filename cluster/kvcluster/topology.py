@@ -1,8 +1,13 @@
-"""The topology of a local cluster, and the ports that existing clusters have reserved.
+"""The topology of a local cluster: the names, ports and files of its nodes.
 
-The port of a dead node looks free. So each cluster records its ports in a folder shared by all clusters of this user,
-and new clusters avoid them. A record counts only while the cluster's file exists and lists the port, so stale records
-need no cleanup.
+    DIR/cluster.json    the nodes and their ports, written once, atomically
+    DIR/n1/data         data directory of node n1
+    DIR/n1/log          the stderr of n1
+    DIR/n1/pid          the process that runs or last ran n1; missing if n1 was stopped on purpose or never started
+    DIR/tls/            CA and certificates, in a cluster that uses TLS
+    DIR/proxies/        log, pid and control socket of the link proxies, in a cluster that has them
+
+Paths inside are relative, so that a stopped cluster can be moved.
 """
 
 import fcntl
@@ -12,68 +17,16 @@ import os
 import random
 import secrets
 import socket
-import tempfile
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from kvcluster.reservations import is_reserved, reserve_ports
 from kvstore import limits
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
-
-
-def claim(ports: Iterable[int], file: Path) -> None:
-    """Reserve the ports for the cluster described by `file`. Best effort: after a failure a port may be chosen
-    twice.
-    """
-    with suppress(OSError):
-        folder = _folder()
-        folder.mkdir(mode=0o700, exist_ok=True)
-        for port in ports:
-            (folder / str(port)).write_text(str(file))
-
-
-def claimed(port: int) -> bool:
-    """Whether an existing cluster has reserved the port."""
-    record = _folder() / str(port)
-    try:
-        if str(port) in Path(record.read_text()).read_text():
-            return True
-        record.unlink(missing_ok=True)
-    except FileNotFoundError:
-        record.unlink(missing_ok=True)
-    except (OSError, ValueError):
-        pass
-    return False
-
-
-def owner(port: int) -> Path | None:
-    """The file of the existing cluster that has reserved the port, or None."""
-    try:
-        if _folder().stat().st_uid != os.getuid():
-            return None
-        file = Path((_folder() / str(port)).read_text())
-        return file if str(port) in file.read_text() else None
-    except (OSError, ValueError):
-        return None
-
-
-def _folder() -> Path:
-    return Path(tempfile.gettempdir()) / f"kv-ports-{os.getuid()}"
-
-
-# What a cluster directory holds: the names, ports and files of its nodes.
-#
-#     DIR/cluster.json    the nodes and their ports, written once, atomically
-#     DIR/n1/data         data directory of node n1
-#     DIR/n1/log          the stderr of n1
-#     DIR/n1/pid          the process that runs or last ran n1; missing if n1 was stopped on purpose or never started
-#     DIR/tls/            CA and certificates, in a cluster that uses TLS
-#     DIR/proxies/        log, pid and control socket of the link proxies, in a cluster that has them
-#
-# Paths inside are relative, so that a stopped cluster can be moved.
 
 FILE_NAME: Final = "cluster.json"
 LOG: Final = "log"
@@ -82,10 +35,10 @@ HOST: Final = "127.0.0.1"
 
 _VERSION: Final = 1
 CLIENT: Final = "admin"
-_TLS_NAME: Final = "tls"
-_CONTROL_NAME: Final = "control"
-_EPHEMERAL: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_EPHEMERAL_DEFAULT: Final = (32_768, 60_999)
+_TLS_DIR_NAME: Final = "tls"
+_CONTROL_SOCKET_NAME: Final = "control"
+_EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_EPHEMERAL_RANGE_DEFAULT: Final = (32_768, 60_999)
 _PORT_MIN: Final = 20_000
 _PORT_MAX: Final = 65_535
 
@@ -205,7 +158,7 @@ class Topology:
         names = [f"n{i + 1}" for i in range(count)]
         pairs = list(itertools.permutations(names, 2)) if proxy else []
         ports = iter(free_ports((2 + redis + etcd) * count + len(pairs)))
-        certificates = Certificates(directory.absolute() / _TLS_NAME) if tls else None
+        certificates = Certificates(directory.absolute() / _TLS_DIR_NAME) if tls else None
         nodes = tuple(
             NodeSpec(
                 name,
@@ -230,7 +183,7 @@ class Topology:
             raise BadClusterDirectory(f"{directory} holds no cluster (no {FILE_NAME} in it)") from None
         except (OSError, ValueError) as error:
             raise BadClusterDirectory(f"{path} cannot be read: {error}") from error
-        return cls(directory.absolute(), *_parse(document, path, directory.absolute() / _TLS_NAME))
+        return cls(directory.absolute(), *_parse(document, path, directory.absolute() / _TLS_DIR_NAME))
 
     def save(self) -> None:
         """Write cluster.json atomically."""
@@ -245,7 +198,7 @@ class Topology:
         if self.tls is not None:
             document["tls"] = True
         write_atomically(self.directory / FILE_NAME, json.dumps(document, indent=2) + "\n", mode=0o600)
-        claim((port for name in self.processes for port in self.ports(name)), self.directory / FILE_NAME)
+        reserve_ports((port for name in self.processes for port in self.ports(name)), self.directory / FILE_NAME)
 
     @property
     def tls(self) -> Certificates | None:
@@ -275,7 +228,7 @@ class Topology:
             return [link.port for link in self.links]
         return self.node(name).ports
 
-    def dialed(self, source: str, target: str) -> str:
+    def dial_address(self, source: str, target: str) -> str:
         """HOST:PORT at which `source` reaches the peer port of `target`."""
         for link in self.links:
             if (link.source, link.target) == (source, target):
@@ -283,7 +236,7 @@ class Topology:
         return self.node(target).peer
 
     def addresses(self, name: str) -> list[str]:
-        """All addresses at which other nodes may reach it."""
+        """All addresses at which other nodes may reach the node `name`: its peer port, and its link proxies."""
         return [self.node(name).peer, *(f"{HOST}:{link.port}" for link in self.links if link.target == name)]
 
     @property
@@ -292,7 +245,7 @@ class Topology:
         return [node.http for node in self.nodes]
 
     def home(self, name: str) -> Path:
-        """The directory of everything that belongs to one process."""
+        """The working directory of the process `name`, which holds its data, log and pid file."""
         return self.directory / name
 
     def data_dir(self, name: str) -> Path:
@@ -317,8 +270,8 @@ def free_ports(count: int) -> list[int]:
     """
     with ExitStack() as held:
         ports: list[int] = []
-        for candidate in _candidates():
-            if claimed(candidate):
+        for candidate in _candidate_ports():
+            if is_reserved(candidate):
                 continue
             holder = held.enter_context(socket.socket(socket.AF_INET, socket.SOCK_STREAM))
             try:
@@ -347,7 +300,7 @@ def port_is_free(port: int) -> bool:
 
 
 @contextmanager
-def locked(directory: Path) -> Iterator[None]:
+def lock_directory(directory: Path) -> Iterator[None]:
     """Lock the directory against other programs that create, start or remove nodes in it. Not reentrant."""
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -365,22 +318,22 @@ def socket_path(home: Path) -> Iterator[str]:
     """
     fd = os.open(home, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        yield f"/proc/self/fd/{fd}/{_CONTROL_NAME}"
+        yield f"/proc/self/fd/{fd}/{_CONTROL_SOCKET_NAME}"
     finally:
         os.close(fd)
 
 
-def _candidates() -> list[int]:
+def _candidate_ports() -> list[int]:
     """A few random ports outside the ephemeral range. Uses its own generator: seeded tests must not share ports."""
     try:
-        low, high = (int(word) for word in _EPHEMERAL.read_text().split())
+        low, high = (int(word) for word in _EPHEMERAL_RANGE_FILE.read_text().split())
     except (OSError, ValueError):
-        low, high = _EPHEMERAL_DEFAULT
+        low, high = _EPHEMERAL_RANGE_DEFAULT
     pool = [port for port in range(_PORT_MIN, _PORT_MAX + 1) if not low <= port <= high]
     return random.SystemRandom().sample(pool, min(len(pool), 4 * limits.MEMBERS_MAX**2))
 
 
-def _node(stored: Any, tls: Certificates | None) -> NodeSpec:
+def _parse_node(stored: Any, tls: Certificates | None) -> NodeSpec:
     redis, etcd = (
         (None if port is None else int(port)) for port in (stored.get("redis_port"), stored.get("etcd_port"))
     )
@@ -392,7 +345,7 @@ def _parse(document: Any, path: Path, tls_dir: Path) -> tuple[str, tuple[NodeSpe
         if document["version"] != _VERSION:
             raise ValueError(f"version {document['version']!r} is not known to this build")
         tls = Certificates(tls_dir) if document.get("tls") else None
-        nodes = tuple(_node(n, tls) for n in document["nodes"])
+        nodes = tuple(_parse_node(n, tls) for n in document["nodes"])
         if not nodes:
             raise ValueError("it names no node")
         links = tuple(LinkSpec(str(n["from"]), str(n["to"]), int(n["port"])) for n in document.get("links", []))

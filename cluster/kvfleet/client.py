@@ -31,8 +31,8 @@ from kvstore.client.watch import Parser
 from kvstore.errors import CannotConnect, InternalError, KvError, LocalError, NotFound
 
 DEFAULT_AGENT: Final = "http://127.0.0.1:8490"
-_AGENT: Final = "KV_AGENT"
-_REMEDY: Final = f"start one with 'kv agent', or set {_AGENT}=http://HOST:PORT if it listens elsewhere"
+_AGENT_VARIABLE: Final = "KV_AGENT"
+_REMEDY: Final = f"start one with 'kv agent', or set {_AGENT_VARIABLE}=http://HOST:PORT if it listens elsewhere"
 _RETRY_S: Final = 1.0
 _SILENCE_S_MAX: Final = 15.0
 
@@ -61,7 +61,7 @@ class AgentClient(Calls):
     _default_port = 8490
 
     def __init__(self, agent: str | None = None, *, timeout_s: float = 5.0, token: str | None = None) -> None:
-        address = agent or os.environ.get(_AGENT) or DEFAULT_AGENT
+        address = agent or os.environ.get(_AGENT_VARIABLE) or DEFAULT_AGENT
         super().__init__(address, timeout_s=timeout_s, sessions=False, stamps=False, token=token)
 
     async def request(self, method: str, path: str, body: Any = None, parameters: dict[str, Any] | None = None) -> Any:
@@ -82,21 +82,21 @@ class AgentClient(Calls):
 
     async def register(self, instance_id: str, registration: Any) -> ServiceInstance:
         """Register an instance, replacing any with this id, and return it as registered."""
-        return msgspec.convert(await self.request("PUT", _instance(instance_id), registration), ServiceInstance)
+        return msgspec.convert(await self.request("PUT", _instance_path(instance_id), registration), ServiceInstance)
 
     async def deregister(self, instance_id: str) -> None:
         """Remove an instance from the registry. Raises NotFound."""
-        await self.request("DELETE", _instance(instance_id))
+        await self.request("DELETE", _instance_path(instance_id))
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
         """Put an instance in maintenance, where it gets no requests; an empty `reason` ends that. Raises NotFound."""
-        path = f"{_instance(instance_id)}/maintenance"
+        path = f"{_instance_path(instance_id)}/maintenance"
         document = await (self.request("PUT", path, {"reason": reason}) if reason else self.request("DELETE", path))
         return msgspec.convert(document, ServiceInstance)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:
         """Send a heartbeat, or report a `problem`. Raises NotFound, BadRequest."""
-        await self.request("POST", f"{_instance(instance_id)}/heartbeat", {"problem": problem})
+        await self.request("POST", f"{_instance_path(instance_id)}/heartbeat", {"problem": problem})
 
     async def service(self, name: str) -> list[FoundInstance]:
         """All instances of a service."""
@@ -115,7 +115,7 @@ class AgentClient(Calls):
         return stream
 
 
-def _instance(instance_id: str) -> str:
+def _instance_path(instance_id: str) -> str:
     return "/v1/instances/" + quote(instance_id, safe="")
 
 
@@ -126,17 +126,17 @@ class Fleet:
         self.agent = AgentClient(agent, timeout_s=timeout_s)
         self._timeout_s = timeout_s
         self._services: dict[str, list[FoundInstance]] = {}
-        self._known = asyncio.Event()
+        self._loaded = asyncio.Event()
         self._changed = asyncio.Event()
-        self._current_at = float("-inf")
-        self._following: asyncio.Task[None] | None = None
+        self._synced_at = float("-inf")
+        self._watch_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         """Load all services from the agent. Raises NoAgent if it does not respond in time."""
-        self._following = asyncio.create_task(self._follow())
+        self._watch_task = asyncio.create_task(self._watch_services())
         try:
             async with asyncio.timeout(self._timeout_s):
-                await self._known.wait()
+                await self._loaded.wait()
         except TimeoutError:
             await self.__aexit__(None, None, None)
             raise NoAgent(f"no agent answers at {self.agent.endpoints[0]}; {_REMEDY}") from None
@@ -145,9 +145,9 @@ class Fleet:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._following is not None:
-            self._following.cancel()
-            await asyncio.gather(self._following, return_exceptions=True)
+        if self._watch_task is not None:
+            self._watch_task.cancel()
+            await asyncio.gather(self._watch_task, return_exceptions=True)
         await self.agent.close()
 
     # -- discovery
@@ -166,42 +166,44 @@ class Fleet:
 
     def age_s(self) -> float:
         """The maximum staleness of the local copy of the registry, in seconds."""
-        return asyncio.get_running_loop().time() - self._current_at
+        return asyncio.get_running_loop().time() - self._synced_at
 
     async def wait_change(self) -> None:
         """Wait for the next change of any service."""
         await self._changed.wait()
 
-    async def _follow(self) -> None:
+    async def _watch_services(self) -> None:
         while True:
             try:
                 stream = await self.agent.watch()
                 try:
-                    await self._read(stream)
+                    await self._apply_events(stream)
                 finally:
                     stream.close()
             except (AttemptFailed, KvError, LocalError, ValueError):
                 await asyncio.sleep(_RETRY_S)
 
-    async def _read(self, stream: Stream) -> None:
+    async def _apply_events(self, stream: Stream) -> None:
         """Apply a stream's events. It starts with every service, so any not sent before the first progress event is
         removed.
         """
-        parser, named = Parser(), set[str]()
+        parser, received = Parser(), set[str]()
         while chunk := await stream.read():
             for event in parser.feed(chunk):
                 document = msgspec.json.decode(event.data)
                 if event.name == "service":
-                    named.add(document["service"])
-                    self._store(document["service"], msgspec.convert(document["instances"], list[FoundInstance]))
+                    received.add(document["service"])
+                    self._set_instances(
+                        document["service"], msgspec.convert(document["instances"], list[FoundInstance])
+                    )
                 elif event.name == "progress":
-                    for name in self._services.keys() - named:
-                        self._store(name, [])
+                    for name in self._services.keys() - received:
+                        self._set_instances(name, [])
                     if document["age_ms"] >= 0:
-                        self._current_at = asyncio.get_running_loop().time() - document["age_ms"] / 1000
-                    self._known.set()
+                        self._synced_at = asyncio.get_running_loop().time() - document["age_ms"] / 1000
+                    self._loaded.set()
 
-    def _store(self, service: str, instances: list[FoundInstance]) -> None:
+    def _set_instances(self, service: str, instances: list[FoundInstance]) -> None:
         if instances:
             self._services[service] = instances
         else:

@@ -3,7 +3,7 @@
 from kvstore.errors import LocalError
 
 
-class WrongSettings(LocalError):
+class InvalidSettings(LocalError):
     """The configuration file or a flag is invalid; the message says which and why."""
 
     exit_code = 2

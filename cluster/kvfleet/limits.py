@@ -1,6 +1,6 @@
 """The bounds that the platform enforces, each with its unit last in the name."""
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 # The registry of services: what one host's agent keeps and checks, and what its callers may ask for.
 FLEET_INSTANCES_MAX: Final = 500
@@ -10,14 +10,14 @@ FLEET_METADATA_MAX: Final = 32
 FLEET_WEIGHT_MAX: Final = 256
 FLEET_CHECK_S_MIN: Final = 0.1
 FLEET_CHECK_S_MAX: Final = 3_600.0
-FLEET_CHECK_TIMES_MAX: Final = 100
+FLEET_CHECK_THRESHOLD_MAX: Final = 100
 FLEET_CHECKS_AT_ONCE_MAX: Final = 64
 FLEET_LEASE_S: Final = 10.0
 FLEET_PUBLISH_S_MIN: Final = 0.2
-FLEET_FORGET_S: Final = 3_600.0
+FLEET_HOST_EXPIRY_S: Final = 3_600.0
 FLEET_FIRST_CONTACT_S: Final = 5.0
 FLEET_WAIT_S_MAX: Final = 600.0
-FLEET_WAITING_MAX: Final = 2_000
+FLEET_BLOCKING_REQUESTS_MAX: Final = 2_000
 FLEET_BODY_BYTES_MAX: Final = 64 << 10
 FLEET_SHUTDOWN_S_MAX: Final = 1.0
 
@@ -52,24 +52,24 @@ FLEET_STOP_S_MAX: Final = 3_600
 FLEET_LOG_MIB_MAX: Final = 1 << 10
 FLEET_LOG_FILES_MAX: Final = 100
 FLEET_REPLICAS_MAX: Final = 200
-FLEET_LOOK_S: Final = 0.5
+FLEET_RECONCILE_S: Final = 0.5
 FLEET_DRAIN_S_MIN: Final = 1.0
-FLEET_ENDED_KEPT_MAX: Final = 20
+FLEET_EXITED_TASKS_KEPT: Final = 20
 
 # Deployments: how long one may take, how many are retained (a retained release keeps its settings), and how long a host
 # may be silent before others take over its instances; its lease has expired long before.
 FLEET_DEADLINE_S_MAX: Final = 86_400
 FLEET_DEPLOYMENTS_KEPT: Final = 20
-FLEET_LOST_S: Final = 30.0
-FLEET_LOG_LINES_TOLD: Final = 10
-FLEET_LOG_LINES_ASKED_MAX: Final = 10_000
-FLEET_LOG_ASKED_BYTES_MAX: Final = 64 << 10
+FLEET_HOST_LOST_S: Final = 30.0
+FLEET_ERROR_LOG_LINES: Final = 10
+FLEET_LOG_REQUEST_LINES_MAX: Final = 10_000
+FLEET_LOG_RESPONSE_BYTES_MAX: Final = 64 << 10
 FLEET_CRASHES_MAX: Final = 3
-FLEET_CRASHES_S: Final = 600.0  # after running for so long, a program's crash count is reset
+FLEET_CRASH_RESET_S: Final = 600.0  # after running for so long, a program's crash count is reset
 FLEET_PROBATION_S: Final = 120.0  # crashes so soon after a deployment was complete still roll it back
 FLEET_PREPARE_FAILURES_MAX: Final = 3  # hosts that try to prepare a release before it counts as broken
 FLEET_PORTS_TRIED_MAX: Final = 1_000
-FLEET_RETURN_S: Final = 600.0  # how long after a drain ends instances move back to the host
+FLEET_REBALANCE_S: Final = 600.0  # how long after a drain ends instances move back to the host
 FLEET_EXTRA_PORTS_MAX: Final = 8
 FLEET_APP_SERVICES_MAX: Final = 20  # each has two steps in the transaction of a deployment
 FLEET_BUNDLE_BYTES_MAX: Final = 32 << 20
@@ -77,14 +77,14 @@ FLEET_BUNDLE_UNPACKED_BYTES_MAX: Final = 256 << 20
 FLEET_BUNDLES_KEPT: Final = 5  # per service, in addition to the serving release's bundle
 FLEET_JOBS_MAX: Final = 8  # concurrent one-off commands on one host
 FLEET_JOB_OUTPUT_BYTES_MAX: Final = 16 << 20
-FLEET_JOB_LINES_TOLD: Final = 30
+FLEET_JOB_LOG_LINES: Final = 30
 FLEET_INSTALL_S_MAX: Final = 900.0
 FLEET_KUBECTL_S_MAX: Final = 120.0
 FLEET_DISK_FREE_BYTES_MIN: Final = 512 << 20
 FLEET_ENVIRONMENTS_KEPT: Final = 5
-FLEET_CONTROL_S: Final = 1.0
+FLEET_CONTROLLER_STEP_S: Final = 1.0
 FLEET_RELEASES_KEPT: Final = 100
-FLEET_STEADY_S: Final = 1.0
+FLEET_MIN_UPTIME_S: Final = 1.0
 FLEET_MASKED_CHARS_MIN: Final = 6  # masking "0" or "False" would garble a message, and give the value away
 FLEET_CONFIG_BYTES_MAX: Final = 256 << 10
 
@@ -102,3 +102,28 @@ SCHEDULE_LATE_S_MAX: Final = 3_600.0
 SCHEDULE_AHEAD_S_MAX: Final = 300.0
 SCHEDULE_LOST_S: Final = 30.0
 SCHEDULE_RETRY_MAX: Final = 100
+
+# Names of earlier releases, which `kvstore.limits` serves.
+_ALIASES: Final = {
+    "FLEET_CHECK_TIMES_MAX": "FLEET_CHECK_THRESHOLD_MAX",
+    "FLEET_CONTROL_S": "FLEET_CONTROLLER_STEP_S",
+    "FLEET_CRASHES_S": "FLEET_CRASH_RESET_S",
+    "FLEET_ENDED_KEPT_MAX": "FLEET_EXITED_TASKS_KEPT",
+    "FLEET_FORGET_S": "FLEET_HOST_EXPIRY_S",
+    "FLEET_JOB_LINES_TOLD": "FLEET_JOB_LOG_LINES",
+    "FLEET_LOG_ASKED_BYTES_MAX": "FLEET_LOG_RESPONSE_BYTES_MAX",
+    "FLEET_LOG_LINES_ASKED_MAX": "FLEET_LOG_REQUEST_LINES_MAX",
+    "FLEET_LOG_LINES_TOLD": "FLEET_ERROR_LOG_LINES",
+    "FLEET_LOOK_S": "FLEET_RECONCILE_S",
+    "FLEET_LOST_S": "FLEET_HOST_LOST_S",
+    "FLEET_RETURN_S": "FLEET_REBALANCE_S",
+    "FLEET_STEADY_S": "FLEET_MIN_UPTIME_S",
+    "FLEET_WAITING_MAX": "FLEET_BLOCKING_REQUESTS_MAX",
+}
+
+if not TYPE_CHECKING:  # type checkers would accept any misspelt name
+
+    def __getattr__(name: str) -> object:
+        if name not in _ALIASES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return globals()[_ALIASES[name]]

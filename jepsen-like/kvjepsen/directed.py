@@ -243,7 +243,7 @@ def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress
         outcome = asyncio.run(figure8(cluster, times=times, progress=progress))
         return outcome
     finally:
-        lifecycle.end(directory, keep=outcome.verdict != "passed")
+        lifecycle.destroy(directory, keep=outcome.verdict != "passed")
 
 
 @click.command()

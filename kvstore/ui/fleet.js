@@ -146,7 +146,7 @@ function serviceState(instances, healthy, wanted, latest, traffic) {
 // As `kv deploy status` has it: "Release 8 gets 10 % for 180 s more".
 function describeWatch({ candidate, share, since_ms: since = 0, watch_ms: length = 0, paused_ms: paused = 0, silent_since_ms: silent = 0 }) {
   const left = Math.max(0, since + length + paused - (silent || Date.now())) / 1000;
-  const pause = silent ? ", paused while an agent beside HAProxy is silent" : "";
+  const pause = silent ? ", paused while the agent of a HAProxy host is silent" : "";
   return `Release ${candidate} gets ${rounded(100 * share)} % for ${Math.round(left)} s more${pause}`;
 }
 
@@ -175,7 +175,7 @@ async function loadSpec(name, release) {
   }
 }
 
-// As `figures_of` in kvfleet.deploy.scaling.
+// As `aggregate_metrics` in kvfleet.deploy.scaling.
 function highestFigure({ scaling, memory_mib: memoryMib }, loads) {
   const policy = { ...SCALING_DEFAULTS, ...scaling };
   const mean = (field, weight) => {

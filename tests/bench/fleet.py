@@ -29,7 +29,7 @@ async def start_agent(number: int, endpoints: list[str], directory: Path) -> tup
     """Starts an agent and registers its instances."""
     client = AsyncClient(endpoints[number % len(endpoints) :] + endpoints[: number % len(endpoints)])
     agent = Agent(client, directory / str(number), name=f"host-{number}", address="127.0.0.1")
-    await agent.begin()
+    await agent.start()
     for port in range(1, INSTANCES + 1):
         await agent.register(ServiceInstance(f"s{port}-{number}", f"s{port}", "127.0.0.1", port, 0))
     return client, agent
@@ -92,7 +92,7 @@ async def measure(endpoints: list[str], directory: Path, count: int, changes: in
     await asyncio.gather(*(agent.maintain(each.id, "measured") for agent in agents for each in agent.instances[:half]))
     print_percentiles(f"{count * half:,} at once, until an agent has all of them", await waiting)
     for client, agent in clients_and_agents:
-        await agent.end()
+        await agent.stop()
         await client.close()
 
 

@@ -51,7 +51,7 @@ def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-stalls-")))
         report = directory / "longest.json"
         env = {REPORT_VARIABLE: str(report), "PYTHONPATH": str(_ROOT)}
-        stack.callback(lifecycle.end, directory / "cluster", keep=False)
+        stack.callback(lifecycle.destroy, directory / "cluster", keep=False)
         etcd = operation.protocol == "etcd"
         cluster = lifecycle.bring_up(directory / "cluster", 1, env=env, redis=True, etcd=etcd, program=PROGRAM)
         (node,) = cluster.topology.nodes

@@ -113,7 +113,7 @@ def test_a_canary_shows_its_share_and_the_rest_of_its_watch(page: MonitoredPage,
     shown = page.go("services")
     shown.get_by_text("canary", exact=True).wait_for()
     assert cells(shown, "Services")[-1][1:3] == [
-        "canary\nRelease 8 gets 10 % for 180 s more, paused while an agent beside HAProxy is silent",
+        "canary\nRelease 8 gets 10 % for 180 s more, paused while the agent of a HAProxy host is silent",
         "1 of 3\n(1-4) cpu 0.91 of 0.8",
     ]
 

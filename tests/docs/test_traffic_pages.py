@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvfleet.agent.settings import frontend_of, load
-from kvfleet.deploy.releases import ServiceSpec, checked_spec
+from kvfleet.agent.settings import frontend_settings, load
+from kvfleet.deploy.releases import ServiceSpec, validate_spec
 from tests.support.pages import blocks
 
 
@@ -19,7 +19,7 @@ def test_settings_are_accepted(page: str, tmp_path: Path) -> None:
         tables = tomllib.loads(text)
         if "agent" in tables:
             (tmp_path / "agent.toml").write_text(text)
-            frontend_of(load(str(tmp_path / "agent.toml"), {})[0])
+            frontend_settings(load(str(tmp_path / "agent.toml"), {})[0])
         else:
             for name, table in tables["service"].items():
-                checked_spec(name, msgspec.convert(table, ServiceSpec))
+                validate_spec(name, msgspec.convert(table, ServiceSpec))

@@ -6,8 +6,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from kvcluster.reservations import reserve_ports
 from kvcluster.supervisor import NO_ENV
-from kvcluster.topology import claim, free_ports
+from kvcluster.topology import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -60,5 +61,5 @@ def reserved_ports(count: int, directory: Path) -> list[int]:
     ports = free_ports(count)
     file = directory / f"ports-{ports[0]}"
     file.write_text(" ".join(map(str, ports)))
-    claim(ports, file)
+    reserve_ports(ports, file)
     return ports

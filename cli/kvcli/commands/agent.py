@@ -61,7 +61,7 @@ def agent(
     from pathlib import Path
 
     from kvfleet.agent.server import serve, stop
-    from kvfleet.agent.settings import load, of_commands, started
+    from kvfleet.agent.settings import load, local_assignments, services_from_commands
     from kvfleet.process.procfiles import RELEASE, run_release
     from kvstore.client import AsyncClient
     from kvstore.telemetry.logging import set_up
@@ -71,10 +71,10 @@ def agent(
         for each in asyncio.run(stop(Path(chosen.data_dir))):
             output.write_line(f"{each} has ended")
         return Exit.OK
-    lines = of_commands(procfile, ())
+    lines = services_from_commands(procfile, ())
     if (release := lines.pop(RELEASE, None)) is not None:
-        asyncio.run(run_release(release, started(lines), Path(chosen.data_dir), chosen.user))
-    services |= lines | of_commands(None, commands)
+        asyncio.run(run_release(release, local_assignments(lines), Path(chosen.data_dir), chosen.user))
+    services |= lines | services_from_commands(None, commands)
     if dev:
         from kvfleet.agent.dev import run as run_dev
 
@@ -95,7 +95,7 @@ def agent(
 
     async def run() -> None:
         async with here.client(credentials=here.credentials) as client:
-            await serve(client, chosen, services, client_of=client_of)
+            await serve(client, chosen, services, client_for_token=client_of)
 
     asyncio.run(run())
     return Exit.OK
@@ -109,7 +109,7 @@ def remove(host: str) -> None:
     hosts. Refused while its agent is alive.
     """
     from kvfleet.deploy.releases import remove_host
-    from kvfleet.registry.rows import whole
+    from kvfleet.registry.rows import row_to_dict
 
     async def run(client: "AsyncClient") -> "tuple[ServiceInstance, ...]":
         return await remove_host(client, host)
@@ -117,7 +117,7 @@ def remove(host: str) -> None:
     ran = run_with_client(run)
     ids = ", ".join(visible(each.id) for each in ran) or "nothing"
     output.write_answer(
-        {"host": host, "instances": [whole(each) for each in ran]},
+        {"host": host, "instances": [row_to_dict(each) for each in ran]},
         f"{visible(host)} is removed; {ids} ran there",
         settings().output,
     )
@@ -155,11 +155,11 @@ def drain(host: str, detach: bool) -> int:
 
     async def run(client: "AsyncClient") -> None:
         async def waiting() -> list[str]:
-            return [f"{each} to be replaced on another host" for each in await drains.remaining(client, host)]
+            return [f"{each} to be replaced on another host" for each in await drains.remaining_instances(client, host)]
 
         await drains.drain(client, host)
         async with reporting_delays(waiting):
-            while not detach and await drains.remaining(client, host):
+            while not detach and await drains.remaining_instances(client, host):
                 await asyncio.sleep(_POLL_S)
 
     try:

@@ -126,7 +126,7 @@ async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> Async
 
 def report(name: str, number: int, detach: bool, changed_settings: Collection[str] = ()) -> int:
     """Print what becomes of the release, or of a newer one that includes its change; return the exit code."""
-    from kvfleet.deploy.deployments import shown
+    from kvfleet.deploy.deployments import deployment_to_json
     from kvfleet.deploy.releases import NEW_KEY, DeploymentStatus
 
     if detach:
@@ -176,7 +176,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
         output.message(f"release {number} of {name} goes on; 'kv deploy status' says how far it is")
         return Exit.INTERRUPTED
     if settings().output is Mode.JSON:
-        output.write_json({"service": name, **shown(last[0])})
+        output.write_json({"service": name, **deployment_to_json(last[0])})
     elif last[0].status is DeploymentStatus.FAILED:
         for line in last[0].log:
             output.write_line(f"    {visible(line)}")
@@ -223,11 +223,11 @@ def _status_row(name: str, service: "ServiceOverview") -> list[str]:
 @global_options
 def history(name: str) -> None:
     """Print the last deployments of a service, the newest last: who made each, what it changed, and why it failed."""
-    from kvfleet.deploy.deployments import shown
+    from kvfleet.deploy.deployments import deployment_to_json
 
     entries = with_deployments(lambda deployments: deployments.history(name))
     if settings().output is Mode.JSON:
-        output.write_json([shown(each) for each in entries])
+        output.write_json([deployment_to_json(each) for each in entries])
     else:
         rows = [[*_row(each)[:-1], each.change, each.reason] for each in entries]
         output.write_rows((*_COLUMNS[:-1], "CHANGE", _COLUMNS[-1]), rows, settings().output)

@@ -112,13 +112,13 @@ def manifest(name: str | None, path: str | None, image: str | None, secrets: str
     import msgspec
 
     from kvfleet.kubernetes.kubectl import as_list
-    from kvfleet.kubernetes.manifest import objects_of, secret_of
+    from kvfleet.kubernetes.manifest import render_objects, render_secret
 
     name, workload, variables = _source(name, path, image, secrets)
-    secret = [secret_of(name, variables)] if variables else []
+    secret = [render_secret(name, variables)] if variables else []
     if secret:
         workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
-    document = as_list([*secret, *objects_of(name, workload)])
+    document = as_list([*secret, *render_objects(name, workload)])
     output.write_answer(document, json.dumps(document, indent=2), output_mode())
 
 
@@ -160,7 +160,7 @@ def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Wo
         (name,) = tables
     if name is None or name not in tables:
         raise click.UsageError(f"{path} has {', '.join(tables) or 'no [service.NAME]'}; name one service")
-    spec = service_files.spec_of(name, tables[name] | ({"image": image} if image else {}))
+    spec = service_files.parse_spec(name, tables[name] | ({"image": image} if image else {}))
     if tables[name].get(service_files.SOURCE) and not spec.image:
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))
     python = spec.python or PYTHON
@@ -173,27 +173,33 @@ async def _from_store(client: "AsyncClient", name: str, image: str | None, secre
     import msgspec
 
     from kvfleet.build.environments import PYTHON
-    from kvfleet.deploy.configuration import configurations_of
+    from kvfleet.deploy.configuration import configurations_table
     from kvfleet.deploy.deployments import Deployments
-    from kvfleet.deploy.releases import find_release, in_force, release_key, serving_row, with_range
+    from kvfleet.deploy.releases import (
+        find_release,
+        release_key,
+        serving_target,
+        with_scaling_range,
+        with_serving_replicas,
+    )
     from kvfleet.kubernetes.manifest import Workload
     from kvstore.errors import NotFound
 
     missing = NotFound(f"{name!r} is not deployed; give its table with -f")
     if (deployed := (await Deployments(client).services()).get(name)) is None:
         raise missing
-    service, (number, replicas) = serving_row(*deployed), in_force(*deployed)
+    service, (number, replicas) = with_serving_replicas(*deployed), serving_target(*deployed)
     if (release := await find_release(client, release_key(name, number or service.release))) is None:
         raise missing
     if release.bundle is not None and not (image or release.spec.image):
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))
     key = release_key(release.owner(name), release.config)
-    configuration = await configurations_of(client).get(key) if release.config else None
+    configuration = await configurations_table(client).get(key) if release.config else None
     values = {} if configuration is None else configuration.row.values
     plain = {key: each.value for key, each in values.items() if not (each.encrypted or each.file)}
     if sealed := sorted(values.keys() - plain.keys() - secrets.keys()):
         output.message(f"secrets and files are not copied from the store: give {', '.join(sealed)} with --secrets")
-    spec = with_range(release.spec, service)
+    spec = with_scaling_range(release.spec, service)
     spec = msgspec.structs.replace(spec, replicas=replicas, env=spec.env | plain, image=image or spec.image)
     return Workload(spec, release.python or PYTHON, release.requirements)
 

@@ -201,9 +201,9 @@ def dead(stream: str, limit: int) -> int:
     """List the dead letters of STREAM, newest first: event ID, group, number of attempts and reason. They are kept in
     the stream STREAM.dead. Retry one with 'kv events replay STREAM GROUP ID'.
     """
-    from kvfleet.events.webhooks import DEAD
+    from kvfleet.events.webhooks import DEAD_LETTER_SUFFIX
 
-    letters = run_with_client(lambda client: client.events(stream + DEAD, limit=limit, reverse=True))
+    letters = run_with_client(lambda client: client.events(stream + DEAD_LETTER_SUFFIX, limit=limit, reverse=True))
     if settings().output is Mode.JSON:
         output.write_json([event.to_json() for event in letters])
         return Exit.OK
@@ -250,10 +250,10 @@ def add_webhook(
     If NAME exists, it gets the new URL and keeps its secret unless a new one is given.
     """
     from kvcli.connection.credentials import read_secret
-    from kvfleet.events.webhooks import Webhook, checked, set_webhook
+    from kvfleet.events.webhooks import Webhook, set_webhook, validate_webhook
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
-    hook, begin = checked(Webhook(stream, url, structured, secret, tries)), _after(after)
+    hook, begin = validate_webhook(Webhook(stream, url, structured, secret, tries)), _after(after)
     if run_with_client(lambda client: set_webhook(client, name, hook, begin)).signs_with_text and secret:
         output.message("the secret signs as text, not as base64: give the receiver's library its base64 encoding")
     output.write_answer(
@@ -267,17 +267,17 @@ def add_webhook(
 @global_options
 def list_webhooks() -> None:
     """List all webhooks with their waiting and pending events."""
-    from kvfleet.events.webhooks import group_of, webhooks_of
+    from kvfleet.events.webhooks import consumer_group_name, webhooks_table
     from kvstore.errors import StreamNotFound
 
     async def run(client: "AsyncClient") -> list[dict[str, Any]]:
         hooks = []
-        async for entry in webhooks_of(client).scan():
+        async for entry in webhooks_table(client).scan():
             try:
                 groups = (await client.stream(entry.row.stream))["groups"]
             except StreamNotFound:
                 groups = []
-            own: dict[str, Any] = next((each for each in groups if each["name"] == group_of(entry.key)), {})
+            own: dict[str, Any] = next((each for each in groups if each["name"] == consumer_group_name(entry.key)), {})
             row = {"name": entry.key, "stream": entry.row.stream, "url": entry.row.url}
             left = {"waiting": own.get("lag"), "pending": own.get("pending")}
             hooks.append({**row, **left, "signed": bool(entry.row.secret)})
@@ -296,16 +296,16 @@ def list_webhooks() -> None:
 @global_options
 def remove_webhook(name: str) -> int:
     """Remove the webhook NAME and drop its undelivered events. Exit code 1 if it does not exist."""
-    from kvfleet.events.webhooks import group_of, webhooks_of
+    from kvfleet.events.webhooks import consumer_group_name, webhooks_table
     from kvstore.errors import StreamNotFound
 
     async def run(client: "AsyncClient") -> bool:
-        entry = await webhooks_of(client).get(name)
+        entry = await webhooks_table(client).get(name)
         if entry is None:
             return False
-        await webhooks_of(client).delete(name)
+        await webhooks_table(client).delete(name)
         with suppress(StreamNotFound):
-            await client.delete_group(entry.row.stream, group_of(name))
+            await client.delete_group(entry.row.stream, consumer_group_name(name))
         return True
 
     if not run_with_client(run):

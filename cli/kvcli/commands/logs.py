@@ -99,7 +99,7 @@ def _elsewhere(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
             continue
         silent, why = hosts[name] - {""}, ""
         try:
-            responses = run_with_client(partial(read_logs, name=name, lines=lines, but=here))
+            responses = run_with_client(partial(read_logs, name=name, lines=lines, exclude_host=here))
             silent = (silent - responses.keys()) | {host for host, response in responses.items() if response is None}
             for response in responses.values():
                 logs_by_id |= {

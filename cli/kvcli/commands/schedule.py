@@ -55,13 +55,13 @@ def add(
 
     from kvfleet.deploy.compatibility import require_current_agents
     from kvfleet.deploy.deployments import Deployments
-    from kvfleet.events.schedules import Schedule, checked, due_after, schedules_of, why_not_run
+    from kvfleet.events.schedules import Schedule, next_due_ms, no_runner_reason, schedules_table, validate_schedule
     from kvfleet.process.program import Program
     from kvfleet.registry.checks import wall_ms
 
     command = child_command()
     program = Program(command=tuple(command), user=user) if command else None
-    made = checked(
+    made = validate_schedule(
         Schedule(
             cron=cron,
             timezone=timezone,
@@ -78,11 +78,11 @@ def add(
         if service:
             await Deployments(client).spec(service)  # raises NotFound
             await require_current_agents(client, "--service")
-        await schedules_of(client).put(name, made)
+        await schedules_table(client).put(name, made)
         hosts = await _hosts(client)
-        return "" if hosts is None else why_not_run(name, made, hosts)
+        return "" if hosts is None else no_runner_reason(name, made, hosts)
 
-    problem, due = run_with_client(run), _shown(due_after(made, wall_ms()))
+    problem, due = run_with_client(run), _shown(next_due_ms(made, wall_ms()))
     text = f"{visible(name)} is added, but {visible(problem)}" if problem else f"{visible(name)} is due at {due}"
     answer = {"name": name, **msgspec.to_builtins(made), "next": due, "problem": problem or None}
     output.write_answer(answer, text, settings().output)
@@ -90,12 +90,12 @@ def add(
 
 async def _hosts(client: "AsyncClient") -> "list[Host] | None":
     """The hosts that are alive; None if the caller cannot read them."""
-    from kvfleet.registry.rows import hosts_of
+    from kvfleet.registry.rows import hosts_table
     from kvstore.client.tables import NotARow
     from kvstore.errors import Forbidden
 
     try:
-        return [entry.row async for entry in hosts_of(client).scan()]
+        return [entry.row async for entry in hosts_table(client).scan()]
     except (Forbidden, NotARow):
         return None
 
@@ -110,24 +110,24 @@ def _shown(ms: int) -> str:
 @global_options
 def list_() -> None:
     """Print every schedule: when it is due next, when it was last, where that ran, and how it ended."""
-    from kvfleet.events.schedules import due_after, runs_of, schedules_of, why_not_run
+    from kvfleet.events.schedules import last_runs_table, next_due_ms, no_runner_reason, schedules_table
     from kvfleet.registry.checks import wall_ms
 
     async def run(client: "AsyncClient") -> list[dict[str, Any]]:
-        runs = {entry.key: entry.row async for entry in runs_of(client).scan()}
+        runs = {entry.key: entry.row async for entry in last_runs_table(client).scan()}
         found, hosts = [], await _hosts(client)
-        async for entry in schedules_of(client).scan():
+        async for entry in schedules_table(client).scan():
             last = runs.get(entry.key)
             found.append(
                 {
                     "name": entry.key,
                     "cron": entry.row.cron,
-                    "next": _shown(due_after(entry.row, wall_ms())),
+                    "next": _shown(next_due_ms(entry.row, wall_ms())),
                     "last": None if last is None else _shown(last.due_ms),
                     "host": None if last is None else last.host or None,
                     "state": None if last is None else str(last.state),
                     "reason": None if last is None else last.reason or None,
-                    "problem": None if hosts is None else why_not_run(entry.key, entry.row, hosts) or None,
+                    "problem": None if hosts is None else no_runner_reason(entry.key, entry.row, hosts) or None,
                 }
             )
         return found
@@ -148,13 +148,13 @@ def list_() -> None:
 @global_options
 def remove(name: str) -> int:
     """Remove the schedule NAME. A command of it that runs goes on. Exit code 1 if there is none."""
-    from kvfleet.events.schedules import runs_of, schedules_of
+    from kvfleet.events.schedules import last_runs_table, schedules_table
 
     async def run(client: "AsyncClient") -> bool:
-        if await schedules_of(client).get(name) is None:
+        if await schedules_table(client).get(name) is None:
             return False
-        await schedules_of(client).delete(name)
-        await runs_of(client).delete(name)
+        await schedules_table(client).delete(name)
+        await last_runs_table(client).delete(name)
         return True
 
     if not run_with_client(run):

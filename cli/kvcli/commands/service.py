@@ -60,9 +60,9 @@ def show(name: str) -> int:
     """
     result = _with_agent(lambda agent: agent.service(name))
     if settings().output is Mode.JSON:
-        from kvfleet.registry.rows import whole
+        from kvfleet.registry.rows import row_to_dict
 
-        output.write_json([whole(each) for each in result])
+        output.write_json([row_to_dict(each) for each in result])
     elif result:
         output.write_rows(_COLUMNS, [_row(each) for each in result], settings().output)
     else:
@@ -172,6 +172,6 @@ def _edit(
 
 
 def _print_result(instance: "ServiceInstance", done: str) -> None:
-    from kvfleet.registry.rows import whole
+    from kvfleet.registry.rows import row_to_dict
 
-    output.write_answer(whole(instance), f"{visible(instance.id)} is {done}", settings().output)
+    output.write_answer(row_to_dict(instance), f"{visible(instance.id)} is {done}", settings().output)

@@ -9,8 +9,8 @@ import msgspec
 from kvcli import output
 from kvfleet.build import lock_files
 from kvfleet.deploy import projects, service_files
-from kvfleet.deploy.deployments import Deployments, service_of
-from kvfleet.deploy.releases import SHARED_FIELDS, ServiceSpec, checked_spec
+from kvfleet.deploy.deployments import Deployments, default_service_name
+from kvfleet.deploy.releases import SHARED_FIELDS, ServiceSpec, validate_spec
 from kvfleet.deploy.service_files import BUILD_OPTIONS, SOURCE
 from kvstore.errors import NotFound
 
@@ -32,7 +32,7 @@ class Request(NamedTuple):
         tables = {
             name: _overridden(table, self.options if name == self.name else shared) for name, table in tables.items()
         }
-        specs = {name: checked_spec(name, service_files.spec_of(name, table)) for name, table in tables.items()}
+        specs = {name: validate_spec(name, service_files.parse_spec(name, table)) for name, table in tables.items()}
         for key in (SOURCE, *BUILD_OPTIONS):
             if any(table.get(key) != tables[self.name].get(key) for table in tables.values()):
                 raise click.UsageError(f"{key!r} is the same for all services of an application: set it in [app]")
@@ -61,7 +61,7 @@ class Request(NamedTuple):
                 raise click.UsageError(f"'package' and {SOURCE!r} both say where the code comes from: keep one")
             code = await projects.build(source, spec.python, **build_options)
             if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
-                names = ", ".join(lock_files.NAMES)
+                names = ", ".join(lock_files.LOCK_FILE_NAMES)
                 output.warn(f"the project has none of {names}; it gets today's versions of its packages")
             return code
         if any(build_options.values()):
@@ -100,8 +100,8 @@ def parse(what: str | None, path: str | None, name: str | None, options: dict[st
 
 def _implied_name(options: dict[str, Any]) -> str:
     if SOURCE in options:
-        return projects.name_of(options[SOURCE])
-    return service_of(options["package"]) if "package" in options else ""
+        return projects.source_name(options[SOURCE])
+    return default_service_name(options["package"]) if "package" in options else ""
 
 
 def _overridden(table: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:

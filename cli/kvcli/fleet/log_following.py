@@ -14,7 +14,7 @@ from kvcli.options import settings
 from kvfleet.client import AgentClient, NoAgent
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.log_streams import follow_logs
-from kvfleet.process.logs import Reader
+from kvfleet.process.logs import LogReader
 from kvfleet.registry.checks import wall_ms
 from kvstore.errors import KvError, LocalError, NotFound
 
@@ -73,7 +73,7 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
 
 async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, printer: Printer) -> None:
     """Instances that start meanwhile are followed from their first line."""
-    readers: dict[str, tuple[str, Reader]] = {}
+    readers: dict[str, tuple[str, LogReader]] = {}
     tasks: list[dict[str, Any]] = []
     first = True
     while True:
@@ -84,7 +84,7 @@ async def _follow_files(agent: AgentClient, names: Collection[str], lines: int, 
                     service = next(each["service"] for each in tasks if each["id"] == task_id)
                     for instance in (await agent.service(service))[:1]:
                         printer.hide_check(service, instance.check.http)
-                    readers[task_id] = service, Reader(home, from_start=not first)
+                    readers[task_id] = service, LogReader(home, from_start=not first)
                     printer.print(service, task_id, readers[task_id][1].last(lines) if first else [], 0)
         first = False
         for _ in range(_POLLS_BETWEEN_SCANS):
@@ -99,7 +99,7 @@ async def _follow_others(service: str, names: Collection[str], lines: int, here:
         async with settings().client(credentials=settings().credentials) as client:
             check = (await Deployments(client).spec(service)).wanted_check
             printer.hide_check(service, "" if check is None else check.http)
-            async for host, batch, gap in follow_logs(client, service, lines, but=here):
+            async for host, batch, gap in follow_logs(client, service, lines, exclude_host=here):
                 if gap or batch.dropped:
                     output.message(f"{batch.dropped or 'some'} lines of {host} are left out; read them on that host")
                 for task_id, each in batch.lines.items():

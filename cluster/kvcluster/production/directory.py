@@ -6,7 +6,7 @@
     NAME.pyz        the bundle of each member
     prometheus/     a configuration with the scrape job, the alert rules, and its certificate
 
-Everything but the first two is generated from them, and is written again after each change.
+The profile, the bundles and prometheus/ are generated from the plan and the CA after each change.
 """
 
 import json
@@ -49,7 +49,7 @@ scrape_configs:
 
 
 class Directory:
-    """The directory at `path`. Change `plan`, then call `write`."""
+    """The operator's directory at `path`. To change it, change `plan` and then call `write`."""
 
     def __init__(self, path: Path, plan: Plan) -> None:
         self.path, self.plan = path, plan
@@ -60,9 +60,9 @@ class Directory:
 
     @classmethod
     def create(cls, path: Path, plan: Plan) -> "Directory":
-        """A directory with a new CA. Raises PlanError, CertError, OSError."""
+        """Create a directory with a new CA. Raises PlanError, CertError, OSError."""
         if (path / PLAN_FILE).exists():
-            raise PlanError(f"{path} belongs to a cluster already; give another --dir")
+            raise PlanError(f"{path} already belongs to a cluster; give another --dir")
         if path.exists() and any(path.iterdir()):
             raise PlanError(f"{path} is not empty; remove it, or give another --dir")
         directory = cls(path, plan)
@@ -72,12 +72,12 @@ class Directory:
 
     @classmethod
     def open(cls, path: Path) -> "Directory":
-        """Raises PlanError."""
+        """Load an existing directory. Raises PlanError."""
         file = path / PLAN_FILE
         try:
             document = msgspec.json.decode(file.read_bytes(), type=dict)
             if document.get("format") != FORMAT:
-                raise PlanError(f"{file} is of a newer version of kvstore")
+                raise PlanError(f"{file} was written by a newer version of kvstore")
             return cls(path, msgspec.convert(document, Plan))
         except FileNotFoundError:
             raise PlanError(f"{file} does not exist; give the directory of 'kv cluster init' with --dir") from None
@@ -85,7 +85,7 @@ class Directory:
             raise PlanError(f"{file} is damaged: {error}") from None
 
     def bundle(self, name: str) -> Path:
-        """The bundle of a member."""
+        """The path of a member's bundle."""
         return self.path / f"{name}{bundle.SUFFIX}"
 
     def client(self, timeout_s: float) -> AsyncClient:

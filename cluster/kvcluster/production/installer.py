@@ -43,7 +43,7 @@ SECRETS: Final = {
     "tls_cert": "node.pem",
     "cluster_token_file": "cluster-token",
 }
-"""The file for each of these settings."""
+"""The name of the bundle's file for each of these node settings."""
 
 _USER: Final = "kvstore"
 _DATA_ID_FILE: Final = "bundle-data-id"
@@ -51,16 +51,18 @@ _READY_S_MAX: Final = 60.0
 # How long a new member looks for the other first members, which may not be installed yet.
 _FIRST_ELECTION_S: Final = 3.0
 # Parts of the reasons that /readyz gives meanwhile: for an empty member, and for a restored one.
-_FIRST_ELECTION: Final = "first election"
-_NO_QUORUM: Final = "no quorum"
+_FIRST_ELECTION_REASON: Final = "first election"
+_NO_QUORUM_REASON: Final = "no quorum"
 _POLL_S: Final = 0.2
-_WILDCARDS: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+_WILDCARD_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 # The unit hides these from the node.
-_HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
+_PATHS_HIDDEN_BY_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")
 
 
 class InstallError(Exception):
-    """The message has the cause and a remedy. `exit_code` is as for `kv`: 4 if refused or not ready, 2 for usage."""
+    """The installation has failed; the message has the cause and a remedy. `exit_code` is as for `kv`: 4 if refused or
+    not ready, 2 for wrong usage.
+    """
 
     def __init__(self, message: str, exit_code: int = 4) -> None:
         super().__init__(message)
@@ -68,7 +70,9 @@ class InstallError(Exception):
 
 
 class Manifest(NamedTuple):
-    """What a bundle is for. `origin` and `data_id`: see `plan.Member`. `wheel` is a file in the bundle."""
+    """Describes the node that a bundle installs. `origin` and `data_id`: see `plan.Member`. `wheel` is a file in the
+    bundle.
+    """
 
     name: str
     origin: str
@@ -80,7 +84,7 @@ class Manifest(NamedTuple):
 
 
 class Options(NamedTuple):
-    """The flags of `main`, and `kv`: the command of an installed kvstore, to be used instead of the bundle's."""
+    """The installer's options. `kv`: the command of an installed kvstore, to be used instead of the bundle's."""
 
     dry_run: bool = False
     replace_data: bool = False
@@ -89,7 +93,7 @@ class Options(NamedTuple):
 
 
 def main(bundle: str, arguments: Sequence[str]) -> int:
-    """`python3 NAME.pyz`. Returns the exit code."""
+    """The entry point of `python3 NAME.pyz`. Returns the exit code."""
     parser = argparse.ArgumentParser(description="Install a kvstore node on this host and start it. Can be repeated.")
     parser.add_argument("--dry-run", action="store_true", help="only print what would be done")
     parser.add_argument("--replace-data", action="store_true", help="move the data of an earlier member aside")
@@ -122,7 +126,10 @@ def _read_manifest(archive: zipfile.ZipFile) -> Manifest:
     try:
         document = json.loads(archive.read(MANIFEST))
         if document["format"] != FORMAT:
-            raise InstallError(f"this bundle is of another version of kvstore; run it: python3 {archive.filename}", 7)
+            raise InstallError(
+                f"this bundle is from another version of kvstore; run it: python3 {archive.filename}",
+                7,
+            )
         manifest = Manifest(**document)
         if any(name != Path(name).name or name.startswith(".") for name in (manifest.name, manifest.wheel)):
             raise ValueError("a name is a path")
@@ -151,7 +158,7 @@ class _Installation:
         self._owner = (-1, -1)
 
     def run(self) -> None:
-        self._check()
+        self._preflight_check()
         if not self._options.kv:
             self._install_software()
         if self._on_host:
@@ -159,7 +166,7 @@ class _Installation:
         self._create_folders()
         if self._has_other_data():
             self._move_data_aside()
-        settings, unit, drop_in = self._settings(), self._archive.read(UNIT), self._drop_in()
+        settings, unit, drop_in = self._render_settings(), self._archive.read(UNIT), self._render_drop_in()
         for file in SECRETS.values():
             self._write(self._etc / file, self._archive.read(file), 0o640, self._owner[1])
         self._write(self._config, settings, 0o640, self._owner[1])
@@ -174,19 +181,19 @@ class _Installation:
             self._report("start the node, or restart it, with this command; systemd is not used:")
             self._report(shlex.join(["runuser", "-u", _USER, "--", *command] if self._on_host else command))
 
-    def _step(self, description: str) -> bool:
-        """Report a step; whether it is to be carried out."""
+    def _announce_step(self, description: str) -> bool:
+        """Print a step. Return True if it should be carried out, False in a dry run."""
         self._report(f"would {description}" if self._options.dry_run else description)
         return not self._options.dry_run
 
-    def _check(self) -> None:
-        """Everything that can be refused before the first change."""
+    def _preflight_check(self) -> None:
+        """Raise InstallError for every problem that can be detected before the first change."""
         name = self._manifest.name
         if self._on_host and os.geteuid() != 0:
             raise InstallError("only root can install a node, or see what is installed: use sudo", 2)
         program = Path(self._options.kv[0] if self._options.kv else sys.executable)
         paths = (program.resolve(), *([program] if self._options.kv else []))
-        if self._systemd and any(path.is_relative_to(hidden) for path in paths for hidden in _HIDDEN):
+        if self._systemd and any(path.is_relative_to(hidden) for path in paths for hidden in _PATHS_HIDDEN_BY_UNIT):
             raise InstallError(f"the service cannot see {program}; use the system's Python, or one below /opt", 2)
         if self._has_other_data() and not self._options.replace_data:
             raise InstallError(
@@ -207,7 +214,9 @@ class _Installation:
         stamp, python = self._software / "bundle-wheel", str(self._software / "bin/python")
         extras = f"[{','.join(self._manifest.extras)}]"
         wanted = f"{self._wheel_digest}{extras} {sys.version_info.major}.{sys.version_info.minor}".encode()
-        if _content(stamp) == wanted or not self._step(f"install {self._manifest.wheel} in {self._software}"):
+        if _read_if_exists(stamp) == wanted or not self._announce_step(
+            f"install {self._manifest.wheel} in {self._software}"
+        ):
             return
         stamp.unlink(missing_ok=True)
         _run([sys.executable, "-m", "venv", str(self._software)], "On Debian and Ubuntu: apt install python3-venv")
@@ -223,7 +232,7 @@ class _Installation:
 
     def _create_user(self) -> None:
         if not _has_user(_USER):
-            if not self._step(f"create the user {_USER}"):
+            if not self._announce_step(f"create the user {_USER}"):
                 return
             useradd = shutil.which("useradd", path=f"/usr/sbin:/sbin:{os.defpath}") or "useradd"
             home = ["--home-dir", str(self._data.parent), "--shell", "/usr/sbin/nologin"]
@@ -232,13 +241,13 @@ class _Installation:
         self._owner = (user.pw_uid, user.pw_gid)
 
     def _create_folders(self) -> None:
-        self._folder(self._etc, 0o750, (-1, self._owner[1]))
-        self._folder(self._units / f"{self._service}.service.d", 0o755, (-1, -1))
-        self._folder(self._backups, 0o700, self._owner)
+        self._create_folder(self._etc, 0o750, (-1, self._owner[1]))
+        self._create_folder(self._units / f"{self._service}.service.d", 0o755, (-1, -1))
+        self._create_folder(self._backups, 0o700, self._owner)
 
-    def _folder(self, path: Path, mode: int, owner: tuple[int, int]) -> None:
-        """An existing folder keeps its owner: it may be a mount point that others use."""
-        if path.is_dir() or not self._step(f"create {path}"):
+    def _create_folder(self, path: Path, mode: int, owner: tuple[int, int]) -> None:
+        """Create a folder unless it exists. An existing one keeps its owner: it may be a shared mount point."""
+        if path.is_dir() or not self._announce_step(f"create {path}"):
             return
         for parent in reversed(path.parents):
             if not parent.is_dir():
@@ -250,10 +259,10 @@ class _Installation:
         os.rename(temporary, path)
 
     def _write(self, path: Path, content: bytes, mode: int, group: int = -1) -> None:
-        if _content(path) != content and self._step(f"write {path}"):
-            _replace(path, content, mode, group)
+        if _read_if_exists(path) != content and self._announce_step(f"write {path}"):
+            _write_atomically(path, content, mode, group)
 
-    def _settings(self) -> bytes:
+    def _render_settings(self) -> bytes:
         paths = {"data_dir": self._data, "backup_dir": self._backups}
         paths |= {setting: self._etc / file for setting, file in SECRETS.items()}
         settings = self._manifest.settings | {setting: str(path) for setting, path in paths.items()}
@@ -261,15 +270,15 @@ class _Installation:
         lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items()]
         return "".join(["# Installed from a bundle. Change it with: kv cluster set\n[serve]\n", *lines]).encode()
 
-    def _drop_in(self) -> bytes:
-        command = " ".join(map(_unit_word, [*self._kv, "serve", "--config", str(self._config)]))
-        writable = _unit_word(f"-{self._backups}")
+    def _render_drop_in(self) -> bytes:
+        command = " ".join(map(_quote_for_unit, [*self._kv, "serve", "--config", str(self._config)]))
+        writable = _quote_for_unit(f"-{self._backups}")
         return f"[Service]\nEnvironmentFile=\nExecStart=\nExecStart={command}\nReadWritePaths={writable}\n".encode()
 
     # -- data
 
     def _has_own_data(self) -> bool:
-        return _content(self._data / _DATA_ID_FILE) == self._manifest.data_id.encode()
+        return _read_if_exists(self._data / _DATA_ID_FILE) == self._manifest.data_id.encode()
 
     def _has_other_data(self) -> bool:
         in_use = any((self._data / file).exists() for file in ("identity.json", _DATA_ID_FILE))
@@ -287,15 +296,15 @@ class _Installation:
 
     def _move_data_aside(self) -> None:
         aside = self._data.with_name(f"{self._data.name}.replaced-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
-        if self._systemd and (self._units / UNIT).exists() and self._step(f"stop {self._service}"):
+        if self._systemd and (self._units / UNIT).exists() and self._announce_step(f"stop {self._service}"):
             # Disabled, so that a reboot before the end does not start it in an empty directory.
             _run(["systemctl", "disable", "--quiet", "--now", self._service])
-        if self._step(f"move {self._data} to {aside}"):
+        if self._announce_step(f"move {self._data} to {aside}"):
             self._data.rename(aside)
 
     def _create_data(self) -> None:
-        self._folder(self._data, 0o700, self._owner)
-        if self._manifest.origin == "restore" and self._step(f"restore the bundle's backup into {self._data}"):
+        self._create_folder(self._data, 0o700, self._owner)
+        if self._manifest.origin == "restore" and self._announce_step(f"restore the bundle's backup into {self._data}"):
             # Not in /tmp, which may be in memory.
             with tempfile.TemporaryDirectory(dir=self._data.parent, prefix=".restore.") as directory:
                 backup = self._archive.extract(BACKUP, directory)
@@ -303,18 +312,20 @@ class _Installation:
                     os.chown(path, *self._owner)
                 _run([*self._kv, "snapshot", "restore", backup, "--config", str(self._config)], owner=self._owner)
         if not self._options.dry_run:
-            _replace(self._data / _DATA_ID_FILE, self._manifest.data_id.encode(), 0o644)
+            _write_atomically(self._data / _DATA_ID_FILE, self._manifest.data_id.encode(), 0o644)
 
     # -- the service
 
     def _start(self, digest: str) -> None:
-        """`digest`: of everything whose change takes a restart. The node reloads certificates by itself."""
+        """Start the service, or restart it if `digest` has changed. The digest covers everything whose change needs a
+        restart; the node reloads certificates by itself.
+        """
         stamp = self._etc / "started-with"
         running = _succeeds("systemctl", "is-active", self._service)
-        if running and _content(stamp) == digest.encode():
+        if running and _read_if_exists(stamp) == digest.encode():
             if not self._options.dry_run:
                 _run(["systemctl", "reload", self._service])
-        elif self._step(f"{'restart' if running else 'start'} {self._service}"):
+        elif self._announce_step(f"{'restart' if running else 'start'} {self._service}"):
             _run(["systemctl", "daemon-reload"])
             _run(["systemctl", "enable", "--quiet", self._service])
             _run(["systemctl", "restart", self._service], f"See: journalctl -u {self._service}")
@@ -324,13 +335,13 @@ class _Installation:
 
     def _wait_until_ready(self) -> None:
         name, deadline = self._manifest.name, time.monotonic() + _READY_S_MAX
-        waiting = _NO_QUORUM if BACKUP in self._archive.namelist() else _FIRST_ELECTION
+        waiting = _NO_QUORUM_REASON if BACKUP in self._archive.namelist() else _FIRST_ELECTION_REASON
         waiting_since = None
-        while (reason := self._not_ready()) is not None:
+        while (reason := self._readiness_error()) is not None:
             if not _succeeds("systemctl", "is-active", self._service):
                 command = ["journalctl", "--unit", self._service, "--lines", "10", "--output", "cat", "--no-pager"]
                 log = subprocess.run(command, capture_output=True, text=True, errors="replace").stdout
-                raise InstallError(f"{self._service} has ended. From journalctl -u {self._service}:\n{log}")
+                raise InstallError(f"{self._service} has exited. From journalctl -u {self._service}:\n{log}")
             if waiting in reason:
                 waiting_since = waiting_since or time.monotonic()
                 if time.monotonic() > waiting_since + _FIRST_ELECTION_S:
@@ -343,10 +354,10 @@ class _Installation:
             time.sleep(_POLL_S)
         self._report(f"{name} is ready")
 
-    def _not_ready(self) -> str | None:
-        """The reason that /readyz gives, or None."""
+    def _readiness_error(self) -> str | None:
+        """The reason that /readyz gives for not being ready; None if the node is ready."""
         host, _, port = self._manifest.settings["listen"].rpartition(":")
-        host = _WILDCARDS.get(host.strip("[]"), host.strip("[]"))
+        host = _WILDCARD_TO_LOOPBACK.get(host.strip("[]"), host.strip("[]"))
         context = ssl.create_default_context(cafile=self._etc / SECRETS["tls_ca"])
         context.load_cert_chain(self._etc / SECRETS["tls_cert"], self._etc / SECRETS["tls_key"])
         try:
@@ -360,15 +371,15 @@ class _Installation:
             return f"port {port}: {error}"
 
 
-def _content(path: Path) -> bytes | None:
+def _read_if_exists(path: Path) -> bytes | None:
     try:
         return path.read_bytes()
     except FileNotFoundError:
         return None
 
 
-def _replace(path: Path, content: bytes, mode: int, group: int = -1) -> None:
-    """Atomically, as `kvstore.util.atomic_file`, which is not installed yet."""
+def _write_atomically(path: Path, content: bytes, mode: int, group: int = -1) -> None:
+    """Replace a file atomically. `kvstore.util.atomic_file` does the same, but is not installed yet."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -390,8 +401,8 @@ def _has_user(name: str) -> bool:
     return True
 
 
-def _unit_word(word: str) -> str:
-    """Quoted for a systemd unit."""
+def _quote_for_unit(word: str) -> str:
+    """Quote one word of a command line for a systemd unit."""
     return json.dumps(word, ensure_ascii=False).replace("%", "%%")
 
 
@@ -403,9 +414,9 @@ def _run(command: Sequence[str], advice: str = "", owner: tuple[int, int] = (-1,
     """Run `command` as the user and group `owner`, if given. The operator's KV_ variables do not apply to the node."""
     user: dict[str, Any] = {} if owner[0] < 0 else {"user": owner[0], "group": owner[1], "extra_groups": []}
     env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
-    done = subprocess.run(
+    result = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=env, cwd="/", umask=0o022, **user
     )
-    if done.returncode:
-        lines = [f"{shlex.join(command)} failed:", (done.stdout + done.stderr).strip(), advice]
+    if result.returncode:
+        lines = [f"{shlex.join(command)} failed:", (result.stdout + result.stderr).strip(), advice]
         raise InstallError("\n".join(filter(None, lines)))

@@ -1,4 +1,4 @@
-"""Changes of members, both in the running cluster and in the operator's directory.
+"""Adds, removes and replaces members, both in the running cluster and in the operator's directory.
 
 The cluster changes first, and each step is skipped if it is done already, so an interrupted change can be repeated.
 """
@@ -13,9 +13,9 @@ from kvstore.config import Address
 from kvstore.errors import MembershipRefused
 
 
-async def add(directory: Directory, client: AsyncClient, written: str) -> str:
+async def add(directory: Directory, client: AsyncClient, member_spec: str) -> str:
     """Add the member HOST or NAME=HOST as a learner, and return its name. Raises PlanError, KvError, LocalError."""
-    name = directory.plan.add(written, "join")
+    name = directory.plan.add(member_spec, "join")
     directory.plan.check()
     await _add_to_cluster(directory, client, name)
     directory.write()
@@ -32,12 +32,12 @@ async def remove(directory: Directory, client: AsyncClient, name: str, *, force:
     return lost
 
 
-async def replace(directory: Directory, client: AsyncClient, old: str, written: str | None) -> str:
+async def replace(directory: Directory, client: AsyncClient, old: str, member_spec: str | None) -> str:
     """Replace the dead member `old` by HOST or NAME=HOST, or by a new one on the same host. Returns the new name."""
     plan = directory.plan
     former, address = plan.member(old), plan.address(old, "http")
     del plan.members[old]
-    name = plan.add(written or f"{old}={former.host}", "join")
+    name = plan.add(member_spec or f"{old}={former.host}", "join")
     if plan.members[name].host == former.host:  # on another host, its addresses and paths may not exist
         plan.members[name].settings = former.settings
     plan.check()

@@ -1,4 +1,6 @@
-"""The plan of a cluster on separate hosts: its members, ports and settings, and each node's settings that follow."""
+"""The plan of a cluster on separate hosts: its members, ports and settings. Each node's settings are derived
+from it.
+"""
 
 import difflib
 import ipaddress
@@ -19,9 +21,9 @@ METRICS_USER: Final = "prometheus"
 
 Origin = Literal["first", "join", "restore"]
 
-_LISTEN: Final = {"http": "listen", "peer": "listen_peer", "redis": "listen_redis", "etcd": "listen_etcd"}
+_LISTEN_SETTINGS: Final = {"http": "listen", "peer": "listen_peer", "redis": "listen_redis", "etcd": "listen_etcd"}
 # The plan or the installer decides these.
-_FIXED: Final = (
+_RESERVED_SETTINGS: Final = (
     *("name", "data_dir", "peers", "join", "join_token_file", "advertise", "advertise_peer", "initial_users"),
     *("cluster_token", "cluster_token_file", "tls_cert", "tls_key", "tls_ca", "auth_required"),
 )
@@ -39,8 +41,9 @@ def _random_id() -> str:
 
 
 class Member(msgspec.Struct, forbid_unknown_fields=True):
-    """`origin`: where its data directory comes from. `data_id` identifies that directory, so that the installer can
-    tell it from an earlier one of the same name. `settings` override those of the plan.
+    """A member of the plan. `origin`: whether it founds the cluster, joins it, or is restored from a backup. `data_id`
+    identifies its data directory, so that the installer can tell it from an earlier one of the same name. `settings`
+    override those of the plan.
     """
 
     host: str
@@ -50,7 +53,9 @@ class Member(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Plan(msgspec.Struct, forbid_unknown_fields=True):
-    """`ports`: by protocol, the same on every host. `settings`: the operator's own, for all members."""
+    """The desired configuration of a cluster. `ports`: by protocol, the same on every host. `settings`: the operator's
+    settings for all members.
+    """
 
     ports: dict[str, int]
     members: dict[str, Member] = {}
@@ -66,9 +71,9 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         """The URLs of the HTTP API."""
         return [f"https://{self.address(name, 'http')}" for name in self.members if name != without]
 
-    def add(self, written: str, origin: Origin) -> str:
+    def add(self, member_spec: str, origin: Origin) -> str:
         """Add the member HOST or NAME=HOST, and return its name. Raises PlanError."""
-        name, host = self._parse_member(written)
+        name, host = self._parse_member(member_spec)
         if name in self.members:
             raise PlanError(f"there is a member {name} already; give another name as NAME={host}")
         if any(member.host == host for member in self.members.values()):
@@ -78,16 +83,16 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         self.members[name] = Member(host, origin)
         return name
 
-    def _parse_member(self, written: str) -> tuple[str, str]:
+    def _parse_member(self, member_spec: str) -> tuple[str, str]:
         """Name and host of HOST or NAME=HOST. The default name is the first label of a host name, and n1, n2, ... for
         an IP address. Raises PlanError.
         """
-        name, _, host = written.lower().rpartition("=")
+        name, _, host = member_spec.lower().rpartition("=")
         host = host.strip("[]")
         try:
             address = parse_address(str(Address(host, 1)))
         except ValueError:
-            raise PlanError(f"{written!r} is not HOST or NAME=HOST; ports are set by --port") from None
+            raise PlanError(f"{member_spec!r} is not HOST or NAME=HOST; ports are set by --port") from None
         if address.is_wildcard:
             raise PlanError(f"{host} is not an address that other machines can connect to")
         try:
@@ -102,7 +107,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return next(name for number in range(1, limits.MEMBERS_MAX + 2) if (name := f"n{number}") not in self.members)
 
     def member(self, name: str) -> Member:
-        """Raises PlanError for an unknown name."""
+        """The member called `name`. Raises PlanError if there is none."""
         if name not in self.members:
             raise PlanError(f"there is no member {name}; the members are {', '.join(self.members)}")
         return self.members[name]
@@ -116,9 +121,9 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
             if not equals:
                 raise PlanError(f"{assignment!r} is not SETTING=VALUE or MEMBER:SETTING=VALUE")
             if name not in known:
-                near = difflib.get_close_matches(name, known, n=1)
-                raise PlanError(f"no such setting: {name}" + (f". Did you mean {near[0]}?" if near else ""))
-            if name in _FIXED:
+                similar = difflib.get_close_matches(name, known, n=1)
+                raise PlanError(f"no such setting: {name}" + (f". Did you mean {similar[0]}?" if similar else ""))
+            if name in _RESERVED_SETTINGS:
                 raise PlanError(f"{name} cannot be set: kv cluster and the installer decide it")
             if value and known[name].kind in _PATH_KINDS and not value.startswith("/"):
                 raise PlanError(f"{name}: {value!r} is not an absolute path on the hosts")
@@ -129,19 +134,21 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
                 settings.pop(name, None)
 
     def start_from_backup(self, hosts: Sequence[str]) -> None:
-        """Make this the plan of a new cluster whose members, `hosts` or the present ones, all restore one backup."""
+        """Turn this into the plan of a new cluster whose members all restore the same backup. They run on `hosts`, or
+        on the current hosts if that is empty.
+        """
         former, self.members, self.token = self.members, {}, _random_id()
-        for written in hosts or [f"{name}={member.host}" for name, member in former.items()]:
-            name = self.add(written, "restore")
+        for member_spec in hosts or [f"{name}={member.host}" for name, member in former.items()]:
+            name = self.add(member_spec, "restore")
             if name in former and former[name].host == self.members[name].host:
                 self.members[name].settings = former[name].settings
 
     def node_settings(self, name: str) -> dict[str, Any]:
-        """The [serve] table of a member, without the paths that the installer adds."""
+        """The [serve] table of a member's configuration file, without the paths that the installer adds."""
         member = self.members[name]
         settings: dict[str, Any] = {"name": name}
         for protocol, port in self.ports.items():
-            settings[_LISTEN[protocol]] = str(Address(_listen_host(member.host), port))
+            settings[_LISTEN_SETTINGS[protocol]] = str(Address(_listen_host(member.host), port))
         settings["advertise"] = str(self.address(name, "http"))
         settings["peers"] = [f"{each}={self.address(each, 'peer')}" for each in self.members]
         if member.origin == "join":
@@ -157,7 +164,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
                 config = load(self.node_settings(name) | files)
             except ConfigError as error:
                 raise PlanError(f"{name}: {error}") from None
-            for protocol, setting in _LISTEN.items():
+            for protocol, setting in _LISTEN_SETTINGS.items():
                 address = getattr(config, setting)
                 if address is not None and protocol in self.ports and address.port != self.ports[protocol]:
                     raise PlanError(f"{name}: {setting} must have the port {self.ports[protocol]}, as on all members")
@@ -185,7 +192,9 @@ def _ip_version(host: str) -> int | None:
 
 
 def _listen_host(host: str) -> str:
-    """Every interface: on its own machine a name may lead to loopback, and an address may belong to a NAT."""
+    """The wildcard address to listen on, unless `host` is loopback. Binding `host` itself could fail: a name may
+    resolve to loopback on its own machine, and an address may belong to a NAT.
+    """
     if Address(host, 0).is_loopback:
         return host
     return "::" if _ip_version(host) == 6 else "0.0.0.0"

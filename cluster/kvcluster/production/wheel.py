@@ -14,22 +14,22 @@ from kvcluster.production.plan import PlanError
 
 PACKAGES: Final = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 
-_PACKAGE: Final = Path(__file__).parents[1]
-DEPLOY: Final = _PACKAGE / "deploy" if (_PACKAGE / "deploy").is_dir() else _PACKAGE.parent / "deploy"
+_PACKAGE_DIR: Final = Path(__file__).parents[1]
+DEPLOY: Final = _PACKAGE_DIR / "deploy" if (_PACKAGE_DIR / "deploy").is_dir() else _PACKAGE_DIR.parent / "deploy"
 """Units, alert rules and manifests: inside the package if it was installed from a wheel, else in cluster/deploy."""
 
-_WHEEL: Final = b"Wheel-Version: 1.0\nGenerator: kvstore\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+_WHEEL_METADATA: Final = b"Wheel-Version: 1.0\nGenerator: kvstore\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 
 
 class Wheel(NamedTuple):
-    """A file name and its content."""
+    """A wheel's file name and content."""
 
     name: str
     content: bytes
 
 
 def pack() -> Wheel:
-    """The same installation always gives the same bytes. Raises PlanError."""
+    """Pack the installed kvstore into a wheel. The same installation always gives the same bytes. Raises PlanError."""
     try:
         distribution = importlib.metadata.distribution("kvstore")
     except importlib.metadata.PackageNotFoundError:
@@ -39,7 +39,7 @@ def pack() -> Wheel:
     for name in ("METADATA", "entry_points.txt", "licenses/LICENSE"):
         if (text := distribution.read_text(name)) is not None:
             files[f"{stem}.dist-info/{name}"] = text.encode()
-    files[f"{stem}.dist-info/WHEEL"] = _WHEEL
+    files[f"{stem}.dist-info/WHEEL"] = _WHEEL_METADATA
     record = f"{stem}.dist-info/RECORD"
     lines = [f"{name},sha256={_digest(content)},{len(content)}\n" for name, content in files.items()]
     files[record] = "".join([*lines, f"{record},,\n"]).encode()

@@ -14,7 +14,7 @@ from kvfleet.deploy.remote_run import JOBS
 from kvfleet.events import schedules, webhooks
 from kvfleet.registry.events import DEPLOYMENTS, SCHEDULES, ensure_bounded
 from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
-from kvfleet.registry.rows import HOSTS, INSTANCES, checked_host, checked_service
+from kvfleet.registry.rows import HOSTS, INSTANCES, validate_host_name, validate_service_name
 from kvstore.client import AsyncClient
 
 Permissions = dict[str, tuple[str, ...]]
@@ -28,7 +28,7 @@ _PUBLISH: Final = ("read", "write")
 
 def agent_user(host: str) -> str:
     """The name of the user of a host's agent. Raises BadRequest."""
-    return f"agent-{checked_host(host)}"
+    return f"agent-{validate_host_name(host)}"
 
 
 async def has_user(client: AsyncClient, name: str) -> bool:
@@ -54,7 +54,7 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
         }
     for stream in (SERVICE_EVENTS, DEPLOYMENTS, SCHEDULES):  # agents may not set their bounds
         await ensure_bounded(client, stream)
-    return await _set_up(client, agent_user(host), password, roles)
+    return await _ensure_user_and_roles(client, agent_user(host), password, roles)
 
 
 async def grant(client: AsyncClient, user: str, services: Sequence[str], password: str | None) -> list[str]:
@@ -62,16 +62,18 @@ async def grant(client: AsyncClient, user: str, services: Sequence[str], passwor
     Returns the user's new roles.
     """
     roles = {
-        f"deploys-{checked_service(name)}": _READ
+        f"deploys-{validate_service_name(name)}": _READ
         | {f"{table}{name}": _WRITE for table in (SERVICES, KEYS, LOGS)}
         | {f"{table}{name}/": _WRITE for table in (RELEASES, CONFIGURATIONS, BUNDLES)}
         | {f"{JOBS}{name}/": _LEASE, DEPLOYMENTS: ("read",)}
         for name in services
     }
-    return await _set_up(client, user, password, roles)
+    return await _ensure_user_and_roles(client, user, password, roles)
 
 
-async def _set_up(client: AsyncClient, user: str, password: str | None, roles: dict[str, Permissions]) -> list[str]:
+async def _ensure_user_and_roles(
+    client: AsyncClient, user: str, password: str | None, roles: dict[str, Permissions]
+) -> list[str]:
     existing = {role["name"] for role in await client.roles()}
     for role, permissions in roles.items():
         if role not in existing:

@@ -33,10 +33,10 @@ from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler, Middleware
 
 from kvfleet import limits
-from kvfleet.agent.metrics import values
+from kvfleet.agent.metrics import metric_readers
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.registry import Placed, Service
-from kvfleet.registry.rows import Check, ServiceInstance, whole
+from kvfleet.registry.registry import RegisteredInstance, Service
+from kvfleet.registry.rows import Check, ServiceInstance, row_to_dict
 from kvstore.errors import (
     BadRequest,
     Forbidden,
@@ -72,7 +72,7 @@ class Registration(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Maintenance(msgspec.Struct, forbid_unknown_fields=True):
-    """Why an instance gets no requests."""
+    """The body of a request that puts an instance in maintenance."""
 
     reason: str
 
@@ -83,56 +83,58 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True):
     problem: str | None = None
 
 
-def guard(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
+def guard_middleware(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
     """Middleware that formats errors as the store does. It refuses requests from web pages, including after DNS
     rebinding, and writes from other hosts.
     """
-    known = {name.lower() for name in (*allowed_hosts, agent.name, agent.address, socket.gethostname(), "localhost")}
+    allowed_names = {
+        name.lower() for name in (*allowed_hosts, agent.name, agent.address, socket.gethostname(), "localhost")
+    }
 
     @web.middleware
     async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             if hdrs.ORIGIN in request.headers or request.headers.get("Sec-Fetch-Site", "none") != "none":
                 raise Forbidden("the request comes from a web page; the agent's API is for programs")
-            if not _is_allowed_host(request.host, known):
+            if not _is_allowed_host(request.host, allowed_names):
                 raise Forbidden(f"{request.host!r} is not a name of this host: add it to 'allowed_hosts' of the agent")
             if request.method != "GET" and not _is_loopback(request.remote):
-                raise Forbidden("only programs of this host may change what is registered on it")
+                raise Forbidden("only programs on this host may change its registrations")
             return await handler(request)
         except KvError as error:
-            return _problem(error, request)
+            return _problem_response(error, request)
         except web.HTTPRequestEntityTooLarge:
-            return _problem(TooLarge(f"a body has at most {limits.FLEET_BODY_BYTES_MAX:,} bytes"), request)
+            return _problem_response(TooLarge(f"a body has at most {limits.FLEET_BODY_BYTES_MAX:,} bytes"), request)
         except web.HTTPMethodNotAllowed as error:
             allowed = ", ".join(sorted(error.allowed_methods))
-            return _problem(MethodNotAllowed(f"{request.path} takes {allowed}"), request)
+            return _problem_response(MethodNotAllowed(f"{request.path} allows only {allowed}"), request)
         except web.HTTPNotFound:
-            return _problem(RouteNotFound(f"there is no {request.path}"), request)
+            return _problem_response(RouteNotFound(f"there is no {request.path}"), request)
         except (ConnectionError, web.HTTPException):
             raise
-        except Exception as fault:
-            log.exception("fault", path=request.path)
-            return _problem(InternalError(f"a fault of the agent: {type(fault).__name__}"), request)
+        except Exception as error:
+            log.exception("internal error", path=request.path)
+            return _problem_response(InternalError(f"internal error in the agent: {type(error).__name__}"), request)
 
     return guarded
 
 
-def _is_allowed_host(host: str, known: set[str]) -> bool:
+def _is_allowed_host(host: str, allowed_names: set[str]) -> bool:
     """Any IP address is allowed, a name only if it matches a known one."""
     name = host.lower() if host.endswith("]") or ":" not in host else host.lower().rpartition(":")[0]
     try:
         ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
     except ValueError:
-        return any(fnmatchcase(name.removesuffix("."), pattern) for pattern in known)
+        return any(fnmatchcase(name.removesuffix("."), pattern) for pattern in allowed_names)
     return True
 
 
-async def wait_until_informed(agent: Agent) -> None:
+async def wait_for_registry(agent: Agent) -> None:
     """Give an agent that has just started a moment to reach the store. Raises Unavailable if it never has: clients
     would treat an empty response as authoritative, and drop the instances that they know.
     """
     deadline = asyncio.get_running_loop().time() + limits.FLEET_FIRST_CONTACT_S
-    while not agent.informed:
+    while not agent.has_registry:
         if asyncio.get_running_loop().time() >= deadline:
             raise Unavailable(
                 f"the agent has not reached the store yet: {next(iter(agent.problems.values()), 'no reply')}"
@@ -140,14 +142,14 @@ async def wait_until_informed(agent: Agent) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-class Api:
+class AgentApi:
     """The HTTP API of an agent, as an aiohttp `application`."""
 
     def __init__(self, agent: Agent, allowed_hosts: Iterable[str] = ()) -> None:
         self._agent = agent
-        self._waiting = 0
+        self._blocking_requests = 0
         self.application = web.Application(
-            middlewares=[guard(agent, allowed_hosts)],
+            middlewares=[guard_middleware(agent, allowed_hosts)],
             client_max_size=limits.FLEET_BODY_BYTES_MAX,
             handler_args={"access_log": None},
         )
@@ -159,8 +161,8 @@ class Api:
     async def _get_services(self, request: web.Request) -> web.Response:
         registry = self._agent.registry
         if not self._agent.instances:
-            await wait_until_informed(self._agent)
-        await self._wait(request, "", registry.index)
+            await wait_for_registry(self._agent)
+        await self._block_on_index(request, "", registry.index)
         body = {
             name: {"instances": len(service.instances), "healthy": len(service.healthy)}
             for name in registry.names()
@@ -171,20 +173,20 @@ class Api:
     async def _get_service(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         if all(each.service_name != name for each in self._agent.instances):
-            await wait_until_informed(self._agent)
-        await self._wait(request, name, self._agent.registry.service(name).index)
+            await wait_for_registry(self._agent)
+        await self._block_on_index(request, name, self._agent.registry.service(name).index)
         service = self._agent.registry.service(name)
-        healthy = _truth(request, "healthy")
+        healthy = _bool_parameter(request, "healthy")
         instances = service.healthy if healthy else service.instances
         if (tag := request.query.get("tag")) is not None:
             instances = tuple(each for each in instances if tag in each.instance.tags)
         return self._respond(
-            {"service": name, "instances": [shape(each, service) for each in instances]}, service.index
+            {"service": name, "instances": [instance_to_json(each, service) for each in instances]}, service.index
         )
 
     async def _get_hosts(self, _request: web.Request) -> web.Response:
         registry = self._agent.registry
-        alive = {name: {"connected": True, **whole(host)} for name, host in registry.hosts.items()}
+        alive = {name: {"connected": True, **row_to_dict(host)} for name, host in registry.hosts.items()}
         silent = {name: {"connected": False} for name in registry.silent}
         return self._respond({"hosts": dict(sorted((alive | silent).items()))}, registry.index)
 
@@ -193,15 +195,18 @@ class Api:
         body = {
             "name": agent.name,
             "address": agent.address,
-            "problems": [*agent.problems.values(), *(part.problem for part in agent.parts if part.problem)],
+            "problems": [
+                *agent.problems.values(),
+                *(component.problem for component in agent.components if component.problem),
+            ],
             "silent_hosts": registry.silent,
-            "widespread": registry.widespread,
+            "widespread": registry.widespread_outage,
         }
         return self._respond(body, registry.index)
 
     async def _get_targets(self, request: web.Request) -> web.Response:
         """Prometheus targets. Unhealthy instances are included, so that monitoring shows that they are down."""
-        await wait_until_informed(self._agent)
+        await wait_for_registry(self._agent)
         wanted, tag = request.query.get("service"), request.query.get("tag")
         registry = self._agent.registry
         body = [
@@ -225,7 +230,7 @@ class Api:
         registry's staleness.
         """
         registry = self._agent.registry
-        with self._counted():
+        with self._count_blocking_request():
             response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
             await response.prepare(request)
             sent: dict[str, int] = {}
@@ -235,22 +240,24 @@ class Api:
                     service = registry.service(name)
                     if sent.get(name) != service.index:
                         sent[name] = service.index
-                        instances = [shape(each, service) for each in service.instances]
-                        await response.write(_event("service", {"service": name, "instances": instances}))
-                await response.write(_event("progress", {"index": index, "age_ms": self._age_ms()}))
+                        instances = [instance_to_json(each, service) for each in service.instances]
+                        await response.write(_encode_event("service", {"service": name, "instances": instances}))
+                await response.write(_encode_event("progress", {"index": index, "age_ms": self._age_ms()}))
                 await registry.wait("", index, _WATCH_PROGRESS_S)
 
     async def _get_metrics(self, request: web.Request) -> web.Response:
-        body, kind = agent_exposition(values(self._agent), request.headers.get(hdrs.ACCEPT, ""))
+        body, kind = agent_exposition(metric_readers(self._agent), request.headers.get(hdrs.ACCEPT, ""))
         return web.Response(body=body, headers={hdrs.CONTENT_TYPE: kind})
 
     # -- this host
 
     async def _get_instances(self, _request: web.Request) -> web.Response:
-        return self._respond({"instances": [whole(each) for each in self._agent.instances]}, self._agent.registry.index)
+        return self._respond(
+            {"instances": [row_to_dict(each) for each in self._agent.instances]}, self._agent.registry.index
+        )
 
     async def _put_instance(self, request: web.Request) -> web.Response:
-        body = await body_of(request, Registration)
+        body = await parse_body(request, Registration)
         host = body.host or self._agent.address
         instance = ServiceInstance(
             request.match_info["id"],
@@ -263,25 +270,25 @@ class Api:
             body.metadata,
             body.check,
         )
-        return json_answer(whole(await self._agent.register(instance)))
+        return json_response(row_to_dict(await self._agent.register(instance)))
 
     async def _delete_instance(self, request: web.Request) -> web.Response:
         await self._agent.deregister(request.match_info["id"])
-        return json_answer({"id": request.match_info["id"]})
+        return json_response({"id": request.match_info["id"]})
 
     async def _post_heartbeat(self, request: web.Request) -> web.Response:
-        body = await body_of(request, Heartbeat) if request.can_read_body else Heartbeat()
+        body = await parse_body(request, Heartbeat) if request.can_read_body else Heartbeat()
         self._agent.beat(request.match_info["id"], body.problem)
-        return json_answer({"id": request.match_info["id"]})
+        return json_response({"id": request.match_info["id"]})
 
     async def _put_maintenance(self, request: web.Request) -> web.Response:
-        body = await body_of(request, Maintenance)
+        body = await parse_body(request, Maintenance)
         if not body.reason:
-            raise BadRequest("a reason is missing; DELETE ends a maintenance")
-        return json_answer(whole(await self._agent.maintain(request.match_info["id"], body.reason)))
+            raise BadRequest("'reason' is required; use DELETE to end maintenance")
+        return json_response(row_to_dict(await self._agent.maintain(request.match_info["id"], body.reason)))
 
     async def _delete_maintenance(self, request: web.Request) -> web.Response:
-        return json_answer(whole(await self._agent.maintain(request.match_info["id"], "")))
+        return json_response(row_to_dict(await self._agent.maintain(request.match_info["id"], "")))
 
     # -- helpers
 
@@ -289,42 +296,44 @@ class Api:
         return _age_ms(self._agent)
 
     def _respond(self, body: Any, index: int) -> web.Response:
-        return json_answer(body, {"KV-Index": str(index), "KV-Age-Ms": str(self._age_ms())})
+        return json_response(body, {"KV-Index": str(index), "KV-Age-Ms": str(self._age_ms())})
 
-    async def _wait(self, request: web.Request, name: str, index: int) -> None:
+    async def _block_on_index(self, request: web.Request, name: str, index: int) -> None:
         """A blocking query: if the client already has `index`, wait until it changes or the `wait` time is over."""
-        if "index" not in request.query or _number(request, "index") != index:
+        if "index" not in request.query or _int_parameter(request, "index") != index:
             return
-        with self._counted():
-            wait_s = min(_number(request, "wait", 60), limits.FLEET_WAIT_S_MAX)
+        with self._count_blocking_request():
+            wait_s = min(_int_parameter(request, "wait", 60), limits.FLEET_WAIT_S_MAX)
             await self._agent.registry.wait(name, index, wait_s)
 
     @contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _count_blocking_request(self) -> Iterator[None]:
         """Count a waiting request while the block runs. Raises Overloaded if too many are waiting."""
-        if self._waiting >= limits.FLEET_WAITING_MAX:
-            raise Overloaded(f"{limits.FLEET_WAITING_MAX:,} requests are waiting here already", read=True)
-        self._waiting += 1
+        if self._blocking_requests >= limits.FLEET_BLOCKING_REQUESTS_MAX:
+            raise Overloaded(
+                f"{limits.FLEET_BLOCKING_REQUESTS_MAX:,} blocking requests are already waiting at this agent", read=True
+            )
+        self._blocking_requests += 1
         try:
             yield
         finally:
-            self._waiting -= 1
+            self._blocking_requests -= 1
 
 
 ROUTES: Final = (
-    ("GET", "/v1/services", Api._get_services),
-    ("GET", "/v1/services/{name}", Api._get_service),
-    ("GET", "/v1/hosts", Api._get_hosts),
-    ("GET", "/v1/agent", Api._get_agent),
-    ("GET", "/v1/watch", Api._get_watch),
-    ("GET", "/v1/targets", Api._get_targets),
-    ("GET", "/metrics", Api._get_metrics),
-    ("GET", "/v1/instances", Api._get_instances),
-    ("PUT", "/v1/instances/{id}", Api._put_instance),
-    ("DELETE", "/v1/instances/{id}", Api._delete_instance),
-    ("POST", "/v1/instances/{id}/heartbeat", Api._post_heartbeat),
-    ("PUT", "/v1/instances/{id}/maintenance", Api._put_maintenance),
-    ("DELETE", "/v1/instances/{id}/maintenance", Api._delete_maintenance),
+    ("GET", "/v1/services", AgentApi._get_services),
+    ("GET", "/v1/services/{name}", AgentApi._get_service),
+    ("GET", "/v1/hosts", AgentApi._get_hosts),
+    ("GET", "/v1/agent", AgentApi._get_agent),
+    ("GET", "/v1/watch", AgentApi._get_watch),
+    ("GET", "/v1/targets", AgentApi._get_targets),
+    ("GET", "/metrics", AgentApi._get_metrics),
+    ("GET", "/v1/instances", AgentApi._get_instances),
+    ("PUT", "/v1/instances/{id}", AgentApi._put_instance),
+    ("DELETE", "/v1/instances/{id}", AgentApi._delete_instance),
+    ("POST", "/v1/instances/{id}/heartbeat", AgentApi._post_heartbeat),
+    ("PUT", "/v1/instances/{id}/maintenance", AgentApi._put_maintenance),
+    ("DELETE", "/v1/instances/{id}/maintenance", AgentApi._delete_maintenance),
 )
 
 
@@ -334,10 +343,10 @@ def _age_ms(agent: Agent) -> int:
     return -1 if age_s == float("inf") else int(1000 * age_s)
 
 
-def shape(placed: Placed, service: Service) -> dict[str, Any]:
+def instance_to_json(placed: RegisteredInstance, service: Service) -> dict[str, Any]:
     """An instance in the form of a response. `healthy`: whether the registry considers it fit for requests."""
     return {
-        **whole(placed.instance),
+        **row_to_dict(placed.instance),
         "host_name": placed.host_name,
         "connected": placed.connected,
         "healthy": placed in service.healthy,
@@ -348,21 +357,21 @@ def _address(instance: ServiceInstance) -> str:
     return f"[{instance.host}]:{instance.port}" if ":" in instance.host else f"{instance.host}:{instance.port}"
 
 
-def _event(name: str, body: Any) -> bytes:
+def _encode_event(name: str, body: Any) -> bytes:
     return b"event: %b\ndata: %b\n\n" % (name.encode(), msgspec.json.encode(body))
 
 
-def json_answer(body: Any, headers: dict[str, str] | None = None) -> web.Response:
+def json_response(body: Any, headers: dict[str, str] | None = None) -> web.Response:
     """A JSON response."""
     return web.Response(body=msgspec.json.encode(body), content_type=_JSON, headers=headers)
 
 
-def _problem(error: KvError, request: web.Request) -> web.Response:
+def _problem_response(error: KvError, request: web.Request) -> web.Response:
     body = error.to_problem() | ({"outcome": None} if request.method == "GET" else {})
     return web.Response(status=error.status, body=msgspec.json.encode(body), content_type="application/problem+json")
 
 
-async def body_of(request: web.Request, kind: type[T]) -> T:
+async def parse_body(request: web.Request, kind: type[T]) -> T:
     """The body of a request. Raises BadRequest."""
     try:
         return msgspec.json.decode(await request.read(), type=kind)
@@ -370,17 +379,17 @@ async def body_of(request: web.Request, kind: type[T]) -> T:
         raise BadRequest(str(error)) from None
 
 
-def _number(request: web.Request, name: str, default: int = 0) -> int:
+def _int_parameter(request: web.Request, name: str, default: int = 0) -> int:
     text = request.query.get(name, str(default))
     if not (text.isascii() and text.isdecimal() and len(text) < 20):
-        raise BadRequest(f"{name} is a whole number")
+        raise BadRequest(f"{name} must be a whole number")
     return int(text)
 
 
-def _truth(request: web.Request, name: str) -> bool:
+def _bool_parameter(request: web.Request, name: str) -> bool:
     text = request.query.get(name, "false")
     if text not in ("true", "false"):
-        raise BadRequest(f"{name} is true or false")
+        raise BadRequest(f"{name} must be true or false")
     return text == "true"
 
 

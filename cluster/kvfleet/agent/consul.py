@@ -13,17 +13,17 @@ import msgspec
 from aiohttp import web
 
 from kvfleet import limits
-from kvfleet.agent.api import guard, wait_until_informed
+from kvfleet.agent.api import guard_middleware, wait_for_registry
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.registry import Placed, Service
+from kvfleet.registry.registry import RegisteredInstance, Service
 from kvstore.errors import BadRequest, Unavailable
 
-_VERSION: Final = "1.15.0"  # the Consul version whose responses are imitated
-_UNIT_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0}
-_DURATION_PART: Final = re.compile(rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?)({'|'.join(_UNIT_S)})")
+_CONSUL_VERSION: Final = "1.15.0"  # the Consul version whose responses are imitated
+_SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0}
+_DURATION_PART: Final = re.compile(rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?)({'|'.join(_SECONDS_PER_UNIT)})")
 _BOOLEANS: Final = dict.fromkeys(("", "1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
-_NOT_SERVED: Final = ("filter", "peer", "sameness-group", "ns", "partition")
-_WAIT_S: Final = 300.0
+_UNSUPPORTED_PARAMETERS: Final = ("filter", "peer", "sameness-group", "ns", "partition")
+_DEFAULT_WAIT_S: Final = 300.0
 
 
 class ConsulApi:
@@ -33,57 +33,59 @@ class ConsulApi:
         self._agent = agent
         self._registry = agent.registry
         self._datacenter = datacenter
-        self.application = web.Application(middlewares=[guard(agent, allowed_hosts)], handler_args={"access_log": None})
+        self.application = web.Application(
+            middlewares=[guard_middleware(agent, allowed_hosts)], handler_args={"access_log": None}
+        )
         self.application.add_routes(
             [
-                web.get("/v1/agent/self", self._self),
-                web.get("/v1/status/leader", self._leader),
-                web.get("/v1/catalog/datacenters", self._datacenters),
-                web.get("/v1/catalog/nodes", self._nodes),
-                web.get("/v1/catalog/services", self._services),
-                web.get("/v1/catalog/service/{name}", self._catalog),
-                web.get("/v1/health/service/{name}", self._health),
-                web.get("/v1/health/state/{state}", self._states),
+                web.get("/v1/agent/self", self._get_agent_self),
+                web.get("/v1/status/leader", self._get_leader),
+                web.get("/v1/catalog/datacenters", self._get_datacenters),
+                web.get("/v1/catalog/nodes", self._get_nodes),
+                web.get("/v1/catalog/services", self._get_services),
+                web.get("/v1/catalog/service/{name}", self._get_catalog_service),
+                web.get("/v1/health/service/{name}", self._get_service_health),
+                web.get("/v1/health/state/{state}", self._get_checks_in_state),
             ]
         )
 
-    async def _self(self, _request: web.Request) -> web.Response:
+    async def _get_agent_self(self, _request: web.Request) -> web.Response:
         name, address = self._agent.name, self._agent.address
         config = {
             "Datacenter": self._datacenter,
             "PrimaryDatacenter": self._datacenter,
             "NodeName": name,
-            "NodeID": _id_of(name),
+            "NodeID": _node_id(name),
             "Server": False,
-            "Version": _VERSION,
+            "Version": _CONSUL_VERSION,
         }
         return self._respond({"Config": config, "Member": {"Name": name, "Addr": address, "Status": 1}}, 0)
 
-    async def _leader(self, _request: web.Request) -> web.Response:
-        return self._respond(f"{self._agent.address}:8300" if self._agent.informed else "", 0)
+    async def _get_leader(self, _request: web.Request) -> web.Response:
+        return self._respond(f"{self._agent.address}:8300" if self._agent.has_registry else "", 0)
 
-    async def _datacenters(self, _request: web.Request) -> web.Response:
+    async def _get_datacenters(self, _request: web.Request) -> web.Response:
         return self._respond([self._datacenter], 0)
 
-    async def _nodes(self, request: web.Request) -> web.Response:
-        await self._wait(request, "")
-        hosts = [each for each in sorted(self._registry.hosts.items()) if self._has_meta(request, each[0])]
-        return self._respond([self._node(name, host.address) for name, host in hosts], self._registry.index)
+    async def _get_nodes(self, request: web.Request) -> web.Response:
+        await self._block_on_index(request, "")
+        hosts = [each for each in sorted(self._registry.hosts.items()) if self._matches_node_meta(request, each[0])]
+        return self._respond([self._node_json(name, host.address) for name, host in hosts], self._registry.index)
 
-    async def _services(self, request: web.Request) -> web.Response:
-        await self._wait(request, "")
+    async def _get_services(self, request: web.Request) -> web.Response:
+        await self._block_on_index(request, "")
         body = {
             name: sorted({tag for each in instances for tag in each.instance.tags})
             for name in self._registry.names()
-            if (instances := self._select(request, self._registry.service(name).instances))
+            if (instances := self._filter_instances(request, self._registry.service(name).instances))
         }
         return self._respond(body, self._registry.index)
 
-    async def _catalog(self, request: web.Request) -> web.Response:
-        service = await self._service(request)
+    async def _get_catalog_service(self, request: web.Request) -> web.Response:
+        service = await self._query_service(request)
         body = []
-        for each in self._select(request, service.instances):
-            instance, node = each.instance, self._node_of(each)
+        for each in self._filter_instances(request, service.instances):
+            instance, node = each.instance, self._instance_node_json(each)
             body.append(
                 {
                     **{name: value for name, value in node.items() if name != "Meta"},
@@ -102,16 +104,16 @@ class ConsulApi:
             )
         return self._respond(body, service.index)
 
-    async def _health(self, request: web.Request) -> web.Response:
-        """With `passing`, return the instances that the registry deems usable, which depends on more than
-        their check.
+    async def _get_service_health(self, request: web.Request) -> web.Response:
+        """The instances of a service with their checks. `passing` selects those that should get requests, which also
+        depends on maintenance and on the liveness of their hosts.
         """
-        service = await self._service(request)
+        service = await self._query_service(request)
         passing = _BOOLEANS.get(request.query.get("passing", "false").lower())
         if passing is None:
-            raise BadRequest("'passing' is true or false")
+            raise BadRequest("'passing' must be true or false")
         body = []
-        for each in self._select(request, service.healthy if passing else service.instances):
+        for each in self._filter_instances(request, service.healthy if passing else service.instances):
             instance = each.instance
             entry = {
                 "ID": instance.id,
@@ -125,30 +127,34 @@ class ConsulApi:
                 "CreateIndex": service.index,
                 "ModifyIndex": service.index,
             }
-            checks = [self._check(each, usable=each in service.healthy)]
-            body.append({"Node": self._node_of(each), "Service": entry, "Checks": checks})
+            checks = [self._check_json(each, usable=each in service.healthy)]
+            body.append({"Node": self._instance_node_json(each), "Service": entry, "Checks": checks})
         return self._respond(body, service.index)
 
-    async def _states(self, request: web.Request) -> web.Response:
-        await self._wait(request, "")
+    async def _get_checks_in_state(self, request: web.Request) -> web.Response:
+        await self._block_on_index(request, "")
         wanted = request.match_info["state"]
         if wanted not in ("any", "passing", "warning", "critical"):
-            raise BadRequest(f"{wanted!r} is none of any, passing, warning, critical")
+            raise BadRequest(f"{wanted!r} is not one of any, passing, warning, critical")
         body = [
-            self._check(each, usable=each in service.healthy)
+            self._check_json(each, usable=each in service.healthy)
             for name in self._registry.names()
             for service in (self._registry.service(name),)
-            for each in self._select(request, service.instances)
+            for each in self._filter_instances(request, service.instances)
         ]
         return self._respond([each for each in body if wanted in ("any", each["Status"])], self._registry.index)
 
-    def _select(self, request: web.Request, instances: tuple[Placed, ...]) -> list[Placed]:
+    def _filter_instances(
+        self, request: web.Request, instances: tuple[RegisteredInstance, ...]
+    ) -> list[RegisteredInstance]:
         tags = set(request.query.getall("tag", []))
         return [
-            each for each in instances if tags <= set(each.instance.tags) and self._has_meta(request, each.host_name)
+            each
+            for each in instances
+            if tags <= set(each.instance.tags) and self._matches_node_meta(request, each.host_name)
         ]
 
-    def _has_meta(self, request: web.Request, host: str) -> bool:
+    def _matches_node_meta(self, request: web.Request, host: str) -> bool:
         wanted = (each.partition(":") for each in request.query.getall("node-meta", []))
         return all(self._labels(host).get(key) == value for key, _, value in wanted)
 
@@ -158,13 +164,13 @@ class ConsulApi:
         host = self._registry.hosts.get(name)
         return {} if host is None or host.roles is None else host.roles.labels
 
-    def _node_of(self, placed: Placed) -> dict[str, Any]:
+    def _instance_node_json(self, placed: RegisteredInstance) -> dict[str, Any]:
         host = self._registry.hosts.get(placed.host_name)
-        return self._node(placed.host_name, placed.instance.host if host is None else host.address)
+        return self._node_json(placed.host_name, placed.instance.host if host is None else host.address)
 
-    def _node(self, name: str, address: str) -> dict[str, Any]:
+    def _node_json(self, name: str, address: str) -> dict[str, Any]:
         return {
-            "ID": _id_of(name),
+            "ID": _node_id(name),
             "Node": name,
             "Address": address,
             "Datacenter": self._datacenter,
@@ -172,7 +178,7 @@ class ConsulApi:
             "Meta": self._labels(name),
         }
 
-    def _check(self, placed: Placed, *, usable: bool) -> dict[str, Any]:
+    def _check_json(self, placed: RegisteredInstance, *, usable: bool) -> dict[str, Any]:
         instance = placed.instance
         return {
             "Node": placed.host_name,
@@ -189,23 +195,25 @@ class ConsulApi:
 
     # -- blocking queries
 
-    async def _service(self, request: web.Request) -> Service:
+    async def _query_service(self, request: web.Request) -> Service:
         name = request.match_info["name"]
-        await self._wait(request, name)
+        await self._block_on_index(request, name)
         return self._registry.service(name)
 
-    async def _wait(self, request: web.Request, name: str) -> None:
+    async def _block_on_index(self, request: web.Request, name: str) -> None:
         """Checks the parameters that all queries share, and blocks if the client has the current index."""
         query = request.query
         if (dc := query.get("dc") or self._datacenter) != self._datacenter:
             raise BadRequest(f"there is no datacenter {dc!r} here")
-        if unserved := [each for each in _NOT_SERVED if query.get(each, "") not in ("", "default")]:
-            raise BadRequest(f"the parameter {unserved[0]!r} is not supported; 'tag' and 'node-meta' select instances")
-        index, wait_s = query.get("index") or "0", duration_s(query.get("wait") or "0") or _WAIT_S
+        if unsupported := [each for each in _UNSUPPORTED_PARAMETERS if query.get(each, "") not in ("", "default")]:
+            raise BadRequest(
+                f"the parameter {unsupported[0]!r} is not supported; 'tag' and 'node-meta' select instances"
+            )
+        index, wait_s = query.get("index") or "0", parse_duration_s(query.get("wait") or "0") or _DEFAULT_WAIT_S
         if not (index.isascii() and index.isdecimal() and len(index) <= 20):
-            raise BadRequest("'index' is a whole number")
+            raise BadRequest("'index' must be a whole number")
         try:
-            await wait_until_informed(self._agent)
+            await wait_for_registry(self._agent)
         except Unavailable:
             raise web.HTTPInternalServerError(text="No cluster leader") from None
         current = self._registry.service(name).index if name else self._registry.index
@@ -216,26 +224,26 @@ class ConsulApi:
         age_s = self._agent.age_s()
         headers = {
             "X-Consul-Index": str(_consul_index(index)),
-            "X-Consul-KnownLeader": "true" if self._agent.informed and not self._agent.problems else "false",
+            "X-Consul-KnownLeader": "true" if self._agent.has_registry and not self._agent.problems else "false",
             "X-Consul-LastContact": "0" if age_s == float("inf") else str(int(1000 * age_s)),
         }
         return web.Response(body=msgspec.json.encode(body), content_type="application/json", headers=headers)
 
 
 def _consul_index(index: int) -> int:
-    """Consul's clients treat 0 as no index, and the registry's index is 0 before the first change."""
+    """The registry's index plus 1: it starts at 0, which Consul's clients treat as no index."""
     return index + 1
 
 
-def duration_s(text: str) -> float:
+def parse_duration_s(text: str) -> float:
     """A duration as Go writes it, such as 5m0s or 1.5s, or a number of seconds. Raises BadRequest."""
     if text.isascii() and text.isdecimal():
         text += "s"
     if _DURATION_PART.sub("", text):
         raise BadRequest(f"{text[:32]!r} is not a duration, such as 30s, 5m0s or 120000ms")
-    return sum(float(number) * _UNIT_S[unit] for number, unit in _DURATION_PART.findall(text))
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
 
 
-def _id_of(name: str) -> str:
+def _node_id(name: str) -> str:
     """A stable UUID for a node, which Consul's clients expect."""
     return str(uuid.uuid5(uuid.NAMESPACE_DNS, name))

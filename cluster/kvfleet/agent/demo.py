@@ -1,5 +1,5 @@
-"""`kv demo`: a service under constant load while its versions change, one of them fails, and things are killed.
-It leaves nothing behind.
+"""`kv demo`: keeps a service under load during an upgrade, a failed deployment, and crashes of an instance and the
+store. It leaves nothing behind.
 """
 
 import asyncio
@@ -19,34 +19,34 @@ import aiohttp
 
 from kvcluster.lifecycle import bring_up, purge
 from kvcluster.topology import free_ports
-from kvfleet.agent.server import end_tasks
+from kvfleet.agent.server import stop_tasks
 from kvfleet.build.environments import lock
 from kvfleet.client import AgentClient, NoAgent
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
-from kvfleet.proxy.haproxy import program
+from kvfleet.proxy.haproxy import find_executable
 from kvstore.client import AsyncClient
 
 _PACKAGE: Final = "datasette"
-_GOOD: Final = ("0.65.2", "0.65.5")
-_BAD: Final = "0.65.1"  # fails: it needs a package that current environments no longer include
+_GOOD_VERSIONS: Final = ("0.65.2", "0.65.5")
+_BAD_VERSION: Final = "0.65.1"  # fails: it needs a package that current environments no longer include
 _CLIENTS: Final = 8
 _PAUSE_S: Final = 0.02
-_BEGIN_S: Final = 30.0
-_LOOK_S: Final = 3.0
+_AGENT_START_S: Final = 30.0
+_OBSERVE_S: Final = 3.0
 
 
-class Requests:
+class LoadGenerator:
     """Clients that send requests to one address, each without pause, while the block runs.
 
-    `cut` counts responses that broke off when `kill` ended their instance. No proxy can retry a request whose response
-    has begun, so the client does.
+    `interrupted` counts responses that broke off when `kill` ended their instance. No proxy can retry a request whose
+    response has begun, so the client does.
     """
 
     def __init__(self, url: str) -> None:
-        self.answered = 0
+        self.succeeded = 0
         self.failed: list[str] = []
-        self.cut = 0
+        self.interrupted = 0
         self._url = url
         self._kills = 0
 
@@ -63,10 +63,10 @@ class Requests:
                     await response.read()
                     if response.status != 200:
                         self.failed.append(f"{response.status} {response.reason}")
-                    self.answered += response.status == 200
+                    self.succeeded += response.status == 200
             except aiohttp.ClientError as error:
                 if isinstance(error, aiohttp.ClientPayloadError) and self._kills > kills:
-                    self.cut += 1
+                    self.interrupted += 1
                     continue
                 self.failed.append(str(error) or type(error).__name__)
             await asyncio.sleep(_PAUSE_S)
@@ -84,7 +84,7 @@ class Requests:
                 await asyncio.gather(*clients, return_exceptions=True)
 
 
-class _Place(NamedTuple):
+class _Addresses(NamedTuple):
     """The addresses of the demo's store, agent and proxy."""
 
     store: str
@@ -92,48 +92,55 @@ class _Place(NamedTuple):
     proxy: str
 
 
-async def run(say: Callable[[str], None]) -> bool:
-    """Run the demo, reporting progress to `say`; return whether no request failed. Raises NoProxy, CannotInstall."""
-    program()
-    began = time.monotonic()
+async def run(write: Callable[[str], None]) -> bool:
+    """Run the demo, reporting progress to `write`; return whether no request failed. Raises NoProxy, CannotInstall."""
+    find_executable()
+    started_at = time.monotonic()
 
-    def tell(text: str) -> None:
-        say(f"{time.monotonic() - began:4.0f} s  {text}")
+    def report(text: str) -> None:
+        write(f"{time.monotonic() - started_at:4.0f} s  {text}")
 
-    versions = (*_GOOD, _BAD)
-    tell(f"{_PACKAGE} {', '.join(versions)}, and all that they need, are looked up")
+    versions = (*_GOOD_VERSIONS, _BAD_VERSION)
+    report(f"{_PACKAGE} {', '.join(versions)} and their dependencies are being resolved")
     locked = await asyncio.gather(*(lock(f"{_PACKAGE}=={version}") for version in versions))
     with TemporaryDirectory(prefix="kv-demo-") as name:
         directory = Path(name)
         directory.chmod(0o755)  # HAProxy and the services may run as another user
         cluster = await asyncio.to_thread(bring_up, directory / "store", 1)
         try:
-            async with _agent(directory, cluster.endpoints[0]) as place, AsyncClient([place.store]) as client:
-                tell(f"a store, an agent and HAProxy run here; to look at them: {place.store}/ui#/services")
-                requests = Requests(f"http://{place.proxy}/-/versions.json")
-                await _deploy(client, _GOOD[0], locked[0], tell)
+            async with (
+                _run_agent(directory, cluster.endpoints[0]) as addresses,
+                AsyncClient([addresses.store]) as client,
+            ):
+                report(f"a store, an agent and HAProxy are running; web page: {addresses.store}/ui#/services")
+                requests = LoadGenerator(f"http://{addresses.proxy}/-/versions.json")
+                await _deploy(client, _GOOD_VERSIONS[0], locked[0], report)
                 async with requests.running():
-                    tell(f"http://{place.proxy}/ gets continuous requests from {_CLIENTS} clients from now on")
+                    report(f"http://{addresses.proxy}/ gets continuous requests from {_CLIENTS} clients from now on")
                     for version, requirements in zip(versions[1:], locked[1:], strict=True):
-                        await _deploy(client, version, requirements, tell)
-                    requests.kill(await _pid(place))
-                    tell("one of the three instances is killed")
-                    await asyncio.sleep(_LOOK_S)
-                    if requests.cut:
-                        tell(f"    responses that it had begun broke off; the clients retried them: {requests.cut}")
+                        await _deploy(client, version, requirements, report)
+                    requests.kill(await _instance_pid(addresses))
+                    report("one of the three instances is killed")
+                    await asyncio.sleep(_OBSERVE_S)
+                    if requests.interrupted:
+                        report(
+                            f"    responses that were interrupted, and retried by the clients: {requests.interrupted}"
+                        )
                     await asyncio.to_thread(cluster.kill, cluster.topology.names[0])
-                    tell("the store is killed")
-                    await asyncio.sleep(_LOOK_S)
+                    report("the store is killed")
+                    await asyncio.sleep(_OBSERVE_S)
         finally:
             await asyncio.to_thread(purge, cluster)
     for problem in dict.fromkeys(requests.failed):
-        say(f"        failed: {problem}")
+        write(f"        failed: {problem}")
     failed = len(requests.failed)
-    tell(f"{requests.answered + failed:,} requests were made, and {f'{failed:,} of them' if failed else 'none'} failed")
+    report(
+        f"{requests.succeeded + failed:,} requests were made, and {f'{failed:,} of them' if failed else 'none'} failed"
+    )
     return not failed
 
 
-async def _deploy(client: AsyncClient, version: str, requirements: str, tell: Callable[[str], None]) -> None:
+async def _deploy(client: AsyncClient, version: str, requirements: str, report: Callable[[str], None]) -> None:
     spec = ServiceSpec(
         package=f"{_PACKAGE}=={version}",
         command="exec datasette --port $PORT",
@@ -145,14 +152,14 @@ async def _deploy(client: AsyncClient, version: str, requirements: str, tell: Ca
     deployments = Deployments(client)
     number = await deployments.deploy(_PACKAGE, spec, requirements=requirements)
     latest = [each async for each in deployments.follow(_PACKAGE, number)][-1]
-    tell(f"kv deploy {latest.version}: {latest.status}" + (f", {latest.reason}" if latest.reason else ""))
+    report(f"kv deploy {latest.version}: {latest.status}" + (f", {latest.reason}" if latest.reason else ""))
     lines = [line for line in latest.log if not line.startswith("[agent]")]
     if lines:
-        tell(f"    {lines[-1]}")
+        report(f"    {lines[-1]}")
 
 
 @asynccontextmanager
-async def _agent(directory: Path, store: str) -> AsyncIterator[_Place]:
+async def _run_agent(directory: Path, store: str) -> AsyncIterator[_Addresses]:
     """Run an agent with HAProxy while the block executes; afterwards stop it and everything that it has started."""
     agent, proxy = (f"127.0.0.1:{port}" for port in free_ports(2))
     config, data = directory / "agent.toml", directory / "agent"
@@ -166,21 +173,21 @@ async def _agent(directory: Path, store: str) -> AsyncIterator[_Place]:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     try:
         async with AgentClient(f"http://{agent}") as client:
-            deadline = time.monotonic() + _BEGIN_S
+            deadline = time.monotonic() + _AGENT_START_S
             while time.monotonic() < deadline:
                 with suppress(NoAgent):
                     await client.ask("GET", "/v1/agent")
                     break
                 await asyncio.sleep(0.1)
-        yield _Place(store, f"http://{agent}", proxy)
+        yield _Addresses(store, f"http://{agent}", proxy)
     finally:
         process.kill()  # a graceful stop would wait for the store
         await asyncio.to_thread(process.wait)
-        await end_tasks(data)
+        await stop_tasks(data)
 
 
-async def _pid(place: _Place) -> int:
+async def _instance_pid(addresses: _Addresses) -> int:
     """The pid of one instance of the demo's service."""
-    async with AgentClient(place.agent) as client:
+    async with AgentClient(addresses.agent) as client:
         tasks = (await client.ask("GET", "/v1/tasks"))["tasks"]
     return next(int(each["pid"]) for each in tasks if each["service"] == _PACKAGE and each["pid"] is not None)

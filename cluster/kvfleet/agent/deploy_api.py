@@ -20,29 +20,29 @@ from typing import Any, Final
 import msgspec
 from aiohttp import hdrs, web
 
-from kvfleet.agent.api import body_of, json_answer
+from kvfleet.agent.api import json_response, parse_body
 from kvfleet.build.environments import PYTHON, CannotInstall, lock
-from kvfleet.deploy.deployments import Deployments, shown
+from kvfleet.deploy.deployments import Deployments, deployment_to_json
 from kvfleet.deploy.overview import overview
-from kvfleet.deploy.releases import ServiceSpec, checked_spec, remove_host
-from kvfleet.host.assignments import Assignments
-from kvfleet.process.program import user_of
+from kvfleet.deploy.releases import ServiceSpec, remove_host, validate_spec
+from kvfleet.host.assignments import AssignmentSync
+from kvfleet.process.program import resolve_user
 from kvfleet.process.runner import Runner
 from kvfleet.process.trust import check_user
-from kvfleet.registry.rows import whole
+from kvfleet.registry.rows import row_to_dict
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Unauthenticated
 
 _BEARER: Final = "Bearer "
 
 
-class Rollback(msgspec.Struct, forbid_unknown_fields=True):
+class RollbackRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The body of a rollback request: the release to go back to."""
 
     release: int | None = None
 
 
-class Scale(msgspec.Struct, forbid_unknown_fields=True):
+class ScaleRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The body of a scale request: the number of instances."""
 
     replicas: int
@@ -52,13 +52,19 @@ class DeployApi:
     """Adds its routes to an agent's application, which already has the `guard` middleware."""
 
     def __init__(
-        self, runner: Runner, assignments: Assignments, user: str, client_of: Callable[[str | None], AsyncClient]
+        self,
+        runner: Runner,
+        assignments: AssignmentSync,
+        user: str,
+        client_for_token: Callable[[str | None], AsyncClient],
     ) -> None:
-        """`client_of`: makes a client of the store from a caller's token. `user`: the user that resolves packages."""
+        """`client_for_token`: makes a client of the store from a caller's token. `user`: the user that resolves
+        packages.
+        """
         self._runner = runner
         self._assignments = assignments
         self._user = user
-        self._client_of = client_of
+        self._client_for_token = client_for_token
 
     def add_to(self, application: web.Application) -> None:
         """Add the routes. Call this before the application is served."""
@@ -69,8 +75,8 @@ class DeployApi:
     async def _client(self, request: web.Request) -> AsyncIterator[AsyncClient]:
         header = request.headers.get(hdrs.AUTHORIZATION)
         if header is not None and not header.startswith(_BEARER):
-            raise Unauthenticated("the agent takes tokens only: Authorization: Bearer TOKEN ('kv token')")
-        async with self._client_of(None if header is None else header.removeprefix(_BEARER).strip()) as client:
+            raise Unauthenticated("the agent accepts only tokens: Authorization: Bearer TOKEN ('kv token')")
+        async with self._client_for_token(None if header is None else header.removeprefix(_BEARER).strip()) as client:
             yield client
 
     @asynccontextmanager
@@ -79,20 +85,20 @@ class DeployApi:
             yield Deployments(client)
 
     async def _get_tasks(self, _request: web.Request) -> web.Response:
-        return json_answer({"tasks": tasks(self._runner)})
+        return json_response({"tasks": tasks_to_json(self._runner)})
 
     async def _get_deployments(self, request: web.Request) -> web.Response:
         async with self._client(request) as client:
-            return json_answer({"deployments": (await overview(client)).to_json()})
+            return json_response({"deployments": (await overview(client)).to_json()})
 
     async def _get_deployment(self, request: web.Request) -> web.Response:
         async with self._deployments(request) as deployments:
             history = await deployments.history(request.match_info["name"])
-        return json_answer({"deployments": [shown(each) for each in history]})
+        return json_response({"deployments": [deployment_to_json(each) for each in history]})
 
     async def _post_deployment(self, request: web.Request) -> web.Response:
-        name, spec = request.match_info["name"], await body_of(request, ServiceSpec)
-        checked_spec(name, spec)
+        name, spec = request.match_info["name"], await parse_body(request, ServiceSpec)
+        validate_spec(name, spec)
         async with self._deployments(request) as deployments:
             # Check permissions first: resolving packages may run their code.
             await self._assignments.check_store()
@@ -100,36 +106,38 @@ class DeployApi:
             check_user(spec, self._user)
             try:
                 requirements = (
-                    await lock(spec.package, user_of(spec, self._user), spec.python or PYTHON) if spec.package else ""
+                    await lock(spec.package, resolve_user(spec, self._user), spec.python or PYTHON)
+                    if spec.package
+                    else ""
                 )
             except CannotInstall as error:
                 raise BadRequest(str(error).partition("\n")[0]) from None
             number = await deployments.deploy(name, spec, requirements=requirements)
-        return json_answer({"service": name, "release": number})
+        return json_response({"service": name, "release": number})
 
     async def _post_rollback(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
-        body = await body_of(request, Rollback) if request.can_read_body else Rollback()
+        body = await parse_body(request, RollbackRequest) if request.can_read_body else RollbackRequest()
         async with self._deployments(request) as deployments:
-            return json_answer({"service": name, "release": await deployments.rollback(name, body.release)})
+            return json_response({"service": name, "release": await deployments.rollback(name, body.release)})
 
     async def _delete_deployment(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         async with self._deployments(request) as deployments:
             await deployments.remove(name)
-        return json_answer({"service": name})
+        return json_response({"service": name})
 
     async def _delete_host(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         async with self._client(request) as client:
             instances = await remove_host(client, name)
-        return json_answer({"host": name, "instances": [whole(each) for each in instances]})
+        return json_response({"host": name, "instances": [row_to_dict(each) for each in instances]})
 
     async def _put_replicas(self, request: web.Request) -> web.Response:
-        name, body = request.match_info["name"], await body_of(request, Scale)
+        name, body = request.match_info["name"], await parse_body(request, ScaleRequest)
         async with self._deployments(request) as deployments:
             await deployments.scale(name, body.replicas)
-        return json_answer({"service": name, "replicas": body.replicas})
+        return json_response({"service": name, "replicas": body.replicas})
 
 
 ROUTES: Final = (
@@ -144,7 +152,7 @@ ROUTES: Final = (
 )
 
 
-def tasks(runner: Runner) -> list[dict[str, Any]]:
+def tasks_to_json(runner: Runner) -> list[dict[str, Any]]:
     """Every task of the host, as the API returns it."""
     return [
         {
@@ -157,7 +165,7 @@ def tasks(runner: Runner) -> list[dict[str, Any]]:
             "since_ms": status.since_ms,
             "exits": status.exits,
             "problem": runner.problems.get(task_id) or status.last,
-            "directory": str(runner.supervisor.home(task_id)),
+            "directory": str(runner.supervisor.task_dir(task_id)),
         }
         for task_id, (status, instance) in runner.tasks().items()
     ]

@@ -12,8 +12,8 @@ import msgspec
 
 from kvcluster.lifecycle import bring_up, purge
 from kvcluster.topology import free_ports
-from kvfleet.agent.server import end_tasks, serve
-from kvfleet.agent.settings import OwnService, Settings
+from kvfleet.agent.server import serve, stop_tasks
+from kvfleet.agent.settings import LocalService, Settings
 from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
 
@@ -21,13 +21,17 @@ _LOOPBACK: Final = "127.0.0.1"
 _EXAMPLES: Final = ("shop", "news")
 
 
-async def run(settings: Settings, services: dict[str, OwnService], write: Callable[..., None]) -> None:
+async def run(settings: Settings, services: dict[str, LocalService], write: Callable[..., None]) -> None:
     """Run until SIGINT or SIGTERM; `write` receives instructions for reaching the services. `settings` apply as for a
     normal agent, except for its directory; the DNS and Consul listeners default to Consul's ports. Raises
     WrongSettings.
     """
-    with TemporaryDirectory(prefix="kv-agent-") as directory, _store(Path(directory)) as endpoint, ExitStack() as stack:
-        chosen = msgspec.structs.replace(
+    with (
+        TemporaryDirectory(prefix="kv-agent-") as directory,
+        _run_store(Path(directory)) as endpoint,
+        ExitStack() as stack,
+    ):
+        dev_settings = msgspec.structs.replace(
             settings,
             data_dir=f"{directory}/agent",
             address=settings.address or _LOOPBACK,
@@ -36,14 +40,14 @@ async def run(settings: Settings, services: dict[str, OwnService], write: Callab
         )
         ports = free_ports(len(_EXAMPLES))
         for name, port in zip(_EXAMPLES, ports, strict=True):
-            stack.enter_context(_example(Path(directory) / name, port))
+            stack.enter_context(_run_example_server(Path(directory) / name, port))
         check = Check(http="/", interval_s=1.0)
-        examples = {name: OwnService(port=port, check=check) for name, port in zip(_EXAMPLES, ports, strict=True)}
+        examples = {name: LocalService(port=port, check=check) for name, port in zip(_EXAMPLES, ports, strict=True)}
 
         def ready(listeners: dict[str, str]) -> None:
             host, port = listeners["dns"].rsplit(":", 1)
             write(
-                f"{_EXAMPLES[0]} and {_EXAMPLES[1]} are found in these ways, until Ctrl-C:",
+                f"{_EXAMPLES[0]} and {_EXAMPLES[1]} are running until Ctrl-C. To discover them:",
                 f"    {endpoint}/ui#/services",
                 f"    dig @{host} -p {port} {_EXAMPLES[0]}.service.consul SRV",
                 f"    curl http://{listeners['http']}/v1/services/{_EXAMPLES[0]}",
@@ -52,13 +56,13 @@ async def run(settings: Settings, services: dict[str, OwnService], write: Callab
 
         try:
             async with AsyncClient([endpoint]) as client:
-                await serve(client, chosen, examples | services, ready)
+                await serve(client, dev_settings, examples | services, ready)
         finally:
-            await end_tasks(Path(chosen.data_dir))
+            await stop_tasks(Path(dev_settings.data_dir))
 
 
 @contextmanager
-def _store(directory: Path) -> Iterator[str]:
+def _run_store(directory: Path) -> Iterator[str]:
     """Run a single-node store while the block executes; yield its endpoint."""
     cluster = bring_up(directory / "store", 1)
     try:
@@ -68,7 +72,7 @@ def _store(directory: Path) -> Iterator[str]:
 
 
 @contextmanager
-def _example(directory: Path, port: int) -> Iterator[None]:
+def _run_example_server(directory: Path, port: int) -> Iterator[None]:
     """A web server with one page."""
     directory.mkdir()
     (directory / "index.html").write_text(f"<!doctype html><title>{directory.name}</title>This is {directory.name}.\n")

@@ -21,22 +21,22 @@ from urllib.parse import urlsplit
 import msgspec
 
 from kvfleet import limits
-from kvfleet.errors import WrongSettings
-from kvfleet.process.program import Program, checked_program, procfile
+from kvfleet.errors import InvalidSettings
+from kvfleet.process.program import Program, read_procfile, validate_program
 from kvfleet.process.runner import Assignment
 from kvfleet.proxy.haproxy_config import Frontend
-from kvfleet.registry.rows import Check, ServiceInstance, checked_service
+from kvfleet.registry.rows import Check, ServiceInstance, validate_service_name
 from kvstore.config import Address, parse_address
 from kvstore.errors import BadRequest
 from kvstore.util import env_files
 from kvstore.util.text_files import NotText, text_of
 
-_LISTEN: Final = "127.0.0.1:8490"
+_DEFAULT_LISTEN: Final = "127.0.0.1:8490"
 
 
-class OwnService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service in the host's own file. Its check may be a command. If it has a `command`, the agent starts `replicas`
-    instances of it, on consecutive ports from `port`; 0 means any free ports.
+class LocalService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A service that is defined in the agent's configuration file. Its check may be a command. If it has a `command`,
+    the agent starts `replicas` instances of it, on consecutive ports from `port`; 0 means any free ports.
     """
 
     port: int = 0
@@ -69,7 +69,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: str = ""
     address: str = ""
     data_dir: str = "./kv-agent"
-    listen: str = _LISTEN
+    listen: str = _DEFAULT_LISTEN
     allowed_hosts: tuple[str, ...] = ()
     listen_dns: str = ""
     listen_consul: str = ""
@@ -93,23 +93,23 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     schedules: tuple[str, ...] = ()
 
 
-class _File(msgspec.Struct, forbid_unknown_fields=True):
+class _ConfigFile(msgspec.Struct, forbid_unknown_fields=True):
     agent: Settings = Settings()
-    service: dict[str, OwnService] = {}
+    service: dict[str, LocalService] = {}
 
 
-def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, OwnService]]:
+def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, LocalService]]:
     """Load the file, if given, and override its settings with the `flags` that are not None. Raises WrongSettings."""
-    file = _File()
+    file = _ConfigFile()
     if path is not None:
         try:
-            file = msgspec.convert(tomllib.loads(text_of(Path(path).read_bytes())), _File)
+            file = msgspec.convert(tomllib.loads(text_of(Path(path).read_bytes())), _ConfigFile)
         except OSError as error:
-            raise WrongSettings(f"{path}: {error.strerror or error}") from None
+            raise InvalidSettings(f"{path}: {error.strerror or error}") from None
         except (NotText, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
-            raise WrongSettings(f"{path}: {error}") from None
-    given = {name: value for name, value in flags.items() if value is not None}
-    return _with_home_expanded(msgspec.structs.replace(file.agent, **given)), file.service
+            raise InvalidSettings(f"{path}: {error}") from None
+    overrides = {name: value for name, value in flags.items() if value is not None}
+    return _with_home_expanded(msgspec.structs.replace(file.agent, **overrides)), file.service
 
 
 def _with_home_expanded(settings: Settings) -> Settings:
@@ -123,59 +123,77 @@ def _with_home_expanded(settings: Settings) -> Settings:
     )
 
 
-def started(services: dict[str, OwnService]) -> dict[str, Assignment]:
+def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment]:
     """The instances that this host is to start, by their ids. Raises WrongSettings."""
     assignments = {}
-    for name, own in services.items():
-        if not own.command and not own.port:
-            raise WrongSettings(f"[service.{name}] needs a 'command' to start, or the 'port' of what runs already")
-        if not own.command:
+    for name, service in services.items():
+        if not service.command and not service.port:
+            raise InvalidSettings(f"[service.{name}] needs a 'command' to start, or the 'port' of a running server")
+        if not service.command:
             continue
         try:
-            checked_program(own)
-            checked_service(name)
-            if not 1 <= own.replicas <= limits.FLEET_REPLICAS_MAX:
-                raise BadRequest(f"replicas is 1 to {limits.FLEET_REPLICAS_MAX}")
+            validate_program(service)
+            validate_service_name(name)
+            if not 1 <= service.replicas <= limits.FLEET_REPLICAS_MAX:
+                raise BadRequest(f"replicas must be 1 to {limits.FLEET_REPLICAS_MAX}")
         except BadRequest as error:
-            raise WrongSettings(f"[service.{name}]: {error}") from None
-        program = Program(**{field: getattr(own, field) for field in Program.__struct_fields__})
-        check = own.check if own.check.kind != "none" else Check(tcp=True) if own.port or own.route else None
-        route = own.route if isinstance(own.route, str) else " ".join(own.route)
-        metadata = own.metadata | ({"route": route} if route else {})
-        for number in range(own.replicas):
-            port = own.port and own.port + number
+            raise InvalidSettings(f"[service.{name}]: {error}") from None
+        program = Program(**{field: getattr(service, field) for field in Program.__struct_fields__})
+        check = (
+            service.check
+            if service.check.kind != "none"
+            else Check(tcp=True)
+            if service.port or service.route
+            else None
+        )
+        route = service.route if isinstance(service.route, str) else " ".join(service.route)
+        metadata = service.metadata | ({"route": route} if route else {})
+        for number in range(service.replicas):
+            port = service.port and service.port + number
             assignments[f"{name}-{number + 1}"] = Assignment(
-                name, program, port, check, own.tags, own.weight, metadata, version=own.host, host=own.host
+                name,
+                program,
+                port,
+                check,
+                service.tags,
+                service.weight,
+                metadata,
+                version=service.host,
+                host=service.host,
             )
     return assignments
 
 
-def of_commands(path: str | None, commands: Iterable[str]) -> dict[str, OwnService]:
+def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[str, LocalService]:
     """The services of a Procfile, with the variables of the `.env` in its folder, and of `commands`, each of the form
     NAME=COMMAND. Raises WrongSettings.
     """
-    services: dict[str, OwnService] = {}
+    services: dict[str, LocalService] = {}
     try:
         directory = os.path.dirname(os.path.abspath(path)) if path is not None else ""
         env = env_files.read(Path(directory, ".env")) if directory and Path(directory, ".env").is_file() else {}
         port = env.pop("PORT", "")  # as in honcho: the first line's port; each further line adds 100
-        for name, command in (procfile(path) if path is not None else {}).items():
-            own = {"PORT": str(int(port) + 100 * len(services.keys() - {"release"}))} if port.isdecimal() else {}
-            listens = int(own["PORT"]) if own and name == "web" else 0
-            services[name] = OwnService(command=command, directory=directory, env=env | own, port=listens)
+        for name, command in (read_procfile(path) if path is not None else {}).items():
+            port_variable = (
+                {"PORT": str(int(port) + 100 * len(services.keys() - {"release"}))} if port.isdecimal() else {}
+            )
+            listen_port = int(port_variable["PORT"]) if port_variable and name == "web" else 0
+            services[name] = LocalService(
+                command=command, directory=directory, env=env | port_variable, port=listen_port
+            )
     except OSError as error:
-        raise WrongSettings(f"{error.filename or path}: {error.strerror or error}") from None
+        raise InvalidSettings(f"{error.filename or path}: {error.strerror or error}") from None
     except BadRequest as error:
-        raise WrongSettings(str(error)) from None
+        raise InvalidSettings(str(error)) from None
     for each in commands:
         name, _, command = each.partition("=")
         if not command.strip():
-            raise WrongSettings(f"{each!r} is not NAME=COMMAND")
-        services[name] = OwnService(command=command)
+            raise InvalidSettings(f"{each!r} is not NAME=COMMAND")
+        services[name] = LocalService(command=command)
     return services
 
 
-def address_towards(endpoint: str) -> str:
+def local_address_for(endpoint: str) -> str:
     """The local address that this host uses to reach a store node, as other hosts also do. No packet is sent."""
     parts = urlsplit(endpoint)
     try:
@@ -187,37 +205,37 @@ def address_towards(endpoint: str) -> str:
         return "127.0.0.1"
 
 
-def listener(setting: str, text: str) -> Address | None:
+def parse_listener(setting: str, text: str) -> Address | None:
     """The address of a listener, None for none. Raises WrongSettings."""
     if not text:
         return None
     try:
         return parse_address(text, port_min=0)
     except ValueError as error:
-        raise WrongSettings(f"{setting}: {error}") from None
+        raise InvalidSettings(f"{setting}: {error}") from None
 
 
-def frontend_of(settings: Settings) -> Frontend | None:
+def frontend_settings(settings: Settings) -> Frontend | None:
     """The settings of HAProxy's frontend; None if this host runs no HAProxy. Raises WrongSettings."""
     plain, secure, acme = (
-        listener(name, getattr(settings, name)) for name in ("listen_proxy", "listen_proxy_tls", "proxy_acme")
+        parse_listener(name, getattr(settings, name)) for name in ("listen_proxy", "listen_proxy_tls", "proxy_acme")
     )
     if (secure is None) != (not settings.proxy_certificate):
-        raise WrongSettings("'listen_proxy_tls' and 'proxy_certificate' need each other")
+        raise InvalidSettings("'listen_proxy_tls' and 'proxy_certificate' must be set together")
     if settings.proxy_client_ca and secure is None:
-        raise WrongSettings("'proxy_client_ca' needs 'listen_proxy_tls'")
+        raise InvalidSettings("'proxy_client_ca' needs 'listen_proxy_tls'")
     try:
         trusted = tuple(str(ipaddress.ip_network(each)) for each in settings.proxy_trusted)
     except ValueError as error:
-        raise WrongSettings(f"proxy_trusted: {error}") from None
+        raise InvalidSettings(f"proxy_trusted: {error}") from None
     if not 1 <= settings.proxy_idle_s <= limits.FLEET_PROXY_IDLE_S_MAX:
-        raise WrongSettings(f"proxy_idle_s is 1 to {limits.FLEET_PROXY_IDLE_S_MAX:,}")
+        raise InvalidSettings(f"proxy_idle_s must be 1 to {limits.FLEET_PROXY_IDLE_S_MAX:,}")
     if plain is None and secure is None:
         return None
     return Frontend(plain, secure, trusted, acme, settings.proxy_access_log, settings.proxy_idle_s)
 
 
-def instance_of(name: str, service: OwnService, settings: Settings) -> ServiceInstance:
+def configured_instance(name: str, service: LocalService, settings: Settings) -> ServiceInstance:
     """The instance that a [service.NAME] table describes."""
     return ServiceInstance(
         f"{name}-{service.port}",

@@ -42,7 +42,9 @@ class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
     include: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, archive: bytes, label: str, groups: Sequence[str] = (), include: Sequence[str] = ()) -> "Bundle":
+    def from_archive(
+        cls, archive: bytes, label: str, groups: Sequence[str] = (), include: Sequence[str] = ()
+    ) -> "Bundle":
         """The description of `archive`."""
         return cls(hashlib.sha256(archive).hexdigest(), len(archive), label, tuple(groups), tuple(include))
 
@@ -59,11 +61,11 @@ def pack(files: Mapping[str, Path]) -> bytes:
                 archive.writestr(entry, path.read_bytes(), zipfile.ZIP_DEFLATED)
     if not fits or buffer.tell() > limits.FLEET_BUNDLE_BYTES_MAX:
         largest = sorted(sizes, key=sizes.__getitem__, reverse=True)[:3]
-        named = ", ".join(f"{name.partition('/')[2]!r} ({sizes[name] >> 10:,} KiB)" for name in largest)
+        listing = ", ".join(f"{name.partition('/')[2]!r} ({sizes[name] >> 10:,} KiB)" for name in largest)
         raise CannotInstall(
             f"the project is larger than {limits.FLEET_BUNDLE_BYTES_MAX >> 20} MiB compressed, or "
-            f"{limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX >> 20} MiB in all; its largest files are {named}. "
-            "What git ignores is left out"
+            f"{limits.FLEET_BUNDLE_UNPACKED_BYTES_MAX >> 20} MiB in all; its largest files are {listing}. "
+            "Files that git ignores are left out"
         )
     return buffer.getvalue()
 
@@ -95,45 +97,47 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
 
 
 def is_stored(name: str, bundle: Bundle) -> txn.Comparison:
-    """A transaction comparison that holds if the bundle has not been deleted."""
-    return txn.exists(_index(name, bundle.digest))
+    """A transaction condition: the bundle is still in the store."""
+    return txn.exists(_index_key(name, bundle.digest))
 
 
 async def upload(client: AsyncClient, name: str, bundle: Bundle, archive: bytes) -> None:
     """Stores a bundle of the service `name`, unless it is stored already. Raises PreconditionFailed."""
     offsets = range(0, bundle.size, _PART_BYTES)
-    if (await client.txn([txn.exists(_part(name, bundle, offsets[-1]))])).succeeded:
+    if (await client.txn([txn.exists(_part_key(name, bundle, offsets[-1]))])).succeeded:
         return
-    await client.put(_index(name, bundle.digest), b"")
+    await client.put(_index_key(name, bundle.digest), b"")
     for offset in offsets:
-        part = txn.Put(_part(name, bundle, offset), archive[offset : offset + _PART_BYTES])
+        part = txn.Put(_part_key(name, bundle, offset), archive[offset : offset + _PART_BYTES])
         if not (await client.txn([is_stored(name, bundle)], [part])).succeeded:
-            raise PreconditionFailed(f"somebody else deploys {name!r} at the same time; try again")
+            raise PreconditionFailed(f"another deployment of {name!r} is in progress; try again")
 
 
 async def download(client: AsyncClient, name: str, bundle: Bundle) -> bytes:
     """Download and verify a bundle's archive. Raises CannotInstall."""
     parts = []
     for offset in range(0, min(bundle.size, limits.FLEET_BUNDLE_BYTES_MAX), _PART_BYTES):
-        record = await client.get(_part(name, bundle, offset))
+        record = await client.get(_part_key(name, bundle, offset))
         parts.append(b"" if record is None else record.value)
     if hashlib.sha256(archive := b"".join(parts)).hexdigest() != bundle.digest:
         raise CannotInstall(f"the bundle {bundle.label!r} is missing from the store, or damaged: deploy it again")
     return archive
 
 
-async def deletions(client: AsyncClient, name: str, kept: Container[str]) -> list[txn.Step]:
-    """The steps that delete the bundles of a service, or the first few, except those with the `kept` digests."""
-    stored = [key.decode().rpartition("/")[2] async for key, _ in client.scan(prefix=_index(name, ""))]
+async def deletion_steps(client: AsyncClient, name: str, kept: Container[str]) -> list[txn.Step]:
+    """Transaction steps that delete a service's bundles, except those with the `kept` digests. One call deletes at most
+    FLEET_BUNDLES_KEPT.
+    """
+    stored = [key.decode().rpartition("/")[2] async for key, _ in client.scan(prefix=_index_key(name, ""))]
     steps: list[txn.Step] = []
     for digest in [each for each in stored if each not in kept][: limits.FLEET_BUNDLES_KEPT]:
-        steps += [txn.Delete(_index(name, digest)), txn.DeleteRange(prefix=f"{BUNDLES}{name}/{digest}/")]
+        steps += [txn.Delete(_index_key(name, digest)), txn.DeleteRange(prefix=f"{BUNDLES}{name}/{digest}/")]
     return steps
 
 
-def _index(name: str, digest: str) -> str:
+def _index_key(name: str, digest: str) -> str:
     return f"{BUNDLES}{name}/index/{digest}"
 
 
-def _part(name: str, bundle: Bundle, offset: int) -> str:
+def _part_key(name: str, bundle: Bundle, offset: int) -> str:
     return f"{BUNDLES}{name}/{bundle.digest}/{offset // _PART_BYTES}"

@@ -1,6 +1,6 @@
-"""Packages for a release: versions locked with their hashes once, and an environment with just these on each host.
+"""Locks the packages of a release with their hashes, and installs exactly those in a virtual environment on each host.
 
-`uv` does both if it is installed, else pip. They find packages by their own configuration.
+Both steps use `uv` if it is installed, else pip, with their own configuration of package indexes.
 """
 
 import asyncio
@@ -19,16 +19,16 @@ from kvfleet.build import installers
 from kvfleet.build.installers import PYTHON, CannotInstall, without_credentials
 from kvfleet.process.program import User
 
-__all__ = ["BUNDLED", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
+__all__ = ["BUNDLE_URL_PREFIX", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
 
-BUNDLED: Final = "bundle:"
+BUNDLE_URL_PREFIX: Final = "bundle:"
 """In requirements, in place of the URL of the folder with the wheels of a release's bundle."""
 
 # As pip does. By default uv takes a package only from the first index that has its name.
 _ALL_INDEXES: Final = "--index-strategy=unsafe-best-match"
-_CACHE: Final = "cache-"
-_PYTHONS: Final = "python-"
-_READY: Final = "ready"
+_CACHE_PREFIX: Final = "cache-"
+_PYTHONS_PREFIX: Final = "python-"
+_READY_FILE: Final = "ready"
 
 
 async def lock(package: str, user: User | None = None, python: str = PYTHON) -> str:
@@ -45,7 +45,7 @@ async def lock(package: str, user: User | None = None, python: str = PYTHON) -> 
 
 
 async def resolve(lines: Sequence[str], python: str, user: User | None = None, directory: Path | None = None) -> str:
-    """As `lock`, for the lines of a requirements file in `directory`."""
+    """Like `lock`, for the lines of a requirements file. Relative paths start from `directory`."""
     text = "".join(f"{line}\n" for line in lines)
     if uv := installers.uv():
         command = [uv, "pip", "compile", "-", "--generate-hashes", "--no-header", "--no-annotate", "--quiet"]
@@ -58,13 +58,13 @@ async def resolve(lines: Sequence[str], python: str, user: User | None = None, d
         raise CannotInstall(f"packages for Python {python} cannot be resolved here: install it, or uv")
     options = ["--dry-run", "--ignore-installed", "--quiet", "--report", "-", "-r", "/dev/stdin"]
     report = await installers.run([*installers.pip(interpreter), "install", *options], directory, stdin=text, user=user)
-    return "".join(f"{_locked(each)}\n" for each in json.loads(report or "{}").get("install", ()))
+    return "".join(f"{_locked_requirement(each)}\n" for each in json.loads(report or "{}").get("install", ()))
 
 
-def _locked(item: Mapping[str, Any]) -> str:
+def _locked_requirement(item: Mapping[str, Any]) -> str:
     name, download = item["metadata"]["name"], item["download_info"]
     digest = download.get("archive_info", {}).get("hashes", {}).get("sha256")
-    if digest is None and (path := _local(download["url"])) is not None:  # pip reports none for a folder of wheels
+    if digest is None and (path := _local_file(download["url"])) is not None:  # pip reports none for a folder of wheels
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
     if digest is None:
         origin = without_credentials(download["url"])
@@ -73,7 +73,7 @@ def _locked(item: Mapping[str, Any]) -> str:
     return f"{requirement} --hash=sha256:{digest}"
 
 
-def _local(url: str) -> Path | None:
+def _local_file(url: str) -> Path | None:
     """The local file that a URL names; None for a directory or a remote URL."""
     parts = urlsplit(url)
     path = Path(unquote(parts.path))
@@ -81,7 +81,9 @@ def _local(url: str) -> Path | None:
 
 
 class Environment(NamedTuple):
-    """What identifies a virtual environment: its locked packages, its owner (None: the agent), its Python."""
+    """The identity of a virtual environment: its locked packages, its owner (None: the agent), and its Python
+    version.
+    """
 
     requirements: str
     user: User | None
@@ -93,18 +95,18 @@ class Environments:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.absolute()
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
-    def home(self, environment: Environment) -> Path:
-        """Where the environment is, or will be."""
+    def path(self, environment: Environment) -> Path:
+        """The directory of an environment, which may not exist yet."""
         requirements, user, python = environment
         # Not `sys.version`: a patch release of the system's Python must not stop running instances.
         identity = f"{python}\n{None if user is None else user.uid}\n{requirements}"
         return self._directory / hashlib.sha256(identity.encode()).hexdigest()[:16]
 
     def is_complete(self, environment: Environment) -> bool:
-        """Whether `make` has finished it."""
-        return (self.home(environment) / _READY).exists()
+        """Whether `make` has finished building the environment."""
+        return (self.path(environment) / _READY_FILE).exists()
 
     async def make(
         self, environment: Environment, wheels: Path | None = None, indexes: Mapping[str, str] | None = None
@@ -112,45 +114,47 @@ class Environments:
         """Build the environment unless it is complete, and return its `bin` directory; an incomplete one is rebuilt.
         `wheels`: the folder of the bundle's wheels. `indexes`: variables for the installer. Raises CannotInstall.
         """
-        async with self._turn:  # one at a time: concurrent builds would compete for disk and network
-            home = self.home(environment)
-            if (home / _READY).exists():
-                os.utime(home / _READY)
-                return home / "bin"
+        async with self._lock:  # one at a time: concurrent builds would compete for disk and network
+            venv = self.path(environment)
+            if (venv / _READY_FILE).exists():
+                os.utime(venv / _READY_FILE)
+                return venv / "bin"
             self._directory.mkdir(parents=True, exist_ok=True)
-            if self._free() < limits.FLEET_DISK_FREE_BYTES_MIN:  # downloads can be repeated
-                for cache in self._directory.glob(f"{_CACHE}*"):
+            if self._free_bytes() < limits.FLEET_DISK_FREE_BYTES_MIN:  # downloads can be repeated
+                for cache in self._directory.glob(f"{_CACHE_PREFIX}*"):
                     await asyncio.to_thread(shutil.rmtree, cache, ignore_errors=True)
-            if (free := self._free()) < limits.FLEET_DISK_FREE_BYTES_MIN:
-                raise CannotInstall(f"no room: {free >> 20} MiB are free at {self._directory}")
-            await asyncio.to_thread(shutil.rmtree, home, ignore_errors=True)
+            if (free := self._free_bytes()) < limits.FLEET_DISK_FREE_BYTES_MIN:
+                raise CannotInstall(f"not enough disk space: {free >> 20} MiB are free at {self._directory}")
+            await asyncio.to_thread(shutil.rmtree, venv, ignore_errors=True)
             try:
-                await self._install(home, environment, wheels, indexes or {})
+                await self._install(venv, environment, wheels, indexes or {})
                 # The service's user can write in this directory, so no link is followed.
-                os.close(os.open(home / _READY, os.O_CREAT | os.O_EXCL, 0o644))
+                os.close(os.open(venv / _READY_FILE, os.O_CREAT | os.O_EXCL, 0o644))
             except BaseException:
-                await asyncio.to_thread(shutil.rmtree, home, ignore_errors=True)
+                await asyncio.to_thread(shutil.rmtree, venv, ignore_errors=True)
                 raise
-            return home / "bin"
+            return venv / "bin"
 
-    def _free(self) -> int:
+    def _free_bytes(self) -> int:
         return shutil.disk_usage(self._directory).free
 
     async def _install(
-        self, home: Path, environment: Environment, wheels: Path | None, indexes: Mapping[str, str]
+        self, venv: Path, environment: Environment, wheels: Path | None, indexes: Mapping[str, str]
     ) -> None:
         """Create the environment and install its packages, as the service's user: root must not run a
         package's code.
         """
         requirements, user, _ = environment
-        cache = self._owned(home.with_name(f"{_CACHE}{os.geteuid() if user is None else user.uid}"), user)
+        cache = self._make_owned_dir(
+            venv.with_name(f"{_CACHE_PREFIX}{os.geteuid() if user is None else user.uid}"), user
+        )
         env = {"HOME": str(cache), "UV_CACHE_DIR": str(cache), "PIP_CACHE_DIR": str(cache)}
-        await self._create(self._owned(home, user), environment, env)
+        await self._create(self._make_owned_dir(venv, user), environment, env)
         if not requirements.strip():
             return
         if wheels is not None:
-            requirements = requirements.replace(f" @ {BUNDLED}", f" @ {wheels.as_uri()}/")
-        python = str(home / "bin" / "python")
+            requirements = requirements.replace(f" @ {BUNDLE_URL_PREFIX}", f" @ {wheels.as_uri()}/")
+        python = str(venv / "bin" / "python")
         options = ["--require-hashes", "--no-deps", "--no-compile", "--quiet", "-r", "/dev/stdin"]
         if uv := installers.uv():
             # any index is safe: hashes are checked
@@ -159,16 +163,16 @@ class Environments:
             command = [*installers.pip(python), "install", "--no-input", *options]
         await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))
 
-    async def _create(self, home: Path, environment: Environment, env: dict[str, str]) -> None:
+    async def _create(self, venv: Path, environment: Environment, env: dict[str, str]) -> None:
         """Create an empty environment. For a Python other than the agent's, uv finds or downloads it."""
         _, user, python = environment
         installed, uv = installers.pythons(), installers.uv()
         if python != PYTHON and uv:
-            downloads = home.with_name(f"{_PYTHONS}{os.geteuid() if user is None else user.uid}")
-            env = {"UV_PYTHON_INSTALL_DIR": str(self._owned(downloads, user))} | env
-            command = [uv, "venv", "--quiet", "--no-project", "--allow-existing", "--python", python, str(home)]
+            downloads = venv.with_name(f"{_PYTHONS_PREFIX}{os.geteuid() if user is None else user.uid}")
+            env = {"UV_PYTHON_INSTALL_DIR": str(self._make_owned_dir(downloads, user))} | env
+            command = [uv, "venv", "--quiet", "--no-project", "--allow-existing", "--python", python, str(venv)]
         else:
-            command = [installed.get(python, f"python{python}"), "-I", "-m", "venv", "--without-pip", str(home)]
+            command = [installed.get(python, f"python{python}"), "-I", "-m", "venv", "--without-pip", str(venv)]
         try:
             await installers.run(command, "/", user=user, env=env)
         except (CannotInstall, FileNotFoundError) as error:
@@ -178,20 +182,22 @@ class Environments:
             raise CannotInstall(f"Python {python} is not available, only {others}: {error}") from None
 
     @staticmethod
-    def _owned(directory: Path, user: User | None) -> Path:
+    def _make_owned_dir(directory: Path, user: User | None) -> Path:
         directory.mkdir(exist_ok=True)
         if user is not None:
             os.chown(directory, user.uid, user.gid)
         return directory
 
-    async def forget_old(self, used: Sequence[Path]) -> None:
+    async def prune(self, used: Sequence[Path]) -> None:
         """Remove incomplete environments, and all but the newest few of those whose `bin` is not in `used`."""
-        async with self._turn:
-            await asyncio.to_thread(self._forget_old, used)
+        async with self._lock:
+            await asyncio.to_thread(self._prune, used)
 
-    def _forget_old(self, used: Sequence[Path]) -> None:
-        ready = sorted(self._directory.glob(f"*/{_READY}"), key=lambda path: path.lstat().st_mtime, reverse=True)
+    def _prune(self, used: Sequence[Path]) -> None:
+        ready = sorted(self._directory.glob(f"*/{_READY_FILE}"), key=lambda path: path.lstat().st_mtime, reverse=True)
         unused = [path.parent for path in ready if path.parent / "bin" not in used]
-        homes = {each for each in self._directory.iterdir() if not each.name.startswith((_CACHE, _PYTHONS))}
-        for home in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(homes - {path.parent for path in ready})):
-            shutil.rmtree(home, ignore_errors=True)
+        venvs = {
+            each for each in self._directory.iterdir() if not each.name.startswith((_CACHE_PREFIX, _PYTHONS_PREFIX))
+        }
+        for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(venvs - {path.parent for path in ready})):
+            shutil.rmtree(venv, ignore_errors=True)

@@ -34,7 +34,7 @@ async def listed_files(folder: Path) -> list[str]:
 
 
 async def revision(folder: Path) -> str:
-    """The commit, marked if files differ from it; "" outside a repository."""
+    """The short hash of HEAD, with "+dirty" if the work tree has changes; "" outside a repository."""
     try:
         commit = (await git(folder, "rev-parse", "--short", "HEAD")).strip()
         return commit + ("+dirty" if await git(folder, "status", "--porcelain", ".") else "")
@@ -50,7 +50,7 @@ class Repository(NamedTuple):
     subdirectory: str
 
     @classmethod
-    def of(cls, source: str) -> "Repository":
+    def parse(cls, source: str) -> "Repository":
         parts = urlsplit(source.partition("git+")[2].strip())
         path, _, reference = parts.path.partition("@")
         subdirectory = parse_qs(parts.fragment).get("subdirectory", [""])[0]
@@ -59,7 +59,7 @@ class Repository(NamedTuple):
     async def clone(self, scratch: Path) -> Path:
         """Clone into `scratch`, and return the project's folder in the clone. Raises CannotInstall."""
         if self.reference.startswith("-"):
-            raise CannotInstall(f"{self.reference!r} is no branch, tag or commit")
+            raise CannotInstall(f"{self.reference!r} is not a branch, tag or commit")
         folder = Path(mkdtemp(dir=scratch))
         await git(folder, "clone", "--quiet", "--", self.url, ".")
         if self.reference:

@@ -23,7 +23,7 @@ _PYTHON_COMMAND: Final = re.compile(r"python(3\.\d+)")
 
 
 class CannotInstall(LocalError):
-    """Packages that cannot be found, built or installed together; with the installer's last lines."""
+    """Packages cannot be resolved, built or installed. The message includes the installer's last lines of output."""
 
     exit_code = 4
 
@@ -40,7 +40,7 @@ def pip(python: str = sys.executable) -> list[str]:
 
 
 def pythons() -> dict[str, str]:
-    """The interpreter of each version that is on the PATH, such as "3.12", and this one."""
+    """The path of each Python interpreter on the PATH, and of the running one, by version (such as "3.12")."""
     paths = [path for folder in reversed(os.get_exec_path()) for path in Path(folder).glob("python3.*")]
     named = {match[1]: str(path) for path in paths if (match := _PYTHON_COMMAND.fullmatch(path.name))}
     return dict(sorted((named | {PYTHON: sys.executable}).items(), key=lambda each: int(each[0][2:])))
@@ -52,7 +52,7 @@ def without_credentials(text: str) -> str:
 
 
 def index_variables(settings: Mapping[str, str]) -> dict[str, str]:
-    """The settings of a service that name package indexes; pip's are repeated under the names that uv reads."""
+    """Select the variables that configure package indexes. pip's are also copied to the names that uv reads."""
     chosen = {name: value for name, value in settings.items() if _INDEX_VARIABLE.fullmatch(name)}
     aliases = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_EXTRA_INDEX_URL": "UV_EXTRA_INDEX_URL"}
     return {alias: chosen[name] for name, alias in aliases.items() if name in chosen} | chosen
@@ -102,11 +102,13 @@ async def run(
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     if process.returncode:
-        raise CannotInstall(_summary((errors or output).decode(errors="replace"), command[0], process.returncode))
+        raise CannotInstall(
+            _summarize_failure((errors or output).decode(errors="replace"), command[0], process.returncode)
+        )
     return output.decode(errors="replace")
 
 
-def _summary(text: str, program: str, code: int) -> str:
+def _summarize_failure(text: str, program: str, code: int) -> str:
     """Summarize an installer's failure: the most informative line, then the last lines."""
     lines = [line for line in without_credentials(text).splitlines() if line.strip()]
     lines = [line for line in lines if not line.lower().startswith(("warning", "[notice]"))]
@@ -115,4 +117,4 @@ def _summary(text: str, program: str, code: int) -> str:
     if errors:  # uv explains an error in the indented lines below it
         causes = [line.strip() for line in lines[errors[-1] + 1 :] if line.startswith(" ")]
         first = " ".join([lines[errors[-1]], *causes])
-    return "\n".join([first, *(lines[-limits.FLEET_LOG_LINES_TOLD :] if len(lines) > 1 else ())])
+    return "\n".join([first, *(lines[-limits.FLEET_ERROR_LOG_LINES :] if len(lines) > 1 else ())])

@@ -11,14 +11,16 @@ from kvfleet.build import installers, requirements_files
 from kvfleet.build.installers import CannotInstall
 from kvfleet.build.project import Project, read_text, read_toml
 
-NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt", "Pipfile.lock")
+LOCK_FILE_NAMES: Final = ("uv.lock", "poetry.lock", "pylock.toml", "requirements.txt", "Pipfile.lock")
 
-_SELECTION: Final = re.compile(r"""["']([^"']+)["']\s+(not\s+)?in\s+(dependency_groups|extras)""")
+_GROUP_MARKER: Final = re.compile(r"""["']([^"']+)["']\s+(not\s+)?in\s+(dependency_groups|extras)""")
 
 
 class Dependencies(NamedTuple):
-    """`origin`: the name of the file, "" for none. `locked`: the lines name every package, with its hashes unless it
-    comes from a folder or from git; otherwise they still have to be resolved. Paths are relative to the project's root.
+    """A project's dependencies, as requirement lines. Paths in them are relative to the project's root.
+
+    `origin`: the name of the lock file, "" for none. `locked`: the lines pin every package, with its hashes unless it
+    comes from a folder or from git; otherwise they still have to be resolved.
     `requires_python`: the versions of Python that the file was locked for, "" for any.
     """
 
@@ -29,8 +31,10 @@ class Dependencies(NamedTuple):
 
 
 async def read(project: Project, groups: Sequence[str] = ()) -> Dependencies:
-    """The main dependencies and those of `groups`, from the first of NAMES that exists. Raises CannotInstall."""
-    candidates = NAMES if project.root == project.folder else NAMES[:1]
+    """The main dependencies and those of `groups`, from the first of LOCK_FILE_NAMES that exists. Raises
+    CannotInstall.
+    """
+    candidates = LOCK_FILE_NAMES if project.root == project.folder else LOCK_FILE_NAMES[:1]
     name = next((each for each in candidates if (project.root / each).is_file()), "")
     try:
         return await _read(project, name, groups)
@@ -43,18 +47,20 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
     path = project.root / name
     match name:
         case "uv.lock":
-            return Dependencies(name, await _uv_lock(project, groups), True, read_toml(path).get("requires-python", ""))
+            return Dependencies(
+                name, await _read_uv_lock(project, groups), True, read_toml(path).get("requires-python", "")
+            )
         case "poetry.lock":
             lock = read_toml(path)
             python = lock.get("metadata", {}).get("python-versions", "")
-            return Dependencies(name, [*_poetry_lock(lock, groups)], True, python)
+            return Dependencies(name, [*_read_poetry_lock(lock, groups)], True, python)
         case "pylock.toml":
             lock = read_toml(path)
-            return Dependencies(name, [*_pylock(lock, groups)], True, lock.get("requires-python", ""))
+            return Dependencies(name, [*_read_pylock(lock, groups)], True, lock.get("requires-python", ""))
         case "Pipfile.lock":
             lock = json.loads(read_text(path))
             python = lock["_meta"].get("requires", {}).get("python_version", "")
-            return Dependencies(name, [*_pipfile_lock(lock, groups)], True, python)
+            return Dependencies(name, [*_read_pipfile_lock(lock, groups)], True, python)
         case "requirements.txt":
             lines = requirements_files.read(path)
             hashed = any("--hash" in line for line in lines)
@@ -67,8 +73,8 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
 
 
 def _refuse_unlocked(project: Project) -> None:
-    """Refuse a project that, without a lock file, would get no packages or different ones than its own
-    tool installs.
+    """Raise CannotInstall if the project needs a lock file: without one it would get no packages, or other ones than
+    its own tool installs.
     """
     if project.root != project.folder:
         raise CannotInstall(f"the project is a member of the uv workspace in {project.root}: run 'uv lock' there")
@@ -96,7 +102,7 @@ def _declared_groups(project: Project, groups: Sequence[str]) -> Sequence[str]:
     return resolve_dependency_groups(declared, *groups)
 
 
-async def _uv_lock(project: Project, groups: Sequence[str]) -> list[str]:
+async def _read_uv_lock(project: Project, groups: Sequence[str]) -> list[str]:
     if (uv := installers.uv()) is None:
         raise CannotInstall("uv.lock can only be read by uv: install it where 'kv deploy' runs")
     options = ["--frozen", "--no-default-groups", "--no-emit-project", "--no-editable", "--quiet"]
@@ -105,7 +111,7 @@ async def _uv_lock(project: Project, groups: Sequence[str]) -> list[str]:
     return requirements_files.logical_lines(exported)
 
 
-def _poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
+def _read_poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
     packages = lock.get("package", ())
     if any("groups" not in package for package in packages):  # development dependencies would look like the others
         raise CannotInstall("poetry.lock was written before Poetry 2: run 'poetry lock' with a current version")
@@ -118,77 +124,84 @@ def _poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str
             marker = _any_of([marker.get(group, "") for group in selected])
         if package.get("optional") and selected == ["main"] and "extra" not in marker:
             continue
-        marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant(test[1] == "!"), marker)
+        marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant_marker(test[1] == "!"), marker)
         hashes = [each["hash"] for each in package.get("files", ())]
         if source.get("type") == "git":
-            yield _line(_git(source["url"], source["resolved_reference"], source.get("subdirectory")), marker)
+            yield _requirement_line(
+                _git_requirement(source["url"], source["resolved_reference"], source.get("subdirectory")), marker
+            )
         elif source.get("type") in ("directory", "file"):
-            yield _line(_path(source["url"]), marker)
+            yield _requirement_line(_path_requirement(source["url"]), marker)
         elif source.get("type") == "url":
-            yield _line(f"{package['name']} @ {source['url']}", marker, hashes)
+            yield _requirement_line(f"{package['name']} @ {source['url']}", marker, hashes)
         else:
-            yield _line(f"{package['name']}=={package['version']}", marker, hashes)
+            yield _requirement_line(f"{package['name']}=={package['version']}", marker, hashes)
 
 
-def _pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
-    """PEP 751. Its markers may test for groups and extras, which installers do not understand in requirements."""
+def _read_pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
+    """Read pylock.toml (PEP 751). Markers that test for groups or extras are evaluated here, because installers do not
+    understand them in requirements.
+    """
     default = lock.get("default-groups", ())
     _check_groups(groups, [*default, *lock.get("dependency-groups", ())])
 
     def selected(test: re.Match[str]) -> str:
         chosen = test[3] == "dependency_groups" and test[1] in (*default, *groups)
-        return _constant(chosen != bool(test[2]))
+        return _constant_marker(chosen != bool(test[2]))
 
     for package in lock["packages"]:
-        marker, archive = _SELECTION.sub(selected, package.get("marker", "")), package.get("archive", {})
+        marker, archive = _GROUP_MARKER.sub(selected, package.get("marker", "")), package.get("archive", {})
         files = [each for each in (*package.get("wheels", ()), package.get("sdist"), archive) if each]
         hashes = [f"sha256:{each['hashes']['sha256']}" for each in files]
         if vcs := package.get("vcs"):
-            yield _line(_git(vcs["url"], vcs["commit-id"], vcs.get("subdirectory")), marker)
+            yield _requirement_line(_git_requirement(vcs["url"], vcs["commit-id"], vcs.get("subdirectory")), marker)
         elif path := package.get("directory", archive).get("path"):
-            yield _line(_path(path), marker)
+            yield _requirement_line(_path_requirement(path), marker)
         elif archive:
-            yield _line(f"{package['name']} @ {archive['url']}", marker, hashes)
+            yield _requirement_line(f"{package['name']} @ {archive['url']}", marker, hashes)
         else:
-            yield _line(f"{package['name']}=={package['version']}", marker, hashes)
+            yield _requirement_line(f"{package['name']}=={package['version']}", marker, hashes)
 
 
-def _pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
-    """Pipenv calls its groups categories. A package that is in several has the version of "default"."""
+def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
+    """Read Pipfile.lock, whose categories are the groups. A package in several has the version of "default"."""
     _check_groups(groups, lock.keys() - {"_meta"})
     packages = {name: package for group in (*groups, "default") for name, package in lock.get(group, {}).items()}
     for name, package in packages.items():
         marker, hashes = package.get("markers", ""), package.get("hashes", ())
         location = package.get("path") or package.get("file", "")
         if "git" in package:
-            yield _line(_git(package["git"].removeprefix("git+"), package["ref"], package.get("subdirectory")), marker)
+            yield _requirement_line(
+                _git_requirement(package["git"].removeprefix("git+"), package["ref"], package.get("subdirectory")),
+                marker,
+            )
         elif "://" in location:
-            yield _line(f"{name} @ {location}", marker, hashes)
+            yield _requirement_line(f"{name} @ {location}", marker, hashes)
         elif location:
-            yield _line(_path(location), marker)
+            yield _requirement_line(_path_requirement(location), marker)
         else:
-            yield _line(f"{name}{package['version']}", marker, hashes)
+            yield _requirement_line(f"{name}{package['version']}", marker, hashes)
 
 
 def _any_of(markers: Sequence[str]) -> str:
-    """A marker that holds if one of `markers` does; "" always holds."""
+    """Join environment markers with "or". An empty marker is always true."""
     if len(markers) == 1 or not all(markers):
         return min(markers)
     return " or ".join(f"({marker})" for marker in markers)
 
 
-def _constant(value: bool) -> str:
+def _constant_marker(value: bool) -> str:
     return f'python_version {">=" if value else "<"} "0"'
 
 
-def _git(url: str, commit: str, subdirectory: str | None) -> str:
+def _git_requirement(url: str, commit: str, subdirectory: str | None) -> str:
     url = re.sub(r"^([\w.-]+@[\w.-]+):", r"ssh://\1/", url)  # git@host:path
     return f"git+{url}@{commit}" + (f"#subdirectory={subdirectory}" if subdirectory else "")
 
 
-def _path(path: str) -> str:
+def _path_requirement(path: str) -> str:
     return path if path.startswith((".", "/")) else f"./{path}"
 
 
-def _line(requirement: str, marker: str, hashes: Iterable[str] = ()) -> str:
+def _requirement_line(requirement: str, marker: str, hashes: Iterable[str] = ()) -> str:
     return " ".join([requirement, *([f"; {marker}"] if marker else []), *(f"--hash={each}" for each in hashes)])

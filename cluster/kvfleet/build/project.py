@@ -9,17 +9,19 @@ from kvstore.util.text_files import NotText, text_of
 
 
 class Project(NamedTuple):
-    """`root` is the root of the project's uv workspace, or else `folder`. Lock files are in `root`."""
+    """A Python project in `folder`. `root`, which has the lock files, is the root of its uv workspace, or else
+    `folder`.
+    """
 
     folder: Path
     root: Path
     pyproject: dict[str, Any]
 
     @classmethod
-    def of(cls, folder: Path) -> "Project":
+    def load(cls, folder: Path) -> "Project":
         """The project in the resolved path `folder`. Raises CannotInstall, OSError."""
         pyproject = _pyproject(folder)
-        workspaces = (parent for parent in folder.parents if pyproject and _is_member(folder, parent))
+        workspaces = (parent for parent in folder.parents if pyproject and _is_workspace_member(folder, parent))
         return cls(folder, next(workspaces, folder), pyproject)
 
     def table(self, *names: str) -> dict[str, Any]:
@@ -63,7 +65,7 @@ def _table(document: dict[str, Any], *names: str) -> dict[str, Any]:
     return document
 
 
-def _is_member(folder: Path, root: Path) -> bool:
+def _is_workspace_member(folder: Path, root: Path) -> bool:
     workspace = _table(_pyproject(root), "tool", "uv", "workspace")
 
     def matches(key: str) -> bool:

@@ -12,16 +12,16 @@ from kvfleet.build import git
 from kvfleet.build.installers import CannotInstall
 
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
-_PRIVATE: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
-_GENERATED: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
+_PRIVATE_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
+_GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
 # setuptools adds these to the next wheel, although their sources may have been deleted since.
 _STALE_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
 
 
-async def shipped(folder: Path) -> list[str]:
+async def shipped_files(folder: Path) -> list[str]:
     """The files of a project, relative to it: in a repository those that git does not ignore. Raises CannotInstall."""
     if await git.top_level(folder) is None:
-        return _walk(folder, _PRIVATE + _GENERATED)
+        return _walk(folder, _PRIVATE_PATTERNS + _GENERATED_PATTERNS)
     names = []
     for name in await git.listed_files(folder):
         path = folder / name
@@ -32,11 +32,11 @@ async def shipped(folder: Path) -> list[str]:
         if path.is_file():
             names.append(name)
         elif path.is_dir() and not folder.is_relative_to(path.resolve()):  # a submodule, or a link to a folder
-            names += [f"{name}/{each}" for each in await shipped(path.resolve())]
+            names += [f"{name}/{each}" for each in await shipped_files(path.resolve())]
     return names
 
 
-def included(folder: Path, patterns: Sequence[str]) -> list[str]:
+def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
     """The files that the patterns of `include` name, whether git ignores them or not. Raises CannotInstall."""
     names = []
     for pattern in patterns:
@@ -48,7 +48,7 @@ def included(folder: Path, patterns: Sequence[str]) -> list[str]:
         except ValueError as error:
             raise CannotInstall(f"include: {pattern!r}: {error}") from None
         files = [path for path in paths if path.is_file()]
-        files += [path / name for path in paths if path.is_dir() for name in _walk(path.resolve(), _PRIVATE)]
+        files += [path / name for path in paths if path.is_dir() for name in _walk(path.resolve(), _PRIVATE_PATTERNS)]
         matches = [name for path in files if not _is_private(name := path.relative_to(folder).as_posix())]
         if not matches:
             raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")
@@ -69,7 +69,7 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
         await git.git(top, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
         await git.git(target, "reset", "--quiet")
     else:
-        names = _walk(root, _PRIVATE + _GENERATED)
+        names = _walk(root, _PRIVATE_PATTERNS + _GENERATED_PATTERNS)
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_OUTPUT.match(path.relative_to(folder).as_posix())
         if path.is_relative_to(root) and not stale:
@@ -84,7 +84,7 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
 
 
 async def _repository_files(folder: Path) -> list[str]:
-    """Files and links, with those of submodules."""
+    """The files and links of a repository, including those of its submodules."""
     names = []
     for name in await git.listed_files(folder):
         if (path := folder / name).is_symlink() or path.is_file():
@@ -95,7 +95,7 @@ async def _repository_files(folder: Path) -> list[str]:
 
 
 def _is_private(name: str) -> bool:
-    return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _PRIVATE)
+    return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _PRIVATE_PATTERNS)
 
 
 def _walk(folder: Path, skipped: Sequence[str]) -> list[str]:

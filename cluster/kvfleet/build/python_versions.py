@@ -16,7 +16,7 @@ _MINOR_VERSIONS: Final = range(8, 30)
 _PATCH_VERSIONS: Final = range(40)
 
 
-async def pinned(folder: Path) -> str:
+async def pinned_version(folder: Path) -> str:
     """The version in the nearest `.python-version`, up to the root of the repository; "" if there is none."""
     top = await git.top_level(folder)
     for directory in (folder, *folder.parents):
@@ -48,14 +48,14 @@ def choose(requested: str, constraints: Iterable[str]) -> str:
 def _allows(constraint: str, version: str) -> bool:
     """Whether a patch release of `version` satisfies `constraint`, which is in the syntax of PEP 440 or of Poetry."""
     try:
-        alternatives = [SpecifierSet(_standard(each)) for each in re.split(r"\|\|?", constraint)]
+        alternatives = [SpecifierSet(_to_pep_440(each)) for each in re.split(r"\|\|?", constraint)]
     except InvalidSpecifier:
         raise CannotInstall(f"the project requires Python {constraint!r}, which is not a range of versions") from None
     return any(each.contains(f"{version}.{patch}") for each in alternatives for patch in _PATCH_VERSIONS)
 
 
-def _standard(constraint: str) -> str:
-    """Poetry's ^3.12, ~3.12, 3.12 and * as PEP 440 writes them."""
+def _to_pep_440(constraint: str) -> str:
+    """Translate a Poetry constraint (^3.12, ~3.12, 3.12 or *) to the syntax of PEP 440."""
     clauses = []
     for operator, version in re.findall(r"([<>=!~^]*)\s*([^\s,<>=!~^]+)", constraint):
         series = ".".join(version.removesuffix(".*").split(".")[:2])

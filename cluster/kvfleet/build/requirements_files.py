@@ -36,7 +36,7 @@ def read(path: Path, including: tuple[Path, ...] = ()) -> list[str]:
 
 def logical_lines(text: str) -> list[str]:
     """The lines of a requirements file, with continuations joined and without comments."""
-    lines = (_COMMENT.sub("", line) for line in _joined(text))
+    lines = (_COMMENT.sub("", line) for line in _join_continuations(text))
     return [" ".join(line.split()) for line in lines if line.strip()]
 
 
@@ -45,8 +45,8 @@ def expand_variables(line: str) -> str:
     return _VARIABLE.sub(lambda variable: os.environ.get(variable[1]) or variable[0], line)
 
 
-def _joined(text: str) -> Iterator[str]:
-    """A backslash continues a line, unless the whole line is a comment."""
+def _join_continuations(text: str) -> Iterator[str]:
+    """Join each line that ends in a backslash with the next, unless the whole line is a comment."""
     pending = ""
     for line in text.splitlines():
         if line.lstrip().startswith("#"):

@@ -16,14 +16,14 @@ from packaging.utils import canonicalize_name
 
 from kvfleet.build import installers, project_files
 from kvfleet.build.bundles import WHEELS
-from kvfleet.build.environments import BUNDLED
+from kvfleet.build.environments import BUNDLE_URL_PREFIX
 from kvfleet.build.git import Repository
 from kvfleet.build.installers import CannotInstall, without_credentials
 from kvfleet.build.project import Project
 from kvfleet.build.requirements_files import expand_variables
 
 # As in pip, a path begins with a dot, contains a slash, names an archive, or follows -e.
-_DIRECT: Final = re.compile(
+_DIRECT_REFERENCE: Final = re.compile(
     r"""(?P<editable>(?:-e|--editable)[ =]*)? (?:[\w.-]+[ ]?(?P<named>\[[^\]]*\])?[ ]?@[ ]?)?
     (?P<origin>
         (?:git\+|file:|https?:)[^\s;]+?
@@ -55,7 +55,7 @@ class Wheels:
         have.
         """
         expanded = expand_variables(line)
-        if (match := _DIRECT.fullmatch(expanded)) is None:
+        if (match := _DIRECT_REFERENCE.fullmatch(expanded)) is None:
             return expanded
         origin = match["origin"].strip()
         if origin.startswith(("http:", "https:")):
@@ -65,7 +65,7 @@ class Wheels:
         elif not origin.startswith("git+"):
             origin = str((base / (unquote(urlsplit(origin).path) if origin.startswith("file:") else origin)).resolve())
         if origin not in self._built:
-            self._built[origin] = Path(shutil.copy(await self._wheel(origin), self._folder))
+            self._built[origin] = Path(shutil.copy(await self._build_wheel(origin), self._folder))
         wheel, marker = self._built[origin], f" ; {match['marker']}" if match["marker"] else ""
         name, extras = canonicalize_name(wheel.name.partition("-")[0]), match["named"] or match["extras"] or ""
         if not locked:
@@ -76,19 +76,19 @@ class Wheels:
         """The built wheels, by their names in the bundle."""
         return {f"{WHEELS}/{path.name}": path for path in self._built.values()}
 
-    def bundled(self, requirements: str) -> str:
+    def rewrite_urls(self, requirements: str) -> str:
         """Rewrite the wheels' local URLs to refer to the bundle. Raises CannotInstall if a line has credentials."""
         for line in requirements.splitlines():
-            if (shown := without_credentials(line)) != line:
-                raise CannotInstall(f"{shown.split(' --hash')[0]!r} has credentials, which the store must not have")
-        return requirements.replace(f" @ {self._folder.as_uri()}/", f" @ {BUNDLED}")
+            if (redacted := without_credentials(line)) != line:
+                raise CannotInstall(f"{redacted.split(' --hash')[0]!r} has credentials, which the store must not have")
+        return requirements.replace(f" @ {self._folder.as_uri()}/", f" @ {BUNDLE_URL_PREFIX}")
 
-    async def _wheel(self, origin: str) -> Path:
+    async def _build_wheel(self, origin: str) -> Path:
         output = Path(mkdtemp(dir=self._scratch))
         pip = [*installers.pip(self._interpreter or sys.executable), "wheel", "-q", "--no-deps", "-w", str(output)]
         if origin.startswith(("http:", "https:")):
             await installers.run([*pip, "-r", "/dev/stdin"], stdin=origin)
-        elif (source := await self._source(origin)).suffix == ".whl":
+        elif (source := await self._fetch_source(origin)).suffix == ".whl":
             return source
         elif uv := installers.uv():
             python = ["--python", self._interpreter] if self._interpreter else []
@@ -98,17 +98,17 @@ class Wheels:
         (wheel,) = output.glob("*.whl")
         return wheel
 
-    async def _source(self, origin: str) -> Path:
-        """An archive, or a folder that the build may write to."""
+    async def _fetch_source(self, origin: str) -> Path:
+        """The source to build from: an archive, or a clone or copy of a folder, which the build may write to."""
         if origin.startswith("git+"):
-            return await Repository.of(origin).clone(self._scratch)
+            return await Repository.parse(origin).clone(self._scratch)
         path = Path(origin)
         if not path.exists():
             raise CannotInstall(f"the project requires {origin}, which does not exist")
         if path.is_file():
             return path
         target = Path(mkdtemp(dir=self._scratch))
-        return await project_files.clean_copy(path, Project.of(path).root, target, self._included)
+        return await project_files.clean_copy(path, Project.load(path).root, target, self._included)
 
 
 def required_python(wheel: Path) -> str:

@@ -1,12 +1,12 @@
-"""Scaling in the controller: applies the rule of `kvfleet.deploy.scaling` to the rows of the store."""
+"""The autoscaler of the controller: applies the rule of `kvfleet.deploy.scaling` to the load that hosts report."""
 
 from collections.abc import Mapping
 
 import msgspec
 
-from kvfleet.controller.rollout import Host
-from kvfleet.deploy.releases import DeploymentStatus, Rollout, Service, ServiceSpec, in_force, scaling_policy
-from kvfleet.deploy.scaling import RESPONSE, DemandHistory, Figure, Observation, Scaled, decide, figures_of
+from kvfleet.controller.rollout import HostState
+from kvfleet.deploy.releases import DeploymentStatus, Rollout, Service, ServiceSpec, scaling_policy, serving_target
+from kvfleet.deploy.scaling import RESPONSE, DemandHistory, LoadMetric, Observation, Scaled, aggregate_metrics, decide
 from kvfleet.deploy.traffic import Traffic
 from kvfleet.registry.events import DEPLOYMENTS
 from kvstore.client import txn
@@ -16,7 +16,7 @@ class Autoscaler:
     """The autoscaling state for one term of a controller."""
 
     def __init__(self) -> None:
-        self.figures: dict[str, Mapping[str, Figure]] = {}
+        self.figures: dict[str, Mapping[str, LoadMetric]] = {}
         """The load metrics of each autoscaled service."""
         self._histories: dict[str, DemandHistory] = {}
 
@@ -26,7 +26,7 @@ class Autoscaler:
         service: Service,
         rollout: Rollout,
         spec: ServiceSpec,
-        hosts: Mapping[str, Host],
+        hosts: Mapping[str, HostState],
         now_ms: int,
         *,
         frozen: bool,
@@ -37,21 +37,21 @@ class Autoscaler:
         if (policy := scaling_policy(service, rollout, spec)) is None:
             self.forget(name)
             return msgspec.structs.replace(rollout, scaled=None)
-        replicas = in_force(service, rollout)[1]
+        replicas = serving_target(service, rollout)[1]
         scaled = rollout.scaled or Scaled(replicas)
         if scaled.replicas != replicas:
             scaled = Scaled(replicas, now_ms, f"the range is {policy.min_replicas}-{policy.max_replicas}")
         loads = [host.status.load[name] for host in hosts.values() if host.alive and name in host.status.load]
-        figures = self.figures[name] = figures_of(policy, spec.memory_mib, loads)
+        figures = self.figures[name] = aggregate_metrics(policy, spec.memory_mib, loads)
         if rollout.good and not frozen:
             silent_proxy = any(host.status.proxy is not None and not host.alive for host in hosts.values())
-            blind = policy.response_time_threshold_ms and (RESPONSE not in figures or silent_proxy)
+            response_time_unknown = policy.response_time_threshold_ms and (RESPONSE not in figures or silent_proxy)
             observation = Observation(
                 figures,
                 measured=sum(each.instances for each in loads),
-                serving=_serving(name, rollout, hosts),
+                serving=_serving_instances(name, rollout, hosts),
                 requests_per_s=sum(each.requests_per_s for each in loads),
-                may_shrink=_is_settled(service, rollout) and not blind,
+                may_shrink=_is_settled(service, rollout) and not response_time_unknown,
             )
             scaled = decide(policy, scaled, observation, self._histories.setdefault(name, DemandHistory()), now_ms)
         return msgspec.structs.replace(rollout, scaled=scaled)
@@ -62,8 +62,8 @@ class Autoscaler:
         self._histories.pop(name, None)
 
 
-def _serving(name: str, rollout: Rollout, hosts: Mapping[str, Host]) -> int:
-    """How many instances were ready at their host's last report. One that never starts takes no load."""
+def _serving_instances(name: str, rollout: Rollout, hosts: Mapping[str, HostState]) -> int:
+    """The number of a service's instances that get requests and were ready at their host's last report."""
     traffic = rollout.traffic or Traffic(0)
     return sum(
         task.service_name == name and task.ready and task_id in host.run.tasks and not traffic.is_idle(task.release)
@@ -79,15 +79,15 @@ def _is_settled(service: Service, rollout: Rollout) -> bool:
 
 
 def scaling_events(name: str, service: Service, before: Rollout, after: Rollout) -> list[txn.Append]:
-    """The event for a change of the number, or for the change that a dry run would make."""
-    if (now := after.scaled) is None:
+    """The event for a change of the replica count, or for the change that a dry run would make."""
+    if (current := after.scaled) is None:
         return []
-    last = before.scaled or Scaled(in_force(service, before)[1])
-    if now.replicas != last.replicas:
-        kind, target = "scaled", now.replicas
-    elif now.would and now.would != last.would:
-        kind, target = "would_scale", now.would
+    last = before.scaled or Scaled(serving_target(service, before)[1])
+    if current.replicas != last.replicas:
+        kind, target = "scaled", current.replicas
+    elif current.would and current.would != last.would:
+        kind, target = "would_scale", current.would
     else:
         return []
     fields = {"type": f"deployment.{kind}", "subject": name, "from": str(last.replicas), "to": str(target)}
-    return [txn.Append(DEPLOYMENTS, fields | {"reason": now.reason})]
+    return [txn.Append(DEPLOYMENTS, fields | {"reason": current.reason})]

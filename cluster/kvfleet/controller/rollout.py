@@ -51,21 +51,21 @@ from kvfleet.deploy.releases import (
     Service,
     Stage,
     TaskStatus,
-    in_force,
-    nobody_runs,
+    desired_replicas,
+    no_eligible_host_message,
     release_key,
-    wanted,
+    serving_target,
 )
-from kvfleet.deploy.reports import proxy_objection
+from kvfleet.deploy.reports import proxy_check_problem
 
-_UNREPORTED: Final = TaskStatus("", 0)
-_ACTIVE: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
+_UNREPORTED_STATUS: Final = TaskStatus("", 0)
+_ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
 
 
 @dataclass(frozen=True, slots=True)
-class Host:
+class HostState:
     """A host as the controller sees it. `alive`: its agent is alive. `lost`: it has been silent for so long that other
-    hosts take over. `heard`: it has received its current `run`. `draining`: its instances should move away.
+    hosts take over. `acknowledged`: it has received its current `run`. `draining`: its instances should move away.
     `returning`: its drain ended recently, so instances should move back.
     """
 
@@ -73,17 +73,17 @@ class Host:
     status: HostStatus
     alive: bool = True
     lost: bool = False
-    heard: bool = True
+    acknowledged: bool = True
     draining: bool = False
     returning: bool = False
 
     @property
     def removed(self) -> bool:
-        """Whether it may run no service at all: it was removed from the fleet, or runs only HAProxy."""
+        """Whether the host accepts no services: it was removed from the fleet, or runs only HAProxy."""
         return not self.status.services
 
 
-class Task(NamedTuple):
+class AssignedTask(NamedTuple):
     """An instance that is assigned to a host. `ready`: it is reported ready, and its host is alive."""
 
     task_id: str
@@ -104,11 +104,13 @@ class Task(NamedTuple):
 
 
 class Goal(NamedTuple):
-    """A target number of instances of one release (0: no release). `held`: the number that serves meanwhile."""
+    """A target number of instances of one release (0: no release). `serving_replicas`: how many serve until it is
+    reached.
+    """
 
     release: int
     replicas: int
-    held: int
+    serving_replicas: int
 
 
 class Failure(NamedTuple):
@@ -123,7 +125,7 @@ class _Plan:
     """The changes of one step to the rows of hosts. `skipped`: hosts that could not prepare the newest release."""
 
     name: str
-    hosts: Mapping[str, Host]
+    hosts: Mapping[str, HostState]
     runs: dict[str, HostRun] = field(default_factory=dict)
     given_up: Mapping[str, str] = field(default_factory=dict)
     skipped: Mapping[str, str] = field(default_factory=dict)
@@ -140,7 +142,7 @@ class _Plan:
             if host.alive and not host.status.refuses(name, self.name, release)
         ]
 
-    def start(self, host: str, release: int) -> None:
+    def assign(self, host: str, release: int) -> None:
         taken = {
             task_id
             for name, each in self.hosts.items()
@@ -150,19 +152,19 @@ class _Plan:
         tasks = self.run(host).tasks | {f"{self.name}-{release}-{number}": Assigned(self.name, release)}
         self.runs[host] = msgspec.structs.replace(self.run(host), tasks=tasks)
 
-    def end(self, task: Task) -> None:
+    def unassign(self, task: AssignedTask) -> None:
         tasks = {task_id: each for task_id, each in self.run(task.host).tasks.items() if task_id != task.task_id}
         self.runs[task.host] = msgspec.structs.replace(self.run(task.host), tasks=tasks)
 
-    def end_lost(self, *, removed: bool = False) -> None:
+    def unassign_lost(self, *, removed: bool = False) -> None:
         """Unassign the instances of lost hosts, so that a returning host does not keep running what others have taken
         over. `removed`: only those of removed hosts.
         """
         for host_name, host in self.hosts.items():
             if host.lost and (host.removed or not removed):
-                self.clear(host_name)
+                self.unassign_all(host_name)
 
-    def clear(self, host: str) -> None:
+    def unassign_all(self, host: str) -> None:
         """Unassign every instance of the service from a host."""
         tasks = self.run(host).tasks
         kept = {task_id: each for task_id, each in tasks.items() if each.service_name != self.name}
@@ -189,7 +191,7 @@ class _Plan:
 
 
 def releases_needed(service: Service, rollout: Rollout, now_ms: int) -> set[int]:
-    """The releases that `step` may pass to `release_of`."""
+    """The numbers of the releases that `step` may look up for this service."""
     previous = rollout.previous if _on_probation(service, rollout, now_ms) else 0
     return {service.release, rollout.good, previous} - {0}
 
@@ -199,30 +201,30 @@ def step(
     service: Service,
     rollout: Rollout,
     release_of: Callable[[int], Release],
-    hosts: Mapping[str, Host],
+    hosts: Mapping[str, HostState],
     now_ms: int,
     peers: applications.Peers | None = None,
 ) -> tuple[Rollout, dict[str, HostRun]]:
     """Return the updated rollout, and the new rows of the hosts whose assignments change."""
     plan, release = _Plan(name, hosts, peers=peers or {}), release_of(service.release)
     routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
-    tasks = _tasks(name, hosts, routed)
+    tasks = _assigned_tasks(name, hosts, routed)
     if not rollout.deployments or rollout.deployments[-1].release != service.release:
-        rollout = _begin(rollout, service.release, release, now_ms)
+        rollout = _start_deployment(rollout, service.release, release, now_ms)
         rollout = trials.begin(service, rollout, release, rollout.good in routed, {task.release for task in tasks})
     elif any(task.release > service.release for task in tasks):  # the store was restored from a backup: change nothing
         return rollout, {}
-    if rollout.latest.status in _ACTIVE:
-        rollout = _skip_hosts(rollout, release, plan, now_ms)
+    if rollout.latest.status in _ACTIVE_STATUSES:
+        rollout = _skip_unprepared_hosts(rollout, release, plan, now_ms)
     if target := _goals(service, rollout, release)[0].release:
         plan.skipped = rollout.latest.skipped if target == service.release else {}
-        rollout = _give_up(rollout, target, release_of(target), tasks, plan)
-    if (failure := _failure(service, rollout, release, tasks, plan, now_ms)) is not None:
+        rollout = _mark_crashing_for_move(rollout, target, release_of(target), tasks, plan)
+    if (failure := _find_failure(service, rollout, release, tasks, plan, now_ms)) is not None:
         rollout, plan.skipped = _with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {}
         if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
             return msgspec.structs.replace(rollout, good=rollout.previous, previous=0), {}
     if rollout.latest.status is DeploymentStatus.PENDING:
-        rollout = _advance_pending(rollout, release, wanted(service, rollout), plan, now_ms)
+        rollout = _advance_pending(rollout, release, desired_replicas(service, rollout), plan, now_ms)
     pending = rollout.latest.status is DeploymentStatus.PENDING
     plan.assign_job(rollout.latest.job_host if pending else "", release_key(name, service.release))
     if pending:
@@ -230,71 +232,77 @@ def step(
     if rollout.latest.status is not DeploymentStatus.IN_PROGRESS:
         plan.prepare((), "")
     ready = sum(task.ready and task.release == service.release for task in tasks)
-    rollout = trials.advance(service, rollout, release, ready, _proxies(plan), now_ms)
-    tasks = _end_excluded(service, rollout, tasks, plan)
+    rollout = trials.advance(service, rollout, release, ready, _proxy_reports(plan), now_ms)
+    tasks = _stop_excluded(service, rollout, tasks, plan)
     complete = _converge_all(_goals(service, rollout, release), release_of, tasks, plan) and not rollout.on_trial
     if complete:
-        plan.end_lost(removed=True)
-    return _conclude(rollout, release, complete, plan, now_ms), plan.runs
+        plan.unassign_lost(removed=True)
+    return _finish_if_done(rollout, release, complete, plan, now_ms), plan.runs
 
 
-def remove(name: str, hosts: Mapping[str, Host]) -> tuple[bool, dict[str, HostRun]]:
+def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, HostRun]]:
     """One step of removing a service. Returns whether all its instances have ended, and the new rows of the hosts that
     still name it. A lost host stops its instances when it returns.
     """
     plan = _Plan(name, hosts)
     plan.prepare((), "")
     plan.assign_job("", "")
-    waits = False
+    must_wait = False
     for host_name, host in hosts.items():
         if host.removed and not host.lost and any(each.service_name == name for each in host.run.tasks.values()):
-            waits = True  # it may still run on this host, which does not report
+            must_wait = True  # it may still run on this host, which does not report
         else:
-            plan.clear(host_name)
-            waits = waits or not (host.heard or host.lost)
-    return not waits and not plan.runs and not _still_runs(plan), plan.runs
+            plan.unassign_all(host_name)
+            must_wait = must_wait or not (host.acknowledged or host.lost)
+    return not must_wait and not plan.runs and not _has_unassigned_processes(plan), plan.runs
 
 
 # -- the states of a deployment
 
 
-def _begin(rollout: Rollout, number: int, release: Release, now_ms: int) -> Rollout:
-    if rollout.deployments and rollout.latest.status in _ACTIVE:
+def _start_deployment(rollout: Rollout, number: int, release: Release, now_ms: int) -> Rollout:
+    if rollout.deployments and rollout.latest.status in _ACTIVE_STATUSES:
         rollout = _with_status(
             rollout, DeploymentStatus.FAILED, now_ms, f"release {number} came before it was complete"
         )
-    begun = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
+    deployment = Deployment.of(number, release, DeploymentStatus.PENDING, now_ms)
     kept = rollout.deployments[-limits.FLEET_DEPLOYMENTS_KEPT + 1 :]
-    return msgspec.structs.replace(rollout, deployments=(*kept, begun), given_up={}, previous=0)
+    return msgspec.structs.replace(rollout, deployments=(*kept, deployment), given_up={}, previous=0)
 
 
 def _with_status(
     rollout: Rollout, status: DeploymentStatus, now_ms: int, reason: str = "", log: tuple[str, ...] = ()
 ) -> Rollout:
     """The rollout with its newest deployment in another state."""
-    return _update(rollout, status=status, updated_at_ms=now_ms, reason=reason, log=log)
+    return _update_latest(rollout, status=status, updated_at_ms=now_ms, reason=reason, log=log)
 
 
-def _update(rollout: Rollout, **fields: Any) -> Rollout:
+def _update_latest(rollout: Rollout, **fields: Any) -> Rollout:
     """The rollout with `fields` replaced in its newest deployment."""
     changed = msgspec.structs.replace(rollout.latest, **fields)
     return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
 
 
-def _conclude(rollout: Rollout, release: Release, complete: bool, plan: _Plan, now_ms: int) -> Rollout:
+def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _Plan, now_ms: int) -> Rollout:
     """Finish the newest deployment if its goals are `complete`, or its rollback is overdue."""
     latest = rollout.latest
     if latest.status is DeploymentStatus.IN_PROGRESS:
         # e.g. scaled up while waiting for peers: restart the deadline
         if not complete and latest.stage is Stage.COMPLETE:
-            return _update(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
+            return _update_latest(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
         if not complete or not applications.all_complete(plan.peers):
-            return _update(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED) if plan.peers else rollout
+            return (
+                _update_latest(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED) if plan.peers else rollout
+            )
         rollout = msgspec.structs.replace(rollout, good=latest.release, previous=rollout.good)
-        return _with_status(rollout, DeploymentStatus.SUCCESS, now_ms, trials.remark(rollout))
+        return _with_status(rollout, DeploymentStatus.SUCCESS, now_ms, trials.completion_note(rollout))
     overdue = now_ms - latest.updated_at_ms >= 1000 * release.spec.strategy.deadline_s
     if latest.status is DeploymentStatus.ROLLBACK and (complete or overdue):
-        reason = latest.reason if complete else f"{latest.reason}; nor is release {rollout.good} complete again"
+        reason = (
+            latest.reason
+            if complete
+            else f"{latest.reason}; the rollback to release {rollout.good} has not completed either"
+        )
         return _with_status(rollout, DeploymentStatus.FAILED, now_ms, reason, latest.log)
     return rollout
 
@@ -307,38 +315,39 @@ def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
 
 
 def _goals(service: Service, rollout: Rollout, release: Release) -> list[Goal]:
-    """The goals that apply now, the newest release first. The last goal replaces the instances of all
-    other releases.
-    """
-    serving, held = in_force(service, rollout)
+    """The current targets, the newest release first: two during a trial, otherwise one."""
+    serving, serving_replicas = serving_target(service, rollout)
     if rollout.on_trial:
-        return [Goal(service.release, trials.replicas(service, rollout, release), 0), Goal(serving, held, held)]
-    if rollout.latest.status in _ACTIVE:
-        return [Goal(service.release, wanted(service, rollout), held)]
-    return [Goal(serving, held, held)]
+        return [
+            Goal(service.release, trials.trial_replicas(service, rollout, release), 0),
+            Goal(serving, serving_replicas, serving_replicas),
+        ]
+    if rollout.latest.status in _ACTIVE_STATUSES:
+        return [Goal(service.release, desired_replicas(service, rollout), serving_replicas)]
+    return [Goal(serving, serving_replicas, serving_replicas)]
 
 
-def _proxies(plan: _Plan) -> trials.Proxies:
+def _proxy_reports(plan: _Plan) -> trials.ProxyReports:
     proxies = {name: host.status.proxy for name, host in sorted(plan.hosts.items()) if host.status.proxy is not None}
-    return trials.Proxies(
+    return trials.ProxyReports(
         {name: each.trials[plan.name] for name, each in proxies.items() if plan.name in each.trials},
         [name for name in proxies if not plan.hosts[name].alive],
     )
 
 
-def _end_excluded(service: Service, rollout: Rollout, tasks: list[Task], plan: _Plan) -> list[Task]:
+def _stop_excluded(service: Service, rollout: Rollout, tasks: list[AssignedTask], plan: _Plan) -> list[AssignedTask]:
     """Stop the instances of excluded releases if enough others are ready; return the remaining instances."""
     excluded = () if rollout.traffic is None else rollout.traffic.excluded
     kept = [task for task in tasks if task.release not in excluded]
-    if sum(task.ready for task in kept) < in_force(service, rollout)[1]:
+    if sum(task.ready for task in kept) < serving_target(service, rollout)[1]:
         return tasks
     for task in tasks:
         if task.release in excluded:
-            plan.end(task)
+            plan.unassign(task)
     return kept
 
 
-def _tasks(name: str, hosts: Mapping[str, Host], routed: set[int]) -> list[Task]:
+def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int]) -> list[AssignedTask]:
     """The service's instances, except on lost hosts. Those of `routed` releases are ready only if HAProxy agrees."""
     proxies = {host_name: host.status.proxy for host_name, host in hosts.items() if host.alive}
     tasks = []
@@ -346,28 +355,28 @@ def _tasks(name: str, hosts: Mapping[str, Host], routed: set[int]) -> list[Task]
         for task_id, each in sorted(host.run.tasks.items()):
             if host.lost or each.service_name != name:
                 continue
-            status = host.status.tasks.get(task_id, _UNREPORTED)
+            status = host.status.tasks.get(task_id, _UNREPORTED_STATUS)
             checked = host.alive and status.ready and each.release in routed
-            if checked and (objection := proxy_objection(task_id, proxies)):
+            if checked and (objection := proxy_check_problem(task_id, proxies)):
                 status = msgspec.structs.replace(status, ready=False, problem=objection)
-            tasks.append(Task(task_id, host_name, each.release, status, host.alive and status.ready))
+            tasks.append(AssignedTask(task_id, host_name, each.release, status, host.alive and status.ready))
     return tasks
 
 
 # -- preparation
 
 
-def _skip_hosts(rollout: Rollout, release: Release, plan: _Plan, now_ms: int) -> Rollout:
+def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _Plan, now_ms: int) -> Rollout:
     """Record the hosts that cannot prepare the release, or exceed half the deadline while another host is done."""
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
     skipped = {name: problem.partition("\n")[0] for name, problem in results.items() if problem}
-    patience_s = release.spec.strategy.deadline_s / 2
-    overdue = latest.status is DeploymentStatus.PENDING and now_ms - latest.created_at_ms >= 1000 * patience_s
+    timeout_s = release.spec.strategy.deadline_s / 2
+    overdue = latest.status is DeploymentStatus.PENDING and now_ms - latest.created_at_ms >= 1000 * timeout_s
     if overdue and not latest.skipped and "" in results.values():
         slow = [name for name, problem in results.items() if problem is None and key in plan.run(name).prepare]
-        skipped |= dict.fromkeys(slow, f"not done within {patience_s:g} s")
-    return _update(rollout, skipped=skipped | latest.skipped)
+        skipped |= dict.fromkeys(slow, f"not done within {timeout_s:g} s")
+    return _update_latest(rollout, skipped=skipped | latest.skipped)
 
 
 def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _Plan, now_ms: int) -> Rollout:
@@ -375,22 +384,22 @@ def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _P
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
     if not _prepare(latest.release, release, max(replicas, has_job), plan):
-        return _update(rollout, stage=Stage.WORKING)
+        return _update_latest(rollout, stage=Stage.WORKING)
     if plan.peers:
-        rollout = _update(rollout, stage=Stage.PREPARED)
+        rollout = _update_latest(rollout, stage=Stage.PREPARED)
     if not applications.may_start(plan.name, release, plan.peers):
         return rollout
     if has_job and not latest.job_host:
         jobs = [each for host in plan.hosts.values() if not host.lost for each in host.status.jobs.items()]
         if any(re.fullmatch(rf"{plan.name}/\d+", name) and not job.ended for name, job in jobs):
             return rollout
-        return _update(rollout, job_host=_choose(release, 1, plan, ())[0], updated_at_ms=now_ms)
-    if has_job and _job(latest.job_host, key, plan).code != 0:
+        return _update_latest(rollout, job_host=_choose_hosts(release, 1, plan, ())[0], updated_at_ms=now_ms)
+    if has_job and _job_status(latest.job_host, key, plan).code != 0:
         return rollout
     return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
 
 
-def _job(host: str, key: str, plan: _Plan) -> JobStatus:
+def _job_status(host: str, key: str, plan: _Plan) -> JobStatus:
     """The status of the release command of `key` on `host`."""
     job = plan.hosts[host].status.jobs.get(key, JobStatus()) if host in plan.hosts else JobStatus()
     if not job.ended and (host not in plan.hosts or plan.hosts[host].lost):
@@ -400,7 +409,7 @@ def _job(host: str, key: str, plan: _Plan) -> JobStatus:
 
 def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
     """Make the hosts that will run the release prepare it; True when all of them have."""
-    chosen, key = _choose(release, replicas, plan, ()), release_key(plan.name, number)
+    chosen, key = _choose_hosts(release, replicas, plan, ()), release_key(plan.name, number)
     if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
         host.status.prepared.get(key) == "" for host in plan.hosts.values()
     ):  # otherwise it is probably broken, and no further host tries
@@ -411,43 +420,45 @@ def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
 # -- failures
 
 
-def _failure(
-    service: Service, rollout: Rollout, release: Release, tasks: list[Task], plan: _Plan, now_ms: int
+def _find_failure(
+    service: Service, rollout: Rollout, release: Release, tasks: list[AssignedTask], plan: _Plan, now_ms: int
 ) -> Failure | None:
     """Why the newest deployment has failed, if it has: its trial, a peer, its release command, preparation, a failed or
     crashing instance, or the deadline.
     """
     latest = rollout.latest
     new = [task for task in tasks if task.release == service.release and task.task_id not in plan.given_up]
-    undecided = latest.status in _ACTIVE or _on_probation(service, rollout, now_ms)
-    if undecided and (reason := trials.failure(rollout, release, _proxies(plan), now_ms)):
+    undecided = latest.status in _ACTIVE_STATUSES or _on_probation(service, rollout, now_ms)
+    if undecided and (reason := trials.failure_reason(rollout, release, _proxy_reports(plan), now_ms)):
         return Failure(reason)
-    if latest.status in (*_ACTIVE, DeploymentStatus.SUCCESS) and (
-        among_peers := applications.failure_among(plan.peers)
+    if latest.status in (*_ACTIVE_STATUSES, DeploymentStatus.SUCCESS) and (
+        among_peers := applications.first_peer_failure(plan.peers)
     ):
         return Failure(*among_peers)
-    if latest.status not in _ACTIVE:
-        return _crash_loop(new) if _on_probation(service, rollout, now_ms) else None
-    if failure := _failed_job(latest, release, plan, now_ms):
+    if latest.status not in _ACTIVE_STATUSES:
+        return _crash_loop_failure(new) if _on_probation(service, rollout, now_ms) else None
+    if failure := _release_command_failure(latest, release, plan, now_ms):
         return failure
     new = [task for task in new if task.host not in plan.skipped]
-    if failure := _unprepared(release_key(plan.name, service.release), release, plan) or _crash_loop(new):
+    if failure := _preparation_failure(release_key(plan.name, service.release), release, plan) or _crash_loop_failure(
+        new
+    ):
         return failure
     for task in new:
-        if task.status.crashing and not _may_be_its_host(task, new):
-            return _failure_of(task)
+        if task.status.crashing and not _host_may_be_at_fault(task, new):
+            return _task_failure(task)
     waited_s = (now_ms - latest.updated_at_ms - trials.watched_ms(rollout, now_ms)) / 1000
     deadline_s = release.spec.strategy.deadline_s
-    if wanted(service, rollout) and not plan.eligible(release) and waited_s >= limits.FLEET_LEASE_S:
+    if desired_replicas(service, rollout) and not plan.eligible(release) and waited_s >= limits.FLEET_LEASE_S:
         alive = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
-        return Failure(nobody_runs(plan.name, release, alive))
+        return Failure(no_eligible_host_message(plan.name, release, alive))
     if _waits_for_peers(latest, release, plan):  # they have deadlines of their own
         return None
     if waited_s < deadline_s + release.spec.strategy.min_ready_s * (1 + sum(task.ready for task in new)):
         return None
     if (waiting := next((task for task in new if not task.ready), None)) is None:
         return Failure(f"not ready within {deadline_s:g} s")
-    reason, log = _failure_of(waiting)
+    reason, log = _task_failure(waiting)
     return Failure(f"not ready within {deadline_s:g} s: {reason}", log)
 
 
@@ -459,23 +470,23 @@ def _waits_for_peers(latest: Deployment, release: Release, plan: _Plan) -> bool:
     return latest.stage is Stage.COMPLETE
 
 
-def _failed_job(latest: Deployment, release: Release, plan: _Plan, now_ms: int) -> Failure | None:
+def _release_command_failure(latest: Deployment, release: Release, plan: _Plan, now_ms: int) -> Failure | None:
     """A failure if the release command has failed, has missed the deadline, or ran on a host that is now lost."""
     if latest.status is not DeploymentStatus.PENDING or not latest.job_host:
         return None
-    job = _job(latest.job_host, release_key(plan.name, latest.release), plan)
+    job = _job_status(latest.job_host, release_key(plan.name, latest.release), plan)
     problem = job.problem or (f"ended with status {job.code}" if job.code else "")
     deadline_s = release.spec.strategy.deadline_s
     if job.code is None and now_ms - latest.updated_at_ms >= 1000 * deadline_s:
-        problem = f"has not ended within {deadline_s:g} s"
+        problem = f"has not finished within {deadline_s:g} s"
     return Failure(f"the release command on {latest.job_host} {problem}", job.log) if problem else None
 
 
-def _failure_of(task: Task) -> Failure:
+def _task_failure(task: AssignedTask) -> Failure:
     return Failure(f"{task.task_id} on {task.host}: {task.status.problem or 'is not ready'}", task.status.log)
 
 
-def _unprepared(key: str, release: Release, plan: _Plan) -> Failure | None:
+def _preparation_failure(key: str, release: Release, plan: _Plan) -> Failure | None:
     """A failure if no host is left to prepare the release, or several have failed to and none has succeeded."""
     if not plan.skipped:
         return None
@@ -491,20 +502,20 @@ def _unprepared(key: str, release: Release, plan: _Plan) -> Failure | None:
     return Failure(f"{host} cannot prepare it: {first}", tuple(log))
 
 
-def _crash_loop(tasks: Sequence[Task]) -> Failure | None:
+def _crash_loop_failure(tasks: Sequence[AssignedTask]) -> Failure | None:
     """A failure if the release's instances keep crashing, and none of them is stable."""
     down = [task for task in tasks if task.status.crashes and not task.status.ready]
     crashes = sum(task.status.crashes for task in tasks)
     if not down or crashes < limits.FLEET_CRASHES_MAX or any(task.stable for task in tasks):
         return None
     worst = max(down, key=lambda task: task.status.crashes)
-    if _may_be_its_host(worst, tasks):
+    if _host_may_be_at_fault(worst, tasks):
         return None
     reason = f"{worst.task_id} on {worst.host}: {worst.status.last_exit or worst.status.problem}"
     return Failure(reason, worst.status.log)
 
 
-def _may_be_its_host(task: Task, tasks: Sequence[Task]) -> bool:
+def _host_may_be_at_fault(task: AssignedTask, tasks: Sequence[AssignedTask]) -> bool:
     """Whether instances on other hosts are still starting, and will show if the release or the host is at fault."""
     others = [each for each in tasks if each.host != task.host]
     return any(not each.status.ready for each in others) and not any(
@@ -512,7 +523,9 @@ def _may_be_its_host(task: Task, tasks: Sequence[Task]) -> bool:
     )
 
 
-def _give_up(rollout: Rollout, target: int, release: Release, tasks: list[Task], plan: _Plan) -> Rollout:
+def _mark_crashing_for_move(
+    rollout: Rollout, target: int, release: Release, tasks: list[AssignedTask], plan: _Plan
+) -> Rollout:
     """Mark crashing instances for replacement on another host, if the release is stable elsewhere and an untried host
     exists. The only instance of a complete release is moved too: only trying shows whether it is stable elsewhere.
     """
@@ -531,31 +544,34 @@ def _give_up(rollout: Rollout, target: int, release: Release, tasks: list[Task],
 # -- placement
 
 
-def _choose(release: Release, count: int, plan: _Plan, tasks: Iterable[Task]) -> list[str]:
+def _choose_hosts(release: Release, count: int, plan: _Plan, tasks: Iterable[AssignedTask]) -> list[str]:
     """Choose hosts for `count` new instances, given the existing `tasks` of that release. Hosts are preferred in this
     order: not draining, no instance given up there, fewest instances of the release, its fixed port free, fewest
     instances of other services.
     """
     eligible = plan.eligible(release)
-    own = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
-    assigned = {host: Counter(each.service_name == plan.name for each in plan.run(host).tasks.values()) for host in own}
+    release_counts = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
+    assigned = {
+        host: Counter(each.service_name == plan.name for each in plan.run(host).tasks.values())
+        for host in release_counts
+    }
     for task in tasks:
-        if task.host in own:
-            own[task.host] += 1
+        if task.host in release_counts:
+            release_counts[task.host] += 1
     avoided = {*plan.given_up.values()}
 
     def rank(host: str) -> tuple[bool, bool, int, bool, int, str]:
         port_held = release.spec.exact_port and assigned[host][True] > 0
-        return plan.hosts[host].draining, host in avoided, own[host], port_held, assigned[host][False], host
+        return plan.hosts[host].draining, host in avoided, release_counts[host], port_held, assigned[host][False], host
 
     chosen: list[str] = []
-    for _ in range(count if own else 0):
-        chosen.append(min(own, key=rank))
-        own[chosen[-1]] += 1
+    for _ in range(count if release_counts else 0):
+        chosen.append(min(release_counts, key=rank))
+        release_counts[chosen[-1]] += 1
     return chosen
 
 
-def _most_crowded_first(candidates: Iterable[Task], tasks: Iterable[Task]) -> list[Task]:
+def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[AssignedTask]) -> list[AssignedTask]:
     """The order in which to stop `candidates` so that the rest of `tasks` stays evenly spread; unready ones first."""
     counts, left, ordered = Counter(task.host for task in tasks), [*candidates], []
     while left:
@@ -566,8 +582,12 @@ def _most_crowded_first(candidates: Iterable[Task], tasks: Iterable[Task]) -> li
     return ordered
 
 
-def _converge_all(goals: list[Goal], release_of: Callable[[int], Release], tasks: list[Task], plan: _Plan) -> bool:
-    """Each goal governs the instances of its release, and the last one all others too. True if all are reached."""
+def _converge_all(
+    goals: list[Goal], release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _Plan
+) -> bool:
+    """Take one step towards each goal; return whether all are reached. A goal applies to the instances of its release,
+    and the last goal also to those of all other releases.
+    """
     reached = []
     for goal in goals:
         governed = [task for task in tasks if task.release == goal.release or goal is goals[-1]]
@@ -576,42 +596,45 @@ def _converge_all(goals: list[Goal], release_of: Callable[[int], Release], tasks
     return all(reached)
 
 
-def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[Task], plan: _Plan) -> bool:
+def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _Plan) -> bool:
     """Take one step in replacing `tasks` by the instances of `goal`, keeping enough ready. True if it is reached."""
-    target, replicas, held = goal
+    target, replicas, serving_replicas = goal
     if not target:  # no release of this service was ever complete
         for task in tasks:
-            plan.end(task)
+            plan.unassign(task)
         return not tasks
     release = release_of(target)
-    for task in _misplaced(target, release, tasks, plan):
-        plan.end(task)
+    for task in _tasks_on_unfit_hosts(target, release, tasks, plan):
+        plan.unassign(task)
         tasks = [each for each in tasks if each is not task]
-    moving = {*plan.given_up, *_displaced(target, release, tasks, plan)}
+    moving = {*plan.given_up, *_tasks_to_move(target, release, tasks, plan)}
     new = [task for task in tasks if task.release == target and task.task_id not in moving]
     old = [task for task in tasks if task.release != target or task.task_id in moving]
     strategy = release.spec.strategy
     if release.spec.single:
-        plan.end_lost()
+        plan.unassign_lost()
     if release.spec.one_at_a_time:
         for task in old:
-            plan.end(task)
-        if old or _still_runs(plan):
+            plan.unassign(task)
+        if old or _has_unassigned_processes(plan):
             return False
-        more, least = replicas - len(new), 0
+        to_start, min_ready = replicas - len(new), 0
     else:
         enough = sum(task.ready for task in new) >= replicas
-        most = replicas if enough else max(replicas, held)
-        more, least = min(replicas - len(new), most + strategy.max_surge - len(tasks)), most - strategy.max_unavailable
-    for host in _choose(release, more, plan, new):
-        plan.start(host, target)
+        target_total = replicas if enough else max(replicas, serving_replicas)
+        to_start, min_ready = (
+            min(replicas - len(new), target_total + strategy.max_surge - len(tasks)),
+            target_total - strategy.max_unavailable,
+        )
+    for host in _choose_hosts(release, to_start, plan, new):
+        plan.assign(host, target)
     surplus = _most_crowded_first(new, new)[: max(0, len(new) - replicas)] if len(new) > replicas else []
-    for task in _dispensable(old, surplus, tasks, least) or _port_holders(old, new):
-        plan.end(task)
+    for task in _tasks_to_stop(old, surplus, tasks, min_ready) or _port_holders(old, new):
+        plan.unassign(task)
     return not old and len(new) == replicas and all(task.ready for task in new)
 
 
-def _displaced(target: int, release: Release, tasks: list[Task], plan: _Plan) -> list[str]:
+def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], plan: _Plan) -> list[str]:
     """The ids of the instances that should move: off a draining host, or from a crowded host to a returning one."""
     usable = [host for host in plan.eligible(release) if host not in plan.skipped and not plan.hosts[host].draining]
     if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
@@ -625,27 +648,33 @@ def _displaced(target: int, release: Release, tasks: list[Task], plan: _Plan) ->
     return [task.task_id for task in crowded if counts[task.host] - min(counts[host] for host in returning) >= 2]
 
 
-def _dispensable(old: list[Task], surplus: list[Task], tasks: list[Task], least: int) -> list[Task]:
-    """The instances in `old` and `surplus` that can be stopped now while `least` of `tasks` stay ready."""
-    leaving = [*_most_crowded_first(old, tasks), *surplus]
-    starting = sum(not task.ready for task in tasks if task not in leaving)
+def _tasks_to_stop(
+    old: list[AssignedTask], surplus: list[AssignedTask], tasks: list[AssignedTask], min_ready: int
+) -> list[AssignedTask]:
+    """The instances in `old` and `surplus` that can be stopped now while `min_ready` of `tasks` stay ready."""
+    obsolete = [*_most_crowded_first(old, tasks), *surplus]
+    starting = sum(not task.ready for task in tasks if task not in obsolete)
     unready = sorted((task for task in old if not task.status.ready), key=lambda task: not task.status.crashing)
-    ending = unready[: max(0, len(tasks) - len(surplus) - least - starting)]  # the others may be about to get ready
-    ending += [task for task in surplus if not task.status.ready]
-    if (spare := sum(task.ready for task in tasks) - least) >= 0:
-        ending += [task for task in leaving if task.silent]
-        ending += [task for task in leaving if task.ready][:spare]
-    return ending
+    to_stop = unready[
+        : max(0, len(tasks) - len(surplus) - min_ready - starting)
+    ]  # the others may be about to get ready
+    to_stop += [task for task in surplus if not task.status.ready]
+    if (spare := sum(task.ready for task in tasks) - min_ready) >= 0:
+        to_stop += [task for task in obsolete if task.silent]
+        to_stop += [task for task in obsolete if task.ready][:spare]
+    return to_stop
 
 
-def _port_holders(old: list[Task], new: list[Task]) -> list[Task]:
-    """At most one old instance to stop for its port, once every new one is either ready or waiting for such a port."""
+def _port_holders(old: list[AssignedTask], new: list[AssignedTask]) -> list[AssignedTask]:
+    """The old instance to stop because a new one needs its port; at most one, and only when every new instance is
+    either ready or waiting for such a port.
+    """
     holders = {(task.host, task.task_id): task for task in old}
     waiting = [holders.get((task.host, task.status.blocked_by)) for task in new if not task.ready]
     return [] if None in waiting else [task for task in waiting[:1] if task is not None]
 
 
-def _misplaced(target: int, release: Release, tasks: list[Task], plan: _Plan) -> list[Task]:
+def _tasks_on_unfit_hosts(target: int, release: Release, tasks: list[AssignedTask], plan: _Plan) -> list[AssignedTask]:
     """The instances that do not run because their host refuses or cannot prepare them, while another host could."""
     refusing = plan.skipped.keys() | {
         name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)
@@ -655,7 +684,7 @@ def _misplaced(target: int, release: Release, tasks: list[Task], plan: _Plan) ->
     return [task for task in tasks if task.release == target and not task.status.ready and task.host in refusing]
 
 
-def _still_runs(plan: _Plan) -> bool:
+def _has_unassigned_processes(plan: _Plan) -> bool:
     """Whether a host reports a process of the service that is no longer assigned to it."""
     return any(
         task.service_name == plan.name and task_id not in plan.run(host_name).tasks

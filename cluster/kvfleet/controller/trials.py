@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvfleet.deploy.releases import Release, Rollout, Service, StrategyType, wanted
+from kvfleet.deploy.releases import Release, Rollout, Service, StrategyType, desired_replicas
 from kvfleet.deploy.reports import Trial
 from kvfleet.deploy.traffic import Phase, Traffic
 
 
-class Proxies(NamedTuple):
+class ProxyReports(NamedTuple):
     """The trial reports of the HAProxy hosts for one service, and the names of the HAProxy hosts that are silent."""
 
     trials: Mapping[str, Trial]
@@ -33,7 +33,12 @@ def begin(service: Service, rollout: Rollout, release: Release, routed: bool, ru
     """Set the traffic shares for a new deployment. `routed`: a complete release with a route exists to compare with."""
     last, strategy = abort(rollout).traffic, release.spec.strategy
     excluded = () if last is None else tuple(each for each in last.excluded if each in running)
-    if not strategy.has_trial or not routed or service.promoted == service.release or not wanted(service, rollout):
+    if (
+        not strategy.has_trial
+        or not routed
+        or service.promoted == service.release
+        or not desired_replicas(service, rollout)
+    ):
         return replace(rollout, traffic=Traffic(service.release, excluded=excluded) if excluded else None)
     share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 0.0
     traffic = Traffic(service.release, share, excluded, Phase.STARTING, watch_ms=round(1000 * strategy.watch_s))
@@ -50,22 +55,24 @@ def abort(rollout: Rollout) -> Rollout:
     return replace(rollout, traffic=Traffic(traffic.candidate, excluded=excluded))
 
 
-def replicas(service: Service, rollout: Rollout, release: Release) -> int:
+def trial_replicas(service: Service, rollout: Rollout, release: Release) -> int:
     """The number of instances on trial."""
     strategy = release.spec.strategy
     share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 1
-    return math.ceil(round(share * wanted(service, rollout), 6))
+    return math.ceil(round(share * desired_replicas(service, rollout), 6))
 
 
-def advance(service: Service, rollout: Rollout, release: Release, ready: int, proxies: Proxies, now_ms: int) -> Rollout:
+def advance(
+    service: Service, rollout: Rollout, release: Release, ready: int, proxies: ProxyReports, now_ms: int
+) -> Rollout:
     """Move the trial to its next phase, if that is due. `ready`: the number of the candidate's ready instances."""
     if (traffic := rollout.traffic) is None or not traffic.on_trial:
         return rollout
     canary = release.spec.strategy.strategy_type is StrategyType.CANARY
     if traffic.phase is Phase.STARTING:
-        if ready >= replicas(service, rollout, release):
+        if ready >= trial_replicas(service, rollout, release):
             traffic = replace(traffic, phase=Phase.WATCHING, since_ms=now_ms, share=traffic.share if canary else 1.0)
-    elif service.promoted == traffic.candidate or not (proxies.silent or traffic.left_ms(now_ms)):
+    elif service.promoted == traffic.candidate or not (proxies.silent or traffic.watch_left_ms(now_ms)):
         observed = any(each.release == traffic.candidate for each in proxies.trials.values())
         traffic = Traffic(
             traffic.candidate,
@@ -81,8 +88,10 @@ def advance(service: Service, rollout: Rollout, release: Release, ready: int, pr
     return replace(rollout, traffic=traffic)
 
 
-def failure(rollout: Rollout, release: Release, proxies: Proxies, now_ms: int) -> str:
-    """Why the trial has failed: a HAProxy rejected it, or its host was silent for `deadline_s`. Otherwise ""."""
+def failure_reason(rollout: Rollout, release: Release, proxies: ProxyReports, now_ms: int) -> str:
+    """Why the trial has failed, or "" if it has not: a HAProxy rejected it, or a HAProxy host was silent for
+    `deadline_s`.
+    """
     if (traffic := rollout.traffic) is None:
         return ""
     for host, trial in proxies.trials.items():
@@ -91,7 +100,7 @@ def failure(rollout: Rollout, release: Release, proxies: Proxies, now_ms: int) -
     deadline_s = release.spec.strategy.deadline_s
     if proxies.silent and traffic.silent_since_ms and now_ms - traffic.silent_since_ms >= 1000 * deadline_s:
         host = proxies.silent[0]
-        remedy = f"if it is gone for good: 'kv agent remove {host}'"
+        remedy = f"if it is permanently gone: 'kv agent remove {host}'"
         return f"no verdict for {deadline_s:g} s: {host} runs HAProxy and is silent; {remedy}"
     return ""
 
@@ -103,7 +112,7 @@ def watched_ms(rollout: Rollout, now_ms: int) -> int:
     return now_ms - traffic.since_ms if traffic.on_trial else traffic.watch_ms
 
 
-def remark(rollout: Rollout) -> str:
+def completion_note(rollout: Rollout) -> str:
     """A note for a complete deployment whose candidate got no requests during its trial; otherwise ""."""
     unobserved = rollout.traffic is not None and rollout.traffic.unobserved
     return "it got no requests while it was watched" if unobserved else ""

@@ -1,4 +1,4 @@
-"""Applications: several services that share their code, settings and secrets, and the outcome of each deployment.
+"""Applications: groups of services that share code, settings and secrets, and are deployed or rolled back together.
 
 An application is named after its first service, whose rows hold the settings, the key and the bundles. A deployment
 writes a release for every service in one transaction; each names the application and all release numbers (`members`).
@@ -18,8 +18,8 @@ from kvstore.client import AsyncClient
 Peers = Mapping[str, Deployment | None]
 """The other services of an application, each with its part of the same deployment (None until that starts)."""
 
-_FAILED: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
-_PEER_FAILED: Final = "service "
+_FAILED_STATUSES: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
+_PEER_FAILURE_PREFIX: Final = "service "
 
 
 async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
@@ -31,14 +31,16 @@ async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
     return first is not None and str(first.members.get(name)) == number
 
 
-def failure_among(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
+def first_peer_failure(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
     """The reason and last log lines of the peer that failed first, if any. One failure fails the whole application."""
-    failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED}
+    failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED_STATUSES}
     if not failed:
         return None
-    name = min(failed, key=lambda each: (failed[each].reason.startswith(_PEER_FAILED), each))
+    name = min(failed, key=lambda each: (failed[each].reason.startswith(_PEER_FAILURE_PREFIX), each))
     reason = failed[name].reason
-    return reason if reason.startswith(_PEER_FAILED) else f"{_PEER_FAILED}{name}: {reason}", failed[name].log
+    return reason if reason.startswith(_PEER_FAILURE_PREFIX) else f"{_PEER_FAILURE_PREFIX}{name}: {reason}", failed[
+        name
+    ].log
 
 
 def may_start(name: str, release: Release, peers: Peers) -> bool:

@@ -7,7 +7,7 @@ import msgspec
 
 from kvfleet.deploy.configuration import Configuration
 from kvfleet.deploy.releases import Release, ServiceSpec
-from kvfleet.registry.checks import shortened
+from kvfleet.registry.checks import truncate_line
 
 _NAMES_MAX: Final = 4
 
@@ -16,7 +16,7 @@ def same_code(one: Release, other: Release) -> bool:
     """Whether two releases differ at most in their settings and their number of instances."""
     spec = msgspec.structs.replace(one.spec, replicas=other.spec.replicas, scaling=other.spec.scaling)
     same_packages = (one.requirements, one.python) == (other.requirements, other.python)
-    return same_packages and spec == other.spec and _digest(one) == _digest(other)
+    return same_packages and spec == other.spec and _bundle_digest(one) == _bundle_digest(other)
 
 
 def describe(before: Release, after: Release, old: Configuration | None, new: Configuration | None) -> str:
@@ -36,15 +36,20 @@ def describe(before: Release, after: Release, old: Configuration | None, new: Co
     ]
     values = [{} if each is None else each.values for each in (old, new)]
     settings = [name for name in sorted({*values[0], *values[1]}) if values[0].get(name) != values[1].get(name)]
-    code = f"code: {before.version} -> {after.version}" if _digest(before) != _digest(after) else ""
-    parts = (code, _listed("packages: ", packages), _listed("", fields), _listed("settings: ", settings))
-    return shortened("; ".join(filter(None, parts)))
+    code = f"code: {before.version} -> {after.version}" if _bundle_digest(before) != _bundle_digest(after) else ""
+    parts = (
+        code,
+        _format_names("packages: ", packages),
+        _format_names("", fields),
+        _format_names("settings: ", settings),
+    )
+    return truncate_line("; ".join(filter(None, parts)))
 
 
-def _digest(release: Release) -> str:
+def _bundle_digest(release: Release) -> str:
     return "" if release.bundle is None else release.bundle.digest
 
 
-def _listed(title: str, names: Sequence[str]) -> str:
+def _format_names(title: str, names: Sequence[str]) -> str:
     more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
     return f"{title}{', '.join(names[:_NAMES_MAX])}{more}" if names else ""

@@ -9,35 +9,39 @@ from typing import Any, Final
 import msgspec
 
 from kvfleet.deploy.releases import Release
-from kvfleet.registry.rows import hosts_of
+from kvfleet.registry.rows import hosts_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 
-_SINCE: Final = (0, 7)
+_DEFAULT_MIN_VERSION: Final = (0, 7)
 # The fields of a table [service.NAME] up to 0.6.
-_KNOWN: Final = frozenset(
+_FIELDS_OF_0_6: Final = frozenset(
     """command directory env user memory_mib open_files stop_s log_mib log_files package replicas port health tags
     weight metadata route balance errors_max drain_s hosts labels single check check.http check.tcp check.ttl_s
     check.command check.interval_s check.timeout_s check.rise check.fall strategy strategy.strategy_type
     strategy.max_surge strategy.max_unavailable strategy.min_ready_s strategy.deadline_s""".split()  # noqa: SIM905
 )
-_KNOWN_STRATEGIES: Final = ("rolling_update", "recreate")
+_STRATEGIES_OF_0_6: Final = ("rolling_update", "recreate")
 
 
 def new_features(release: Release) -> dict[str, tuple[int, int]]:
     """The features newer than 0.6 that a release uses, each with the first version that supports it."""
     spec: Mapping[str, Any] = msgspec.to_builtins(release.spec)
     names = [*spec, *(f"{table}.{name}" for table in ("check", "strategy") for name in spec.get(table, ()))]
-    features = [name for name in names if name not in _KNOWN]
-    if (strategy := release.spec.strategy.strategy_type) not in _KNOWN_STRATEGIES:
+    features = [name for name in names if name not in _FIELDS_OF_0_6]
+    if (strategy := release.spec.strategy.strategy_type) not in _STRATEGIES_OF_0_6:
         features.append(str(strategy))
     features += ["--from"] * (release.bundle is not None) + ["[app]"] * bool(release.app)
-    return dict.fromkeys(features, _SINCE) | ({"several routes": (0, 11)} if " " in release.spec.route else {})
+    return dict.fromkeys(features, _DEFAULT_MIN_VERSION) | (
+        {"several routes": (0, 11)} if " " in release.spec.route else {}
+    )
 
 
-async def require_current_agents(client: AsyncClient, feature: str, since: tuple[int, int] = _SINCE) -> None:
+async def require_current_agents(
+    client: AsyncClient, feature: str, since: tuple[int, int] = _DEFAULT_MIN_VERSION
+) -> None:
     """Raises BadRequest, which names `feature`, while an agent from before the version `since` is alive."""
-    async for entry in hosts_of(client).scan():
+    async for entry in hosts_table(client).scan():
         if tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2]) < since:
             raise BadRequest(
                 f"{feature!r} needs agents of version {since[0]}.{since[1]} or later, "

@@ -33,7 +33,7 @@ KEYS: Final = "fleet/key/"
 
 TOKEN: Final = "SERVICE_TOKEN"
 
-_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 class Value(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -67,12 +67,12 @@ class ServiceKey(msgspec.Struct, frozen=True):
     readers: dict[str, str] = {}
 
 
-def configurations_of(client: AsyncClient) -> Table[Configuration]:
+def configurations_table(client: AsyncClient) -> Table[Configuration]:
     """The table of settings versions, by NAME/N."""
     return Table(client, CONFIGURATIONS, Configuration)
 
 
-def keys_of(client: AsyncClient) -> Table[ServiceKey]:
+def service_keys_table(client: AsyncClient) -> Table[ServiceKey]:
     """The table of service keys, by service name."""
     return Table(client, KEYS, ServiceKey)
 
@@ -82,19 +82,19 @@ def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
     key = PrivateKey()
     private = seal_for(readers, key.private, name)
     if not private:
-        raise BadRequest(f"no host may run {name} yet, so that nobody could read its secrets")
+        raise BadRequest(f"no host may run {name} yet, so none could decrypt its secrets")
     return ServiceKey(key.public, private, {host: readers[host] for host in private})
 
 
-def changed(
-    name: str, before: Mapping[str, Value], given: Mapping[str, Value | None], public: str | None
+def apply_changes(
+    name: str, before: Mapping[str, Value], changes: Mapping[str, Value | None], public: str | None
 ) -> Configuration:
-    """Build the next version of the settings. `given`: values in plaintext, or None to remove a setting. Secrets are
+    """Build the next version of the settings. `changes`: values in plaintext, or None to remove a setting. Secrets are
     sealed with `public`. Raises BadRequest.
     """
     values = dict(before)
-    for setting, value in given.items():
-        if not _NAME.fullmatch(setting) or len(setting) > limits.FLEET_TEXT_CHARS_MAX:
+    for setting, value in changes.items():
+        if not _VARIABLE_NAME.fullmatch(setting) or len(setting) > limits.FLEET_TEXT_CHARS_MAX:
             raise BadRequest(f"{setting!r} is not the name of a variable")
         if value is None:
             if setting not in values:
@@ -102,7 +102,7 @@ def changed(
             del values[setting]
             continue
         if "\0" in value.value:
-            raise BadRequest(f"{setting} holds a zero byte, which no variable can")
+            raise BadRequest(f"{setting} contains a zero byte, which is not allowed in a variable")
         if value.encrypted:
             assert public is not None
             value = msgspec.structs.replace(value, value=seal(public, value.value.encode(), f"{name}/{setting}"))
@@ -113,28 +113,28 @@ def changed(
     return configuration
 
 
-def fingerprint_of(configuration: Configuration, given: Mapping[str, Value | None]) -> str:
-    """The fingerprint of the secrets among `given`, which `configuration` was made from. Slow."""
-    return passwords.record_of(_digest(configuration, given)).hex()
+def secrets_fingerprint(configuration: Configuration, changes: Mapping[str, Value | None]) -> str:
+    """A salted hash of the secrets in `changes`, after they were applied to give `configuration`. Slow (scrypt)."""
+    return passwords.record_of(_secrets_digest(configuration, changes)).hex()
 
 
-def contains(configuration: Configuration, given: Mapping[str, Value | None]) -> bool:
-    """Whether applying the plaintext values `given` is known to change nothing. Slow."""
-    plain = {setting: value for setting, value in given.items() if value is None or not value.encrypted}
+def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | None]) -> bool:
+    """Whether applying the plaintext `changes` is known to leave `configuration` as it is. Slow (scrypt)."""
+    plain = {setting: value for setting, value in changes.items() if value is None or not value.encrypted}
     if any(configuration.values.get(setting) != value for setting, value in plain.items()):
         return False
-    if len(plain) == len(given):
+    if len(plain) == len(changes):
         return True
     try:
-        return passwords.is_of(bytes.fromhex(configuration.fingerprint), _digest(configuration, given))
+        return passwords.is_of(bytes.fromhex(configuration.fingerprint), _secrets_digest(configuration, changes))
     except ValueError:  # any deployer may have written the row
         return False
 
 
-def _digest(configuration: Configuration, given: Mapping[str, Value | None]) -> str:
+def _secrets_digest(configuration: Configuration, changes: Mapping[str, Value | None]) -> str:
     """Hash the given secrets with their sealed values, so that the hash changes when one of those is replaced."""
     pairs = {
-        name: (value, configuration.values.get(name)) for name, value in given.items() if value and value.encrypted
+        name: (value, configuration.values.get(name)) for name, value in changes.items() if value and value.encrypted
     }
     return hashlib.sha256(msgspec.json.encode(pairs, order="sorted")).hexdigest()
 
@@ -155,11 +155,13 @@ def has_secrets(configuration: Configuration | None) -> bool:
     return configuration is not None and any(value.encrypted for value in configuration.values.values())
 
 
-def opened(name: str, configuration: Configuration, key: PrivateKey | None) -> dict[str, str]:
+def decrypt_settings(name: str, configuration: Configuration, key: PrivateKey | None) -> dict[str, str]:
     """Every setting in plaintext, including the secrets. Raises CannotOpen."""
     plaintext = {}
     for setting, value in configuration.values.items():
-        if not _NAME.fullmatch(setting):  # it may name a file, and the row's writer may not have used `changed`
+        if not _VARIABLE_NAME.fullmatch(
+            setting
+        ):  # it may name a file, and the row's writer may not have used `apply_changes`
             raise CannotOpen(f"{setting!r} in the settings of {name!r} is not the name of a variable")
         text = value.value
         if value.encrypted:

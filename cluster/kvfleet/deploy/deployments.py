@@ -25,16 +25,24 @@ from kvfleet.build.bundles import BUNDLES
 from kvfleet.build.environments import PYTHON, lock
 from kvfleet.deploy.changes import same_code
 from kvfleet.deploy.compatibility import require_current_agents
-from kvfleet.deploy.configuration import Configuration, ServiceKey, Value, changed, contains, fingerprint_of, new_key
+from kvfleet.deploy.configuration import (
+    Configuration,
+    ServiceKey,
+    Value,
+    apply_changes,
+    is_unchanged_by,
+    new_key,
+    secrets_fingerprint,
+)
 from kvfleet.deploy.projects import Code
 from kvfleet.deploy.release_store import (
-    CONCURRENT,
+    CONCURRENT_CHANGE,
     DELETIONS_MAX,
     NOT_DEPLOYED,
-    Group,
     NewSettings,
+    ReleaseGroup,
     ReleaseStore,
-    with_size,
+    with_replicas,
 )
 from kvfleet.deploy.releases import (
     CONTROLLER,
@@ -46,25 +54,25 @@ from kvfleet.deploy.releases import (
     Rollout,
     Service,
     ServiceSpec,
-    checked_spec,
+    assignments_table,
+    desired_replicas,
     find_release,
     find_statuses,
-    in_force,
     package_name,
     release_key,
-    runs_of,
-    serving_row,
-    wanted,
-    with_range,
+    serving_target,
+    validate_spec,
+    with_scaling_range,
+    with_serving_replicas,
 )
 from kvfleet.deploy.remote_logs import LOGS
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.rows import checked_service, hosts_of
+from kvfleet.registry.rows import hosts_table, validate_service_name
 from kvstore.client import AsyncClient, txn
 from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
 
 _POLL_S: Final = 5.0
-_ACTIVE: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
+_ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
 DONE: Final = (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
 
 
@@ -84,9 +92,9 @@ class Deployments:
         they are given as `requirements`, or as `code` from `kvfleet.deploy.projects.build`. Raises BadRequest,
         CannotInstall.
         """
-        checked_spec(name, spec)
-        code = code or await code_of(spec, requirements)
-        current = await self._store.current_or_empty(name)
+        validate_spec(name, spec)
+        code = code or await lock_package_code(spec, requirements)
+        current = await self._store.current_group_or_empty(name)
         if not any(release.app for release in current.values()):
             return (await self._deploy("", {name: spec}, code))[name]
         shared = {field: getattr(spec, field) for field in SHARED_FIELDS}
@@ -101,10 +109,10 @@ class Deployments:
             raise BadRequest("an application needs at least one service")
         app, first = next(iter(specs.items()))
         for name, spec in specs.items():
-            checked_spec(name, spec)
+            validate_spec(name, spec)
             if differing := [field for field in SHARED_FIELDS if getattr(spec, field) != getattr(first, field)]:
                 raise BadRequest(f"{differing[0]!r} is the same for all services of an application: set it in [app]")
-        return await self._deploy(app, specs, code or await code_of(first))
+        return await self._deploy(app, specs, code or await lock_package_code(first))
 
     async def _deploy(self, app: str, specs: Mapping[str, ServiceSpec], code: Code) -> dict[str, int]:
         owner, first = next(iter(specs.items()))
@@ -128,11 +136,11 @@ class Deployments:
         """The spec of the newest release, or of the running one if the newest has failed, with the desired number of
         instances. Raises NotFound.
         """
-        return (await self._store.base(name)).spec
+        return (await self._store.base_release(name)).spec
 
     async def code(self, name: str) -> Code:
         """The code of the release that `spec` describes. Raises NotFound."""
-        release = await self._store.base(name)
+        release = await self._store.base_release(name)
         return Code(release.requirements, release.python, release.bundle)
 
     async def rollback(self, name: str, number: int | None = None) -> int:
@@ -141,17 +149,17 @@ class Deployments:
         command runs only for a release that was never complete. Raises NotFound.
         """
         await self._store.service(name)
-        target = await self._earlier_code(name) if number is None else number
+        target = await self._last_release_with_other_code(name) if number is None else number
         group = await self._store.group(name, await self._store.release(name, target))
         if number is None:
-            group = _changed(group, config=await self.configured(name))
+            group = _replace_in_group(group, config=await self.configured(name))
         for member, release in group.items():
             service, rollout = (await self._store.service(member)).row, await self._store.rollout(member)
-            group[member] = with_size(release, serving_row(service, rollout), rollout)
+            group[member] = with_replicas(release, with_serving_replicas(service, rollout), rollout)
         repeated = group[name].repeated or _was_complete(await self._store.rollout(name), target)
         return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
 
-    async def _earlier_code(self, name: str) -> int:
+    async def _last_release_with_other_code(self, name: str) -> int:
         """The number of the last complete release whose code differs from the newest. Raises NotFound."""
         service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
         newest = await self._store.newest(name)
@@ -184,45 +192,50 @@ class Deployments:
         With `if_changed`, repeating the last such call changes nothing and returns (0, 0). To recognize a repetition,
         one password hash of all its secrets is stored.
         """
-        store, owner = self._store, await self._store.owner(checked_service(name))
-        group = {} if await store.services.get(name) is None else await store.current(name)
-        versions = await store.versions(owner)
+        store, owner = self._store, await self._store.owner(validate_service_name(name))
+        group = {} if await store.services.get(name) is None else await store.current_group(name)
+        versions = await store.settings_versions(owner)
         current = versions.get(await self.configured(owner))
-        before = {} if current is None else current.values
-        public, steps = await self._public_key(owner, group, before, given)
-        if if_changed and current is not None and not steps and await asyncio.to_thread(contains, current, given):
+        old_values = {} if current is None else current.values
+        public, steps = await self._public_key(owner, group, old_values, given)
+        if (
+            if_changed
+            and current is not None
+            and not steps
+            and await asyncio.to_thread(is_unchanged_by, current, given)
+        ):
             return 0, 0
-        configuration = changed(owner, before, given, public)
+        configuration = apply_changes(owner, old_values, given, public)
         fingerprint = "" if current is None else current.fingerprint
         if if_changed and public is not None:
-            fingerprint = await asyncio.to_thread(fingerprint_of, configuration, given)
+            fingerprint = await asyncio.to_thread(secrets_fingerprint, configuration, given)
         configuration = msgspec.structs.replace(configuration, fingerprint=fingerprint)
         number = max(versions, default=0) + 1
         steps.append(store.configurations.step(release_key(owner, number), configuration))
         unused = [~txn.exists(store.configurations.key(release_key(owner, number)))]
         if group:
             settings = NewSettings(configuration, unused, steps)
-            numbers = await store.write(_changed(group, config=number), settings=settings)
+            numbers = await store.write(_replace_in_group(group, config=number), settings=settings)
             return number, numbers[name]
         old = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_MAX]
         steps += [txn.Delete(store.configurations.key(release_key(owner, each))) for each in old]
         if not (await self._client.txn(unused, steps)).succeeded:
-            raise PreconditionFailed(CONCURRENT.format(name))
+            raise PreconditionFailed(CONCURRENT_CHANGE.format(name))
         return number, 0
 
     async def _public_key(
-        self, owner: str, group: Group, before: Mapping[str, Value], given: Mapping[str, Value | None]
+        self, owner: str, group: ReleaseGroup, old_values: Mapping[str, Value], changes: Mapping[str, Value | None]
     ) -> tuple[str | None, list[txn.Step]]:
-        """The key that the secrets among `given` are sealed with, and the step that writes it if it is new."""
-        if not any(value is not None and value.encrypted for value in given.values()):
+        """The key that the secrets among `changes` are sealed with, and the step that writes it if it is new."""
+        if not any(value is not None and value.encrypted for value in changes.values()):
             return None, []
         key = await self._store.keys.get(owner)
-        if key is not None and not await self._is_lost(owner, key.row, group):
+        if key is not None and not await self._is_key_lost(owner, key.row, group):
             return key.row.public, []
-        if left := [each for each, value in before.items() if value.encrypted and each not in given]:
+        if unreadable := [each for each, value in old_values.items() if value.encrypted and each not in changes]:
             raise BadRequest(
-                f"no host that is alive can open the secrets of {owner}: give all of them anew in one call, or "
-                f"take them away first ({', '.join(left)})"
+                f"no live host can decrypt the secrets of {owner}: set all of them again in one call, or "
+                f"remove them first ({', '.join(unreadable)})"
             )
         readers = await self._store.readers(owner, group)
         known = {host: each.key for host, each in readers.items() if each.key == each.known}
@@ -231,9 +244,9 @@ class Deployments:
         row = new_key(owner, known)
         return row.public, [self._store.keys.step(owner, row)]
 
-    async def _is_lost(self, owner: str, key: ServiceKey, group: Group) -> bool:
+    async def _is_key_lost(self, owner: str, key: ServiceKey, group: ReleaseGroup) -> bool:
         """Whether the key is lost: some hosts that may run the group are alive, but no live host has the key."""
-        alive = {each.key async for each in hosts_of(self._client).scan()}
+        alive = {each.key async for each in hosts_table(self._client).scan()}
         if any(
             host in alive and (key.public in each.service_keys or key.readers.get(host) == each.public_key)
             for host, each in (await find_statuses(self._client)).items()
@@ -243,11 +256,11 @@ class Deployments:
 
     async def configurations(self, name: str) -> Mapping[int, Configuration]:
         """All retained versions of a service's settings, the newest last."""
-        return await self._store.versions(await self._store.owner(name))
+        return await self._store.settings_versions(await self._store.owner(name))
 
     async def configured(self, name: str) -> int:
         """The version of the settings that runs or is being deployed; the newest if nothing is deployed, 0 for none."""
-        for release in (await self._store.current_or_empty(name)).values():
+        for release in (await self._store.current_group_or_empty(name)).values():
             return release.config
         return max(await self.configurations(name), default=0)
 
@@ -255,18 +268,18 @@ class Deployments:
         """Redeploy an earlier version of the settings; return the new release's number. Raises NotFound."""
         if number not in await self.configurations(name):
             raise NotFound(f"{name} has no version {number} of its settings")
-        group = _changed(await self._store.current(name), config=number)
-        repeated = await self._store.is_released(name)
+        group = _replace_in_group(await self._store.current_group(name), config=number)
+        repeated = await self._store.can_skip_release_command(name)
         return (await self._store.write(group, cause=f"rollback to settings {number}", repeated=repeated))[name]
 
     async def trust(self, name: str, host: str) -> int:
         """Confirm that a host was reinstalled, and may read the service's secrets again. Returns the number of the
         release that delivers them. Raises NotFound, BadRequest.
         """
-        group = await self._store.current(name)
+        group = await self._store.current_group(name)
         if host not in await self.changed_hosts(name):
-            raise BadRequest(f"{host} has no other key than at the last deployment of {name}")
-        repeated = await self._store.is_released(name)
+            raise BadRequest(f"{host} has the same key as at the last deployment of {name}")
+        repeated = await self._store.can_skip_release_command(name)
         return (await self._store.write(group, trusted=host, cause=f"trusts {host}", repeated=repeated))[name]
 
     async def changed_hosts(self, name: str) -> list[str]:
@@ -285,7 +298,7 @@ class Deployments:
     async def scale(self, name: str, replicas: int) -> None:
         """Set a fixed number of instances. Raises NotFound, BadRequest."""
         release = await self._store.release(name, (await self._store.service(name)).row.release)
-        checked_spec(name, msgspec.structs.replace(release.spec, replicas=replicas))
+        validate_spec(name, msgspec.structs.replace(release.spec, replicas=replicas))
         fixed = {"replicas": replicas, "held": 0, "min_replicas": 0, "max_replicas": 0, "stopped": False}
         await self._store.services.update(name, lambda row: msgspec.structs.replace(row, **fixed))
 
@@ -294,9 +307,15 @@ class Deployments:
         that is still being deployed keeps its trial, and its release command if that has yet to run. Raises NotFound.
         """
         store = self._store
-        group, service, rollout = await store.current(name), (await store.service(name)).row, await store.rollout(name)
-        ended = any(each.release == service.release and each.status not in _ACTIVE for each in rollout.deployments)
-        promoted, repeated = ended or service.promoted == service.release, await store.is_released(name)
+        group, service, rollout = (
+            await store.current_group(name),
+            (await store.service(name)).row,
+            await store.rollout(name),
+        )
+        ended = any(
+            each.release == service.release and each.status not in _ACTIVE_STATUSES for each in rollout.deployments
+        )
+        promoted, repeated = ended or service.promoted == service.release, await store.can_skip_release_command(name)
         return (await store.write(group, cause="restart", repeated=repeated, promoted=promoted))[name]
 
     async def stop(self, name: str) -> None:
@@ -308,15 +327,15 @@ class Deployments:
 
         def stopped(row: Service) -> Service:
             row = row.started()
-            held = row.held and in_force(row, rollout)[1]
-            return msgspec.structs.replace(row, replicas=wanted(row, rollout), held=held, stopped=True)
+            held = row.held and serving_target(row, rollout)[1]
+            return msgspec.structs.replace(row, replicas=desired_replicas(row, rollout), held=held, stopped=True)
 
         await self._store.services.update(name, stopped)
 
     async def start(self, name: str) -> int:
         """Undo `stop`; return the desired number of instances. Raises NotFound, BadRequest."""
         if not (replicas := (await self.spec(name)).replicas):
-            raise BadRequest(f"{name!r} was scaled to 0 instances: say how many, with 'kv scale {name} N'")
+            raise BadRequest(f"{name!r} was scaled to 0 instances: set a number with 'kv scale {name} N'")
         await self._store.services.update(name, Service.started)
         return replicas
 
@@ -331,12 +350,12 @@ class Deployments:
             raise BadRequest(f"a range begins at 1 or more; 'kv scale {name} 0' stops the service")
         spec, rollout = await self.spec(name), await self._store.rollout(name)
         bounds: dict[str, Any] = {"min_replicas": min_replicas, "max_replicas": max_replicas}
-        checked_spec(name, with_range(spec, Service(0, 0, **bounds)))
+        validate_spec(name, with_scaling_range(spec, Service(0, 0, **bounds)))
         await require_current_agents(self._client, "scaling")
         await self._store.services.update(
             name,
             lambda row: msgspec.structs.replace(
-                row.started(), replicas=in_force(row.started(), rollout)[1], held=0, **bounds
+                row.started(), replicas=serving_target(row.started(), rollout)[1], held=0, **bounds
             ),
         )
 
@@ -352,8 +371,8 @@ class Deployments:
         """Permanently remove a service, with its releases, bundles, settings and secrets. Its instances are stopped
         like those of an old release; see `ended`. Raises NotFound, and BadRequest for an application's first service.
         """
-        store, key = self._store, self._store.services.key(checked_service(name))
-        first, *others = await store.current_or_empty(name) or [name]
+        store, key = self._store, self._store.services.key(validate_service_name(name))
+        first, *others = await store.current_group_or_empty(name) or [name]
         if first == name and others:
             raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
         with suppress(Forbidden, NotFound):  # a deployer need not have permission for the logs
@@ -377,12 +396,14 @@ class Deployments:
 
     async def ending(self, name: str) -> list[str]:
         """The instances of a removed service that have not ended yet, each with its host."""
-        left = set[tuple[str, str]]()
-        async for entry in runs_of(self._client).scan():
-            left |= {(entry.key, task_id) for task_id, each in entry.row.tasks.items() if each.service_name == name}
+        remaining = set[tuple[str, str]]()
+        async for entry in assignments_table(self._client).scan():
+            remaining |= {
+                (entry.key, task_id) for task_id, each in entry.row.tasks.items() if each.service_name == name
+            }
         for host, status in (await find_statuses(self._client)).items():
-            left |= {(host, task_id) for task_id, task in status.tasks.items() if task.service_name == name}
-        return [f"{task_id} on {host}" for host, task_id in sorted(left)]
+            remaining |= {(host, task_id) for task_id, task in status.tasks.items() if task.service_name == name}
+        return [f"{task_id} on {host}" for host, task_id in sorted(remaining)]
 
     async def ended(self, name: str) -> None:
         """Wait until all instances of a removed service have ended; it can then be deployed again."""
@@ -397,7 +418,7 @@ class Deployments:
 
     async def services(self) -> Mapping[str, tuple[Service, Rollout]]:
         """Every service that is deployed, with its rollout."""
-        return await self._store.every()
+        return await self._store.all_services()
 
     async def history(self, name: str) -> tuple[Deployment, ...]:
         """The deployments of a service, the newest last. Raises NotFound."""
@@ -457,7 +478,7 @@ class Deployments:
         release and of those deployed with it.
         """
         traffic = (await self._store.rollout(name)).traffic
-        watch = "" if traffic is None or traffic.candidate != number else traffic.watch()
+        watch = "" if traffic is None or traffic.candidate != number else traffic.describe_watch()
         release = await find_release(self._client, release_key(name, number))
         releases = {(name, number), *(() if release is None else release.members.items())}
         return [f"the watch: {watch}; 'kv deploy promote {name}' ends it"] * bool(watch) + [
@@ -473,7 +494,7 @@ class Deployments:
         return "" if leader is None else leader.value.decode(errors="replace")
 
 
-async def code_of(spec: ServiceSpec, requirements: str | None = None) -> Code:
+async def lock_package_code(spec: ServiceSpec, requirements: str | None = None) -> Code:
     """The code of a service without a bundle: its package, which is locked now unless `requirements` is given. Raises
     CannotInstall.
     """
@@ -490,18 +511,18 @@ def _was_complete(rollout: Rollout, number: int) -> bool:
     return number in (rollout.good, *complete)
 
 
-def _changed(group: Group, **fields: Any) -> dict[str, Release]:
+def _replace_in_group(group: ReleaseGroup, **fields: Any) -> dict[str, Release]:
     return {name: msgspec.structs.replace(release, **fields) for name, release in group.items()}
 
 
-def service_of(package: str) -> str:
+def default_service_name(package: str) -> str:
     """The default service name for a package: "shop" for "shop[fast]==1.4". Raises BadRequest."""
     if not (name := package_name(package)):
         raise BadRequest(f"{package!r} is not a package")
     return name
 
 
-def shown(deployment: Deployment) -> dict[str, Any]:
+def deployment_to_json(deployment: Deployment) -> dict[str, Any]:
     """The fields of a deployment in JSON output."""
     return {
         name: getattr(deployment, name) for name in deployment.__struct_fields__ if name not in ("stage", "job_host")

@@ -9,9 +9,9 @@ import msgspec
 
 from kvfleet import limits
 from kvfleet.deploy.compatibility import require_current_agents
-from kvfleet.deploy.releases import DRAINS, find_statuses, runs_of
+from kvfleet.deploy.releases import DRAINS, assignments_table, find_statuses
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.rows import checked_host, hosts_of
+from kvfleet.registry.rows import hosts_table, validate_host_name
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import NotFound
@@ -20,7 +20,7 @@ _DRAINING: Final = 0
 
 
 class Drain(msgspec.Struct, frozen=True):
-    """`ended_at_ms`: when the host was put back into service, 0 until then."""
+    """The drain of a host. `ended_at_ms`: when the host was put back into service, 0 until then."""
 
     ended_at_ms: int = _DRAINING
 
@@ -31,30 +31,30 @@ class Drain(msgspec.Struct, frozen=True):
 
     def is_returning(self, now_ms: int) -> bool:
         """Whether instances should move back to the host."""
-        return not self.active and now_ms - self.ended_at_ms < 1000 * limits.FLEET_RETURN_S
+        return not self.active and now_ms - self.ended_at_ms < 1000 * limits.FLEET_REBALANCE_S
 
 
-def drains_of(client: AsyncClient) -> Table[Drain]:
+def drains_table(client: AsyncClient) -> Table[Drain]:
     """The table of drains, by host name."""
     return Table(client, DRAINS, Drain)
 
 
 async def drain(client: AsyncClient, host: str) -> None:
     """Begins to move the deployed instances of a host to others. Raises NotFound, BadRequest."""
-    if checked_host(host) not in await find_statuses(client):
+    if validate_host_name(host) not in await find_statuses(client):
         raise NotFound(f"no host {host!r} runs deployed services")
     await require_current_agents(client, "kv agent drain")
-    await drains_of(client).put(host, Drain())
+    await drains_table(client).put(host, Drain())
 
 
 async def undrain(client: AsyncClient, host: str) -> None:
     """Puts a host back into service. Raises NotFound."""
-    if await drains_of(client).update(checked_host(host), lambda _: Drain(wall_ms())) is None:
+    if await drains_table(client).update(validate_host_name(host), lambda _: Drain(wall_ms())) is None:
         raise NotFound(f"{host!r} is not drained")
 
 
-async def remaining(client: AsyncClient, host: str) -> list[str]:
+async def remaining_instances(client: AsyncClient, host: str) -> list[str]:
     """The deployed instances that are assigned to a host, or are still stopping on it."""
-    run, status = await runs_of(client).get(host), (await find_statuses(client)).get(host)
-    alive = await hosts_of(client).get(host) is not None
+    run, status = await assignments_table(client).get(host), (await find_statuses(client)).get(host)
+    alive = await hosts_table(client).get(host) is not None
     return sorted({*(() if run is None else run.row.tasks), *(status.tasks if status is not None and alive else ())})

@@ -1,4 +1,4 @@
-"""`kv logs -f` for other hosts: new lines of a deployed service, through the store, as in `kvfleet.deploy.remote_logs`.
+"""Streams new log lines from other hosts, for `kv logs -f`. They go through the store, as in `remote_logs`.
 
 1. The caller repeats its request; a host stops following when it has not been repeated for a while.
 2. A host has the newest batch of lines in its status, sealed for the caller, who receives every change of that row.
@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.releases import STATUSES, Assigned, statuses_of
-from kvfleet.deploy.remote_logs import PURPOSE, LogRequest, bounded, requests_of, sealed
+from kvfleet.deploy.releases import STATUSES, Assigned, statuses_table
+from kvfleet.deploy.remote_logs import SEAL_CONTEXT, LogRequest, log_requests_table, seal_response, trim_logs
 from kvfleet.deploy.sealing import CannotOpen, PrivateKey
-from kvfleet.process.logs import Reader
+from kvfleet.process.logs import LogReader
 from kvfleet.registry.checks import wall_ms
 from kvstore.client import AsyncClient
 from kvstore.client.tables import NotARow
@@ -28,7 +28,7 @@ _EXPIRES_S: Final = 3 * _REPEAT_S
 _FOLLOWERS_MAX: Final = 4
 
 
-class Batch(msgspec.Struct, frozen=True):
+class LogBatch(msgspec.Struct, frozen=True):
     """Lines by instance, read at `at_ms` (0 for the first batch, which has older lines). `dropped`: lines left out."""
 
     number: int
@@ -37,11 +37,11 @@ class Batch(msgspec.Struct, frozen=True):
     dropped: int = 0
 
 
-class Received(NamedTuple):
+class ReceivedBatch(NamedTuple):
     """A batch from a host. `gap`: an earlier batch was missed."""
 
     host: str
-    batch: Batch
+    batch: LogBatch
     gap: bool
 
 
@@ -50,7 +50,7 @@ class _Follower:
     service: str
     lines: int
     expires_at: float
-    readers: dict[str, Reader] = field(default_factory=dict)
+    readers: dict[str, LogReader] = field(default_factory=dict)
     batches: int = 0
     box: str = ""
 
@@ -67,62 +67,68 @@ class LogFollowers:
         if request.public_key in self._followers:
             self._followers[request.public_key].expires_at = expires_at
         elif len(self._followers) < _FOLLOWERS_MAX:
-            lines = min(max(0, request.lines), limits.FLEET_LOG_LINES_ASKED_MAX)
+            lines = min(max(0, request.lines), limits.FLEET_LOG_REQUEST_LINES_MAX)
             self._followers[request.public_key] = _Follower(service, lines, expires_at)
 
-    def batches(self, tasks: Mapping[str, Assigned], home: Callable[[str], Path]) -> dict[str, str]:
+    def batches(self, tasks: Mapping[str, Assigned], task_dir: Callable[[str], Path]) -> dict[str, str]:
         """The newest batch for each follower, sealed for it, to be published in `HostStatus.said`. `tasks`: the
-        deployed instances; `home`: the directory of each.
+        deployed instances; `task_dir`: the directory of each.
         """
         now = asyncio.get_running_loop().time()
-        for public, follower in [*self._followers.items()]:
+        for public_key, follower in [*self._followers.items()]:
             if now >= follower.expires_at:
-                self._drop(public)
+                self._drop(public_key)
                 continue
-            own = {task_id: home(task_id) for task_id, each in tasks.items() if each.service_name == follower.service}
-            if (batch := _next_batch(follower, own)) is not None:
-                follower.box = sealed(public, msgspec.json.encode(batch), follower.service).get(public, "")
-        return {_key(public): each.box for public, each in self._followers.items() if each.box}
+            task_dirs = {
+                task_id: task_dir(task_id) for task_id, each in tasks.items() if each.service_name == follower.service
+            }
+            if (batch := _next_batch(follower, task_dirs)) is not None:
+                follower.box = seal_response(public_key, msgspec.json.encode(batch), follower.service).get(
+                    public_key, ""
+                )
+        return {_follower_key(public_key): each.box for public_key, each in self._followers.items() if each.box}
 
     def close(self) -> None:
         """Close the log files of all followers."""
-        for public in [*self._followers]:
-            self._drop(public)
+        for public_key in [*self._followers]:
+            self._drop(public_key)
 
-    def _drop(self, public: str) -> None:
-        for reader in self._followers.pop(public).readers.values():
+    def _drop(self, public_key: str) -> None:
+        for reader in self._followers.pop(public_key).readers.values():
             reader.close()
 
 
-def _next_batch(follower: _Follower, homes: Mapping[str, Path]) -> Batch | None:
+def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch | None:
     first = not follower.batches
     follower.readers |= {
-        key: Reader(homes[key], from_start=not first) for key in homes.keys() - follower.readers.keys()
+        key: LogReader(task_dirs[key], from_start=not first) for key in task_dirs.keys() - follower.readers.keys()
     }
     raw = {key: each.last(follower.lines) if first else each.lines() for key, each in sorted(follower.readers.items())}
-    for task_id in follower.readers.keys() - homes.keys():  # after its last lines were read
+    for task_id in follower.readers.keys() - task_dirs.keys():  # after its last lines were read
         follower.readers.pop(task_id).close()
     lines = {task_id: [line.decode(errors="replace") for line in each] for task_id, each in raw.items() if each}
     follower.batches += first or bool(lines)
     if not lines:
         return None
-    count, kept = sum(map(len, lines.values())), bounded(lines)
-    return Batch(follower.batches, 0 if first else wall_ms(), kept, count - sum(map(len, kept.values())))
+    count, kept = sum(map(len, lines.values())), trim_logs(lines)
+    return LogBatch(follower.batches, 0 if first else wall_ms(), kept, count - sum(map(len, kept.values())))
 
 
-def _key(public: str) -> str:
+def _follower_key(public_key: str) -> str:
     """A follower's key in `HostStatus.said`. Agents before 0.7 respond once under the plain public key."""
-    return f"{public} follow"
+    return f"{public_key} follow"
 
 
-async def follow_logs(client: AsyncClient, name: str, lines: int, *, but: str = "") -> AsyncIterator[Received]:
-    """Yield the last `lines` of each instance of a service on every host except `but`, then each new line. Raises
-    Forbidden, and CannotOpen if `cryptography` is not installed.
+async def follow_logs(
+    client: AsyncClient, name: str, lines: int, *, exclude_host: str = ""
+) -> AsyncIterator[ReceivedBatch]:
+    """Yield the last `lines` of each instance of a service on every host except `exclude_host`, then each new line.
+    Raises Forbidden, and CannotOpen if `cryptography` is not installed.
     """
     key, loop, numbers = PrivateKey(), asyncio.get_running_loop(), dict[str, int]()
     async with client.watch(prefix=STATUSES) as changes:
         while True:
-            await requests_of(client).put(name, LogRequest(key.public, lines, follow=True))
+            await log_requests_table(client).put(name, LogRequest(key.public, lines, follow=True))
             repeat_at = loop.time() + _REPEAT_S
             while loop.time() < repeat_at:
                 try:
@@ -131,10 +137,10 @@ async def follow_logs(client: AsyncClient, name: str, lines: int, *, but: str = 
                 except TimeoutError:
                     break
                 host, batch = event.key.decode(errors="replace").removeprefix(STATUSES), None
-                if event.record is not None and host != but:
+                if event.record is not None and host != exclude_host:
                     with suppress(NotARow, CannotOpen, KeyError, msgspec.DecodeError):
-                        box = statuses_of(client).entry(event.key, event.record).row.said[_key(key.public)]
-                        batch = msgspec.json.decode(key.open(box, PURPOSE.format(name)), type=Batch)
+                        box = statuses_table(client).entry(event.key, event.record).row.said[_follower_key(key.public)]
+                        batch = msgspec.json.decode(key.open(box, SEAL_CONTEXT.format(name)), type=LogBatch)
                 if batch is not None and batch.number != numbers.get(host):
                     gap, numbers[host] = batch.number > numbers.get(host, 1) + 1, batch.number
-                    yield Received(host, batch, gap)
+                    yield ReceivedBatch(host, batch, gap)

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from kvfleet.deploy.deployments import shown
+from kvfleet.deploy.deployments import deployment_to_json
 from kvfleet.deploy.release_store import ReleaseStore
 from kvfleet.deploy.releases import (
     Deployment,
@@ -14,17 +14,17 @@ from kvfleet.deploy.releases import (
     Rollout,
     Service,
     TaskStatus,
+    desired_replicas,
     find_release,
     find_statuses,
-    in_force,
     release_key,
     scaling_policy,
-    serving_row,
-    wanted,
+    serving_target,
+    with_serving_replicas,
 )
-from kvfleet.deploy.scaling import figures_of
+from kvfleet.deploy.scaling import aggregate_metrics
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.rows import hosts_of
+from kvfleet.registry.rows import hosts_table
 from kvstore.client import AsyncClient
 
 
@@ -88,7 +88,7 @@ class Overview(NamedTuple):
                 "ready": each.ready,
                 "restarts": each.restarts,
                 "problems": [problem.detail for problem in self.problems if problem.service == name],
-                **shown(each.latest),
+                **deployment_to_json(each.latest),
             }
             for name, each in self.services.items()
         }
@@ -96,20 +96,23 @@ class Overview(NamedTuple):
 
 async def overview(client: AsyncClient) -> Overview:
     """Read the state of all deployed services from the store. The client's errors are passed on."""
-    alive = {entry.key async for entry in hosts_of(client).scan()}
+    alive = {entry.key async for entry in hosts_table(client).scan()}
     statuses = {host: status for host, status in (await find_statuses(client)).items() if host in alive}
     store = ReleaseStore(client)
-    rows, instances = await store.every(), _instances(statuses)
+    rows, instances = await store.all_services(), _instances_by_service(statuses)
     services: dict[str, ServiceOverview] = {}
     problems: list[Problem] = []
     for name, (service, rollout) in rows.items():
         if rollout.deployments:
             good = await find_release(client, release_key(name, rollout.good)) if rollout.good else None
             serving, own = "" if good is None else good.version, instances.get(name, [])
-            replicas, scaling = _replicas(service, rollout), await _scaling(client, name, service, rollout, statuses)
-            watch = "" if rollout.traffic is None else rollout.traffic.watch(wall_ms())
+            replicas, scaling = (
+                _replicas_to_show(service, rollout),
+                await _describe_scaling(client, name, service, rollout, statuses),
+            )
+            watch = "" if rollout.traffic is None else rollout.traffic.describe_watch(wall_ms())
             services[name] = ServiceOverview(replicas, rollout.good, serving, rollout.latest, own, scaling, watch)
-            problems += _problems(name, service, services[name])
+            problems += _service_problems(name, service, services[name])
             problems += () if good is None else _hosts_without_secrets(name, good, statuses)
     for host, status in sorted(statuses.items()):
         for duty, reason in status.problems.items():
@@ -117,31 +120,35 @@ async def overview(client: AsyncClient) -> Overview:
             problems.append(Problem("", f"{host!r} has a problem with {duty}: {reason}", remedy))
     for name in sorted(instances.keys() - rows.keys()):
         if not await store.is_being_removed(name):
-            problems.append(_restored(name, instances[name], 0))
+            problems.append(_restored_store_problem(name, instances[name], 0))
     return Overview(services, problems)
 
 
-def _replicas(service: Service, rollout: Rollout) -> int:
+def _replicas_to_show(service: Service, rollout: Rollout) -> int:
     """The desired number of instances; after a failed deployment, the number from before it."""
     return (
-        in_force(service, rollout)[1] if rollout.latest.status is DeploymentStatus.FAILED else wanted(service, rollout)
+        serving_target(service, rollout)[1]
+        if rollout.latest.status is DeploymentStatus.FAILED
+        else desired_replicas(service, rollout)
     )
 
 
-async def _scaling(
+async def _describe_scaling(
     client: AsyncClient, name: str, service: Service, rollout: Rollout, statuses: Mapping[str, HostStatus]
 ) -> str:
     key = release_key(name, rollout.good or service.release)
-    release = await find_release(client, key) if serving_row(service, rollout).max_replicas else None
+    release = await find_release(client, key) if with_serving_replicas(service, rollout).max_replicas else None
     if release is None or (policy := scaling_policy(service, rollout, release.spec)) is None:
         return ""
     loads = [status.load[name] for status in statuses.values() if name in status.load]
-    highest = max(figures_of(policy, release.spec.memory_mib, loads).values(), key=lambda each: each.ratio, default="")
+    highest = max(
+        aggregate_metrics(policy, release.spec.memory_mib, loads).values(), key=lambda each: each.ratio, default=""
+    )
     would = f", would be {rollout.scaled.would}" if rollout.scaled is not None and rollout.scaled.would else ""
     return f"({policy.min_replicas}-{policy.max_replicas}{', dry run' * policy.dry_run}{would}) {highest}".strip()
 
 
-def _instances(statuses: Mapping[str, HostStatus]) -> dict[str, list[Instance]]:
+def _instances_by_service(statuses: Mapping[str, HostStatus]) -> dict[str, list[Instance]]:
     instances: dict[str, list[Instance]] = {}
     for host, status in sorted(statuses.items()):
         for task_id, task in sorted(status.tasks.items()):
@@ -157,9 +164,9 @@ def _hosts_without_secrets(name: str, release: Release, statuses: Mapping[str, H
             yield Problem(name, f"{name!r} does not run on {host!r}, which {reason}", remedy)
 
 
-def _problems(name: str, service: Service, state: ServiceOverview) -> Iterator[Problem]:
+def _service_problems(name: str, service: Service, state: ServiceOverview) -> Iterator[Problem]:
     if ahead := [each for each in state.instances if each.status.release > service.release]:
-        yield _restored(name, ahead, state.good)
+        yield _restored_store_problem(name, ahead, state.good)
         return
     inspect = f"see 'kv logs {name}'; 'kv deploy rollback {name}' goes back to earlier code"
     crashed = [each for each in state.instances if each.status.crashes and each.status.restarts]
@@ -177,10 +184,10 @@ def _problems(name: str, service: Service, state: ServiceOverview) -> Iterator[P
     if state.latest.status is DeploymentStatus.SUCCESS:
         for host, reason in state.latest.skipped.items():
             detail = f"{name!r} does not run on {host!r}, which could not prepare it: {reason}"
-            yield Problem(name, detail, "mend the host; the next deployment tries it again")
+            yield Problem(name, detail, "repair the host; the next deployment tries it again")
 
 
-def _restored(name: str, ahead: list[Instance], good: int) -> Problem:
+def _restored_store_problem(name: str, ahead: list[Instance], good: int) -> Problem:
     release, hosts = max(each.status.release for each in ahead), sorted({each.host for each in ahead})
     detail = (
         f"{name!r} runs release {release} on {', '.join(hosts)}, which the store does not have: "

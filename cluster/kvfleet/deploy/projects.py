@@ -1,4 +1,4 @@
-"""The code of a release from a folder, a git URL or a wheel, built where `kv deploy` runs.
+"""Builds the code of a release from a folder, a git URL or a wheel, on the machine where `kv deploy` runs.
 
 Its bundle has the project's files, and a wheel of each package that hosts cannot get from an index: the project itself,
 if it has a build system, and dependencies from git or from other folders. All other packages are locked by hash.
@@ -37,10 +37,10 @@ def is_source(text: str) -> bool:
     return "git+" in text or text.startswith((".", "/")) or (text.endswith(".whl") and "://" not in text)
 
 
-def name_of(source: str) -> str:
+def source_name(source: str) -> str:
     """The default service name for a source: the name of its repository, folder or wheel."""
     if "git+" in source:
-        return package_name(Repository.of(source).url.rstrip("/").rpartition("/")[2].removesuffix(".git"))
+        return package_name(Repository.parse(source).url.rstrip("/").rpartition("/")[2].removesuffix(".git"))
     path = Path(source).resolve()
     return package_name(path.name.partition("-")[0] if path.suffix == ".whl" else path.name)
 
@@ -53,36 +53,38 @@ async def build(source: str, python: str = "", *, groups: Sequence[str] = (), in
     """
     with TemporaryDirectory(prefix="kv-deploy-") as temporary:
         scratch = Path(temporary).resolve()
-        path = await Repository.of(source).clone(scratch) if "git+" in source else Path(source).resolve()
+        path = await Repository.parse(source).clone(scratch) if "git+" in source else Path(source).resolve()
         if path.is_dir():
-            return await _of_project(Project.of(path.resolve()), name_of(source), scratch, python, groups, include)
+            return await _build_from_project(
+                Project.load(path.resolve()), source_name(source), scratch, python, groups, include
+            )
         if path.suffix != ".whl" or not path.is_file():
-            raise CannotInstall(f"{without_credentials(source)!r} is no folder, wheel or git URL (git+https://...)")
+            raise CannotInstall(f"{without_credentials(source)!r} is not a folder, wheel or git URL (git+https://...)")
         if groups or include:
             raise CannotInstall("'groups' and 'include' are for a folder or a repository, not for a wheel")
-        return await _of_wheel(path, scratch, python)
+        return await _build_from_wheel(path, scratch, python)
 
 
-async def _of_wheel(path: Path, scratch: Path, python: str) -> Code:
+async def _build_from_wheel(path: Path, scratch: Path, python: str) -> Code:
     python = python_versions.choose(python, [required_python(path)])
     wheels = Wheels(scratch, python)
-    requirements = wheels.bundled(await resolve([await wheels.add(str(path), path.parent)], python))
-    archive, label = pack(wheels.files()), "==".join([name_of(str(path)), *path.name.split("-")[1:2]])
-    return Code(requirements, python, Bundle.of(archive, label), archive)
+    requirements = wheels.rewrite_urls(await resolve([await wheels.add(str(path), path.parent)], python))
+    archive, label = pack(wheels.files()), "==".join([source_name(str(path)), *path.name.split("-")[1:2]])
+    return Code(requirements, python, Bundle.from_archive(archive, label), archive)
 
 
-async def _of_project(
+async def _build_from_project(
     project: Project, name: str, scratch: Path, python: str, groups: Sequence[str], include: Sequence[str]
 ) -> Code:
     folder = project.folder
-    included = project_files.included(folder, include)
-    files = {f"{FILES}/{each}": folder / each for each in [*await project_files.shipped(folder), *included]}
+    included = project_files.included_files(folder, include)
+    files = {f"{FILES}/{each}": folder / each for each in [*await project_files.shipped_files(folder), *included]}
     if not files:
         raise CannotInstall(f"{folder} has no files, or git ignores all of them")
     origin, lines, locked, locked_for = await lock_files.read(project, groups)
     constraints = [project.table("project").get("requires-python", ""), locked_for]
     constraints.append(project.table("tool", "poetry", "dependencies").get("python", ""))
-    python = python_versions.choose(python or await python_versions.pinned(folder), map(str, constraints))
+    python = python_versions.choose(python or await python_versions.pinned_version(folder), map(str, constraints))
     wheels = Wheels(scratch, python, [folder / each for each in included])
     lines = [*lines, folder.as_uri()] if project.is_package else lines
     lines = [*dict.fromkeys([await wheels.add(line, project.root, locked=locked) for line in lines])]
@@ -90,7 +92,7 @@ async def _of_project(
         requirements = "".join(f"{line}\n" for line in lines if not line.startswith("-"))
     else:
         requirements = await resolve(lines, python, directory=folder) if lines else ""
-    requirements = wheels.bundled(requirements)
+    requirements = wheels.rewrite_urls(requirements)
     archive = pack(files | wheels.files())
     label = f"{name}@{await git.revision(folder) or hashlib.sha256(archive).hexdigest()[:7]}"
-    return Code(requirements, python, Bundle.of(archive, label, groups, include), archive, origin)
+    return Code(requirements, python, Bundle.from_archive(archive, label, groups, include), archive, origin)

@@ -15,50 +15,58 @@ from kvfleet import limits
 from kvfleet.build import bundles
 from kvfleet.deploy.changes import describe
 from kvfleet.deploy.compatibility import new_features, require_current_agents
-from kvfleet.deploy.configuration import Configuration, configurations_of, has_secrets, keys_of, token_sha256
+from kvfleet.deploy.configuration import (
+    Configuration,
+    configurations_table,
+    has_secrets,
+    service_keys_table,
+    token_sha256,
+)
 from kvfleet.deploy.releases import (
     DeploymentStatus,
     Release,
     Rollout,
     Service,
     ServiceSpec,
+    desired_replicas,
     find_release,
     find_statuses,
     release_key,
-    releases_of,
-    rollouts_of,
-    service_for,
-    services_of,
-    serving_row,
-    wanted,
-    with_range,
+    releases_table,
+    rollouts_table,
+    service_row_for,
+    services_table,
+    with_scaling_range,
+    with_serving_replicas,
 )
-from kvfleet.registry.checks import shortened, wall_ms
-from kvfleet.registry.rows import checked_routes, hosts_of, instances_of
+from kvfleet.registry.checks import truncate_line, wall_ms
+from kvfleet.registry.rows import hosts_table, instances_table, parse_routes
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Entry, NotARow
 from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
 
-Group = Mapping[str, Release]
+ReleaseGroup = Mapping[str, Release]
 
-CONCURRENT: Final = "somebody else changes {} at the same time; look at what it is now"
+CONCURRENT_CHANGE: Final = "{} was changed concurrently; check its current state and try again"
 NOT_DEPLOYED: Final = "no service {!r} is deployed"
 DELETIONS_MAX: Final = 50  # in one transaction, which has a limited number of steps
 
-_STILL_ENDING: Final = "{} was removed, and its instances are still ending; deploy it when they have ended"
-_FAILED: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
+_STILL_STOPPING: Final = "{} was removed, and its instances are still stopping; deploy it when they have stopped"
+_FAILED_STATUSES: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
 
 
-class Reader(NamedTuple):
-    """A host's current public `key`, and the one `known` from when it was last allowed to read a service's secrets."""
+class SecretReader(NamedTuple):
+    """A host that may read a service's secrets. `key`: its current public key. `known`: its key when it was last
+    granted access.
+    """
 
     key: str
     known: str
 
 
 class NewSettings(NamedTuple):
-    """A version of the settings that is written together with the releases that name it."""
+    """A new version of the settings, written in the same transaction as the releases that use it."""
 
     configuration: Configuration
     compare: Sequence[txn.Comparison]
@@ -70,11 +78,11 @@ class ReleaseStore:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self.services = services_of(client)
-        self.releases = releases_of(client)
-        self.rollouts = rollouts_of(client)
-        self.configurations = configurations_of(client)
-        self.keys = keys_of(client)
+        self.services = services_table(client)
+        self.releases = releases_table(client)
+        self.rollouts = rollouts_table(client)
+        self.configurations = configurations_table(client)
+        self.keys = service_keys_table(client)
 
     # -- reading
 
@@ -100,54 +108,56 @@ class ReleaseStore:
         entry = await self.services.get(name)
         return None if entry is None else await find_release(self._client, release_key(name, entry.row.release))
 
-    async def every(self) -> dict[str, tuple[Service, Rollout]]:
+    async def all_services(self) -> dict[str, tuple[Service, Rollout]]:
         """Every service with its rollout."""
         rollouts = {entry.key: entry.row async for entry in self.rollouts.scan()}
         return {entry.key: (entry.row, rollouts.get(entry.key, Rollout())) async for entry in self.services.scan()}
 
-    async def versions(self, owner: str) -> dict[int, Configuration]:
+    async def settings_versions(self, owner: str) -> dict[int, Configuration]:
         """All versions of the settings that are kept, the newest last."""
-        rows = {_number(entry.key): entry.row async for entry in self.configurations.scan(f"{owner}/")}
+        rows = {_release_number(entry.key): entry.row async for entry in self.configurations.scan(f"{owner}/")}
         return dict(sorted(rows.items()))
 
-    async def base(self, name: str) -> Release:
+    async def base_release(self, name: str) -> Release:
         """The release that a change is based on: the newest, or the serving one if the newest has failed, with the
         currently desired number of instances. Raises NotFound, NotARow.
         """
         number, service, rollout = await self._base_rows(name)
-        return with_size(await self.release(name, number), service, rollout)
+        return with_replicas(await self.release(name, number), service, rollout)
 
     async def _base_rows(self, name: str) -> tuple[int, Service, Rollout]:
-        """The number of the `base` release, and the rows that give its size. Raises NotFound, NotARow."""
+        """The number of the `base_release` release, and the rows that give its size. Raises NotFound, NotARow."""
         service, rollout = (await self.service(name)).row, await self.rollout(name)
-        failed = any(each.release == service.release and each.status in _FAILED for each in rollout.deployments)
+        failed = any(
+            each.release == service.release and each.status in _FAILED_STATUSES for each in rollout.deployments
+        )
         if failed and rollout.good:
-            return rollout.good, serving_row(service, rollout), rollout
+            return rollout.good, with_serving_replicas(service, rollout), rollout
         return service.release, service, rollout
 
-    async def is_released(self, name: str) -> bool:
-        """Whether the release command of a service's `current` group need not run. Raises NotFound, NotARow."""
+    async def can_skip_release_command(self, name: str) -> bool:
+        """Whether redeploying the service's current releases may skip the release command. Raises NotFound, NotARow."""
         owner = await self.owner(name)
         number, rollout = (await self.service(owner)).row.release, await self.rollout(owner)
         status = next((each.status for each in rollout.deployments if each.release == number), DeploymentStatus.PENDING)
-        due = status is DeploymentStatus.PENDING or (status in _FAILED and not rollout.good)
-        return not due or (await self.base(owner)).repeated
+        due = status is DeploymentStatus.PENDING or (status in _FAILED_STATUSES and not rollout.good)
+        return not due or (await self.base_release(owner)).repeated
 
     async def owner(self, name: str) -> str:
-        """The name of a service's application, or its own."""
+        """The service that holds the settings of `name`: the first service of its application, or `name` itself."""
         with suppress(NotFound, NotARow):
-            return (await self.base(name)).owner(name)
+            return (await self.base_release(name)).owner(name)
         return name
 
-    async def current(self, name: str) -> dict[str, Release]:
-        """A service's group, built from its owner's `base` release. Raises NotFound, NotARow."""
+    async def current_group(self, name: str) -> dict[str, Release]:
+        """The releases that were deployed together with the service's `base_release`. Raises NotFound, NotARow."""
         owner = await self.owner(name)
-        return await self.group(owner, await self.base(owner))
+        return await self.group(owner, await self.base_release(owner))
 
-    async def current_or_empty(self, name: str) -> dict[str, Release]:
-        """As `current`; empty for a service that is new, or whose release was deleted or damaged."""
+    async def current_group_or_empty(self, name: str) -> dict[str, Release]:
+        """Like `current_group`, but empty for a service that is new, or whose release was deleted or damaged."""
         with suppress(NotFound, NotARow):
-            return await self.current(name)
+            return await self.current_group(name)
         return {}
 
     async def group(self, name: str, release: Release) -> dict[str, Release]:
@@ -161,10 +171,10 @@ class ReleaseStore:
                 group[member] = own
                 with suppress(NotFound, NotARow):
                     _, service, rollout = await self._base_rows(member)
-                    group[member] = with_size(own, service, rollout)
+                    group[member] = with_replicas(own, service, rollout)
         return group
 
-    async def readers(self, owner: str, group: Group) -> dict[str, Reader]:
+    async def readers(self, owner: str, group: ReleaseGroup) -> dict[str, SecretReader]:
         """The hosts that have a public key and may run a service of `group` (or `owner`, if `group` is empty)."""
         known: dict[str, str] = {}
         if await self.services.get(owner) is not None:
@@ -173,7 +183,7 @@ class ReleaseStore:
         releases = {name: msgspec.structs.replace(each, readers={}) for name, each in group.items()}
         releases = releases or {owner: Release(ServiceSpec(), 0)}
         return {
-            host: Reader(status.public_key, known.get(host, status.public_key))
+            host: SecretReader(status.public_key, known.get(host, status.public_key))
             for host, status in (await find_statuses(self._client)).items()
             if status.public_key and not all(status.refuses(host, name, each) for name, each in releases.items())
         }
@@ -182,7 +192,7 @@ class ReleaseStore:
 
     async def write(
         self,
-        group: Group,
+        group: ReleaseGroup,
         *,
         settings: NewSettings | None = None,
         archive: bytes = b"",
@@ -198,26 +208,29 @@ class ReleaseStore:
         BadRequest, PreconditionFailed.
         """
         owner, first = next(iter(group.items()))
-        before, replaced = {name: await self.services.get(name) for name in group}, await self.current_or_empty(owner)
-        await self._check(group, replaced)
+        before, replaced = (
+            {name: await self.services.get(name) for name in group},
+            await self.current_group_or_empty(owner),
+        )
+        await self._validate_group(group, replaced)
         configuration = await self._configuration(owner, first) if settings is None else settings.configuration
         readers = await self.readers(owner, group) if has_secrets(configuration) else {}
         numbers = await self._next_numbers(before)
         shared = {
             "created_at_ms": wall_ms(),
             "readers": {host: each.key if host == trusted else each.known for host, each in readers.items()},
-            "deployed_by": await self._caller(),
+            "deployed_by": await self._deploying_user(),
             "members": numbers if first.app else {},
             "repeated": repeated,
         }
         compare, steps = ([], []) if settings is None else ([*settings.compare], [*settings.steps])
         for name, release in group.items():
-            change = await self._change(owner, replaced.get(name), release, configuration, cause)
+            change = await self._describe_change(owner, replaced.get(name), release, configuration, cause)
             token = token_sha256(configuration) if name == owner else ""  # an application calls others by its name
             written = msgspec.structs.replace(release, change=change, token_sha256=token, **shared)
-            compare += self._unchanged(name, before[name])
-            steps += await self._steps(name, numbers[name], written, before[name], promoted)
-        steps += await self._deletions(numbers, first, with_settings=settings is not None)
+            compare += self._unchanged_conditions(name, before[name])
+            steps += await self._write_steps(name, numbers[name], written, before[name], promoted)
+        steps += await self._cleanup_steps(numbers, first, with_settings=settings is not None)
         if first.bundle is not None:
             if archive:
                 await bundles.upload(self._client, owner, first.bundle, archive)
@@ -225,8 +238,8 @@ class ReleaseStore:
         if not (await self._client.txn(compare, steps)).succeeded:
             for name in group:
                 if before[name] is None and await self.is_being_removed(name):
-                    raise PreconditionFailed(_STILL_ENDING.format(name))
-            raise PreconditionFailed(CONCURRENT.format(owner))
+                    raise PreconditionFailed(_STILL_STOPPING.format(name))
+            raise PreconditionFailed(CONCURRENT_CHANGE.format(owner))
         return numbers
 
     async def is_being_removed(self, name: str) -> bool:
@@ -234,7 +247,7 @@ class ReleaseStore:
         exists = txn.exists(self.rollouts.key(name)), ~txn.exists(self.services.key(name))
         return (await self._client.txn(exists)).succeeded
 
-    async def _check(self, group: Group, replaced: Group) -> None:
+    async def _validate_group(self, group: ReleaseGroup, replaced: ReleaseGroup) -> None:
         """Check that `group` may replace `replaced`: its size, features, members and routes. Raises BadRequest."""
         owner = next(iter(group))
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
@@ -246,7 +259,7 @@ class ReleaseStore:
                 raise BadRequest(
                     f"{name!r} is a service of the application {other!r}: deploy it with that, or remove it"
                 )
-            if name != owner and other == name and len(await self.current_or_empty(name)) > 1:
+            if name != owner and other == name and len(await self.current_group_or_empty(name)) > 1:
                 raise BadRequest(f"{name!r} is the first service of an application, and has to stay the first")
         if missing := [name for name in replaced if name not in group]:
             raise BadRequest(
@@ -264,11 +277,11 @@ class ReleaseStore:
         """All (service, route) pairs: of registered instances, serving releases and releases being deployed."""
         routes = [
             (each.service_name, each.metadata.get("route", ""))
-            async for entry in instances_of(self._client).scan()
+            async for entry in instances_table(self._client).scan()
             for each in entry.row.instances
             if "release" not in each.metadata
         ]
-        for name, (service, rollout) in (await self.every()).items():
+        for name, (service, rollout) in (await self.all_services()).items():
             failed = {each.release for each in rollout.deployments if each.status is DeploymentStatus.FAILED}
             keys = [release_key(name, number) for number in {rollout.good, service.release} - failed - {0}]
             releases = [await find_release(self._client, key) for key in keys]
@@ -279,7 +292,7 @@ class ReleaseStore:
         entry = await self.configurations.get(release_key(owner, release.config)) if release.config else None
         return None if entry is None else entry.row
 
-    async def _change(
+    async def _describe_change(
         self, owner: str, replaced: Release | None, release: Release, configuration: Configuration | None, cause: str
     ) -> str:
         if replaced is None:
@@ -287,10 +300,10 @@ class ReleaseStore:
         difference = describe(replaced, release, await self._configuration(owner, replaced), configuration)
         if not cause and not difference:
             return "no change" if (await self.rollout(owner)).good else "first release, again"
-        return shortened(": ".join(filter(None, (cause, difference))))
+        return truncate_line(": ".join(filter(None, (cause, difference))))
 
-    async def _caller(self) -> str:
-        """The user of the store, or without auth the login name on this machine."""
+    async def _deploying_user(self) -> str:
+        """The name of the store's authenticated user; without auth, the login name on this machine."""
         with suppress(NotFound, Forbidden):
             if user := (await self._client.auth_status()).get("user"):
                 return str(user)
@@ -302,76 +315,81 @@ class ReleaseStore:
         """The next release numbers, above every running one: after a restore, hosts may run releases the store has
         lost.
         """
-        alive = {entry.key async for entry in hosts_of(self._client).scan()}
+        alive = {entry.key async for entry in hosts_table(self._client).scan()}
         statuses = [status for host, status in (await find_statuses(self._client)).items() if host in alive]
         highest = {name: 0 if entry is None else entry.row.release for name, entry in services.items()}
         for task in (task for status in statuses for task in status.tasks.values() if task.service_name in highest):
             highest[task.service_name] = max(highest[task.service_name], task.release)
         return {name: number + 1 for name, number in highest.items()}
 
-    def _unchanged(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
+    def _unchanged_conditions(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
         if before is None:
             return [~txn.exists(self.services.key(name)), ~txn.exists(self.rollouts.key(name))]
         return [self.services.unchanged(before)]
 
-    async def _steps(
+    async def _write_steps(
         self, name: str, number: int, release: Release, before: Entry[Service] | None, promoted: bool
     ) -> list[txn.Step]:
         if len(msgspec.json.encode(release)) > store_limits.VALUE_BYTES_MAX:
             raise BadRequest("the release is too large: it has too many packages, or too long a command")
         rollout = await self.rollout(name)
-        last = Service(0, 0) if before is None else serving_row(before.row, rollout)
+        last = Service(0, 0) if before is None else with_serving_replicas(before.row, rollout)
         service = msgspec.structs.replace(
-            service_for(number, release.spec, wanted(last.started(), rollout)),
+            service_row_for(number, release.spec, desired_replicas(last.started(), rollout)),
             held_range=(last.min_replicas, last.max_replicas),
             promoted=number if promoted else 0,
             stopped=last.stopped,
         )
         return [self.releases.step(release_key(name, number), release), self.services.step(name, service)]
 
-    async def _deletions(self, numbers: Mapping[str, int], first: Release, *, with_settings: bool) -> list[txn.Step]:
-        """The steps that delete old releases, and the bundles that only they used. `with_settings`, for a caller with
-        that permission: also delete the settings versions that no remaining release names, except the newest, so that
-        no number is reused.
+    async def _cleanup_steps(
+        self, numbers: Mapping[str, int], first: Release, *, with_settings: bool
+    ) -> list[txn.Step]:
+        """Transaction steps that delete old releases, and the bundles that only they used.
+
+        `with_settings`: also delete the settings versions that no remaining release uses, which needs that permission.
+        The newest version is kept, so that no number is reused.
         """
         owner, keys = next(iter(numbers)), list[bytes]()
         kept: list[Release] = []
         for name, number in reversed([*numbers.items()]):  # the owner last
             if number <= limits.FLEET_RELEASES_KEPT and first.bundle is None:
                 continue
-            stored = await self._stored(name)
-            old = _outdated(stored | {number: first}, (await self.rollout(name)).good)
+            stored = await self._stored_releases(name)
+            old = _outdated_releases(stored | {number: first}, (await self.rollout(name)).good)
             keys[:0] = [self.releases.key(release_key(name, each)) for each in old]
             kept = [first, *(release for each, release in stored.items() if each not in old)] if name == owner else []
         if not kept:
             return [txn.Delete(key) for key in keys[:DELETIONS_MAX]]
         if with_settings:
-            unused = [*await self.versions(owner)][:-1]
+            unused = [*await self.settings_versions(owner)][:-1]
             unused = [number for number in unused if number not in {release.config for release in kept}]
             keys += [self.configurations.key(release_key(owner, number)) for number in unused]
         digests = {release.bundle.digest for release in kept if release.bundle is not None}
-        return [*map(txn.Delete, keys[:DELETIONS_MAX]), *await bundles.deletions(self._client, owner, digests)]
+        return [*map(txn.Delete, keys[:DELETIONS_MAX]), *await bundles.deletion_steps(self._client, owner, digests)]
 
-    async def _stored(self, name: str) -> dict[int, Release]:
+    async def _stored_releases(self, name: str) -> dict[int, Release]:
         """The releases of a service that can be read."""
         stored = {}
         async for key, record in self._client.scan(prefix=self.releases.key(f"{name}/")):
             with suppress(NotARow, ValueError):
-                stored[_number(key.decode())] = self.releases.entry(key, record).row
+                stored[_release_number(key.decode())] = self.releases.entry(key, record).row
         return stored
 
 
-def with_size(release: Release, service: Service, rollout: Rollout) -> Release:
+def with_replicas(release: Release, service: Service, rollout: Rollout) -> Release:
     """A copy of `release` with the instance count and scaling range from `service` and `rollout`."""
-    spec = msgspec.structs.replace(with_range(release.spec, service), replicas=wanted(service.started(), rollout))
+    spec = msgspec.structs.replace(
+        with_scaling_range(release.spec, service), replicas=desired_replicas(service.started(), rollout)
+    )
     return msgspec.structs.replace(release, spec=spec)
 
 
-def _number(key: str) -> int:
+def _release_number(key: str) -> int:
     return int(key.rpartition("/")[2])
 
 
-def _outdated(releases: Mapping[int, Release], good: int) -> list[int]:
+def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
     """The releases to delete: older than the newest hundred, or using a bundle older than the newest few. The `good`
     release is always kept.
     """
@@ -389,13 +407,13 @@ def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> No
     """Raises BadRequest if another service has the same route: HAProxy would send every request to one of them."""
     for other, taken in routes:
         for each in route.split(" "):
-            if other != name and taken and _normalized(taken) & _normalized(each):
+            if other != name and taken and _normalize_routes(taken) & _normalize_routes(each):
                 raise BadRequest(f"the route {each!r} belongs to the service {other!r}: change one of them first")
 
 
-def _normalized(routes: str) -> set[tuple[str, str]]:
+def _normalize_routes(routes: str) -> set[tuple[str, str]]:
     """A canonical form, equal for routes that match the same requests; empty for invalid routes."""
     try:
-        return {("" if host == "*" else host, path.rstrip("/")) for host, path in checked_routes(routes)}
+        return {("" if host == "*" else host, path.rstrip("/")) for host, path in parse_routes(routes)}
     except BadRequest:
         return set()

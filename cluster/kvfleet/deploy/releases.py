@@ -28,7 +28,7 @@ from kvfleet.build.bundles import Bundle
 from kvfleet.deploy.reports import Load, ProxyStatus
 from kvfleet.deploy.scaling import Scaled, ScalingPolicy, check_policy
 from kvfleet.deploy.traffic import Traffic
-from kvfleet.process.program import Program, checked_program
+from kvfleet.process.program import Program, validate_program
 from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
 from kvfleet.registry.events import EventWriter
 from kvfleet.registry.rows import (
@@ -36,12 +36,12 @@ from kvfleet.registry.rows import (
     HostInstances,
     ServiceInstance,
     change_events,
-    checked,
-    checked_host,
-    checked_routes,
-    checked_service,
-    hosts_of,
-    instances_of,
+    hosts_table,
+    instances_table,
+    parse_routes,
+    validate_host_name,
+    validate_instance,
+    validate_service_name,
 )
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import NotARow, Table
@@ -56,7 +56,7 @@ DRAINS: Final = "fleet/drain/"
 CONTROLLER: Final = "fleet/controller"
 
 NO_FIREWALL: Final = "set 'firewall' in the agent's file"
-NEW_KEY: Final = "has a new key (if it was installed anew: 'kv config trust {name} {host}')"
+NEW_KEY: Final = "has a new key (if it was reinstalled: 'kv config trust {name} {host}')"
 
 SHARED_FIELDS: Final = ("package", "python", "release", "build")
 """The fields of a spec that are the same in all services of an application."""
@@ -164,8 +164,8 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
         HAProxy an instance takes the first free port from `port` upwards, so that it can start while the old one runs.
         """
         command = self.command if isinstance(self.command, str) else " ".join(self.command)
-        named = re.search(rf"(?<![\w.]){self.port}(?![\w.])", " ".join((command, *self.env.values())))
-        return bool(self.port) and (not self.route or named is not None)
+        port_in_command = re.search(rf"(?<![\w.]){self.port}(?![\w.])", " ".join((command, *self.env.values())))
+        return bool(self.port) and (not self.route or port_in_command is not None)
 
     @property
     def restricted(self) -> bool:
@@ -204,7 +204,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     repeated: bool = False
 
     def owner(self, name: str) -> str:
-        """For a release of the service `name`: the service whose rows have its settings, key and bundle."""
+        """The service that holds the settings, key and bundle for this release of the service `name`."""
         return self.app or name
 
     def is_same(self, other: "Release") -> bool:
@@ -233,10 +233,12 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Service(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The desired state of a service: `release` is the newest one. `held` and `held_range`: the number of instances and
-    its range from before that release, which are kept if it fails; `held` is 0 once `kv scale` has set them. With
-    `max_replicas` the controller chooses the number, starting from `replicas`. `promoted`: a release whose trial should
-    end. `stopped`: no instance runs, and the numbers apply to the next start.
+    """The desired state of a service.
+
+    `release`: the newest release. `replicas`: the number of instances; with `max_replicas` the controller chooses it,
+    starting from `replicas`. `held`, `held_range`: the number and range from before the newest release, which are kept
+    if it fails; `held` is 0 after `kv scale`. `promoted`: a release whose trial should end. `stopped`: no instance
+    runs, and the numbers apply to the next start.
     """
 
     release: int
@@ -349,15 +351,15 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     problems: dict[str, str] = {}
 
     def refuses(self, host: str, name: str, release: Release) -> str:
-        """Why this host, called `host`, cannot run a release of the service `name`; "" if it can."""
+        """Why this host (named `host`) cannot run `release` of the service `name`; "" if it can."""
         if not any(fnmatchcase(name, pattern) for pattern in self.services):
             return "may not run it"
         if not any(fnmatchcase(host, pattern) for pattern in release.spec.hosts):
-            return "is none of its hosts"
+            return "does not match its 'hosts'"
         if missing := [f"{key}={value}" for key, value in release.spec.labels.items() if self.labels.get(key) != value]:
             return f"has no label {missing[0]}"
         if release.spec.restricted and self.no_firewall:
-            return f"cannot close its ports to others than its callers: {self.no_firewall}"
+            return f"cannot close its ports to clients other than its callers: {self.no_firewall}"
         if release.python and release.python not in (self.python, *self.pythons) and not self.uv:
             return f"has Python {', '.join(self.pythons) or self.python or '?'}, not {release.python}"
         return self.lacks_secrets(host, name, release)
@@ -445,7 +447,7 @@ class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.deployments[-1]
 
 
-def wanted(service: Service, rollout: Rollout) -> int:
+def desired_replicas(service: Service, rollout: Rollout) -> int:
     """How many instances of the newest release should run."""
     if service.stopped:
         return 0
@@ -455,63 +457,65 @@ def wanted(service: Service, rollout: Rollout) -> int:
     return max(service.min_replicas, min(replicas, service.max_replicas))
 
 
-def serving_row(service: Service, rollout: Rollout) -> Service:
-    """The row with the serving release's instance count and range; a new release's apply once it is complete."""
+def with_serving_replicas(service: Service, rollout: Rollout) -> Service:
+    """`service` with the replica count and range of the serving release. Those of a new release apply once it is
+    complete.
+    """
     if not service.held or rollout.good in (0, service.release):
         return service
-    least, most = service.held_range
-    return msgspec.structs.replace(service, replicas=service.held, min_replicas=least, max_replicas=most)
+    minimum, maximum = service.held_range
+    return msgspec.structs.replace(service, replicas=service.held, min_replicas=minimum, max_replicas=maximum)
 
 
 def scaling_policy(service: Service, rollout: Rollout, spec: ServiceSpec) -> ScalingPolicy | None:
-    """The thresholds of the release that serves, with the current range; None if the number is fixed."""
-    service = serving_row(service, rollout)
-    return with_range(spec, service).scaling if service.max_replicas and not service.stopped else None
+    """The scaling policy of the serving release, with the current range; None if the replica count is fixed."""
+    service = with_serving_replicas(service, rollout)
+    return with_scaling_range(spec, service).scaling if service.max_replicas and not service.stopped else None
 
 
-def with_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
-    """`spec` with the range that `kv scale` may have changed since."""
+def with_scaling_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
+    """`spec` with the scaling range of `service`, which `kv scale` may have changed since the deployment."""
     unscaled = ScalingPolicy(0, 0)
     bounds = {"min_replicas": service.min_replicas, "max_replicas": service.max_replicas}
     policy = msgspec.structs.replace(spec.scaling or unscaled, **bounds)
     return msgspec.structs.replace(spec, scaling=None if policy == unscaled else policy)
 
 
-def service_for(number: int, spec: ServiceSpec, running: int) -> Service:
+def service_row_for(number: int, spec: ServiceSpec, running: int) -> Service:
     """The row for a new release. `running`: the previous instance count, which an autoscaled service keeps."""
     if spec.scaling is None or not spec.scaling.max_replicas:
         return Service(number, spec.replicas, running)
     return Service(number, running or spec.replicas, running, spec.scaling.min_replicas, spec.scaling.max_replicas)
 
 
-def in_force(service: Service, rollout: Rollout) -> tuple[int, int]:
+def serving_target(service: Service, rollout: Rollout) -> tuple[int, int]:
     """The last complete release, and how many instances of it should run."""
-    return rollout.good, wanted(serving_row(service, rollout), rollout)
+    return rollout.good, desired_replicas(with_serving_replicas(service, rollout), rollout)
 
 
-def services_of(client: AsyncClient) -> Table[Service]:
+def services_table(client: AsyncClient) -> Table[Service]:
     """The services that are deployed, by name."""
     return Table(client, SERVICES, Service)
 
 
-def releases_of(client: AsyncClient) -> Table[Release]:
+def releases_table(client: AsyncClient) -> Table[Release]:
     """Releases, by NAME/N."""
     return Table(client, RELEASES, Release)
 
 
-def runs_of(client: AsyncClient) -> Table[HostRun]:
+def assignments_table(client: AsyncClient) -> Table[HostRun]:
     """The table of assignments, by host name."""
     return Table(client, RUNS, HostRun)
 
 
-def statuses_of(client: AsyncClient) -> Table[HostStatus]:
+def statuses_table(client: AsyncClient) -> Table[HostStatus]:
     """The table of host statuses, by host name."""
     return Table(client, STATUSES, HostStatus)
 
 
 async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
     """The current status of every host. Hosts write their own rows, so an unreadable one is skipped."""
-    table, statuses = statuses_of(client), {}
+    table, statuses = statuses_table(client), {}
     async for key, record in client.scan(prefix=STATUSES):
         with suppress(NotARow):
             entry = table.entry(key, record)
@@ -520,46 +524,48 @@ async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
 
 
 async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, ...]:
-    """Forget a host that is gone for good, and return the instances that ran there. Its deployed instances are started
-    elsewhere, and are stopped on the host if it does return. Raises MembershipRefused while its agent is alive,
+    """Forget a host that is permanently gone, and return the instances that ran there. Its deployed instances are
+    started elsewhere, and are stopped on the host if it does return. Raises MembershipRefused while its agent is alive,
     NotFound.
     """
-    checked_host(host)
-    alive, writer = hosts_of(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
-    instances, statuses = instances_of(client), statuses_of(client)
+    validate_host_name(host)
+    alive, writer = hosts_table(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
+    instances, statuses = instances_table(client), statuses_table(client)
     while True:
         if await client.get(alive) is not None:
-            raise MembershipRefused(f"the agent of {host} is alive; end it first, there, with 'kv agent --stop'")
+            raise MembershipRefused(f"the agent of {host} is alive; first stop it on that host with 'kv agent --stop'")
         record = await client.get(instances.key(host))
         if record is None and await client.get(statuses.key(host)) is None:
             raise NotFound(f"no host {host!r} is known")
-        ran = HostInstances(())
+        removed = HostInstances(())
         with suppress(NotARow):
-            ran = ran if record is None else instances.entry(instances.key(host), record).row
+            removed = removed if record is None else instances.entry(instances.key(host), record).row
         unchanged = txn.mod_revision(instances.key(host)) == (0 if record is None else record.mod_revision)
         deletions = [txn.Delete(table.key(host)) for table in (instances, statuses)]
         deletions += [] if await client.get(DRAINS + host) is None else [txn.Delete(DRAINS + host)]
         if (
-            await writer.write([~txn.exists(alive), unchanged], deletions, change_events(host, ran, HostInstances(())))
+            await writer.write(
+                [~txn.exists(alive), unchanged], deletions, change_events(host, removed, HostInstances(()))
+            )
         ).succeeded:
-            return ran.instances
+            return removed.instances
 
 
 async def find_release(client: AsyncClient, key: str) -> Release | None:
     """The release NAME/N, None if there is none, or none that can be read."""
     with suppress(NotARow):
-        entry = await releases_of(client).get(key)
+        entry = await releases_table(client).get(key)
         return None if entry is None else entry.row
     return None
 
 
-def rollouts_of(client: AsyncClient) -> Table[Rollout]:
+def rollouts_table(client: AsyncClient) -> Table[Rollout]:
     """The table of rollouts, by service name."""
     return Table(client, ROLLOUTS, Rollout)
 
 
 def release_key(name: str, number: int) -> str:
-    """A release's key in `releases_of`: NAME/N."""
+    """A release's key in `releases_table`: NAME/N."""
     return f"{name}/{number}"
 
 
@@ -575,19 +581,19 @@ def is_task_id(task_id: str, assigned: Assigned) -> bool:
     return number != task_id and number.isascii() and number.isdecimal() and "/" not in task_id
 
 
-def checked_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
+def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     """Validate and return a spec. Raises BadRequest if no host could run it."""
-    checked_service(name)
-    checked_program(spec)
+    validate_service_name(name)
+    validate_program(spec)
     if spec.health and spec.check.kind != "none":
-        raise BadRequest("health and check say the same; give one of them")
-    checked_routes(spec.route)
+        raise BadRequest("'health' is shorthand for 'check'; give only one of them")
+    parse_routes(spec.route)
     if " " in spec.route and len(spec.route) > limits.FLEET_TEXT_CHARS_MAX:
         raise BadRequest(f"the routes of a service have at most {limits.FLEET_TEXT_CHARS_MAX} characters together")
     if spec.python and not _PYTHON.fullmatch(spec.python):
-        raise BadRequest(f'python is a version such as "3.12", not {spec.python!r}')
+        raise BadRequest(f'python must be a version such as "3.12", not {spec.python!r}')
     if "\0" in spec.build + spec.release:
-        raise BadRequest("no text of a program may hold a zero byte")
+        raise BadRequest("a program's settings must not contain a zero byte")
     if len(spec.ports) > limits.FLEET_EXTRA_PORTS_MAX or not all(map(_PORT_NAME.fullmatch, spec.ports)):
         raise BadRequest(f'ports has at most {limits.FLEET_EXTRA_PORTS_MAX} names in lower case, as in ["metrics"]')
     if not spec.route and (options := [name for name in _ROUTE_OPTIONS if getattr(spec, name)]):
@@ -601,10 +607,10 @@ def checked_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
             raise BadRequest("'response_time_threshold_ms' needs a 'route': HAProxy measures it")
     check = spec.wanted_check or Check()
     if check.command:
-        raise BadRequest("a check by a command stands in the configuration of the agent, not in a deployment")
-    checked(ServiceInstance("a", name, "", spec.port or 1, 0, spec.tags, spec.weight, spec.metadata, check))
+        raise BadRequest("a command check is allowed only in the agent's configuration file, not in a deployment")
+    validate_instance(ServiceInstance("a", name, "", spec.port or 1, 0, spec.tags, spec.weight, spec.metadata, check))
     strategy = spec.strategy
-    for field, value, least, most in (
+    for field, value, minimum, maximum in (
         ("replicas", spec.replicas, 0, 1 if spec.single else limits.FLEET_REPLICAS_MAX),
         ("port", spec.port, 0, 65_535),
         ("errors_max", spec.errors_max, 0, limits.FLEET_ROUTE_ERRORS_MAX),
@@ -624,8 +630,8 @@ def checked_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
         ("watch_s", strategy.watch_s, 1, limits.FLEET_DEADLINE_S_MAX),
         ("deadline_s", strategy.deadline_s, 1, limits.FLEET_DEADLINE_S_MAX),
     ):
-        if not least <= value <= most:
-            raise BadRequest(f"{field} is {least} to {most:,}")
+        if not minimum <= value <= maximum:
+            raise BadRequest(f"{field} must be {minimum} to {maximum:,}")
     if strategy.has_trial and (spec.single or not spec.route):
         raise BadRequest(f"the strategy '{strategy.strategy_type}' needs a 'route', and a service that is not 'single'")
     if not strategy.max_surge and not strategy.max_unavailable and not spec.one_at_a_time:
@@ -643,10 +649,10 @@ def _check_callers(spec: ServiceSpec) -> None:
     if len(spec.callers) > limits.FLEET_CALLERS_MAX:
         raise BadRequest(f"a service has at most {limits.FLEET_CALLERS_MAX} callers")
     for caller in spec.callers:
-        checked_service(caller)
+        validate_service_name(caller)
 
 
-def nobody_runs(name: str, release: Release, hosts: Iterable[tuple[str, HostStatus]]) -> str:
+def no_eligible_host_message(name: str, release: Release, hosts: Iterable[tuple[str, HostStatus]]) -> str:
     """A message that explains why no host can run a release."""
     reasons = [f"{host} {why}" for host, status in sorted(hosts) if (why := status.refuses(host, name, release))]
     return "no host runs it: " + (

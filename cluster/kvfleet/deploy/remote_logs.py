@@ -16,18 +16,18 @@ from typing import Final
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.releases import Assigned, find_statuses, statuses_of
+from kvfleet.deploy.releases import Assigned, find_statuses, statuses_table
 from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal_for
 from kvfleet.process.logs import last_lines
-from kvfleet.registry.rows import hosts_of
+from kvfleet.registry.rows import hosts_table
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache, Table
 
 LOGS: Final = "fleet/logs/"
 
-_RESPONSE_S: Final = 15.0
-_AT_ONCE_MAX: Final = 4
-PURPOSE: Final = "logs of {}"
+_RESPONSE_TTL_S: Final = 15.0
+_CONCURRENT_REQUESTS_MAX: Final = 4
+SEAL_CONTEXT: Final = "logs of {}"
 _ESCAPED_BYTES_MAX: Final = 6  # of one character, in JSON
 
 
@@ -39,53 +39,55 @@ class LogRequest(msgspec.Struct, frozen=True):
     follow: bool = False
 
 
-def requests_of(client: AsyncClient) -> Table[LogRequest]:
+def log_requests_table(client: AsyncClient) -> Table[LogRequest]:
     """The newest request for each service, by its name."""
     return Table(client, LOGS, LogRequest)
 
 
-class LogAnswers:
-    """One host's responses to log requests."""
+class LogResponder:
+    """Responds to log requests for the instances of one host."""
 
     def __init__(
         self, client: AsyncClient, wake: Callable[[], None], on_follow: Callable[[str, LogRequest], None]
     ) -> None:
-        """`wake` is called when a request arrives, `on_follow` with the service and the request if it is to follow."""
-        self._requests: Cache[LogRequest] = requests_of(client).cache()
+        """`wake` is called when a request arrives. A request to follow is passed to `on_follow`, with its service."""
+        self._requests: Cache[LogRequest] = log_requests_table(client).cache()
         self._wake = wake
         self._on_follow = on_follow
-        self._followed = False
-        self._waiting: dict[str, tuple[str, int]] = {}
+        self._watching = False
+        self._pending: dict[str, tuple[str, int]] = {}
         self._responses: dict[str, tuple[float, str]] = {}
 
-    async def follow(self) -> None:
+    async def start_watching(self) -> None:
         """Start watching for requests. Earlier ones are ignored, as they have timed out. Raises KvError."""
-        if not self._followed:
+        if not self._watching:
             await self._requests.begin()
             self._requests.on_change(self._on_change)
-            self._followed = True
+            self._watching = True
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop watching. Idempotent."""
         await self._requests.end()
 
-    def answer(self, tasks: Mapping[str, Assigned], home: Callable[[str], Path]) -> dict[str, str]:
+    def responses(self, tasks: Mapping[str, Assigned], task_dir: Callable[[str], Path]) -> dict[str, str]:
         """The responses to publish in the host's row now, by the public key that each is sealed for. `tasks`: this
-        host's deployed instances; `home`: the directory of each.
+        host's deployed instances; `task_dir`: the directory of each.
         """
         now = asyncio.get_running_loop().time()
-        self._responses = {public: each for public, each in self._responses.items() if now - each[0] < _RESPONSE_S}
-        while self._waiting and len(self._responses) < _AT_ONCE_MAX:
-            public, (service, lines) = self._waiting.popitem()
+        self._responses = {
+            public_key: each for public_key, each in self._responses.items() if now - each[0] < _RESPONSE_TTL_S
+        }
+        while self._pending and len(self._responses) < _CONCURRENT_REQUESTS_MAX:
+            public_key, (service, lines) = self._pending.popitem()
             logs = {
-                task_id: [line.decode(errors="replace") for line in last_lines(home(task_id), lines)]
+                task_id: [line.decode(errors="replace") for line in last_lines(task_dir(task_id), lines)]
                 for task_id, each in sorted(tasks.items())
                 if each.service_name == service
             }
             if logs:
-                text = msgspec.json.encode(bounded(logs))
-                self._responses |= {key: (now, box) for key, box in sealed(public, text, service).items()}
-        return {public: box for public, (_, box) in self._responses.items()}
+                text = msgspec.json.encode(trim_logs(logs))
+                self._responses |= {key: (now, box) for key, box in seal_response(public_key, text, service).items()}
+        return {public_key: box for public_key, (_, box) in self._responses.items()}
 
     def _on_change(self, changed: set[str]) -> None:
         for name in changed & self._requests.keys():
@@ -93,24 +95,24 @@ class LogAnswers:
             if request.follow:
                 self._on_follow(name, request)
                 continue
-            self._waiting.pop(request.public_key, None)
-            self._waiting[request.public_key] = name, min(max(0, request.lines), limits.FLEET_LOG_LINES_ASKED_MAX)
-        while len(self._waiting) > _AT_ONCE_MAX:
-            del self._waiting[next(iter(self._waiting))]
+            self._pending.pop(request.public_key, None)
+            self._pending[request.public_key] = name, min(max(0, request.lines), limits.FLEET_LOG_REQUEST_LINES_MAX)
+        while len(self._pending) > _CONCURRENT_REQUESTS_MAX:
+            del self._pending[next(iter(self._pending))]
         self._wake()
 
 
-def sealed(public: str, text: bytes, service: str) -> dict[str, str]:
+def seal_response(public_key: str, text: bytes, service: str) -> dict[str, str]:
     """Return {public: `text` sealed for that key}, or {} if it cannot be sealed."""
     try:
-        return seal_for({public: public}, text, PURPOSE.format(service))
+        return seal_for({public_key: public_key}, text, SEAL_CONTEXT.format(service))
     except CannotOpen:
         return {}  # without `cryptography` this host cannot respond
 
 
-def bounded(logs: dict[str, list[str]]) -> dict[str, list[str]]:
+def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
     """Trim each instance's log, in place, to the last lines that fit into its share of a response."""
-    share = limits.FLEET_LOG_ASKED_BYTES_MAX // len(logs)
+    share = limits.FLEET_LOG_RESPONSE_BYTES_MAX // len(logs)
     for lines in logs.values():
         room, last = share, len(lines) - 1
         for at in range(last, -1, -1):
@@ -122,25 +124,25 @@ def bounded(logs: dict[str, list[str]]) -> dict[str, list[str]]:
 
 
 async def read_logs(
-    client: AsyncClient, name: str, lines: int, *, but: str = "", within_s: float = 5.0
+    client: AsyncClient, name: str, lines: int, *, exclude_host: str = "", within_s: float = 5.0
 ) -> dict[str, dict[str, list[str]] | None]:
-    """The last lines of each instance of a service on every host except `but`, by host and id. None for a host that has
-    not responded in time. Raises Forbidden, and CannotOpen if `cryptography` is not installed.
+    """The last lines of each instance of a service on every host except `exclude_host`, by host and id. None for a host
+    that has not responded in time. Raises Forbidden, and CannotOpen if `cryptography` is not installed.
     """
     key = PrivateKey()
-    alive = {each.key async for each in hosts_of(client).scan()}
+    alive = {each.key async for each in hosts_table(client).scan()}
     logs: dict[str, dict[str, list[str]] | None] = {
         host: None
         for host, status in (await find_statuses(client)).items()
-        if host != but and any(task.service_name == name for task in status.tasks.values())
+        if host != exclude_host and any(task.service_name == name for task in status.tasks.values())
     }
     pending = logs.keys() & alive
     if not pending:
         return logs
-    async with statuses_of(client).cache() as statuses:
+    async with statuses_table(client).cache() as statuses:
         changed = asyncio.Event()
         statuses.on_change(lambda _: changed.set())
-        await requests_of(client).put(name, LogRequest(key.public, lines))
+        await log_requests_table(client).put(name, LogRequest(key.public, lines))
         try:
             async with asyncio.timeout(within_s):
                 while pending:
@@ -151,7 +153,7 @@ async def read_logs(
                     ]:
                         pending.discard(host)
                         with suppress(CannotOpen, msgspec.DecodeError):  # an unreadable response counts as none
-                            text = key.open(statuses[host].row.said[key.public], PURPOSE.format(name))
+                            text = key.open(statuses[host].row.said[key.public], SEAL_CONTEXT.format(name))
                             logs[host] = msgspec.json.decode(text, type=dict[str, list[str]])
         except TimeoutError:
             pass

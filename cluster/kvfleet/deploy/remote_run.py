@@ -17,9 +17,9 @@ from typing import Final
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.releases import HostStatus, find_statuses, rollouts_of, services_of, statuses_of
+from kvfleet.deploy.releases import HostStatus, find_statuses, rollouts_table, services_table, statuses_table
 from kvfleet.deploy.sealing import PrivateKey
-from kvfleet.registry.rows import checked_service, hosts_of
+from kvfleet.registry.rows import hosts_table, validate_service_name
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import LocalError, NotFound
@@ -46,7 +46,7 @@ class JobFailed(LocalError):
     exit_code = 4
 
 
-def jobs_of(client: AsyncClient) -> Table[JobRequest]:
+def job_requests_table(client: AsyncClient) -> Table[JobRequest]:
     """The table of job requests, by NAME/ID."""
     return Table(client, JOBS, JobRequest)
 
@@ -60,14 +60,14 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
     """Run `command` for the service `name`, pass its output to `write`, and return its exit status. Cancelling the call
     stops the command. Raises NotFound, JobFailed, CannotOpen.
     """
-    host, release = await _choose(client, checked_service(name))
-    private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", jobs_of(client)
+    host, release = await _choose_host(client, validate_service_name(name))
+    private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", job_requests_table(client)
     request, loop = JobRequest(host, release, tuple(command), private.public), asyncio.get_running_loop()
-    async with client.lease(_LEASE_S) as lease, client.watch(statuses_of(client).key(host)) as changes:
+    async with client.lease(_LEASE_S) as lease, client.watch(statuses_table(client).key(host)) as changes:
         await table.put(key, request, lease=lease.id)
         start_by = loop.time() + _START_S_MAX
         while True:
-            entry = await statuses_of(client).get(host)
+            entry = await statuses_table(client).get(host)
             job = (HostStatus() if entry is None else entry.row).jobs.get(key)
             if job is not None and job.offset == request.received:
                 output = private.open(job.output, output_context(key, job.offset)) if job.output else b""
@@ -79,7 +79,7 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
                 if output:
                     request = msgspec.structs.replace(request, received=request.received + len(output))
                     await table.put(key, request, lease=lease.id)
-            if await hosts_of(client).get(host) is None:
+            if await hosts_table(client).get(host) is None:
                 raise JobFailed(f"the agent of {host!r} is not alive any more; the command may or may not have run")
             if job is None and loop.time() >= start_by:
                 raise JobFailed(f"{host!r} has not started the command within {_START_S_MAX:g} s; see its agent's log")
@@ -88,12 +88,12 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
                     await anext(changes)
 
 
-async def _choose(client: AsyncClient, name: str) -> tuple[str, int]:
+async def _choose_host(client: AsyncClient, name: str) -> tuple[str, int]:
     """Pick a host that has prepared the serving release; return it and the release's number."""
-    rollout = await rollouts_of(client).get(name)
-    if await services_of(client).get(name) is None or rollout is None or not rollout.row.good:
+    rollout = await rollouts_table(client).get(name)
+    if await services_table(client).get(name) is None or rollout is None or not rollout.row.good:
         raise NotFound(f"no release of {name!r} is complete: deploy it first")
-    alive, good = {entry.key async for entry in hosts_of(client).scan()}, rollout.row.good
+    alive, good = {entry.key async for entry in hosts_table(client).scan()}, rollout.row.good
     hosts = [
         host
         for host, status in (await find_statuses(client)).items()

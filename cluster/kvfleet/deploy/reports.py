@@ -23,8 +23,9 @@ class ProxyStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Load(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A scaled service on one host, over the last 30 s. `cpus` and `memory_mib`: means over the `instances` that were
-    healthy all that time. `response_ms` and `requests_per_s`: at this host's HAProxy, if the policy needs them.
+    """The load of an autoscaled service on one host, over the last 30 s. `cpus` and `memory_mib`: means over the
+    `instances` that were healthy all that time. `response_ms` and `requests_per_s`: measured at this host's HAProxy, if
+    the policy needs them.
     """
 
     instances: int = 0
@@ -34,9 +35,9 @@ class Load(msgspec.Struct, frozen=True, omit_defaults=True):
     requests_per_s: float = 0.0
 
 
-def proxy_objection(instance_id: str, proxies: Mapping[str, ProxyStatus | None]) -> str:
-    """Why an instance with a route cannot replace another one yet; "" if every HAProxy finds it healthy. `proxies`: by
-    the names of the hosts that are alive, None for those without HAProxy.
+def proxy_check_problem(instance_id: str, proxies: Mapping[str, ProxyStatus | None]) -> str:
+    """Why a routed instance does not count as ready yet; "" if it passes the check of every HAProxy. `proxies`: the
+    report of each live host, None for one without HAProxy.
     """
     waiting = ""
     for host, status in sorted(proxies.items()):

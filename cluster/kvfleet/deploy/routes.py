@@ -1,7 +1,7 @@
 """Routes: which requests a service gets from HAProxy, and how they are handled.
 
 The options of a route are entries of an instance's metadata. For a deployed service HAProxy takes them from its
-release instead (`kvfleet.deploy.deployed`), which hosts cannot write.
+release instead (`kvfleet.deploy.deployed_services`), which hosts cannot write.
 """
 
 from collections.abc import Mapping
@@ -9,17 +9,19 @@ from typing import Final, NamedTuple
 
 from kvfleet import limits
 from kvfleet.deploy.releases import ServiceSpec
-from kvfleet.registry.rows import checked_routes
+from kvfleet.registry.rows import parse_routes
 
-_BALANCES: Final = ("roundrobin", "leastconn", "source")
+_BALANCE_ALGORITHMS: Final = ("roundrobin", "leastconn", "source")
 _OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted", "restricted")
 
 
 class Route(NamedTuple):
-    """`patterns` select requests by host and path; either may be "". The options are those of `ServiceSpec`."""
+    """The routing rule of a service. `patterns` select requests by host and path; either may be "". The other fields
+    are as in `ServiceSpec`.
+    """
 
     patterns: tuple[tuple[str, str], ...]
-    balance: str = _BALANCES[0]
+    balance: str = _BALANCE_ALGORITHMS[0]
     errors_max: int = 0
     timeout_s: int = limits.FLEET_ROUTE_TIMEOUT_S
     body_mib: int = 0
@@ -43,16 +45,18 @@ def route_metadata(spec: ServiceSpec) -> dict[str, str]:
 
 
 def is_restricted(metadata: Mapping[str, str]) -> bool:
-    """Whether an instance is only for the callers that its release names."""
+    """Whether an instance accepts requests only from the `callers` of its release."""
     return "route" in metadata and metadata.get("restricted") == "true"
 
 
-def route_of_release(spec: ServiceSpec) -> Route:
+def route_from_spec(spec: ServiceSpec) -> Route:
     """The route of a deployed service that has one."""
-    return route_of(route_metadata(spec))._replace(callers=spec.callers, callers_dry_run=spec.callers_dry_run)
+    return route_from_metadata(route_metadata(spec))._replace(
+        callers=spec.callers, callers_dry_run=spec.callers_dry_run
+    )
 
 
-def route_of(metadata: Mapping[str, str]) -> Route:
+def route_from_metadata(metadata: Mapping[str, str]) -> Route:
     """Parse the route in an instance's metadata. Other hosts write it, so an invalid option falls back to its default.
     Raises BadRequest if the route itself is invalid.
     """
@@ -63,8 +67,8 @@ def route_of(metadata: Mapping[str, str]) -> Route:
 
     balance = metadata.get("balance", "")
     return Route(
-        checked_routes(metadata["route"]),
-        balance if balance in _BALANCES else _BALANCES[0],
+        parse_routes(metadata["route"]),
+        balance if balance in _BALANCE_ALGORITHMS else _BALANCE_ALGORITHMS[0],
         number("errors_max", limits.FLEET_ROUTE_ERRORS_MAX),
         number("timeout_s", limits.FLEET_ROUTE_TIMEOUT_S_MAX) or limits.FLEET_ROUTE_TIMEOUT_S,
         number("body_mib", limits.FLEET_ROUTE_BODY_MIB_MAX),

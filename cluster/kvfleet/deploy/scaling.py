@@ -1,4 +1,4 @@
-"""The autoscaling rule: a pure function from load metrics ("figures") to the number of instances.
+"""The autoscaling rule: a pure function from load metrics to the number of instances.
 
 1. Scale up by `scale_up_factor` while a metric is above its threshold, once the last step has been measured or is two
    minutes old. Steps are fixed factors, not ratios: a saturated process does not show how much capacity is missing.
@@ -24,9 +24,9 @@ from kvstore.errors import BadRequest
 CPU: Final = "cpu"
 MEMORY: Final = "memory"
 RESPONSE: Final = "response_ms"
-_HEADROOM: Final = 0.8
-_HELPED: Final = 0.1
-_GAP_S_MAX: Final = 10.0
+_SCALE_DOWN_UTILIZATION: Final = 0.8
+_IMPROVEMENT_MIN: Final = 0.1
+_SAMPLE_GAP_S_MAX: Final = 10.0
 
 
 class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -47,9 +47,10 @@ class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 
 
 class Scaled(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The number of instances that the controller has chosen, when and why. `would`: the number that a dry run would
-    choose. `tried`: for each metric, its value and the requests per second at the last step that it caused, to tell
-    whether that step helped.
+    """The autoscaler's last decision: the number of instances, when it was chosen, and why.
+
+    `would`: the number that a dry run would choose. `tried`: for each metric that caused a step up, its value and the
+    requests per second at that time, to tell whether the step helped.
     """
 
     replicas: int
@@ -59,7 +60,7 @@ class Scaled(msgspec.Struct, frozen=True, omit_defaults=True):
     tried: dict[str, tuple[float, float]] = {}
 
 
-class Figure(NamedTuple):
+class LoadMetric(NamedTuple):
     """One measure of the load, and its threshold."""
 
     name: str
@@ -68,7 +69,7 @@ class Figure(NamedTuple):
 
     @property
     def ratio(self) -> float:
-        """Above 1, more instances are needed."""
+        """The value divided by the threshold. Above 1, more instances are needed."""
         return self.value / self.threshold
 
     def __str__(self) -> str:
@@ -82,7 +83,7 @@ class Observation:
     is unknown.
     """
 
-    figures: Mapping[str, Figure]
+    figures: Mapping[str, LoadMetric]
     measured: int
     serving: int
     requests_per_s: float = 0.0
@@ -100,7 +101,7 @@ class DemandHistory:
 
     def peak(self, demand: float, now_s: float) -> float:
         """Record the current demand; return the window's peak, or infinity until a full window has no gap."""
-        if not 0 <= now_s - self._last_s <= _GAP_S_MAX:
+        if not 0 <= now_s - self._last_s <= _SAMPLE_GAP_S_MAX:
             self._since_s = now_s
             self._peaks.clear()
         self._last_s = now_s
@@ -118,46 +119,46 @@ def check_policy(policy: ScalingPolicy) -> None:
     for valid, problem in (
         (
             least == most == 0 or 1 <= least <= most <= limits.FLEET_REPLICAS_MAX,
-            f"the range of replicas lies within 1-{limits.FLEET_REPLICAS_MAX}, the minimum first",
+            f"the range of replicas must lie within 1-{limits.FLEET_REPLICAS_MAX}, the minimum first",
         ),
-        (0 < policy.cpus < math.inf, "'cpus' is above 0"),
-        (0 < policy.cpu_threshold <= 1, "'cpu_threshold' is above 0 and at most 1"),
-        (0 < policy.memory_threshold <= 1, "'memory_threshold' is above 0 and at most 1"),
-        (0 <= policy.response_time_threshold_ms < math.inf, "'response_time_threshold_ms' is 0 or more"),
-        (1 < policy.scale_up_factor <= limits.FLEET_REPLICAS_MAX, "'scale_up_factor' is above 1"),
-        (0 < policy.scale_down_factor < 1, "'scale_down_factor' is between 0 and 1"),
+        (0 < policy.cpus < math.inf, "'cpus' must be above 0"),
+        (0 < policy.cpu_threshold <= 1, "'cpu_threshold' must be above 0 and at most 1"),
+        (0 < policy.memory_threshold <= 1, "'memory_threshold' must be above 0 and at most 1"),
+        (0 <= policy.response_time_threshold_ms < math.inf, "'response_time_threshold_ms' must be 0 or more"),
+        (1 < policy.scale_up_factor <= limits.FLEET_REPLICAS_MAX, "'scale_up_factor' must be above 1"),
+        (0 < policy.scale_down_factor < 1, "'scale_down_factor' must be between 0 and 1"),
     ):
         if not valid:
             raise BadRequest(f"scaling: {problem}")
 
 
-def figures_of(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Load]) -> dict[str, Figure]:
+def aggregate_metrics(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Load]) -> dict[str, LoadMetric]:
     """The known metrics that `policy` uses, aggregated from the reports of all hosts."""
     loads, figures = [*loads], []
     if measured := sum(each.instances for each in loads):
         cpus = sum(each.instances * each.cpus for each in loads) / measured
-        figures.append(Figure(CPU, cpus / policy.cpus, policy.cpu_threshold))
+        figures.append(LoadMetric(CPU, cpus / policy.cpus, policy.cpu_threshold))
         if memory_mib:
             memory = sum(each.instances * each.memory_mib for each in loads) / measured
-            figures.append(Figure(MEMORY, memory / memory_mib, policy.memory_threshold))
+            figures.append(LoadMetric(MEMORY, memory / memory_mib, policy.memory_threshold))
     times = [(each.response_ms, each.requests_per_s) for each in loads if each.response_ms is not None]
     if policy.response_time_threshold_ms and times:
         mean = sum(ms * rate for ms, rate in times) / (sum(rate for _, rate in times) or 1)
-        figures.append(Figure(RESPONSE, mean, policy.response_time_threshold_ms))
+        figures.append(LoadMetric(RESPONSE, mean, policy.response_time_threshold_ms))
     return {each.name: each for each in figures}
 
 
-def more(policy: ScalingPolicy, replicas: int) -> int:
+def scaled_up(policy: ScalingPolicy, replicas: int) -> int:
     """The number of instances after one step up."""
-    return min(policy.max_replicas, max(replicas + 1, _times(replicas, policy.scale_up_factor)))
+    return min(policy.max_replicas, max(replicas + 1, _multiply(replicas, policy.scale_up_factor)))
 
 
-def fewer(policy: ScalingPolicy, replicas: int) -> int:
+def scaled_down(policy: ScalingPolicy, replicas: int) -> int:
     """The number of instances after one step down."""
-    return max(policy.min_replicas, min(replicas - 1, _times(replicas, policy.scale_down_factor)))
+    return max(policy.min_replicas, min(replicas - 1, _multiply(replicas, policy.scale_down_factor)))
 
 
-def _times(replicas: int, factor: float) -> int:
+def _multiply(replicas: int, factor: float) -> int:
     return math.ceil(round(replicas * factor, 6))  # 10 * 1.1 is 11.000000000000002
 
 
@@ -167,14 +168,14 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
     peak = history.peak(_demand(seen, replicas), now_ms / 1000)
     if age_s < limits.FLEET_LOAD_WINDOW_S:
         return before
-    below = {name for name, figure in seen.figures.items() if figure.ratio <= 1}
+    below = {name for name, metric in seen.figures.items() if metric.ratio <= 1}
     tried = {name: each for name, each in before.tried.items() if name not in below}
     target, reason = replicas, ""
-    if (cause := _cause(seen, tried)) is not None:
+    if (cause := _scale_up_cause(seen, tried)) is not None:
         if seen.measured >= replicas or age_s >= limits.FLEET_SCALE_STEP_S_MAX:
-            target, reason = more(policy, replicas), str(cause)
-    elif seen.may_shrink and peak <= _HEADROOM * fewer(policy, replicas):
-        target, reason = fewer(policy, replicas), f"the load needs {peak:.1f} instances"
+            target, reason = scaled_up(policy, replicas), str(cause)
+    elif seen.may_shrink and peak <= _SCALE_DOWN_UTILIZATION * scaled_down(policy, replicas):
+        target, reason = scaled_down(policy, replicas), f"the load needs {peak:.1f} instances"
     if policy.dry_run:
         would = 0 if target == replicas else target
         return before if would == before.would else Scaled(replicas, now_ms, reason, would)
@@ -185,26 +186,30 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
     return Scaled(target, now_ms, reason, tried=tried)
 
 
-def _demand(seen: Observation, replicas: int) -> float:
-    """How many instances the load would put exactly at their threshold. An unmeasured instance counts as one."""
-    cpu, response = (seen.figures[name].ratio if name in seen.figures else 0.0 for name in (CPU, RESPONSE))
-    return max(cpu * seen.measured + max(0, replicas - seen.measured), response * replicas)
+def _demand(observation: Observation, replicas: int) -> float:
+    """The number of instances at which the load would be exactly at its threshold. An unmeasured instance counts as
+    fully loaded.
+    """
+    cpu, response = (
+        observation.figures[name].ratio if name in observation.figures else 0.0 for name in (CPU, RESPONSE)
+    )
+    return max(cpu * observation.measured + max(0, replicas - observation.measured), response * replicas)
 
 
-def _cause(seen: Observation, tried: Mapping[str, tuple[float, float]]) -> Figure | None:
+def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, float]]) -> LoadMetric | None:
     """The metric that calls for scaling up, if any. Unmeasured instances count as idle, and a metric is ignored if its
     last step did not help.
     """
-    known = seen.measured / max(seen.measured, seen.serving, 1)
+    known = observation.measured / max(observation.measured, observation.serving, 1)
     causes = [
-        figure
-        for name, figure in seen.figures.items()
-        if figure.ratio * (1 if name == RESPONSE else known) > 1
-        and (name not in tried or _has_helped(figure, seen.requests_per_s, *tried[name]))
+        metric
+        for name, metric in observation.figures.items()
+        if metric.ratio * (1 if name == RESPONSE else known) > 1
+        and (name not in tried or _has_helped(metric, observation.requests_per_s, *tried[name]))
     ]
-    return max(causes, key=lambda figure: figure.ratio, default=None)
+    return max(causes, key=lambda metric: metric.ratio, default=None)
 
 
-def _has_helped(figure: Figure, requests_per_s: float, value_before: float, requests_before: float) -> bool:
-    more_served = figure.name == RESPONSE and requests_per_s > (1 + _HELPED) * requests_before
-    return more_served or figure.value <= (1 - _HELPED) * value_before
+def _has_helped(metric: LoadMetric, requests_per_s: float, value_before: float, requests_before: float) -> bool:
+    more_served = metric.name == RESPONSE and requests_per_s > (1 + _IMPROVEMENT_MIN) * requests_before
+    return more_served or metric.value <= (1 - _IMPROVEMENT_MIN) * value_before

@@ -14,8 +14,8 @@ from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, BrokenSeal, Cipher
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
 
-_PURPOSE: Final = b"kvstore fleet secret"
-MISSING: Final = "secrets need the package cryptography: pip install cryptography"
+_HKDF_INFO: Final = b"kvstore fleet secret"
+LIBRARY_MISSING: Final = "secrets need the package cryptography: pip install cryptography"
 
 
 class CannotOpen(LocalError):
@@ -29,9 +29,9 @@ class PrivateKey:
 
     def __init__(self, private: bytes | None = None) -> None:
         """Generate a key, unless `private` is given. Raises CannotOpen without the library."""
-        x25519, _, _ = _library()
-        self._key = x25519.X25519PrivateKey.generate() if private is None else _private(private)
-        self.public = text_of_key(self._key.public_key().public_bytes_raw())
+        x25519, _, _ = _import_library()
+        self._key = x25519.X25519PrivateKey.generate() if private is None else _load_private_key(private)
+        self.public = to_base64(self._key.public_key().public_bytes_raw())
 
     @property
     def private(self) -> bytes:
@@ -44,8 +44,8 @@ class PrivateKey:
         try:
             data = base64.b64decode(box, validate=True)
             ephemeral_public, sealed = data[:KEY_BYTES], data[KEY_BYTES:]
-            shared = self._key.exchange(_public(ephemeral_public))
-            cipher = _cipher(shared, ephemeral_public, base64.b64decode(self.public))
+            shared = self._key.exchange(_load_public_key(ephemeral_public))
+            cipher = _derive_cipher(shared, ephemeral_public, base64.b64decode(self.public))
             return cipher.open(bytes(NONCE_BYTES), sealed, context.encode())
         except (BrokenSeal, ValueError):
             raise CannotOpen(f"{context} was not sealed for this key, or has changed") from None
@@ -55,12 +55,12 @@ def seal(public: str, plain: bytes, context: str) -> str:
     """Encrypt `plain` for the holder of `public`. The box opens only with the same `context`. Raises CannotOpen without
     the library, and ValueError for an invalid key.
     """
-    x25519, _, _ = _library()
+    x25519, _, _ = _import_library()
     ephemeral, recipient = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
     ephemeral_public: bytes = ephemeral.public_key().public_bytes_raw()
     # Each ephemeral key is used once, so a constant nonce is safe.
-    cipher = _cipher(ephemeral.exchange(_public(recipient)), ephemeral_public, recipient)
-    return text_of_key(ephemeral_public + cipher.seal(bytes(NONCE_BYTES), plain, context.encode()))
+    cipher = _derive_cipher(ephemeral.exchange(_load_public_key(recipient)), ephemeral_public, recipient)
+    return to_base64(ephemeral_public + cipher.seal(bytes(NONCE_BYTES), plain, context.encode()))
 
 
 def seal_for(readers: Mapping[str, str], plain: bytes, context: str) -> dict[str, str]:
@@ -74,13 +74,13 @@ def seal_for(readers: Mapping[str, str], plain: bytes, context: str) -> dict[str
     return boxes
 
 
-def text_of_key(raw: bytes) -> str:
+def to_base64(raw: bytes) -> str:
     """Encode bytes in base64, as rows store them."""
     return base64.b64encode(raw).decode()
 
 
-def load_or_make(path: str) -> PrivateKey | None:
-    """Load the key from a file, or create both; None without the library. Raises CannotOpen if the file is no key."""
+def load_or_create_key(path: str) -> PrivateKey | None:
+    """Load the key from a file, or create both; None without the library. Raises CannotOpen if the file is invalid."""
     if not installed():
         return None
     try:
@@ -92,28 +92,32 @@ def load_or_make(path: str) -> PrivateKey | None:
         try:
             return PrivateKey(raw)
         except ValueError:
-            raise CannotOpen(f"{path} is no key. Move it away, and this host gets a new one") from None
+            raise CannotOpen(f"{path} is not a key. Move it away, and this host generates a new one") from None
     key = PrivateKey()
     write_atomically(Path(path), key.private, mode=0o600)
     return key
 
 
-def _cipher(shared: bytes, once: bytes, theirs: bytes) -> Cipher:
-    _, hkdf, sha256 = _library()
-    return Cipher(hkdf(algorithm=sha256(), length=KEY_BYTES, salt=None, info=_PURPOSE + once + theirs).derive(shared))
+def _derive_cipher(shared: bytes, ephemeral_public: bytes, recipient_public: bytes) -> Cipher:
+    _, hkdf, sha256 = _import_library()
+    return Cipher(
+        hkdf(
+            algorithm=sha256(), length=KEY_BYTES, salt=None, info=_HKDF_INFO + ephemeral_public + recipient_public
+        ).derive(shared)
+    )
 
 
-def _private(raw: bytes) -> Any:
-    return _library()[0].X25519PrivateKey.from_private_bytes(raw)
+def _load_private_key(raw: bytes) -> Any:
+    return _import_library()[0].X25519PrivateKey.from_private_bytes(raw)
 
 
-def _public(raw: bytes) -> Any:
-    return _library()[0].X25519PublicKey.from_public_bytes(raw)
+def _load_public_key(raw: bytes) -> Any:
+    return _import_library()[0].X25519PublicKey.from_public_bytes(raw)
 
 
-def _library() -> tuple[Any, Any, Any]:
+def _import_library() -> tuple[Any, Any, Any]:
     if not installed():
-        raise CannotOpen(MISSING)
+        raise CannotOpen(LIBRARY_MISSING)
     from cryptography.hazmat.primitives.asymmetric import x25519
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF

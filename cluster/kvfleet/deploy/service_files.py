@@ -14,7 +14,7 @@ SOURCE: Final = "from"
 BUILD_OPTIONS: Final = ("groups", "include")
 """Lists that say how the source is built. Like the source, they are not part of the spec."""
 
-_MERGED: Final = ("env", "strategy", "metadata", "labels")
+_MERGED_TABLES: Final = ("env", "strategy", "metadata", "labels")
 
 
 class ServiceFile(NamedTuple):
@@ -35,25 +35,29 @@ def read(path: Path) -> ServiceFile:
     except (NotText, tomllib.TOMLDecodeError) as error:
         raise BadRequest(f"{path}: {error}") from None
     except msgspec.ValidationError:
-        raise BadRequest(f"{path}: settings belong into [app] or [service.NAME], each a table") from None
-    tables = {name: _table(defaults, own, path) for name, own in services.items()}
+        raise BadRequest(f"{path}: settings belong in [app] or [service.NAME], each a table") from None
+    tables = {name: _merge_table(defaults, overrides, path) for name, overrides in services.items()}
     return ServiceFile(tables, "app" in document)
 
 
-def _table(defaults: dict[str, Any], own: dict[str, Any], path: Path) -> dict[str, Any]:
-    both = [name for name in _MERGED if isinstance(defaults.get(name), dict) and isinstance(own.get(name), dict)]
-    table = defaults | own | {name: defaults[name] | own[name] for name in both}
+def _merge_table(defaults: dict[str, Any], overrides: dict[str, Any], path: Path) -> dict[str, Any]:
+    both = [
+        name
+        for name in _MERGED_TABLES
+        if isinstance(defaults.get(name), dict) and isinstance(overrides.get(name), dict)
+    ]
+    table = defaults | overrides | {name: defaults[name] | overrides[name] for name in both}
     if not isinstance(source := table.get(SOURCE, ""), str):
-        raise BadRequest(f"{path}: {SOURCE!r} is a folder, a wheel or a git URL, in quotes")
+        raise BadRequest(f"{path}: {SOURCE!r} must be a folder, a wheel or a git URL, in quotes")
     for option in BUILD_OPTIONS:
         if not isinstance(values := table.get(option, []), list) or not all(isinstance(each, str) for each in values):
-            raise BadRequest(f'{path}: {option!r} is a list of names in quotes, such as ["a", "b"]')
+            raise BadRequest(f'{path}: {option!r} must be a list of names in quotes, such as ["a", "b"]')
     if source and "git+" not in source:
         table[SOURCE] = str((path.parent / source).resolve())
     return table
 
 
-def spec_of(name: str, table: dict[str, Any]) -> ServiceSpec:
+def parse_spec(name: str, table: dict[str, Any]) -> ServiceSpec:
     """The spec in a table, without its source and build options. Raises BadRequest."""
     try:
         fields = {key: value for key, value in table.items() if key not in (SOURCE, *BUILD_OPTIONS)}

@@ -16,7 +16,7 @@ from kvfleet.deploy.reports import Trial
 from kvfleet.registry.rows import ServiceInstance
 
 _FAILURES_MIN: Final = 5
-_TOLERANCE: Final = 0.01
+_ERROR_RATE_TOLERANCE: Final = 0.01
 _BUCKET_S: Final = 10.0
 _BUCKETS_MAX: Final = 360
 
@@ -54,16 +54,16 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether a release is meant to get no requests."""
         return release in self.excluded or self.share == (0 if release == self.candidate else 1)
 
-    def left_ms(self, now_ms: int) -> int:
+    def watch_left_ms(self, now_ms: int) -> int:
         """The time left in the watch period."""
         return max(0, self.since_ms + self.watch_ms + self.paused_ms - (self.silent_since_ms or now_ms))
 
-    def watch(self, now_ms: int | None = None) -> str:
+    def describe_watch(self, now_ms: int | None = None) -> str:
         """Describe the watch period, as "10 % for 180 s more", or its full length without `now_ms`; "" outside it."""
         if self.phase is not Phase.WATCHING:
             return ""
-        length = f"{self.watch_ms / 1000:g} s" if now_ms is None else f"{self.left_ms(now_ms) / 1000:.0f} s more"
-        paused = ", paused while an agent beside HAProxy is silent" if self.silent_since_ms else ""
+        length = f"{self.watch_ms / 1000:g} s" if now_ms is None else f"{self.watch_left_ms(now_ms) / 1000:.0f} s more"
+        paused = ", paused while the agent of a HAProxy host is silent" if self.silent_since_ms else ""
         return f"{100 * (self.share or 0):g} % for {length}{paused}"
 
 
@@ -74,8 +74,8 @@ def release_number(instance: ServiceInstance) -> int:
 
 
 def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]:
-    """HAProxy's weights for ready instances, each given as its release and its own weight. A release that should get
-    nothing gets requests if no other one can.
+    """HAProxy's weights for ready instances, each given as (release, configured weight). A release whose share is 0
+    still gets requests if no other release can take them.
     """
     own = [0 if traffic.is_idle(release) else weight for release, weight in instances]
     if not any(own):
@@ -92,25 +92,27 @@ def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]
     return [max(1, round(each * scale)) if each else 0 for each in exact]
 
 
-class Tally(NamedTuple):
+class RequestTally(NamedTuple):
     """Requests, and how many of them failed: with 5xx, or without a response."""
 
     requests: int = 0
     failures: int = 0
 
-    def plus(self, other: "Tally") -> "Tally":
+    def plus(self, other: "RequestTally") -> "RequestTally":
         """The sum of both."""
-        return Tally(self.requests + other.requests, self.failures + other.failures)
+        return RequestTally(self.requests + other.requests, self.failures + other.failures)
 
     @property
-    def rate(self) -> float:
+    def error_rate(self) -> float:
         """The share of failures."""
         return self.failures / self.requests if self.requests else 0.0
 
 
-def verdict(new: Tally, old: Tally) -> str:
-    """Why a candidate is rejected: five failures or more, at a rate above twice the old one plus 1 %. Else ""."""
-    if new.failures < _FAILURES_MIN or new.rate <= _TOLERANCE + 2 * old.rate:
+def rejection_reason(new: RequestTally, old: RequestTally) -> str:
+    """Why a candidate is rejected, or "" if it is not: it has at least five failures, and an error rate above twice the
+    old release's plus 1 %.
+    """
+    if new.failures < _FAILURES_MIN or new.error_rate <= _ERROR_RATE_TOLERANCE + 2 * old.error_rate:
         return ""
     return (
         f"{new.failures} of {new.requests} requests failed, against {old.failures} of {old.requests} of the old release"
@@ -118,68 +120,68 @@ def verdict(new: Tally, old: Tally) -> str:
 
 
 @dataclass(slots=True)
-class _Case:
+class _Analysis:
     traffic: Traffic
-    old: Tally
-    new: Tally = Tally()  # noqa: RUF009
+    old: RequestTally
+    new: RequestTally = RequestTally()  # noqa: RUF009
     verdict: str = ""
 
 
-class Judge:
+class CanaryAnalyzer:
     """Compares each candidate with the old release, by the requests of one HAProxy."""
 
     def __init__(self) -> None:
         self._traffic: Mapping[str, Traffic] = {}
-        self._cases: dict[str, _Case] = {}
-        self._recent: dict[str, deque[tuple[float, Tally]]] = {}
+        self._analyses: dict[str, _Analysis] = {}
+        self._recent: dict[str, deque[tuple[float, RequestTally]]] = {}
 
-    def follow(self, traffic: Mapping[str, Traffic], now_s: float) -> None:
+    def update_traffic(self, traffic: Mapping[str, Traffic], now_s: float) -> None:
         """Update the traffic shares of every deployed service from the store."""
-        before, self._cases, self._traffic = self._cases, {}, traffic
+        before, self._analyses, self._traffic = self._analyses, {}, traffic
         self._recent = {name: each for name, each in self._recent.items() if name in traffic}
         for name, each in traffic.items():
             if name in before and before[name].traffic.candidate == each.candidate:
                 before[name].traffic = each  # a verdict outlasts the watch: it may not have reached the store yet
-                self._cases[name] = before[name]
+                self._analyses[name] = before[name]
             elif each.on_trial:
-                self._cases[name] = _Case(each, self._baseline(name, each, now_s))
+                self._analyses[name] = _Analysis(each, self._baseline(name, each, now_s))
 
-    def observe(self, tallies: Iterable[tuple[str, int, Tally]], now_s: float) -> bool:
+    def observe(self, tallies: Iterable[tuple[str, int, RequestTally]], now_s: float) -> bool:
         """Adds new requests, by service and release. True if a candidate is rejected now."""
         for name, release, tally in tallies:
-            case = self._cases.get(name)
-            if case is not None and case.traffic.on_trial and release == case.traffic.candidate:
-                case.new = case.new.plus(tally)
+            analysis = self._analyses.get(name)
+            if analysis is not None and analysis.traffic.on_trial and release == analysis.traffic.candidate:
+                analysis.new = analysis.new.plus(tally)
             elif name in self._traffic and tally.requests and release not in self._traffic[name].excluded:
-                self._remember(name, tally, now_s)
-                if case is not None:
-                    case.old = case.old.plus(tally)
-        pending = [each for each in self._cases.values() if each.traffic.on_trial and not each.verdict]
-        for case in pending:
-            case.verdict = verdict(case.new, case.old)
+                self._record_baseline(name, tally, now_s)
+                if analysis is not None:
+                    analysis.old = analysis.old.plus(tally)
+        pending = [each for each in self._analyses.values() if each.traffic.on_trial and not each.verdict]
+        for analysis in pending:
+            analysis.verdict = rejection_reason(analysis.new, analysis.old)
         return any(each.verdict for each in pending)
 
     def traffic(self, name: str) -> Traffic:
         """The shares of a service at this HAProxy: those in the store, but excluding a rejected candidate."""
-        traffic, case = self._traffic.get(name, Traffic(0)), self._cases.get(name)
-        if case is not None and case.verdict and traffic.on_trial:
+        traffic, analysis = self._traffic.get(name, Traffic(0)), self._analyses.get(name)
+        if analysis is not None and analysis.verdict and traffic.on_trial:
             return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
         return traffic
 
     def trials(self) -> dict[str, Trial]:
-        """The report for the controller."""
-        cases = self._cases.items()
-        return {name: Trial(each.traffic.candidate, each.verdict) for name, each in cases if each.new.requests}
+        """The state of each trial whose candidate has had requests, for the host's report to the controller."""
+        analyses = self._analyses.items()
+        return {name: Trial(each.traffic.candidate, each.verdict) for name, each in analyses if each.new.requests}
 
-    def _remember(self, name: str, tally: Tally, now_s: float) -> None:
+    def _record_baseline(self, name: str, tally: RequestTally, now_s: float) -> None:
         buckets = self._recent.setdefault(name, deque(maxlen=_BUCKETS_MAX))
         if buckets and now_s - buckets[-1][0] < _BUCKET_S:
             buckets[-1] = buckets[-1][0], buckets[-1][1].plus(tally)
         else:
             buckets.append((now_s, tally))
 
-    def _baseline(self, name: str, traffic: Traffic, now_s: float) -> Tally:
+    def _baseline(self, name: str, traffic: Traffic, now_s: float) -> RequestTally:
         """The old release's requests from before the trial. With blue-green it gets none during the watch period."""
         recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
         tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BUCKET_S]
-        return Tally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))
+        return RequestTally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))

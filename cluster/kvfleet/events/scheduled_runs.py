@@ -1,7 +1,7 @@
-"""Runs the commands of schedules on this host (`kvfleet.events.schedules`, rules S4 and S5).
+"""Claims and runs the commands of schedules on this host, each due run at most once (`kvfleet.events.schedules`).
 
-A command outlives the agent (`kvfleet.process.job`). The next agent adopts it: it waits for its end and reports it, and
-starts no other run of that schedule meanwhile.
+A command outlives the agent (`kvfleet.process.job`). The next agent adopts it: it waits for the command to exit and
+reports the outcome, and starts no other run of that schedule meanwhile.
 """
 
 import asyncio
@@ -22,9 +22,17 @@ from urllib.parse import quote
 import msgspec
 import structlog
 
-from kvfleet.events.schedules import Run, RunState, Schedule, ended, event_of, runs_of, schedules_of
+from kvfleet.events.schedules import (
+    Run,
+    RunState,
+    Schedule,
+    finished_run,
+    last_runs_table,
+    outcome_event,
+    schedules_table,
+)
 from kvfleet.process import job
-from kvfleet.process.program import Program, Task, shown, task_of
+from kvfleet.process.program import Program, Task, build_task, task_to_json
 from kvfleet.process.trust import check_store, check_user
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.events import SCHEDULES, EventWriter
@@ -36,10 +44,10 @@ log = structlog.get_logger("kvfleet")
 
 _RETRY_S: Final = 2.0
 _POLL_S: Final = 0.2
-_PRIVATE: Final = partial(os.open, mode=0o600)
+_open_private: Final = partial(os.open, mode=0o600)
 
 
-class Job:
+class RunFiles:
     """The files of the last run of one schedule on this host."""
 
     def __init__(self, directory: Path, name: str) -> None:
@@ -51,9 +59,9 @@ class Job:
         self._record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in (self._record, self._log):
             path.unlink(missing_ok=True)  # a daemon that the last run left behind may still hold them
-        with open(self._record, "w", opener=_PRIVATE) as record:
-            print(_label(run), file=record)
-        with open(self._record) as lock, open(self._log, "ab", opener=_PRIVATE) as output:
+        with open(self._record, "w", opener=_open_private) as record:
+            print(_run_label(run), file=record)
+        with open(self._record) as lock, open(self._log, "ab", opener=_open_private) as output:
             fcntl.flock(lock, fcntl.LOCK_EX)
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", job.__file__, str(self._record), str(lock.fileno())),
@@ -64,7 +72,7 @@ class Job:
                 pass_fds=(lock.fileno(),),
                 start_new_session=True,
             )
-            await process.communicate(json.dumps(shown(task)).encode())
+            await process.communicate(json.dumps(task_to_json(task)).encode())
 
     def is_running(self) -> bool:
         """Whether a command of the schedule runs here now."""
@@ -79,10 +87,10 @@ class Job:
         return False
 
     def outcome(self, run: Run) -> tuple[RunState, str]:
-        """How a run has ended, and why."""
+        """The final state of a run, and the reason for it."""
         try:
             label, reason = self._record.read_text().splitlines()
-            if label == _label(run):
+            if label == _run_label(run):
                 reason = json.loads(reason)
                 return RunState.FAILED if reason else RunState.DONE, reason
         except (OSError, ValueError):
@@ -90,7 +98,7 @@ class Job:
         return RunState.LOST, "its result is unknown: the host or the agent was restarted while it ran"
 
 
-def _label(run: Run) -> str:
+def _run_label(run: Run) -> str:
     return f"{run.due_ms} {run.attempt}"
 
 
@@ -101,38 +109,38 @@ class ScheduledRuns:
         self,
         client: AsyncClient,
         host: str,
-        agent: Callable[[], str],
+        agent_id: Callable[[], str],
         allowed: tuple[str, ...],
         directory: Path,
         user: str,
-        in_release: Callable[[str, str | Sequence[str]], Task | None] = lambda *_: None,
+        task_in_release: Callable[[str, str | Sequence[str]], Task | None] = lambda *_: None,
     ) -> None:
-        """`agent`: the id of this host's agent. `user`: the user of commands that name none. `in_release`: a command as
-        it runs in the release of a service, if this host has one.
+        """`agent_id` returns the id of this host's agent. `user`: the user of commands that name none.
+        `task_in_release` builds the task for a command in a service's release; None if this host has no such release.
         """
         self.problem = ""
         """Why this host runs no schedules; "" if it does."""
-        self._in_release = in_release
+        self._task_in_release = task_in_release
         self._client = client
         self._writer = EventWriter(client, SCHEDULES)
         self._host = host
-        self._agent = agent
+        self._agent_id = agent_id
         self._allowed = allowed
         self._directory = directory
         self._user = user
-        self._schedules: Cache[Schedule] = schedules_of(client).cache()
-        self._runs: Cache[Run] = runs_of(client).cache()
+        self._schedules: Cache[Schedule] = schedules_table(client).cache()
+        self._runs: Cache[Run] = last_runs_table(client).cache()
         self._changed = asyncio.Event()
         self._running: dict[str, asyncio.Task[None]] = {}
         self._task: asyncio.Task[None] | None = None
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start watching for runs, whether or not the store is reachable."""
         for cache in (self._schedules, self._runs):
             cache.on_change(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop starting runs; running commands continue. Idempotent."""
         tasks = [*self._running.values(), *([self._task] if self._task is not None else [])]
         for task in tasks:
@@ -154,27 +162,30 @@ class ScheduledRuns:
                                 await self._changed.wait()
             except (KvError, LocalError, OSError) as error:
                 if self.problem != str(error):
-                    log.warning("runs no schedules", problem=str(error))
+                    log.warning("cannot run schedules", problem=str(error))
                 self.problem = str(error)
             except Exception:
-                log.exception("fault")
+                log.exception("internal error")
             await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
 
     async def _handle(self, name: str, entry: Entry[Run]) -> None:
         schedule, run = self._schedules.get(name), entry.row
         if schedule is None or schedule.row.program is None or name in self._running:
             return
-        if run.state is RunState.RUNNING and run.agent == self._agent():
+        if run.state is RunState.RUNNING and run.agent == self._agent_id():
             self._running[name] = asyncio.create_task(self._supervise(name, entry, None))
-        elif Job(self._directory, name).is_running():  # it was declared lost while the agent was down
+        elif RunFiles(self._directory, name).is_running():  # it was declared lost while the agent was down
             self._running[name] = asyncio.create_task(self._supervise(name, None, None))
         elif run.state is RunState.DUE and any(fnmatchcase(name, each) for each in self._allowed):
-            if schedule.row.service and self._in_release(schedule.row.service, schedule.row.program.command) is None:
+            if (
+                schedule.row.service
+                and self._task_in_release(schedule.row.service, schedule.row.program.command) is None
+            ):
                 return
             await check_store(self._client)  # auth may have been disabled meanwhile
-            table = runs_of(self._client)
+            table = last_runs_table(self._client)
             claim = msgspec.structs.replace(
-                run, state=RunState.RUNNING, host=self._host, agent=self._agent(), changed_at_ms=wall_ms()
+                run, state=RunState.RUNNING, host=self._host, agent=self._agent_id(), changed_at_ms=wall_ms()
             )
             # claim the run, so that only one host starts it
             result = await self._client.txn([table.unchanged(entry)], [table.step(name, claim)])
@@ -184,18 +195,18 @@ class ScheduledRuns:
 
     async def _supervise(self, name: str, entry: Entry[Run] | None, schedule: Schedule | None) -> None:
         """Start the command of `schedule`, if given, wait for it to exit, and report the outcome in `entry`'s row."""
-        files, failure = Job(self._directory, name), ""
+        files, failure = RunFiles(self._directory, name), ""
         try:
             if entry is not None and schedule is not None:
                 try:
-                    await files.start(entry.row, self._task_of(name, schedule, entry.row))
+                    await files.start(entry.row, self._build_task(name, schedule, entry.row))
                 except (BadRequest, OSError) as error:
                     failure = f"cannot be started: {error}"
             while files.is_running():
                 await asyncio.sleep(_POLL_S)
             if entry is not None:
                 state, reason = (RunState.FAILED, failure) if failure else files.outcome(entry.row)
-                await self._report(name, entry, ended(entry.row, state, reason, wall_ms()))
+                await self._report(name, entry, finished_run(entry.row, state, reason, wall_ms()))
         finally:
             self._running.pop(name, None)
             self._changed.set()
@@ -203,23 +214,23 @@ class ScheduledRuns:
     async def _report(self, name: str, entry: Entry[Run], run: Run) -> None:
         """Writes the end of a run, unless it has been declared lost meanwhile."""
         log.info("scheduled command has ended", schedule=name, state=run.state, reason=run.reason)
-        table = runs_of(self._client)
+        table = last_runs_table(self._client)
         while True:
             try:
-                await self._writer.write([table.unchanged(entry)], [table.step(name, run)], [event_of(name, run)])
+                await self._writer.write([table.unchanged(entry)], [table.step(name, run)], [outcome_event(name, run)])
                 break
             except (KvError, LocalError):
                 await asyncio.sleep(_RETRY_S)
         while (cached := self._runs.get(name)) is not None and cached.revision == entry.revision:
             await asyncio.sleep(_POLL_S)  # or the run would be adopted again
 
-    def _task_of(self, name: str, schedule: Schedule, run: Run) -> Task:
+    def _build_task(self, name: str, schedule: Schedule, run: Run) -> Task:
         program = schedule.program or Program()
         check_user(program, self._user)
         due = datetime.fromtimestamp(run.due_ms / 1_000, UTC).isoformat()
         variables = {"SCHEDULE": name, "SCHEDULE_DUE": due, "SCHEDULE_ATTEMPT": str(run.attempt)}
         if not schedule.service:
-            return task_of(program, variables, user=self._user)
-        if (task := self._in_release(schedule.service, program.command)) is None:
+            return build_task(program, variables, user=self._user)
+        if (task := self._task_in_release(schedule.service, program.command)) is None:
             raise BadRequest(f"this host no longer runs {schedule.service!r}")
         return msgspec.structs.replace(task, env=task.env | variables)

@@ -29,11 +29,11 @@ import structlog
 from cronsim import CronSim, CronSimError
 
 from kvfleet import limits
-from kvfleet.elected import Elected
-from kvfleet.process.program import Program, checked_program
+from kvfleet.leader_election import ElectedWorker
+from kvfleet.process.program import Program, validate_program
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.events import SCHEDULES, EventWriter
-from kvfleet.registry.rows import Host, hosts_of
+from kvfleet.registry.rows import Host, hosts_table
 from kvstore.client import AsyncClient, txn
 from kvstore.client.locks import AsyncElection
 from kvstore.client.tables import Cache, Entry, Table
@@ -46,8 +46,8 @@ RUNS: Final = "fleet/scheduled/"
 _WRITE_S_MAX: Final = 2.0
 # Errors that concern only one schedule, or the row of its last run.
 _SCHEDULE_ERRORS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
-_FIELDS: Final = 5
-_MACROS: Final = {
+_CRON_FIELDS: Final = 5
+_CRON_MACROS: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
     "@monthly": "0 0 1 * *",
@@ -56,7 +56,7 @@ _MACROS: Final = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-_JUMP_S: Final = 1.0
+_CLOCK_JUMP_S: Final = 1.0
 _LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
@@ -102,38 +102,38 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.state in (RunState.DONE, RunState.FAILED, RunState.LOST)
 
 
-def schedules_of(client: AsyncClient) -> Table[Schedule]:
+def schedules_table(client: AsyncClient) -> Table[Schedule]:
     """All schedules, by name."""
     return Table(client, "fleet/schedule/", Schedule)
 
 
-def runs_of(client: AsyncClient) -> Table[Run]:
+def last_runs_table(client: AsyncClient) -> Table[Run]:
     """The last run of each schedule, by name."""
     return Table(client, RUNS, Run)
 
 
-def checked(schedule: Schedule) -> Schedule:
+def validate_schedule(schedule: Schedule) -> Schedule:
     """Validate a schedule, and expand a macro such as @daily to five fields. Raises BadRequest if it can never be due,
     or has nothing to do.
     """
-    schedule = msgspec.structs.replace(schedule, cron=_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
+    schedule = msgspec.structs.replace(schedule, cron=_CRON_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
     if (schedule.program is None) == (not schedule.stream):
-        raise BadRequest("a schedule publishes an event or runs a command")
+        raise BadRequest("a schedule must either publish an event or run a command")
     if schedule.program is not None:
-        checked_program(schedule.program)
+        validate_program(schedule.program)
     if schedule.service and (schedule.program is None or schedule.program.user):
         raise BadRequest("a schedule in the release of a service needs a command, and runs as that service's user")
     if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
-        raise BadRequest(f"retry is 0 to {limits.SCHEDULE_RETRY_MAX}")
-    if len(schedule.cron.split()) != _FIELDS:  # the library also supports a seconds field, which 0.3.0 accepted
+        raise BadRequest(f"retry must be 0 to {limits.SCHEDULE_RETRY_MAX}")
+    if len(schedule.cron.split()) != _CRON_FIELDS:  # the library also supports a seconds field, which 0.3.0 accepted
         raise BadRequest(
-            f"{schedule.cron[:64]!r} is not a cron schedule: give {_FIELDS} fields, or @hourly, @daily, ..."
+            f"{schedule.cron[:64]!r} is not a cron schedule: give {_CRON_FIELDS} fields, or @hourly, @daily, ..."
         )
-    due_after(schedule, wall_ms())
+    next_due_ms(schedule, wall_ms())
     return schedule
 
 
-def why_not_run(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
+def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
     """Why no live agent runs a schedule; "" if one does, or is too old to publish its roles."""
     roles = [host.roles for host in hosts]
     if None in roles:
@@ -146,19 +146,19 @@ def why_not_run(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
     return ""
 
 
-def _zone(name: str) -> tzinfo:
+def _time_zone(name: str) -> tzinfo:
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise BadRequest(f"{name[:64]!r} is not a time zone, such as Europe/Berlin") from None
 
 
-def due_after(schedule: Schedule, ms: int) -> int:
+def next_due_ms(schedule: Schedule, ms: int) -> int:
     """The first due time after `ms`, in milliseconds since 1970. Raises BadRequest if there is none."""
     try:
-        at = datetime.fromtimestamp(ms / 1_000, _zone(schedule.timezone))
+        at = datetime.fromtimestamp(ms / 1_000, _time_zone(schedule.timezone))
     except (ValueError, OverflowError, OSError):
-        raise BadRequest(f"{ms} ms since 1970 is no time") from None
+        raise BadRequest(f"{ms} ms since 1970 is not a valid time") from None
     try:
         for due in CronSim(schedule.cron, at):
             due_ms = round(due.timestamp() * 1_000)
@@ -169,36 +169,36 @@ def due_after(schedule: Schedule, ms: int) -> int:
     raise BadRequest(f"{schedule.cron[:64]!r} is never due")
 
 
-def last_due(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
+def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
     """The last due time after `after_ms` and up to `now_ms`; None if there is none within SCHEDULE_LATE_S_MAX."""
     begin = max(after_ms, now_ms - _LATE_MS_MAX)
     due_ms = None
-    while (due := due_after(schedule, begin)) <= now_ms:
+    while (due := next_due_ms(schedule, begin)) <= now_ms:
         due_ms = begin = due
     return due_ms
 
 
-class Schedules(Elected):
+class Scheduler(ElectedWorker):
     """Starts the runs that are due, whenever this host is the leader."""
 
     def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
         self._writer = EventWriter(client, SCHEDULES)
         self._now_ms = now_ms
-        self._schedules: Cache[Schedule] = schedules_of(client).cache()
-        self._runs: Cache[Run] = runs_of(client).cache()
-        self._hosts: Cache[Host] = hosts_of(client).cache()
-        self._silent: dict[str, float] = {}
+        self._schedules: Cache[Schedule] = schedules_table(client).cache()
+        self._runs: Cache[Run] = last_runs_table(client).cache()
+        self._hosts: Cache[Host] = hosts_table(client).cache()
+        self._silent_since: dict[str, float] = {}
         self._problems: dict[str, str] = {}
         # Each schedule's next due time, cached by (schedule, start time): computing it is slow for rare schedules.
-        self._next: dict[str, tuple[tuple[Schedule, int], int]] = {}
+        self._next_due: dict[str, tuple[tuple[Schedule, int], int]] = {}
         super().__init__(client, ELECTION, host, self._schedules, self._runs, self._hosts)
 
-    def _fail(self, problem: str) -> None:
-        log.info("does not lead schedules", problem=problem)
+    def _log_problem(self, problem: str) -> None:
+        log.info("cannot lead schedules", problem=problem)
 
     async def _lead(self, election: AsyncElection) -> None:
-        log.info("leads schedules")
-        self._silent.clear()
+        log.info("elected scheduler")
+        self._silent_since.clear()
         self._problems.clear()
         checked_offset_s = 0.0
         while not election.lost:
@@ -206,13 +206,13 @@ class Schedules(Elected):
             now_ms = self._now_ms()
             # This offset changes only if the wall clock is set, or the machine was suspended.
             offset_s = now_ms / 1_000 - asyncio.get_running_loop().time()
-            if abs(offset_s - checked_offset_s) > _JUMP_S:
+            if abs(offset_s - checked_offset_s) > _CLOCK_JUMP_S:
                 await self._check_clock(election, now_ms)
                 checked_offset_s = offset_s
             for name in self._problems.keys() - self._schedules.keys():
                 self._set_problem(name, "")
-            for name in self._next.keys() - self._schedules.keys():
-                del self._next[name]
+            for name in self._next_due.keys() - self._schedules.keys():
+                del self._next_due[name]
             rows = [(name, entry.row) for name, entry in self._schedules.items()]
             # Step all schedules concurrently: a write that the store does not accept is retried for a while.
             steps = (self._try_step(name, row, election, now_ms) for name, row in rows)
@@ -221,7 +221,7 @@ class Schedules(Elected):
                 if isinstance(result, BaseException):
                     raise result
                 next_ms = min(next_ms, result)
-            await self._change(max(next_ms - self._now_ms(), 1) / 1_000)
+            await self._wait_for_change(max(next_ms - self._now_ms(), 1) / 1_000)
 
     async def _try_step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
         """Step one schedule, recording any problem of its own; return the time of its next step."""
@@ -256,13 +256,15 @@ class Schedules(Elected):
         """Declare a schedule's run lost, retry it or start a new one, as needed; return the time of its next step."""
         last = self._runs.get(name)
         if last is not None and last.row.state is RunState.RUNNING:
-            if lost := self._lost(last.row):
-                await self._write(name, last, ended(last.row, RunState.LOST, lost, now_ms), election)
+            if lost := self._lost_reason(last.row):
+                await self._write(name, last, finished_run(last.row, RunState.LOST, lost, now_ms), election)
             return now_ms + 1_000
         if last is not None and last.row.state is RunState.DUE and now_ms - last.row.changed_at_ms > _LATE_MS_MAX:
-            await self._write(name, last, ended(last.row, RunState.LOST, "no host has begun it", now_ms), election)
+            await self._write(
+                name, last, finished_run(last.row, RunState.LOST, "no host has started it", now_ms), election
+            )
             return now_ms + 1
-        if last is not None and _again(schedule, last.row):
+        if last is not None and _should_retry(schedule, last.row):
             run = Run(last.row.due_ms, attempt=last.row.attempt + 1, changed_at_ms=now_ms)
             await self._write(name, last, run, election)
             return now_ms + 1_000
@@ -271,16 +273,16 @@ class Schedules(Elected):
             # Skip the due times that passed while a command was running.
             after_ms = max(after_ms, last.row.due_ms, last.row.changed_at_ms if last.row.agent else 0)
         key = schedule, after_ms
-        if (seen := self._next.get(name)) is not None and seen[0] == key and now_ms < seen[1]:
-            return seen[1]
-        due_ms = last_due(schedule, after_ms, now_ms)
+        if (cached := self._next_due.get(name)) is not None and cached[0] == key and now_ms < cached[1]:
+            return cached[1]
+        due_ms = last_due_ms(schedule, after_ms, now_ms)
         if due_ms is None:
-            next_ms = due_after(schedule, max(after_ms, now_ms))
-            self._next[name] = key, next_ms
+            next_ms = next_due_ms(schedule, max(after_ms, now_ms))
+            self._next_due[name] = key, next_ms
             return next_ms
         run, before = Run(due_ms, changed_at_ms=now_ms), None
         if last is not None and last.row.state is RunState.DUE:
-            before = ended(last.row, RunState.LOST, "no host has begun it before the next one was due", now_ms)
+            before = finished_run(last.row, RunState.LOST, "no host has started it before the next one was due", now_ms)
         steps: list[txn.Step] = []
         if schedule.stream:
             run = msgspec.structs.replace(run, state=RunState.DONE, host=self._host)
@@ -289,14 +291,14 @@ class Schedules(Elected):
         await self._write(name, last, run, election, *steps, lost=before)
         return now_ms + 1
 
-    def _lost(self, run: Run) -> str:
+    def _lost_reason(self, run: Run) -> str:
         """Why a run is lost, if it is."""
         host = self._hosts.get(run.host)
         if host is not None:
-            self._silent.pop(run.host, None)
+            self._silent_since.pop(run.host, None)
             return "" if host.row.agent == run.agent else f"{run.host} has another agent now"
         now = asyncio.get_running_loop().time()
-        silent_s = now - self._silent.setdefault(run.host, now)
+        silent_s = now - self._silent_since.setdefault(run.host, now)
         return f"{run.host} is silent" if silent_s >= limits.SCHEDULE_LOST_S else ""
 
     async def _write(
@@ -311,9 +313,11 @@ class Schedules(Elected):
         """Write a run if this host still leads and the row is unchanged, and wait until the cache has it. `lost`: the
         run that this one replaces.
         """
-        table = runs_of(self._client)
+        table = last_runs_table(self._client)
         unchanged = txn.mod_revision(table.key(name)) == (0 if known is None else known.revision)
-        events = [event_of(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None]
+        events = [
+            outcome_event(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None
+        ]
         result = await self._writer.write(
             [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_S_MAX
         )
@@ -325,19 +329,19 @@ class Schedules(Elected):
             await asyncio.sleep(0.01)
 
 
-def _again(schedule: Schedule, run: Run) -> bool:
+def _should_retry(schedule: Schedule, run: Run) -> bool:
     """Whether a lost or failed command has retries left."""
     return (
         run.state in (RunState.LOST, RunState.FAILED) and schedule.program is not None and run.attempt <= schedule.retry
     )
 
 
-def ended(run: Run, state: RunState, reason: str, now_ms: int) -> Run:
+def finished_run(run: Run, state: RunState, reason: str, now_ms: int) -> Run:
     """A copy of `run` in the final state `state`."""
     return msgspec.structs.replace(run, state=state, reason=reason[:500], changed_at_ms=now_ms)
 
 
-def event_of(name: str, run: Run) -> txn.Append:
+def outcome_event(name: str, run: Run) -> txn.Append:
     """The event for the end of a run."""
     due = datetime.fromtimestamp(run.due_ms / 1_000, UTC)
     fields = {"type": f"schedule.{run.state}", "subject": name, "due": due.isoformat(), "host": run.host}

@@ -8,7 +8,7 @@ W3. A failed delivery is retried with growing pauses. After the webhook's number
     letter: an event of the stream STREAM.dead, appended in the transaction that acknowledges it.
 W4. Acknowledgements succeed only while the agent leads. So a leader that was paused loses no event.
 W5. A user who may add a webhook can make this host connect to addresses that only it can reach. So redirects are not
-    followed, response bodies are not read, and the resolved address is checked at connection time (`Networks`).
+    followed, response bodies are not read, and the resolved address is checked at connection time (`AllowedNetworks`).
 W6. After the status 410 (Gone) nothing more is sent until the webhook is added again (CloudEvents webhooks, 2.2). Its
     events stay in the stream.
 """
@@ -35,7 +35,7 @@ import msgspec
 import structlog
 
 from kvfleet import limits
-from kvfleet.elected import Elected
+from kvfleet.leader_election import ElectedWorker
 from kvfleet.registry.events import ensure_bounded
 from kvstore import __version__
 from kvstore.client import AsyncClient, Event, txn
@@ -57,12 +57,12 @@ from kvstore.util.cloudevents import of_event, to_binary, to_structured
 
 log = structlog.get_logger("kvfleet")
 
-DEAD: Final = ".dead"
+DEAD_LETTER_SUFFIX: Final = ".dead"
 ELECTION: Final = "fleet/events"
 _BASE64_PREFIX: Final = "whsec_"
-_AT_ONCE: Final = 100
+_BATCH_SIZE: Final = 100
 _WAIT_S: Final = 10.0
-_BEGIN_AGAIN_S: Final = 2.0
+_RETRY_S: Final = 2.0
 
 
 class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -80,7 +80,9 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def signs_with_text(self) -> bool:
-        """Whether its key is the secret's text, which the libraries of Standard Webhooks do not expect."""
+        """Whether the secret is used as plain text instead of base64, which Standard Webhooks libraries do not
+        expect.
+        """
         return bool(self.secret) and not self.secret.startswith(_BASE64_PREFIX)
 
     def __repr__(self) -> str:
@@ -88,35 +90,35 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"Webhook({self.stream!r}, {self.url!r})"
 
 
-def webhooks_of(client: AsyncClient) -> Table[Webhook]:
+def webhooks_table(client: AsyncClient) -> Table[Webhook]:
     """All webhooks, by name."""
     return Table(client, "fleet/webhook/", Webhook)
 
 
-def group_of(name: str) -> str:
+def consumer_group_name(name: str) -> str:
     """The name of a webhook's consumer group on its stream."""
     return f"webhook/{name}"
 
 
-def checked(webhook: Webhook) -> Webhook:
+def validate_webhook(webhook: Webhook) -> Webhook:
     """Validate and return a webhook. Raises BadRequest."""
     try:
         parts = urlsplit(webhook.url)
-        good = parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc and parts.port != 0
+        valid = parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc and parts.port != 0
     except ValueError:  # an invalid port or IPv6 address
-        good = False
-    if not good:
-        raise BadRequest("the URL of a webhook is http:// or https://, and holds no password")
+        valid = False
+    if not valid:
+        raise BadRequest("the URL of a webhook must begin with http:// or https://, and have no password")
     try:
-        signed(webhook.secret, "", b"", 0)
+        signature_headers(webhook.secret, "", b"", 0)
     except ValueError:
-        raise BadRequest("a secret that begins with whsec_ goes on in base64") from None
+        raise BadRequest("a secret that begins with whsec_ must continue in base64") from None
     if not webhook.stream:
         raise BadRequest("a webhook needs a stream")
     if not 1 <= webhook.tries <= limits.WEBHOOK_TRIES_MAX:
-        raise BadRequest(f"tries is 1 to {limits.WEBHOOK_TRIES_MAX}")
+        raise BadRequest(f"tries must be 1 to {limits.WEBHOOK_TRIES_MAX}")
     if not 0 < webhook.timeout_s <= limits.WEBHOOK_S_MAX:
-        raise BadRequest(f"timeout_s is up to {limits.WEBHOOK_S_MAX:g}")
+        raise BadRequest(f"timeout_s must be above 0 and at most {limits.WEBHOOK_S_MAX:g}")
     return webhook
 
 
@@ -124,12 +126,12 @@ async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: s
     """Add or change a webhook, and return the stored row. Delivery starts after `after`; without that, a new webhook
     starts with the next event and an existing one keeps its position. An empty or unchanged secret keeps the old one.
     """
-    webhooks, before = webhooks_of(client), await webhooks_of(client).get(name)
+    webhooks, before = webhooks_table(client), await webhooks_table(client).get(name)
     try:
-        await client.add_group(webhook.stream, group_of(name), after=after)
+        await client.add_group(webhook.stream, consumer_group_name(name), after=after)
     except GroupExists:
         if after is not None:
-            await client.move_group(webhook.stream, group_of(name), after=after)
+            await client.move_group(webhook.stream, consumer_group_name(name), after=after)
     if before is not None and webhook.secret in ("", before.row.secret):
         webhook = msgspec.structs.replace(webhook, secret=before.row.secret)
     elif _is_base64(webhook.secret):
@@ -138,7 +140,7 @@ async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: s
     if before is not None and before.row.stream != webhook.stream:
         # The old stream would keep its events for ever.
         with suppress(StreamNotFound):
-            await client.delete_group(before.row.stream, group_of(name))
+            await client.delete_group(before.row.stream, consumer_group_name(name))
     return webhook
 
 
@@ -149,19 +151,19 @@ def _is_base64(secret: str) -> bool:
         return False
 
 
-class Gone(Exception):
+class ReceiverGone(Exception):
     """The receiver has responded with 410."""
 
 
-class Refused(Exception):
+class DeliveryFailed(Exception):
     """The receiver did not accept an event. `after_s`: the delay that it asked for before a retry, if any."""
 
-    def __init__(self, why: str, after_s: float = 0.0) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, after_s: float = 0.0) -> None:
+        super().__init__(reason)
         self.after_s = after_s
 
 
-class Networks:
+class AllowedNetworks:
     """The networks that events may be sent to, such as 10.0.0.0/8. Without any, all addresses are allowed except
     multicast, unspecified and link-local ones; clouds serve a machine's secrets at link-local addresses.
     """
@@ -170,7 +172,7 @@ class Networks:
         """Raises ValueError for an invalid network."""
         self._networks = [ipaddress.ip_network(each) for each in networks]
 
-    def has(self, address: str) -> bool:
+    def allows(self, address: str) -> bool:
         """Whether events may be sent to this address."""
         ip = ipaddress.ip_address(address.partition("%")[0])
         ip = getattr(ip, "ipv4_mapped", None) or ip
@@ -181,60 +183,60 @@ class Networks:
     def socket_to(self, address: tuple[Any, ...]) -> socket.socket:
         """A socket for an address as `getaddrinfo` returns it. Raises OSError."""
         family, kind, protocol, _, sockaddr = address
-        if not self.has(sockaddr[0]):
-            raise PermissionError(f"this host sends no events to {sockaddr[0]}")
+        if not self.allows(sockaddr[0]):
+            raise PermissionError(f"this host may not send events to {sockaddr[0]}")
         return socket.socket(family, kind, protocol)
 
 
-class Webhooks(Elected):
+class WebhookDispatcher(ElectedWorker):
     """Delivers the events of all webhooks, whenever this host is the leader."""
 
-    def __init__(self, client: AsyncClient, host: str, networks: Networks | None = None) -> None:
+    def __init__(self, client: AsyncClient, host: str, networks: AllowedNetworks | None = None) -> None:
         self.problems: dict[str, str] = {}
         """Why events of a webhook do not arrive."""
-        self._networks = networks or Networks()
-        self._webhooks: Cache[Webhook] = webhooks_of(client).cache()
+        self._networks = networks or AllowedNetworks()
+        self._webhooks: Cache[Webhook] = webhooks_table(client).cache()
         super().__init__(client, ELECTION, host, self._webhooks)
 
-    def _fail(self, problem: str) -> None:
-        log.info("sends no events", problem=problem)
+    def _log_problem(self, problem: str) -> None:
+        log.info("cannot lead webhook delivery", problem=problem)
 
     async def _lead(self, election: AsyncElection) -> None:
-        log.info("sends events")
-        sending: dict[str, tuple[Entry[Webhook], asyncio.Task[None]]] = {}
-        async with _session(self._networks) as session:
+        log.info("elected webhook sender")
+        senders: dict[str, tuple[Entry[Webhook], asyncio.Task[None]]] = {}
+        async with _http_session(self._networks) as session:
             try:
                 while not election.lost:
                     self._changed.clear()
-                    wanted = self._usable()
-                    for name, (entry, task) in list(sending.items()):
+                    wanted = self._valid_webhooks()
+                    for name, (entry, task) in list(senders.items()):
                         if wanted.get(name) != entry:
                             task.cancel()
                             await asyncio.gather(task, return_exceptions=True)
-                            del sending[name]
+                            del senders[name]
                             self._set_problem(name, "")
                     for name, entry in wanted.items():
-                        if name not in sending:
-                            sender = Sender(
+                        if name not in senders:
+                            sender = WebhookSender(
                                 self._client, session, election, name, entry.row, self._host, self._set_problem
                             )
-                            sending[name] = entry, asyncio.create_task(sender.run())
-                    await self._change(1.0)
+                            senders[name] = entry, asyncio.create_task(sender.run())
+                    await self._wait_for_change(1.0)
             finally:
-                for _, task in sending.values():
+                for _, task in senders.values():
                     task.cancel()
-                await asyncio.gather(*(task for _, task in sending.values()), return_exceptions=True)
+                await asyncio.gather(*(task for _, task in senders.values()), return_exceptions=True)
                 self.problems.clear()
                 self.problem = ""
 
-    def _usable(self) -> dict[str, Entry[Webhook]]:
+    def _valid_webhooks(self) -> dict[str, Entry[Webhook]]:
         """The webhooks, without invalid ones."""
         usable = {}
         for name in self.problems.keys() - self._webhooks.keys():
             self._set_problem(name, "")
         for name, entry in self._webhooks.items():
             try:
-                checked(entry.row)
+                validate_webhook(entry.row)
                 usable[name] = entry
             except BadRequest as error:
                 self._set_problem(name, str(error))
@@ -246,7 +248,7 @@ class Webhooks(Elected):
             return
         if problem:
             if name not in self.problems:
-                log.warning("events do not arrive", webhook=name, problem=problem)
+                log.warning("webhook delivery fails", webhook=name, problem=problem)
             self.problems[name] = problem
         else:
             del self.problems[name]
@@ -255,8 +257,10 @@ class Webhooks(Elected):
         self.problem = "" if first is None else f"webhook {first[0]}: {first[1]}{more}"
 
 
-def _session(networks: Networks) -> aiohttp.ClientSession:
-    """A session without a connection limit. Each webhook has one; with a limit, hung receivers would block the rest."""
+def _http_session(networks: AllowedNetworks) -> aiohttp.ClientSession:
+    """An HTTP session without a connection limit. Each webhook uses one connection; with a limit, hung receivers would
+    block the others.
+    """
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, socket_factory=networks.socket_to),
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=limits.WEBHOOK_CONNECT_S_MAX),
@@ -265,7 +269,7 @@ def _session(networks: Networks) -> aiohttp.ClientSession:
     )
 
 
-class Sender:
+class WebhookSender:
     """Sends the events of one webhook."""
 
     def __init__(
@@ -284,38 +288,38 @@ class Sender:
         self._election = election
         self._name = name
         self._webhook = webhook
-        self._group = group_of(name)
+        self._group = consumer_group_name(name)
         self._host = host
         self._set_problem = partial(set_problem, name)
-        self._bounded = False
+        self._dead_letters_bounded = False
 
     async def run(self) -> None:
         """Send events until cancelled, or until the receiver responds with 410 (Gone)."""
         faults = 0
         while True:
             try:
-                await self._send(await self._next())
+                await self._send(await self._next_batch())
                 faults = 0
-            except Gone:
+            except ReceiverGone:
                 self._set_problem(
                     "the receiver responded with 410 (Gone); add the webhook again to resume, or remove it"
                 )
                 return
             except (KvError, LocalError) as error:
                 self._set_problem(str(error))
-                await asyncio.sleep(random.uniform(_BEGIN_AGAIN_S / 2, _BEGIN_AGAIN_S))
-            except Exception as fault:
-                log.exception("fault", webhook=self._name)
-                self._set_problem(f"a fault of the agent: {type(fault).__name__}")
+                await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
+            except Exception as error:
+                log.exception("internal error", webhook=self._name)
+                self._set_problem(f"internal error in the agent: {type(error).__name__}")
                 faults += 1
-                await asyncio.sleep(pause_s(faults))
+                await asyncio.sleep(backoff_s(faults))
 
-    async def _next(self) -> list[Event]:
+    async def _next_batch(self) -> list[Event]:
         """The next events to send, in order; no pending event is older. Events left pending by a previous leader, or by
         a lost response to this one, come first.
         """
         stream = self._webhook.stream
-        consume = partial(self._client.consume, stream, self._group, self._host, limit=_AT_ONCE, idle_s=0.0)
+        consume = partial(self._client.consume, stream, self._group, self._host, limit=_BATCH_SIZE, idle_s=0.0)
         events = await consume(wait_s=_WAIT_S)
         if events and all(event.deliveries == 1 for event in events):
             groups = (await self._client.stream(stream))["groups"]
@@ -336,20 +340,20 @@ class Sender:
                     self._set_problem("")
                     accepted.append(event.id)
                     break
-                except Gone:
+                except ReceiverGone:
                     await self._acknowledge(accepted)
                     raise
-                except Refused as error:
+                except DeliveryFailed as error:
                     await self._acknowledge(accepted)
                     accepted = []
                     self._set_problem(f"{event.id}: {error}")
-                    log.info("event not taken", webhook=self._name, id=event.id, tries=deliveries, why=str(error))
+                    log.info("event not accepted", webhook=self._name, id=event.id, tries=deliveries, why=str(error))
                     requested_s = min(error.after_s, limits.WEBHOOK_PAUSE_S_MAX)
                     if deliveries >= self._webhook.tries:
-                        await self._bury(event, str(error), deliveries)
+                        await self._dead_letter(event, str(error), deliveries)
                         await asyncio.sleep(requested_s)  # Retry-After applies to the next event too
                         break
-                    await asyncio.sleep(max(pause_s(deliveries), requested_s))
+                    await asyncio.sleep(max(backoff_s(deliveries), requested_s))
                     self._election.check()
                     # Counts the attempt in the store, for the next leader.
                     claimed = await self._client.consume(self._webhook.stream, self._group, self._host, ids=[event.id])
@@ -361,30 +365,32 @@ class Sender:
     async def _acknowledge(self, ids: list[str]) -> None:
         """Acknowledge events, provided that this agent still leads."""
         if ids:
-            await self._step([txn.Acknowledge(self._webhook.stream, self._group, ids)])
+            await self._commit_as_leader([txn.Acknowledge(self._webhook.stream, self._group, ids)])
 
-    async def _bury(self, event: Event, why: str, tries: int) -> None:
+    async def _dead_letter(self, event: Event, reason: str, tries: int) -> None:
         """Append a dead letter for an event, and acknowledge the event in the same transaction."""
-        if not self._bounded:
+        if not self._dead_letters_bounded:
             with suppress(Forbidden, StreamFull):  # appending the dead letter then reports the error
-                await ensure_bounded(self._client, self._webhook.stream + DEAD)
-            self._bounded = True
-        details = {"deadid": event.id, "deadgroup": self._group, "deadreason": why[:500], "deadtries": str(tries)}
+                await ensure_bounded(self._client, self._webhook.stream + DEAD_LETTER_SUFFIX)
+            self._dead_letters_bounded = True
+        details = {"deadid": event.id, "deadgroup": self._group, "deadreason": reason[:500], "deadtries": str(tries)}
         acknowledge = txn.Acknowledge(self._webhook.stream, self._group, [event.id])
         letter: dict[str, str | bytes] = {**event.fields, **details}
         while True:
             self._election.check()
             try:
-                await self._step([txn.Append(self._webhook.stream + DEAD, letter), acknowledge])
+                await self._commit_as_leader(
+                    [txn.Append(self._webhook.stream + DEAD_LETTER_SUFFIX, letter), acknowledge]
+                )
                 break
             except TooLarge:  # omit the event's fields: it is still in its stream, and the letter has its id
                 letter = {**details}
             except StreamFull as error:  # nothing is sent to the receiver meanwhile
                 self._set_problem(f"{event.id}: no room for its dead letter: {error}")
-                await asyncio.sleep(_BEGIN_AGAIN_S)
-        log.warning("dead letter", webhook=self._name, id=event.id, why=why)
+                await asyncio.sleep(_RETRY_S)
+        log.warning("dead letter", webhook=self._name, id=event.id, why=reason)
 
-    async def _step(self, steps: list[txn.Step]) -> None:
+    async def _commit_as_leader(self, steps: list[txn.Step]) -> None:
         try:
             result = await self._client.txn([self._election.guard], steps)
         except EventNotPending:
@@ -397,33 +403,33 @@ class Sender:
         cloud_event = of_event(event.fields, event.id, webhook.stream)
         headers, body = to_structured(cloud_event) if webhook.structured else to_binary(cloud_event)
         if webhook.secret:
-            headers |= signed(webhook.secret, cloud_event.attributes["id"], body, int(time.time()))
+            headers |= signature_headers(webhook.secret, cloud_event.attributes["id"], body, int(time.time()))
         try:
             async with asyncio.timeout(webhook.timeout_s):
                 response = await self._session.post(webhook.url, data=body, headers=headers, allow_redirects=False)
                 response.release()
         except TimeoutError:
-            raise Refused(f"no answer within {webhook.timeout_s:g} s") from None
+            raise DeliveryFailed(f"no answer within {webhook.timeout_s:g} s") from None
         except aiohttp.ClientConnectorError as error:
-            raise Refused(f"cannot be reached: {error.os_error.strerror or error.os_error}") from None
+            raise DeliveryFailed(f"cannot be reached: {error.os_error.strerror or error.os_error}") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             # Omit the error's text: it can contain the URL, which may hold the receiver's secrets.
-            raise Refused(f"invalid response: {type(error).__name__}") from None
+            raise DeliveryFailed(f"invalid response: {type(error).__name__}") from None
         if response.status == HTTPStatus.GONE:
-            raise Gone
+            raise ReceiverGone
         if not 200 <= response.status < 300:
-            raise Refused(
+            raise DeliveryFailed(
                 f"answered {response.status}", retry_after_s(response.headers.get("Retry-After", ""), time.time())
             )
 
 
-def pause_s(deliveries: int) -> float:
+def backoff_s(deliveries: int) -> float:
     """The pause after this many failed deliveries: exponential backoff with jitter, up to a limit."""
     longest = min(limits.WEBHOOK_PAUSE_S_MIN * 2.0 ** min(deliveries - 1, 30), limits.WEBHOOK_PAUSE_S_MAX)
     return random.uniform(longest / 2, longest)
 
 
-def signed(secret: str, event_id: str, body: bytes, now_s: int) -> dict[str, str]:
+def signature_headers(secret: str, event_id: str, body: bytes, now_s: int) -> dict[str, str]:
     """The Standard Webhooks signature headers, which prove who has sent `body`, and when."""
     key = secret.removeprefix(_BASE64_PREFIX)
     raw = base64.b64decode(key) if key != secret else secret.encode()

@@ -29,24 +29,24 @@ from kvfleet.deploy.releases import (
     HostRun,
     HostStatus,
     TaskStatus,
+    assignments_table,
     is_task_id,
-    releases_of,
-    runs_of,
-    statuses_of,
+    releases_table,
+    statuses_table,
 )
-from kvfleet.deploy.remote_logs import LogAnswers
+from kvfleet.deploy.remote_logs import LogResponder
 from kvfleet.deploy.routes import route_metadata
-from kvfleet.errors import WrongSettings
+from kvfleet.errors import InvalidSettings
 from kvfleet.host.host_keys import HostKeys
 from kvfleet.host.local_state import StateFile
-from kvfleet.host.one_offs import OneOffs
-from kvfleet.host.preparation import Preparer
+from kvfleet.host.one_offs import OneOffJobs
+from kvfleet.host.preparation import ReleasePreparer
 from kvfleet.host.task_reports import TaskReports
 from kvfleet.process.program import Task
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.process.trust import check_store
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.rows import ServiceInstance, hosts_of
+from kvfleet.registry.rows import ServiceInstance, hosts_table
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Cache, Entry, NotARow, Table
@@ -56,14 +56,20 @@ log = structlog.get_logger("kvfleet")
 
 _FORBIDDEN_RETRY_S: Final = 30.0
 _SINGLE_MARGIN_S: Final = 2.0
-_HAND_ON_S: Final = 5.0
+_KEY_SHARING_INTERVAL_S: Final = 5.0
 _DEPLOYED_ID: Final = re.compile(r".+-\d+-\d+")
-_TAKEN: Final = "the host's own file has an instance with this id; deploy it again, and it gets another one"
-_RESTORED: Final = "the store is older than what this host runs, as after a restore; see 'kv deploy status'"
+_ID_CONFLICT_MESSAGE: Final = (
+    "the agent's configuration file has an instance with this id; deploy again to get another id"
+)
+_RESTORED_STORE_MESSAGE: Final = (
+    "the store is older than what this host runs, as after a restore; see 'kv deploy status'"
+)
 
 
-class Assignments:
-    """Runs between `begin` and `end`; the host's processes continue afterwards."""
+class AssignmentSync:
+    """Keeps the runner in step with this host's assignments in the store, between `start` and `stop`. The host's
+    processes keep running afterwards.
+    """
 
     def __init__(
         self,
@@ -84,7 +90,7 @@ class Assignments:
         self._client = client
         self._agent = agent
         self._runner = runner
-        self._awake = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._file = StateFile(directory)
         self._keys = HostKeys(client, agent.name, directory)
         self._status = HostStatus(services, dict(labels), installers.PYTHON)
@@ -92,63 +98,63 @@ class Assignments:
             self._status = msgspec.structs.replace(
                 self._status, pythons=(*installers.pythons(),), uv=installers.uv() is not None
             )
-        self._preparer = Preparer(
+        self._preparer = ReleasePreparer(
             client,
             self._file,
             self._keys,
             user=user,
             refusal=lambda name, release: self._status.refuses(agent.name, name, release),
-            on_result=self._awake.set,
+            on_result=self._wakeup.set,
         )
         self._reports = TaskReports(self._file, self._preparer, runner)
-        self._one_offs = OneOffs(client, agent.name, self._file, self._preparer, self._awake.set)
+        self._one_offs = OneOffJobs(client, agent.name, self._file, self._preparer, self._wakeup.set)
         self._followers = LogFollowers()
-        self._logs = LogAnswers(client, self._awake.set, self._followers.on_request)
+        self._logs = LogResponder(client, self._wakeup.set, self._followers.on_request)
         # The prefix also matches hosts whose names begin with this one's; their rows are ignored.
-        self._row: Cache[HostRun] = Table(client, RUNS + agent.name, HostRun).cache()
-        self._followed = self._applied = self._restored = False
+        self._row_cache: Cache[HostRun] = Table(client, RUNS + agent.name, HostRun).cache()
+        self._watching = self._applied = self._restored = False
         self._lease = 0  # the lease under which the row was last read
-        self._handed_at = 0.0
+        self._keys_shared_at = 0.0
         self._published: tuple[int, HostStatus] | None = None
         self._local: dict[str, Assignment] = {}
-        self._refused: dict[str, Assigned] = {}
-        self._passed: dict[str, Assignment] = {}
-        self._unwritten: dict[str, str] = {}
-        self._running: asyncio.Task[None] | None = None
+        self._id_conflicts: dict[str, Assigned] = {}
+        self._last_assignments: dict[str, Assignment] = {}
+        self._file_errors: dict[str, str] = {}
+        self._task: asyncio.Task[None] | None = None
 
-    async def begin(self, local: Mapping[str, Assignment]) -> None:
-        """Resume from the state on disk. `local`: the instances in the host's own file. Raises WrongSettings if a
-        deployed instance has the id of one of them.
+    async def start(self, local: Mapping[str, Assignment]) -> None:
+        """Resume from the state on disk. `local`: the instances in the agent's configuration file. Raises WrongSettings
+        if a deployed instance has the id of one of them.
         """
         self._local = dict(local)
         if self._status.services:
-            self._status = msgspec.structs.replace(self._status, public_key=self._keys.begin())
+            self._status = msgspec.structs.replace(self._status, public_key=self._keys.load())
         self._file.load()
         state = self._file.state
         for task_id in local:
             state.ending.pop(task_id, None)
         for task_id in local.keys() & state.run.tasks.keys():
-            raise WrongSettings(
+            raise InvalidSettings(
                 f"[service.{local[task_id].service_name}]: {task_id} is an instance of "
-                f"{state.run.tasks[task_id].service_name}, which is deployed here; give yours another name"
+                f"{state.run.tasks[task_id].service_name}, which is deployed here; rename this service"
             )
         self._preparer.resume()
         self._agent.redact = self._redact
-        await self._runner.begin(self._wanted())
-        self._row.on_change(lambda _: self._awake.set())
-        self._running = asyncio.create_task(self._run())
+        await self._runner.start(self._runnable_assignments())
+        self._row_cache.on_change(lambda _: self._wakeup.set())
+        self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop following the store; the processes keep running. Idempotent."""
-        if self._running is not None:
-            self._running.cancel()
-            await asyncio.gather(self._running, return_exceptions=True)
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
         await self._preparer.close()
-        await self._row.end()
-        await self._keys.end()
-        await self._logs.end()
+        await self._row_cache.end()
+        await self._keys.stop()
+        await self._logs.stop()
         self._followers.close()
-        await self._one_offs.end()
+        await self._one_offs.stop()
 
     async def check_store(self) -> None:
         """Raises LocalError unless the store authenticates writers, or runs entirely on this machine."""
@@ -174,63 +180,67 @@ class Assignments:
 
     async def _run(self) -> None:
         while True:
-            self._awake.clear()
-            receiving = await self._attempt(self._receive)
-            applying = await self._attempt(self._apply)  # with or without the store
-            reporting = "" if receiving else await self._attempt(self._report)
-            problem = receiving or applying or reporting or (_RESTORED if self._restored else "")
+            self._wakeup.clear()
+            pull_error = await self._run_catching(self._pull_assignments)
+            apply_error = await self._run_catching(self._apply)  # with or without the store
+            publish_error = "" if pull_error else await self._run_catching(self._publish_status)
+            problem = pull_error or apply_error or publish_error or (_RESTORED_STORE_MESSAGE if self._restored else "")
             if problem and problem != self.problem:
                 log.warning("deployments", problem=problem)
             self.problem = problem
             with suppress(TimeoutError):
-                async with asyncio.timeout(limits.FLEET_LOOK_S):
-                    await self._awake.wait()
+                async with asyncio.timeout(limits.FLEET_RECONCILE_S):
+                    await self._wakeup.wait()
 
-    async def _attempt(self, work: Callable[[], Coroutine[Any, Any, None]]) -> str:
+    async def _run_catching(self, work: Callable[[], Coroutine[Any, Any, None]]) -> str:
         """Run `work`; return the reason if it fails, else ""."""
         try:
             await work()
         except (KvError, LocalError, OSError) as error:
             return str(error) or type(error).__name__
-        except Exception as fault:
-            problem = f"a fault of the agent: {type(fault).__name__}"
+        except Exception as error:
+            problem = f"internal error in the agent: {type(error).__name__}"
             if problem != self.problem:
-                log.exception("fault")
+                log.exception("internal error")
             return problem
         return ""
 
     # -- from the store
 
-    async def _receive(self) -> None:
+    async def _pull_assignments(self) -> None:
         if not self._status.services:
             return
         state = self._file.state
-        if not self._followed:
+        if not self._watching:
             await self.check_store()
-            await self._keys.follow()
-            await self._logs.follow()
-            await self._one_offs.follow()
-            await self._row.begin()
-            state.revision = min(state.revision, self._row.revision)  # it may be another store, with lower revisions
-            self._followed = True
-        entry, lease = self._row.get(""), self._agent.lease
+            await self._keys.start_watching()
+            await self._logs.start_watching()
+            await self._one_offs.start_watching()
+            await self._row_cache.begin()
+            state.revision = min(
+                state.revision, self._row_cache.revision
+            )  # it may be another store, with lower revisions
+            self._watching = True
+        entry, lease = self._row_cache.get(""), self._agent.lease
         if not lease or self._agent.name_conflict:
             return  # the row may be that of another agent with this name
         if lease != self._lease or (_revision(entry) < state.revision and not self._restored):
-            entry = await runs_of(self._client).get(self._agent.name)  # read from the store: the cache may be behind
+            entry = await assignments_table(self._client).get(
+                self._agent.name
+            )  # read from the store: the cache may be behind
             if _revision(entry) < state.revision:
                 self._restored, self._published = True, None  # the status in the store is as old as the row
         if entry is not None and entry.revision >= state.revision + self._applied:
-            await self._accept(entry)
+            await self._accept_row(entry)
         self._lease = lease
 
-    async def _accept(self, entry: Entry[HostRun]) -> None:
+    async def _accept_row(self, entry: Entry[HostRun]) -> None:
         """Adopt a row as this host's assignments."""
         state, row = self._file.state, entry.row
-        await self._fetch({*row.prepare, *row.jobs, *(each.key for each in row.tasks.values())})
+        await self._fetch_releases({*row.prepare, *row.jobs, *(each.key for each in row.tasks.values())})
         # An id is the name of a directory on this host.
         tasks = {key: each for key, each in row.tasks.items() if each.key in state.releases and is_task_id(key, each)}
-        self._refused = {task_id: tasks.pop(task_id) for task_id in [*tasks] if task_id in self._local}
+        self._id_conflicts = {task_id: tasks.pop(task_id) for task_id in [*tasks] if task_id in self._local}
         state.ending = {key: each for key, each in (state.ending | state.run.tasks).items() if key not in tasks}
         state.run = HostRun(
             tasks, *(tuple(key for key in keys if key in state.releases) for keys in (row.prepare, row.jobs))
@@ -241,11 +251,11 @@ class Assignments:
         with suppress(OSError):  # `_apply` tries again, and reports it
             await self._file.save()
 
-    async def _fetch(self, keys: set[str]) -> None:
+    async def _fetch_releases(self, keys: set[str]) -> None:
         """Fetch the releases under `keys`, unless they are unchanged: a service that was removed and deployed again has
         different releases under the same numbers.
         """
-        table, state = releases_of(self._client), self._file.state
+        table, state = releases_table(self._client), self._file.state
         stale, known = sorted(keys - state.releases.keys()), sorted(keys & state.releases.keys())
         for batch in (
             known[at : at + store_limits.TXN_OPS_MAX] for at in range(0, len(known), store_limits.TXN_OPS_MAX)
@@ -262,7 +272,7 @@ class Assignments:
                     log.warning("there is no such release", release=key)
                 continue
             if not await is_member(self._client, key, entry.row):
-                log.warning("release is no part of the application that it names", release=key, app=entry.row.app)
+                log.warning("release is not part of the application that it names", release=key, app=entry.row.app)
                 continue
             if key in state.releases and not entry.row.is_same(state.releases[key]):
                 self._preparer.discard(key)
@@ -275,38 +285,38 @@ class Assignments:
         state = self._file.state
         self._preparer.update()
         for task_id, each in state.run.tasks.items():
-            if state.releases[each.key].spec.single and self._allowed_until() > _boot_s():
-                self._runner.supervisor.allow_until(task_id, self._allowed_until())
-        self._runner.want(self._wanted())
+            if state.releases[each.key].spec.single and self._singleton_deadline_s() > _boottime_s():
+                self._runner.supervisor.allow_until(task_id, self._singleton_deadline_s())
+        self._runner.set_desired(self._runnable_assignments())
         await self._one_offs.update()
         await self._preparer.remove_unused()
         if self._file.dirty:
             await self._file.save()
 
-    def _allowed_until(self) -> float:
+    def _singleton_deadline_s(self) -> float:
         """The time, on CLOCK_BOOTTIME, until which `single` instances may run: just before another host could take
         over. 0 until the row has been read under the current lease.
         """
         current = self._lease and self._lease == self._agent.lease
-        return self._agent.alive_until_boot_s + limits.FLEET_LOST_S - _SINGLE_MARGIN_S if current else 0.0
+        return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLE_MARGIN_S if current else 0.0
 
-    def _wanted(self) -> dict[str, Assignment]:
+    def _runnable_assignments(self) -> dict[str, Assignment]:
         """Every instance that can run now."""
-        state, may_begin = self._file.state, self._allowed_until() > _boot_s() + limits.FLEET_LEASE_S
-        wanted, unwritten = dict(self._local), dict[str, str]()
+        state, may_start = self._file.state, self._singleton_deadline_s() > _boottime_s() + limits.FLEET_LEASE_S
+        runnable, file_errors = dict(self._local), dict[str, str]()
         for task_id, each in state.run.tasks.items():
             if self._preparer.results.get(each.key) != "":
                 continue
-            if state.releases[each.key].spec.single and not may_begin and not self._runner.runs(task_id):
+            if state.releases[each.key].spec.single and not may_start and not self._runner.is_running(task_id):
                 continue
             try:
-                wanted[task_id] = self._assignment(task_id, each)
+                runnable[task_id] = self._assignment(task_id, each)
             except OSError as error:  # its files cannot be written; if it runs already, it continues unchanged
-                unwritten[task_id] = str(error)
-                if task_id in self._passed:
-                    wanted[task_id] = self._passed[task_id]
-        self._passed, self._unwritten = wanted, unwritten
-        return wanted
+                file_errors[task_id] = str(error)
+                if task_id in self._last_assignments:
+                    runnable[task_id] = self._last_assignments[task_id]
+        self._last_assignments, self._file_errors = runnable, file_errors
+        return runnable
 
     def _assignment(self, task_id: str, assigned: Assigned) -> Assignment:
         release = self._file.state.releases[assigned.key]
@@ -321,7 +331,7 @@ class Assignments:
             spec.weight,
             spec.metadata | metadata,
             spec.drain_s,
-            self._preparer.commands(assigned.key),
+            self._preparer.bin_dir(assigned.key),
             assigned.key,
             spec.single,
             exact_port=spec.exact_port,
@@ -330,15 +340,15 @@ class Assignments:
 
     # -- to the store
 
-    async def _report(self) -> None:
+    async def _publish_status(self) -> None:
         status = await self._current_status()
         for add_report in self.reporters:
             status = add_report(status)
         published = self._agent.lease, status  # with another lease the row may be missing
         if published == self._published or not self._agent.lease or not (status.services or self.reporters):
             return
-        table = statuses_of(self._client)
-        holds_lease = txn.lease(hosts_of(self._client).key(self._agent.name)) == self._agent.lease
+        table = statuses_table(self._client)
+        holds_lease = txn.lease(hosts_table(self._client).key(self._agent.name)) == self._agent.lease
         try:
             if (await self._client.txn([holds_lease], [table.step(self._agent.name, status)])).succeeded:
                 self._published = published
@@ -350,31 +360,31 @@ class Assignments:
             raise
 
     async def _current_status(self) -> HostStatus:
-        await self._forget_ended()
-        await self._hand_on_keys()
+        await self._clean_up_stopped()
+        await self._share_keys()
         state, processes = self._file.state, self._runner.tasks()
         known = state.run.tasks | state.ending
         tasks = {}
         for task_id, each in known.items():
             process, instance = processes.get(task_id, (None, None))
-            tasks[task_id] = self._reports.status(task_id, each, process, instance, self._unwritten.get(task_id, ""))
-        for task_id, each in self._refused.items():
-            tasks[task_id] = TaskStatus(each.service_name, each.release, failed=True, problem=_TAKEN)
-        home = self._runner.supervisor.home
+            tasks[task_id] = self._reports.status(task_id, each, process, instance, self._file_errors.get(task_id, ""))
+        for task_id, each in self._id_conflicts.items():
+            tasks[task_id] = TaskStatus(each.service_name, each.release, failed=True, problem=_ID_CONFLICT_MESSAGE)
+        task_dir = self._runner.supervisor.task_dir
         others = {*self._local, *(each.id for each in self._agent.instances)} - known.keys()
         return msgspec.structs.replace(
             self._status,
             prepared=dict(self._preparer.results),
             tasks=tasks,
             taken=tuple(sorted(each for each in others if _DEPLOYED_ID.fullmatch(each))),
-            said=self._logs.answer(known, home) | self._followers.batches(known, home),
+            said=self._logs.responses(known, task_dir) | self._followers.batches(known, task_dir),
             heard=state.revision,
             jobs=self._one_offs.statuses(),
         )
 
-    async def _forget_ended(self) -> None:
+    async def _clean_up_stopped(self) -> None:
         state = self._file.state
-        if ended := [task_id for task_id in state.ending if not self._runner.runs(task_id)]:
+        if ended := [task_id for task_id in state.ending if not self._runner.is_running(task_id)]:
             for task_id in ended:
                 del state.ending[task_id]
                 self._reports.forget(task_id)
@@ -383,17 +393,19 @@ class Assignments:
             with suppress(OSError):  # `_apply` tries again, and reports it
                 await self._file.save()
 
-    async def _hand_on_keys(self) -> None:
-        if (now := asyncio.get_running_loop().time()) >= self._handed_at + _HAND_ON_S:
-            self._handed_at = now
+    async def _share_keys(self) -> None:
+        if (now := asyncio.get_running_loop().time()) >= self._keys_shared_at + _KEY_SHARING_INTERVAL_S:
+            self._keys_shared_at = now
             self._keys.forget_removed({self._file.state.owner(key) for key in self._file.state.releases})
-            handed = dict(await self._keys.hand_on())
-            self._status = msgspec.structs.replace(self._status, service_keys=self._keys.held, handed=handed)
+            handed = dict(await self._keys.seal_for_new_readers())
+            self._status = msgspec.structs.replace(
+                self._status, service_keys=self._keys.public_service_keys, handed=handed
+            )
 
 
 def _revision(entry: Entry[HostRun] | None) -> int:
     return 0 if entry is None else entry.revision
 
 
-def _boot_s() -> float:
+def _boottime_s() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)

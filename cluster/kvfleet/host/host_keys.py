@@ -11,143 +11,145 @@ from typing import Final
 
 import msgspec
 
-from kvfleet.deploy.configuration import Configuration, ServiceKey, has_secrets, keys_of, opened
-from kvfleet.deploy.releases import Service, find_release, find_statuses, release_key, services_of
-from kvfleet.deploy.sealing import MISSING, CannotOpen, PrivateKey, load_or_make, seal_for
+from kvfleet.deploy.configuration import Configuration, ServiceKey, decrypt_settings, has_secrets, service_keys_table
+from kvfleet.deploy.releases import Service, find_release, find_statuses, release_key, services_table
+from kvfleet.deploy.sealing import LIBRARY_MISSING, CannotOpen, PrivateKey, load_or_create_key, seal_for
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.util.atomic_file import write_atomically
 
-_KEY: Final = "key"
-_BOXES: Final = "service_keys.json"
+_HOST_KEY_FILE: Final = "key"
+_SERVICE_KEYS_FILE: Final = "service_keys.json"
 
 
 class HostKeys:
-    """The keys in one directory."""
+    """A host's own key and its copies of service keys, stored in `directory`."""
 
     def __init__(self, client: AsyncClient, name: str, directory: Path) -> None:
         """`name`: this host's name."""
         self._client = client
         self._name = name
         self._directory = directory
-        self._own: PrivateKey | None = None
-        self._services: Cache[Service] = services_of(client).cache()
-        self._rows: Cache[ServiceKey] = keys_of(client).cache()
-        self._followed = False
-        self._boxes: dict[str, str] = {}
+        self._host_key: PrivateKey | None = None
+        self._services: Cache[Service] = services_table(client).cache()
+        self._key_rows: Cache[ServiceKey] = service_keys_table(client).cache()
+        self._watching = False
+        self._sealed_keys: dict[str, str] = {}
         self._keys: dict[str, PrivateKey] = {}
-        self._handed: dict[str, dict[str, str]] = {}
-        self._seen: dict[str, tuple[int, int]] = {}
+        self._sealed_for_others: dict[str, dict[str, str]] = {}
+        self._sealed_revisions: dict[str, tuple[int, int]] = {}
 
-    def begin(self) -> str:
+    def load(self) -> str:
         """Load the keys from disk. Returns the host's public key, or "" if `cryptography` is not installed."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._own = load_or_make(str(self._directory / _KEY))
+        self._host_key = load_or_create_key(str(self._directory / _HOST_KEY_FILE))
         try:
-            boxes = msgspec.json.decode((self._directory / _BOXES).read_bytes(), type=dict[str, str])
+            boxes = msgspec.json.decode((self._directory / _SERVICE_KEYS_FILE).read_bytes(), type=dict[str, str])
         except (FileNotFoundError, msgspec.DecodeError):
             boxes = {}  # they are in the store as well
         for service, box in boxes.items():
-            self._take(service, box)
-        return "" if self._own is None else self._own.public
+            self._import_key(service, box)
+        return "" if self._host_key is None else self._host_key.public
 
-    async def follow(self) -> None:
+    async def start_watching(self) -> None:
         """Start watching the services and their keys. Raises KvError."""
-        if self._followed or self._own is None:
+        if self._watching or self._host_key is None:
             return
         await self._services.begin()
         try:
-            await self._rows.begin()
+            await self._key_rows.begin()
         except BaseException:
             await self._services.end()
             raise
-        self._followed = True
+        self._watching = True
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop watching. Idempotent."""
         await self._services.end()
-        await self._rows.end()
+        await self._key_rows.end()
 
     @property
-    def held(self) -> tuple[str, ...]:
+    def public_service_keys(self) -> tuple[str, ...]:
         """The public parts of the service keys that this host has."""
         return tuple(sorted(key.public for key in self._keys.values()))
 
-    async def find(self, service: str) -> bool:
+    async def fetch_service_key(self, service: str) -> bool:
         """Fetch a service's current key; return whether this host has it. Raises CannotOpen without the library."""
-        if self._own is None:
-            raise CannotOpen(MISSING)
-        self._take_own()
-        if service not in self._rows:
+        if self._host_key is None:
+            raise CannotOpen(LIBRARY_MISSING)
+        self._import_own_keys()
+        if service not in self._key_rows:
             return False
-        public = self._rows[service].row.public
+        public = self._key_rows[service].row.public
         if service in self._keys and self._keys[service].public == public:
             return True
         for status in (await find_statuses(self._client)).values():
-            if self._take(service, status.handed.get(service, {}).get(self._name), public):
+            if self._import_key(service, status.handed.get(service, {}).get(self._name), public):
                 self._save()
                 return True
         return False
 
     def forget_removed(self, needed: Container[str]) -> None:
         """Delete the keys of removed services, except those still `needed` on this host."""
-        if not self._followed:
+        if not self._watching:
             return
-        existing = {*self._services, *self._services.unreadable, *self._rows, *self._rows.unreadable}
-        if removed := [service for service in self._boxes if service not in existing and service not in needed]:
+        existing = {*self._services, *self._services.unreadable, *self._key_rows, *self._key_rows.unreadable}
+        if removed := [service for service in self._sealed_keys if service not in existing and service not in needed]:
             for service in removed:
-                del self._boxes[service], self._keys[service]
-                self._handed.pop(service, None)
+                del self._sealed_keys[service], self._keys[service]
+                self._sealed_for_others.pop(service, None)
             self._save()
 
-    def open(self, service: str, configuration: Configuration) -> dict[str, str]:
+    def decrypt(self, service: str, configuration: Configuration) -> dict[str, str]:
         """All settings in plaintext. Raises CannotOpen."""
-        return opened(service, configuration, self._key(service) if has_secrets(configuration) else None)
+        return decrypt_settings(
+            service, configuration, self._service_key(service) if has_secrets(configuration) else None
+        )
 
-    async def hand_on(self) -> Mapping[str, dict[str, str]]:
+    async def seal_for_new_readers(self) -> Mapping[str, dict[str, str]]:
         """Each service key, sealed for the hosts that a release has listed as readers since the key was created."""
-        self._take_own()
-        for service, key in [*self._keys.items()]:  # `find` may add one meanwhile
-            wanted, row = self._services.get(service), self._rows.get(service)
+        self._import_own_keys()
+        for service, key in [*self._keys.items()]:  # `fetch_service_key` may add one meanwhile
+            wanted, row = self._services.get(service), self._key_rows.get(service)
             if wanted is None or row is None or row.row.public != key.public:
-                self._handed.pop(service, None)
+                self._sealed_for_others.pop(service, None)
                 continue
-            if self._seen.get(service) == (wanted.revision, row.revision):
+            if self._sealed_revisions.get(service) == (wanted.revision, row.revision):
                 continue
             release = await find_release(self._client, release_key(service, wanted.row.release))
             readers = {} if release is None else release.readers
             new = {host: public for host, public in readers.items() if row.row.readers.get(host) != public}
-            self._handed[service] = seal_for(new, key.private, service)
-            self._seen[service] = wanted.revision, row.revision
-        return {service: boxes for service, boxes in self._handed.items() if boxes}
+            self._sealed_for_others[service] = seal_for(new, key.private, service)
+            self._sealed_revisions[service] = wanted.revision, row.revision
+        return {service: boxes for service, boxes in self._sealed_for_others.items() if boxes}
 
-    def _take_own(self) -> None:
+    def _import_own_keys(self) -> None:
         """Load the keys that were sealed for this host at their creation: it may have to pass them to others."""
-        before = dict(self._boxes)
-        for service, entry in self._rows.items():
+        before = dict(self._sealed_keys)
+        for service, entry in self._key_rows.items():
             if service not in self._keys or self._keys[service].public != entry.row.public:
-                self._take(service, entry.row.private.get(self._name), entry.row.public)
-        if self._boxes != before:
+                self._import_key(service, entry.row.private.get(self._name), entry.row.public)
+        if self._sealed_keys != before:
             self._save()
 
-    def _take(self, service: str, box: str | None, public: str | None = None) -> bool:
+    def _import_key(self, service: str, box: str | None, public: str | None = None) -> bool:
         """Keep the key in `box` if it is sealed for this host and matches `public`; return whether it was kept."""
-        if box is None or self._own is None:
+        if box is None or self._host_key is None:
             return False
         try:
-            key = PrivateKey(self._own.open(box, service))
+            key = PrivateKey(self._host_key.open(box, service))
         except (CannotOpen, ValueError):
             return False  # sealed for an earlier host with this name
         if public not in (None, key.public):
             return False
-        self._boxes[service], self._keys[service] = box, key
+        self._sealed_keys[service], self._keys[service] = box, key
         return True
 
     def _save(self) -> None:
-        text = msgspec.json.encode(self._boxes).decode()
-        write_atomically(self._directory / _BOXES, text, mode=0o600)
+        text = msgspec.json.encode(self._sealed_keys).decode()
+        write_atomically(self._directory / _SERVICE_KEYS_FILE, text, mode=0o600)
 
-    def _key(self, service: str) -> PrivateKey:
+    def _service_key(self, service: str) -> PrivateKey:
         if service not in self._keys:
             raise CannotOpen(f"this host has no key for the secrets of {service}")
         return self._keys[service]

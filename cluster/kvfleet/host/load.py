@@ -1,6 +1,6 @@
 """The load of scaled services on this host: processes from /proc, requests from HAProxy.
 
-Means of the last 30 s stay in memory. The host's status changes only when a figure has moved by a tenth of its
+Means of the last 30 s stay in memory. The host's status changes only when a metric has changed by a tenth of its
 threshold, so a quiet fleet writes nothing to the log.
 """
 
@@ -17,10 +17,10 @@ import msgspec
 import structlog
 
 from kvfleet import limits
-from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.deployed_services import DeployedServices
 from kvfleet.deploy.releases import HostStatus, scaling_policy
 from kvfleet.deploy.reports import Load
-from kvfleet.deploy.scaling import RESPONSE, ScalingPolicy, figures_of
+from kvfleet.deploy.scaling import RESPONSE, ScalingPolicy, aggregate_metrics
 from kvfleet.deploy.traffic import release_number
 from kvfleet.process import shim
 from kvfleet.process.runner import Runner
@@ -28,7 +28,7 @@ from kvfleet.proxy.request_counts import RequestCounts
 
 log = structlog.get_logger("kvfleet")
 
-_MOVED: Final = 0.1
+_SIGNIFICANT_CHANGE: Final = 0.1
 _REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer new ones it describes the past
 
 
@@ -49,7 +49,7 @@ def read_usage(pid: int, with_memory: bool) -> Usage:
 
 
 class _Sample(NamedTuple):
-    """`total`: CPU seconds of an instance, or requests of a service, so far."""
+    """One measurement. `total`: the cumulative CPU seconds of an instance, or requests of a service."""
 
     at_s: float
     total: float
@@ -57,7 +57,7 @@ class _Sample(NamedTuple):
 
 
 class LoadMeter:
-    """Measures between `begin` and `end`."""
+    """Samples the load of autoscaled services between `start` and `stop`."""
 
     def __init__(
         self,
@@ -79,11 +79,11 @@ class LoadMeter:
         """The host's status with the load of each scaled service."""
         return msgspec.structs.replace(status, load=self._loads)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start sampling. An instance is not reported until a whole window has been measured."""
         self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop sampling. Idempotent."""
         if self._task is not None:
             self._task.cancel()
@@ -103,7 +103,7 @@ class LoadMeter:
         scaled = {
             name: (policy, spec.memory_mib)
             for name, each in self._deployed.services.items()
-            if (spec := each.serving) is not None
+            if (spec := each.serving_spec) is not None
             and (policy := scaling_policy(each.service, each.rollout, spec)) is not None
         }
         size = round(limits.FLEET_LOAD_WINDOW_S / limits.FLEET_LOAD_SAMPLE_S) + 1
@@ -116,7 +116,9 @@ class LoadMeter:
             }
             if full:
                 load, last = self._load(name, full), self._loads.get(name)
-                loads[name] = load if last is None or _has_moved(policy, memory_mib, last, load) else last
+                loads[name] = (
+                    load if last is None or _has_changed_significantly(policy, memory_mib, last, load) else last
+                )
         self._loads = loads
 
     def _sample(self, scaled: Mapping[str, tuple[ScalingPolicy, int]], now_s: float) -> dict[tuple[str, int], _Sample]:
@@ -152,11 +154,11 @@ def _rate(window: deque[_Sample]) -> float:
     return max(0.0, window[-1].total - window[0].total) / (window[-1].at_s - window[0].at_s)
 
 
-def _has_moved(policy: ScalingPolicy, memory_mib: int, last: Load, load: Load) -> bool:
-    before, after = (figures_of(policy, memory_mib, [each]) for each in (last, load))
+def _has_changed_significantly(policy: ScalingPolicy, memory_mib: int, last: Load, load: Load) -> bool:
+    before, after = (aggregate_metrics(policy, memory_mib, [each]) for each in (last, load))
     if last.instances != load.instances or before.keys() != after.keys():
         return True
     slow = RESPONSE in after and after[RESPONSE].ratio > 1  # then the rate shows whether a step has helped
-    if slow and abs(load.requests_per_s - last.requests_per_s) > _MOVED * last.requests_per_s:
+    if slow and abs(load.requests_per_s - last.requests_per_s) > _SIGNIFICANT_CHANGE * last.requests_per_s:
         return True
-    return any(abs(after[name].ratio - before[name].ratio) >= _MOVED for name in after)
+    return any(abs(after[name].ratio - before[name].ratio) >= _SIGNIFICANT_CHANGE for name in after)

@@ -11,19 +11,22 @@ from kvfleet.deploy.releases import Assigned, HostRun, Release, release_key
 from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
 
-_FILE: Final = "run.json"
+_STATE_FILE: Final = "run.json"
 
 
-class OneOff(msgspec.Struct, frozen=True):
+class StartedJob(msgspec.Struct, frozen=True):
     """A one-off command that has been started, with the key and creation time of its release."""
 
     release: str
     created_at_ms: int
 
 
-class State(msgspec.Struct):
-    """The host's row, at `revision`; the releases that it names, with their `revisions` and `configurations`; and the
-    instances that are no longer assigned but still `ending`. `jobs`: see `kvfleet.host.one_offs`.
+class LocalState(msgspec.Struct):
+    """A host's assignments, and everything that it needs to run them without the store.
+
+    `run`: the host's row, as of `revision`. `releases`: those that the row names, with their `revisions` and
+    `configurations`. `ending`: instances that are no longer assigned, but still stopping. `jobs`: see
+    `kvfleet.host.one_offs`.
     """
 
     run: HostRun = HostRun()
@@ -32,7 +35,7 @@ class State(msgspec.Struct):
     configurations: dict[str, Configuration] = {}
     revisions: dict[str, int] = {}
     revision: int = 0
-    jobs: dict[str, OneOff] = {}
+    jobs: dict[str, StartedJob] = {}
 
     @property
     def assigned(self) -> set[str]:
@@ -45,7 +48,7 @@ class State(msgspec.Struct):
         return {*self.assigned, *self.run.prepare, *self.run.jobs}
 
     def owner(self, key: str) -> str:
-        """See `Release.owner`."""
+        """The service that holds the settings, key and bundle for the release `key`."""
         return self.releases[key].owner(key.rpartition("/")[0])
 
     def config_key(self, key: str) -> str:
@@ -70,22 +73,22 @@ class State(msgspec.Struct):
 
 
 class StateFile:
-    """The `state` of one data directory. `dirty`: the last attempt to save it has failed."""
+    """The file that stores a host's `state`. `dirty`: the last attempt to save it has failed."""
 
     def __init__(self, directory: Path) -> None:
-        self.path = directory / _FILE
-        self.state = State()
+        self.path = directory / _STATE_FILE
+        self.state = LocalState()
         self.dirty = False
         self._saving = asyncio.Lock()
 
     def load(self) -> None:
         """Load the state from disk, if the file exists. Raises LocalError if it is damaged."""
         try:
-            self.state = msgspec.json.decode(self.path.read_bytes(), type=State)
+            self.state = msgspec.json.decode(self.path.read_bytes(), type=LocalState)
         except FileNotFoundError:
             pass
         except msgspec.DecodeError as error:
-            raise LocalError(f"{self.path} cannot be read: {error}. Move it away to begin anew") from None
+            raise LocalError(f"{self.path} cannot be read: {error}. Move it away to start afresh") from None
 
     async def save(self) -> None:
         """Write the state to disk atomically. Raises OSError."""

@@ -16,13 +16,13 @@ import msgspec
 
 from kvfleet import limits
 from kvfleet.deploy.releases import JobStatus, release_key
-from kvfleet.deploy.remote_run import JobRequest, jobs_of, output_context
+from kvfleet.deploy.remote_run import JobRequest, job_requests_table, output_context
 from kvfleet.deploy.sealing import CannotOpen, seal
-from kvfleet.host.local_state import OneOff, StateFile
-from kvfleet.host.preparation import Preparer
+from kvfleet.host.local_state import StartedJob, StateFile
+from kvfleet.host.preparation import ReleasePreparer
 from kvfleet.process.logs import LOG, last_lines
 from kvfleet.process.supervisor import Status, Supervisor
-from kvfleet.registry.checks import shortened
+from kvfleet.registry.checks import truncate_line
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.errors import BadRequest
@@ -30,39 +30,43 @@ from kvstore.errors import BadRequest
 _DIRECTORY: Final = "jobs"
 
 
-class OneOffs:
-    """Jobs are named as in `HostStatus.jobs`: a release command by its release's key, any other by its request's."""
+class OneOffJobs:
+    """Runs and reports the one-off jobs of a host. A release command is named by its release's key, any other job by
+    its request's key.
+    """
 
     def __init__(
-        self, client: AsyncClient, host: str, file: StateFile, preparer: Preparer, wake: Callable[[], None]
+        self, client: AsyncClient, host: str, file: StateFile, preparer: ReleasePreparer, wake: Callable[[], None]
     ) -> None:
         self._host = host
         self._file = file
         self._preparer = preparer
         self._supervisor = Supervisor(file.path.parent / _DIRECTORY)
-        self._requests: Cache[JobRequest] = jobs_of(client).cache()
+        self._requests: Cache[JobRequest] = job_requests_table(client).cache()
         self._requests.on_change(lambda _: wake())
-        self._followed = False
-        self._refused: dict[str, str] = {}
-        self._parts: dict[str, tuple[int, int, str]] = {}  # offset, length and box of the output that is reported
+        self._watching = False
+        self._start_errors: dict[str, str] = {}
+        self._output_parts: dict[
+            str, tuple[int, int, str]
+        ] = {}  # offset, length and box of the output that is reported
 
-    async def follow(self) -> None:
+    async def start_watching(self) -> None:
         """Start watching for job requests. Raises KvError."""
-        if not self._followed:
+        if not self._watching:
             await self._requests.begin()
-            self._followed = True
+            self._watching = True
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop watching; running commands continue. Idempotent."""
         await self._requests.end()
 
     async def update(self) -> None:
         """Start the requested commands, and remove those that are no longer requested. Raises OSError."""
-        if not self._followed:
+        if not self._watching:
             return
         state, requests = self._file.state, self._own_requests()
         wanted = {*state.run.jobs, *requests}
-        self._refused = {key: problem for key, problem in self._refused.items() if key in wanted}
+        self._start_errors = {key: problem for key, problem in self._start_errors.items() if key in wanted}
         for key, job in [*state.jobs.items()]:
             # the service was removed and deployed again
             replaced = job.created_at_ms != state.releases[job.release].created_at_ms
@@ -71,12 +75,12 @@ class OneOffs:
         for key in state.run.jobs:
             if key not in state.jobs and self._preparer.results.get(key) == "":
                 await self._start(key, key, state.releases[key].spec.release)
-        for key in requests.keys() - state.jobs.keys() - self._refused.keys():
+        for key in requests.keys() - state.jobs.keys() - self._start_errors.keys():
             release = release_key(key.partition("/")[0], requests[key].release)
             if self._preparer.results.get(release) != "":
-                self._refused[key] = "was not started: the host does not have this release any more"
+                self._start_errors[key] = "was not started: the host does not have this release any more"
             elif len(state.jobs) >= limits.FLEET_JOBS_MAX:
-                self._refused[key] = f"was not started: {len(state.jobs)} others run there already"
+                self._start_errors[key] = f"was not started: {len(state.jobs)} other jobs are running there"
             else:
                 await self._start(key, release, requests[key].command)
 
@@ -85,13 +89,13 @@ class OneOffs:
         return {
             key: entry.row
             for key, entry in self._requests.items()
-            if entry.row.host == self._host and _is_id(key.partition("/")[2])
+            if entry.row.host == self._host and _is_run_id(key.partition("/")[2])
         }
 
     async def _start(self, key: str, release_name: str, command: str | Sequence[str]) -> None:
         """Record a command on disk, then start it, so that no agent can start it a second time."""
         release = self._file.state.releases[release_name]
-        job = self._file.state.jobs[key] = OneOff(release_name, release.created_at_ms)
+        job = self._file.state.jobs[key] = StartedJob(release_name, release.created_at_ms)
         try:
             await self._file.save()
             task = self._preparer.task(release_name, command)
@@ -102,18 +106,18 @@ class OneOffs:
                 task = msgspec.structs.replace(task, lease=True)
             self._supervisor.start(_task_id(key, job), task)
         except (BadRequest, OSError) as error:
-            self._refused[key] = shortened(f"was not started: {error}")
+            self._start_errors[key] = truncate_line(f"was not started: {error}")
 
-    async def _remove(self, key: str, job: OneOff) -> None:
+    async def _remove(self, key: str, job: StartedJob) -> None:
         task_id = _task_id(key, job)
         if self._supervisor.status(task_id).state != "ended":
             if key != job.release:
-                self._supervisor.request_end(task_id)
+                self._supervisor.request_stop(task_id)
             return
-        await self._supervisor.end(task_id)  # kill any processes that a killed shim has left behind
-        if self._supervisor.forget(task_id):
+        await self._supervisor.stop(task_id)  # kill any processes that a killed shim has left behind
+        if self._supervisor.remove(task_id):
             del self._file.state.jobs[key]
-            self._parts.pop(key, None)
+            self._output_parts.pop(key, None)
             self._file.state.prune()
             await self._file.save()
 
@@ -121,53 +125,56 @@ class OneOffs:
         """The status of each job, for `HostStatus.jobs`."""
         statuses, requests = {}, self._own_requests()
         for key, job in self._file.state.jobs.items():
-            process, home = self._supervisor.status(_task_id(key, job)), self._supervisor.home(_task_id(key, job))
+            process, task_dir = (
+                self._supervisor.status(_task_id(key, job)),
+                self._supervisor.task_dir(_task_id(key, job)),
+            )
             if key in requests:
-                statuses[key] = self._with_output(key, requests[key], home, _result(process))
+                statuses[key] = self._with_output(key, requests[key], task_dir, _job_status(process))
             elif key == job.release:
-                statuses[key] = _result(process)
+                statuses[key] = _job_status(process)
                 if process.state == "ended" and process.code != 0:
-                    lines = [line.decode(errors="replace") for line in last_lines(home, limits.FLEET_JOB_LINES_TOLD)]
+                    lines = [line.decode(errors="replace") for line in last_lines(task_dir, limits.FLEET_JOB_LOG_LINES)]
                     log = tuple(self._preparer.redact(key, line) for line in lines)
                     statuses[key] = msgspec.structs.replace(statuses[key], log=log)
-        return statuses | {key: JobStatus(problem=problem) for key, problem in self._refused.items()}
+        return statuses | {key: JobStatus(problem=problem) for key, problem in self._start_errors.items()}
 
-    def _with_output(self, key: str, request: JobRequest, home: Path, result: JobStatus) -> JobStatus:
+    def _with_output(self, key: str, request: JobRequest, task_dir: Path, result: JobStatus) -> JobStatus:
         """The next part of the output; the result comes with the last part."""
         offset, data = max(0, request.received), b""
         if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:
-            problem = f"was ended: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
+            problem = f"was stopped: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
             return JobStatus(problem=problem, offset=offset)
-        with suppress(FileNotFoundError), (home / LOG).open("rb") as file:
+        with suppress(FileNotFoundError), (task_dir / LOG).open("rb") as file:
             file.seek(offset)
-            data = file.read(limits.FLEET_LOG_ASKED_BYTES_MAX)
+            data = file.read(limits.FLEET_LOG_RESPONSE_BYTES_MAX)
         # reuse the box: sealing again gives different bytes, which would cause a write
-        if self._parts.get(key, ())[:2] != (offset, len(data)):
+        if self._output_parts.get(key, ())[:2] != (offset, len(data)):
             try:
                 box = seal(request.public_key, data, output_context(key, offset)) if data else ""
             except (ValueError, CannotOpen) as error:
-                return JobStatus(problem=shortened(f"cannot send its output: {error}"), offset=offset)
-            self._parts[key] = offset, len(data), box
-        result = result if len(data) < limits.FLEET_LOG_ASKED_BYTES_MAX else JobStatus()
-        return msgspec.structs.replace(result, offset=offset, output=self._parts[key][2])
+                return JobStatus(problem=truncate_line(f"cannot send its output: {error}"), offset=offset)
+            self._output_parts[key] = offset, len(data), box
+        result = result if len(data) < limits.FLEET_LOG_RESPONSE_BYTES_MAX else JobStatus()
+        return msgspec.structs.replace(result, offset=offset, output=self._output_parts[key][2])
 
 
-async def end_all(directory: Path) -> None:
+async def stop_all(directory: Path) -> None:
     """Ends the commands that the agent of a data directory has started."""
     supervisor = Supervisor(directory / _DIRECTORY)
     for task_id in supervisor.statuses():
-        await supervisor.end(task_id)
+        await supervisor.stop(task_id)
 
 
-def _result(process: Status) -> JobStatus:
+def _job_status(process: Status) -> JobStatus:
     if process.state != "ended":
         return JobStatus()
     return JobStatus(process.code, "was interrupted" if process.code is None else "")
 
 
-def _is_id(text: str) -> bool:
+def _is_run_id(text: str) -> bool:
     return text.startswith("run-") and text.isascii() and text[4:].isalnum()
 
 
-def _task_id(key: str, job: OneOff) -> str:
+def _task_id(key: str, job: StartedJob) -> str:
     return f"{key.replace('/', '-')}-{job.created_at_ms}"

@@ -1,4 +1,6 @@
-"""Preparation of releases on one host: the host's permission, the settings and secrets, the files, the environment."""
+"""Prepares releases on one host: checks that it may run them, then fetches settings, secrets and files, and builds the
+environment.
+"""
 
 import asyncio
 import os
@@ -14,30 +16,30 @@ import structlog
 from kvfleet import limits
 from kvfleet.build import bundles, installers
 from kvfleet.build.environments import CannotInstall, Environment, Environments
-from kvfleet.deploy.configuration import configurations_of, has_secrets
-from kvfleet.deploy.releases import Release, checked_spec
+from kvfleet.deploy.configuration import configurations_table, has_secrets
+from kvfleet.deploy.releases import Release, validate_spec
 from kvfleet.deploy.sealing import CannotOpen
-from kvfleet.host.folders import Folders
 from kvfleet.host.host_keys import HostKeys
 from kvfleet.host.local_state import StateFile
-from kvfleet.process.program import Program, Task, User, task_of, user_of
+from kvfleet.host.release_dirs import ReleaseDirs
+from kvfleet.process.program import Program, Task, User, build_task, resolve_user
 from kvfleet.process.trust import check_user
-from kvfleet.registry.checks import shortened
+from kvfleet.registry.checks import truncate_line
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, KvError, LocalError, NotFound
 from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 
-_ENVIRONMENTS: Final = "environments"
-_FILES: Final = "files"
-_FOLDERS: Final = "releases"
+_ENVIRONMENTS_DIR: Final = "environments"
+_SETTINGS_FILES_DIR: Final = "files"
+_RELEASES_DIR: Final = "releases"
 _RETRY_S: Final = 30.0
-_KEY_S_MAX: Final = 20.0
+_KEY_WAIT_S_MAX: Final = 20.0
 _REDACTED: Final = "***"
 
 
-class Preparer:
+class ReleasePreparer:
     """Prepares the releases of a host's state in the background. Releases are named by their keys, NAME/N."""
 
     def __init__(
@@ -50,7 +52,7 @@ class Preparer:
         refusal: Callable[[str, Release], str],
         on_result: Callable[[], None],
     ) -> None:
-        """`refusal`: why this host does not run a release of a service, "" if it does."""
+        """`refusal` returns why this host may not run a release of a service, or "" if it may."""
         self.results: dict[str, str] = {}
         """For each release whose preparation has ended: "" or the problem."""
         directory = file.path.parent.absolute()
@@ -58,16 +60,16 @@ class Preparer:
         self._file = file
         self._keys = keys
         self._user = user
-        self._refusal = refusal
+        self._refusal_reason = refusal
         self._on_result = on_result
-        self._files = directory / _FILES
-        self._environments = Environments(directory / _ENVIRONMENTS)
-        self._folders = Folders(directory / _FOLDERS)
-        self._present: set[str] = set()
+        self._files = directory / _SETTINGS_FILES_DIR
+        self._environments = Environments(directory / _ENVIRONMENTS_DIR)
+        self._release_dirs = ReleaseDirs(directory / _RELEASES_DIR)
+        self._releases_on_disk: set[str] = set()
         self._settings: dict[str, dict[str, str]] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._retry_at: dict[str, float] = {}
-        self._logged: dict[str, str] = {}
+        self._logged_problems: dict[str, str] = {}
 
     def resume(self) -> None:
         """Finds the assigned releases that are complete on the disk, without the store."""
@@ -96,7 +98,9 @@ class Preparer:
                 del self.results[key]
                 self._retry_at.pop(key, None)
         self._settings = {key: values for key, values in self._settings.items() if key in state.releases}
-        self._logged = {key: problem for key, problem in self._logged.items() if key in state.releases}
+        self._logged_problems = {
+            key: problem for key, problem in self._logged_problems.items() if key in state.releases
+        }
 
     def discard(self, key: str) -> None:
         """Forget a release, because a different release now has its number."""
@@ -118,22 +122,22 @@ class Preparer:
             if value.file:
                 path = self._files / task_id / name
                 if not path.exists():
-                    _write_private(path, variables[name], user_of(release.spec, self._user))
+                    _write_private(path, variables[name], resolve_user(release.spec, self._user))
                 variables[name] = str(path)
-        home, directory = self._folder(key), release.spec.directory
-        directory = directory if home is None else str(home / bundles.FILES / directory)
-        return msgspec.structs.replace(_program_of(release), env=release.spec.env | variables, directory=directory)
+        release_dir, directory = self._release_dir(key), release.spec.directory
+        directory = directory if release_dir is None else str(release_dir / bundles.FILES / directory)
+        return msgspec.structs.replace(_release_program(release), env=release.spec.env | variables, directory=directory)
 
     def task(self, key: str, command: str | Sequence[str]) -> Task:
         """A task that runs `command` in a release, in place of the release's own. Raises BadRequest, OSError."""
         words = command if isinstance(command, str) else tuple(command)
-        program = msgspec.structs.replace(self.program(key, _job_files(key)), command=words, memory_mib=0)
-        return task_of(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.commands(key))
+        program = msgspec.structs.replace(self.program(key, _job_files_id(key)), command=words, memory_mib=0)
+        return build_task(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.bin_dir(key))
 
-    def commands(self, key: str) -> Path | None:
+    def bin_dir(self, key: str) -> Path | None:
         """The `bin` directory of a release's environment, if it has one."""
         environment = self._environment(key)
-        return None if environment is None else self._environments.home(environment) / "bin"
+        return None if environment is None else self._environments.path(environment) / "bin"
 
     async def remove_files(self, task_id: str) -> None:
         """Remove the settings files that `program` has written for a task."""
@@ -142,18 +146,18 @@ class Preparer:
     async def remove_unused(self) -> None:
         """Remove the files of the releases that are no longer in the host's state."""
         releases = {*self._file.state.releases}
-        if releases != self._present and not self._folders.turn.locked():
-            for key in self._present - releases:
-                await self.remove_files(_job_files(key))
-            async with self._folders.turn:
-                await asyncio.to_thread(self._folders.remove_unused, self._in_use(self._folder))
-            self._present = releases
+        if releases != self._releases_on_disk and not self._release_dirs.lock.locked():
+            for key in self._releases_on_disk - releases:
+                await self.remove_files(_job_files_id(key))
+            async with self._release_dirs.lock:
+                await asyncio.to_thread(self._release_dirs.remove_unused, self._paths_in_use(self._release_dir))
+            self._releases_on_disk = releases
 
     def redact(self, key: str, line: str) -> str:
         """A line of a release's output without its secrets, short enough for a row of the store."""
         state = self._file.state
         if not state.releases[key].config:
-            return shortened(line)
+            return truncate_line(line)
         settings, configuration = self._settings.get(key), state.configuration(key)
         if settings is None or configuration is None:
             return _REDACTED  # a restarted agent does not decrypt the secrets of a release that is stopping
@@ -162,7 +166,7 @@ class Preparer:
         secrets = {each for each in secrets if len(each.strip()) >= limits.FLEET_MASKED_CHARS_MIN}
         for secret in sorted(secrets, key=len, reverse=True):  # longest first: one secret may be a prefix of another
             line = line.replace(secret, _REDACTED)
-        return shortened(line)
+        return truncate_line(line)
 
     # -- preparation
 
@@ -172,95 +176,101 @@ class Preparer:
             await self._install(key)
         except (KvError, LocalError, OSError) as error:
             lines = (str(error) or type(error).__name__).splitlines()
-            problem = "\n".join(self.redact(key, line) if key in self._settings else shortened(line) for line in lines)
-            if self._logged.get(key) != problem:
+            problem = "\n".join(
+                self.redact(key, line) if key in self._settings else truncate_line(line) for line in lines
+            )
+            if self._logged_problems.get(key) != problem:
                 log.warning("cannot prepare", release=key, problem=problem.partition("\n")[0])
-        except Exception as fault:
-            problem = f"a fault of the agent: {type(fault).__name__}"
-            if self._logged.get(key) != problem:
-                log.exception("fault", release=key)
-        self.results[key] = self._logged[key] = problem
+        except Exception as error:
+            problem = f"internal error in the agent: {type(error).__name__}"
+            if self._logged_problems.get(key) != problem:
+                log.exception("internal error", release=key)
+        self.results[key] = self._logged_problems[key] = problem
         self._retry_at[key] = asyncio.get_running_loop().time() + _RETRY_S
         del self._running[key]
         self._on_result()
 
     async def _install(self, key: str) -> None:
-        release = self._checked(key)
+        release = self._validate_release(key)
         if release.bundle is None:
-            task_of(_program_of(release), {}, user=self._user)
+            build_task(_release_program(release), {}, user=self._user)
         if release.config:
-            await self._configure(key, release)
+            await self._fetch_settings(key, release)
         if release.config or self._file.dirty:  # a host with a full disk must not count as prepared
             await self._file.save()
-        if release.bundle is None or (home := self._folder(key)) is None:
+        if release.bundle is None or (release_dir := self._release_dir(key)) is None:
             await self._make_environment(key, None)
             return
-        async with self._folders.turn:
-            if not (complete := self._folders.is_complete(home)):
+        async with self._release_dirs.lock:
+            if not (complete := self._release_dirs.is_complete(release_dir)):
                 archive = await bundles.download(self._client, self._file.state.owner(key), release.bundle)
-                await asyncio.to_thread(self._folders.unpack, home, archive, user_of(release.spec, self._user))
-            await self._make_environment(key, home / bundles.WHEELS)
+                await asyncio.to_thread(
+                    self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)
+                )
+            await self._make_environment(key, release_dir / bundles.WHEELS)
             task = self.task(key, release.spec.build or release.spec.command)
             if release.spec.build and not complete:
                 await _build(task)
-            self._folders.complete(home)
+            self._release_dirs.mark_complete(release_dir)
 
     async def _make_environment(self, key: str, wheels: Path | None) -> None:
         if (environment := self._environment(key)) is not None:
             await self._environments.make(environment, wheels, installers.index_variables(self._settings.get(key, {})))
-            await self._environments.forget_old(self._in_use(self.commands))
+            await self._environments.prune(self._paths_in_use(self.bin_dir))
 
     def _environment(self, key: str) -> Environment | None:
         release = self._file.state.releases[key]
         if not release.requirements and not release.python:
             return None
-        return Environment(release.requirements, user_of(release.spec, self._user), release.python or installers.PYTHON)
+        return Environment(
+            release.requirements, resolve_user(release.spec, self._user), release.python or installers.PYTHON
+        )
 
-    def _folder(self, key: str) -> Path | None:
+    def _release_dir(self, key: str) -> Path | None:
         state = self._file.state
         if (release := state.releases[key]).bundle is None:
             return None
-        return self._folders.home(state.owner(key), release, user_of(release.spec, self._user))
+        return self._release_dirs.path(state.owner(key), release, resolve_user(release.spec, self._user))
 
-    def _checked(self, key: str) -> Release:
+    def _validate_release(self, key: str) -> Release:
         """Validate and return a release. Raises BadRequest if this host may not run it."""
         name, release = key.rpartition("/")[0], self._file.state.releases[key]
-        if refusal := self._refusal(name, release):
+        if refusal := self._refusal_reason(name, release):
             raise BadRequest(f"this host {refusal}")
-        checked_spec(name, release.spec)
+        validate_spec(name, release.spec)
         check_user(release.spec, self._user)
         return release
 
-    async def _configure(self, key: str, release: Release) -> None:
+    async def _fetch_settings(self, key: str, release: Release) -> None:
         """Fetches the settings of a release, and the service's key if they have secrets."""
         config_key, name = self._file.state.config_key(key), self._file.state.owner(key)
-        entry = await configurations_of(self._client).get(config_key)
+        entry = await configurations_table(self._client).get(config_key)
         if entry is None:
             raise NotFound(f"there is no version {release.config} of the settings of {name}")
-        deadline = asyncio.get_running_loop().time() + _KEY_S_MAX
-        while has_secrets(entry.row) and not await self._keys.find(name):
+        deadline = asyncio.get_running_loop().time() + _KEY_WAIT_S_MAX
+        while has_secrets(entry.row) and not await self._keys.fetch_service_key(name):
             if asyncio.get_running_loop().time() >= deadline:
                 raise CannotOpen(
-                    f"no host that is alive can hand on the key of {name}: give its secrets anew, with 'kv config set'"
+                    f"no live host can share the key of {name}: set its secrets again with 'kv config set'"
                 )
-            await asyncio.sleep(limits.FLEET_CONTROL_S)
-        self._settings[key] = self._keys.open(name, entry.row)
+            await asyncio.sleep(limits.FLEET_CONTROLLER_STEP_S)
+        self._settings[key] = self._keys.decrypt(name, entry.row)
         self._file.state.configurations[config_key] = entry.row
 
     def _is_complete(self, key: str) -> bool:
-        """Whether the disk has everything that a release needs. Raises BadRequest as `_checked` does: the release may
-        have been refused before, and the host's file may have changed since.
+        """Whether the disk has everything that a release needs. Raises BadRequest as `_validate_release` does: the
+        release may have been refused before, and the host's file may have changed since.
         """
-        release, state = self._checked(key), self._file.state
+        release, state = self._validate_release(key), self._file.state
         if release.config:
             if (configuration := state.configuration(key)) is None:
                 return False
-            self._settings[key] = self._keys.open(state.owner(key), configuration)
-        environment, home = self._environment(key), self._folder(key)
-        unpacked = home is None or self._folders.is_complete(home)
+            self._settings[key] = self._keys.decrypt(state.owner(key), configuration)
+        environment, release_dir = self._environment(key), self._release_dir(key)
+        unpacked = release_dir is None or self._release_dirs.is_complete(release_dir)
         return unpacked and (environment is None or self._environments.is_complete(environment))
 
-    def _in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:
+    def _paths_in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:
         """The paths of all releases in the state."""
         used = []
         for key in self._file.state.releases:
@@ -278,12 +288,12 @@ async def _build(task: Task) -> None:
         raise CannotInstall(f"the build command has failed: {error}") from None
 
 
-def _job_files(key: str) -> str:
+def _job_files_id(key: str) -> str:
     """The name used in place of an instance id for the settings files of a release's one-off commands."""
     return f"{key.replace('/', '-')}-job"
 
 
-def _program_of(release: Release) -> Program:
+def _release_program(release: Release) -> Program:
     return Program(**{name: getattr(release.spec, name) for name in Program.__struct_fields__})
 
 

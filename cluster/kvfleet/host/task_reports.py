@@ -8,30 +8,30 @@ import msgspec
 from kvfleet import limits
 from kvfleet.deploy.releases import Assigned, TaskStatus
 from kvfleet.host.local_state import StateFile
-from kvfleet.host.preparation import Preparer
+from kvfleet.host.preparation import ReleasePreparer
 from kvfleet.process.logs import last_lines
 from kvfleet.process.runner import Runner
 from kvfleet.process.supervisor import Status
-from kvfleet.registry.checks import shortened, wall_ms
+from kvfleet.registry.checks import truncate_line, wall_ms
 from kvfleet.registry.rows import HealthState, ServiceInstance
 
-_LOG_EVERY_S: Final = 5.0
+_LOG_REFRESH_S: Final = 5.0
 
 
 class TaskReports:
     """Derives each `TaskStatus` from the process, the health check and the preparation of its release."""
 
-    def __init__(self, file: StateFile, preparer: Preparer, runner: Runner) -> None:
+    def __init__(self, file: StateFile, preparer: ReleasePreparer, runner: Runner) -> None:
         self._file = file
         self._preparer = preparer
         self._runner = runner
         # for each instance that has been ready: how many exits no longer count as crashes
-        self._forgiven: dict[str, int] = {}
+        self._exits_before_ready: dict[str, int] = {}
         self._logs: dict[str, tuple[float, int, tuple[str, ...]]] = {}  # time of reading, exits by then, lines
 
     def forget(self, task_id: str) -> None:
         """Drop the state of an instance that has ended."""
-        self._forgiven.pop(task_id, None)
+        self._exits_before_ready.pop(task_id, None)
         self._logs.pop(task_id, None)
 
     def status(
@@ -43,21 +43,23 @@ class TaskReports:
             return msgspec.structs.replace(status, problem="is being prepared")
         problem = refusal or problem or self._runner.problems.get(task_id, "")
         if refusal or process is None or instance is None or (problem and process.state == "ended"):
-            holder, problem = self._runner.blocked.get(task_id, ""), shortened(problem.partition("\n")[0])
+            holder, problem = self._runner.blocked.get(task_id, ""), truncate_line(problem.partition("\n")[0])
             return msgspec.structs.replace(
                 status, failed=bool(problem and not holder), problem=problem, blocked_by=holder
             )
-        return self._started(task_id, assigned, process, instance)
+        return self._started_task_status(task_id, assigned, process, instance)
 
-    def _started(self, task_id: str, assigned: Assigned, process: Status, instance: ServiceInstance) -> TaskStatus:
+    def _started_task_status(
+        self, task_id: str, assigned: Assigned, process: Status, instance: ServiceInstance
+    ) -> TaskStatus:
         min_ready_s = self._file.state.releases[assigned.key].spec.strategy.min_ready_s
         # The later of both times: after a crash, the check's last result is about the previous process.
         healthy_ms = wall_ms() - max(instance.health_status.since_ms, process.since_ms)
         ready = process.state == "running" and instance.healthy and healthy_ms >= 1000 * min_ready_s
-        steady = wall_ms() - process.since_ms >= 1000 * limits.FLEET_CRASHES_S
-        if ready and (steady or task_id not in self._forgiven):
-            self._forgiven[task_id] = process.exits
-        crashes = min(process.exits - self._forgiven.get(task_id, 0), limits.FLEET_CRASHES_MAX)
+        steady = wall_ms() - process.since_ms >= 1000 * limits.FLEET_CRASH_RESET_S
+        if ready and (steady or task_id not in self._exits_before_ready):
+            self._exits_before_ready[task_id] = process.exits
+        crashes = min(process.exits - self._exits_before_ready.get(task_id, 0), limits.FLEET_CRASHES_MAX)
         last_exit = process.last if process.exits else ""
         status = TaskStatus(
             assigned.service_name, assigned.release, ready, crashes=crashes, restarts=process.exits, last_exit=last_exit
@@ -67,10 +69,10 @@ class TaskReports:
         health, crashing = instance.health_status, crashes >= limits.FLEET_CRASHES_MAX
         problem = last_exit
         if health.status is HealthState.UNHEALTHY and process.state == "running" and not crashing:
-            problem = health.error_message + (f"; the process before {last_exit}" if last_exit else "")
+            problem = health.error_message + (f"; the previous process {last_exit}" if last_exit else "")
         return msgspec.structs.replace(
             status,
-            failed=crashing and task_id not in self._forgiven,
+            failed=crashing and task_id not in self._exits_before_ready,
             problem=self._preparer.redact(assigned.key, problem) if problem else "",
             log=self._last_lines(task_id, assigned.key, process.exits),
         )
@@ -80,9 +82,9 @@ class TaskReports:
         periodically until the instance is first ready.
         """
         now = asyncio.get_running_loop().time()
-        read_at, read_after, lines = self._logs.get(task_id, (-_LOG_EVERY_S, 0, ()))
-        if exits != read_after or (task_id not in self._forgiven and now >= read_at + _LOG_EVERY_S):
-            tail = last_lines(self._runner.supervisor.home(task_id), limits.FLEET_LOG_LINES_TOLD)
+        read_at, read_after, lines = self._logs.get(task_id, (-_LOG_REFRESH_S, 0, ()))
+        if exits != read_after or (task_id not in self._exits_before_ready and now >= read_at + _LOG_REFRESH_S):
+            tail = last_lines(self._runner.supervisor.task_dir(task_id), limits.FLEET_ERROR_LOG_LINES)
             lines = tuple(self._preparer.redact(key, line.decode(errors="replace")) for line in tail)
             self._logs[task_id] = now, exits, lines
         return lines

@@ -11,7 +11,7 @@ from kvstore.errors import LocalError
 
 
 class KubectlFailed(LocalError):
-    """`kubectl` is missing, or has failed; with its own message."""
+    """`kubectl` is missing or has failed. The message includes its error output."""
 
     exit_code = 4
 
@@ -22,7 +22,7 @@ def as_list(objects: Sequence[Object]) -> Object:
 
 
 class Kubectl(NamedTuple):
-    """`context` and `namespace`: None for the current ones. Every method raises KubectlFailed."""
+    """Runs kubectl in a `context` and `namespace`; None for the current ones. Every method may raise KubectlFailed."""
 
     context: str | None = None
     namespace: str | None = None
@@ -49,12 +49,12 @@ class Kubectl(NamedTuple):
         except subprocess.TimeoutExpired:
             raise KubectlFailed(f"'kubectl {arguments[0]}' did not finish within {timeout_s:g} s") from None
         if result.returncode:
-            lines = result.stderr.strip().splitlines()[-limits.FLEET_LOG_LINES_TOLD :]
+            lines = result.stderr.strip().splitlines()[-limits.FLEET_ERROR_LOG_LINES :]
             raise KubectlFailed(f"'kubectl {arguments[0]}' failed: " + "\n".join(lines))
         return result.stdout
 
     def get(self, *arguments: str, objects: Sequence[Object] = ()) -> list[Object]:
-        """The existing objects among those that are named."""
+        """Run `kubectl get`, and return the objects that exist."""
         output = self.run("get", *arguments, "--ignore-not-found", "--output=json", objects=objects)
         document = json.loads(output) if output.strip() else as_list([])
         return list(document.get("items", [document]))

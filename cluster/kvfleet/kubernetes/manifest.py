@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
-from kvfleet.deploy.releases import ServiceSpec, checked_spec
+from kvfleet.deploy.releases import ServiceSpec, validate_spec
 from kvfleet.deploy.scaling import ScalingPolicy
-from kvfleet.registry.checks import probe_of
-from kvfleet.registry.rows import Check, ServiceInstance, checked_routes
+from kvfleet.registry.checks import probe_for
+from kvfleet.registry.rows import Check, ServiceInstance, parse_routes
 from kvstore.errors import BadRequest
 
 Object = dict[str, Any]
@@ -32,14 +32,14 @@ _USER_ID: Final = 65532  # "nonroot" of common base images
 _ENDPOINT_REMOVAL_S: Final = 5  # a terminating pod receives requests until every proxy has learned of it
 _SCALING_STEP_S: Final = 30
 _VENV: Final = "/opt/venv"
-_REQUIREMENTS: Final = "/etc/kv"
-_INSTALL: Final = (
+_REQUIREMENTS_DIR: Final = "/etc/kv"
+_INSTALL_SCRIPT: Final = (
     f"python -m venv {_VENV} && "
-    f"{_VENV}/bin/pip install --require-hashes --no-deps --no-cache-dir -r {_REQUIREMENTS}/requirements.txt"
+    f"{_VENV}/bin/pip install --require-hashes --no-deps --no-cache-dir -r {_REQUIREMENTS_DIR}/requirements.txt"
 )
 # Runs the text command $1. The kernel drops a signal to process 1 that has no handler, and a shell passes none on. So
 # this does what a host does: SIGTERM goes to the command's shell, and then to the processes that it leaves behind.
-_INIT: Final = """[ $$ = 1 ] || exec /bin/sh -c "$1"
+_INIT_SCRIPT: Final = """[ $$ = 1 ] || exec /bin/sh -c "$1"
 /bin/sh -c "$1" & main=$!
 trap 'stopping=1; kill $main' TERM
 wait $main; status=$?
@@ -48,16 +48,18 @@ wait $main; kill -TERM -1 2>/dev/null
 while kill -0 -1 2>/dev/null; do sleep 1; done"""
 _CONTAINER_SECURITY: Final = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
-_MAPPED: Final = frozenset(
+_SUPPORTED_FIELDS: Final = frozenset(
     {"command", "image", "package", "python", "env", "port", "health", "check"}
     | {"replicas", "strategy", "memory_mib", "stop_s", "drain_s", "labels"}
 )
-_MAPPED_STRATEGY: Final = frozenset({"strategy_type", "max_surge", "max_unavailable", "min_ready_s", "deadline_s"})
+_SUPPORTED_STRATEGY_FIELDS: Final = frozenset(
+    {"strategy_type", "max_surge", "max_unavailable", "min_ready_s", "deadline_s"}
+)
 
 
 class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is deployed. `requirements`: the locked versions of the package, for `python`; neither is used with an
-    image. `secret`: the name of the Secret with further variables.
+    """The content of a Kubernetes release. `requirements`: the package's locked versions, for the version `python`;
+    neither is used with an image. `secret`: the name of the Secret with further variables.
     """
 
     spec: ServiceSpec
@@ -71,65 +73,65 @@ class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.spec.image or self.spec.package or "command"
 
 
-def labels_of(name: str) -> dict[str, str]:
+def service_labels(name: str) -> dict[str, str]:
     """The labels of every object of a service."""
     return {NAME_LABEL: name, MANAGER_LABEL: MANAGER}
 
 
-def secret_of(name: str, variables: Mapping[str, str]) -> Object:
+def render_secret(name: str, variables: Mapping[str, str]) -> Object:
     """The Secret with these variables."""
     data = {key: base64.b64encode(value.encode()).decode() for key, value in variables.items()}
-    return _immutable("Secret", name, "secrets", data)
+    return _immutable_object("Secret", name, "secrets", data)
 
 
-def objects_of(name: str, workload: Workload) -> list[Object]:
+def render_objects(name: str, workload: Workload) -> list[Object]:
     """All objects but the Secret, in the order in which to apply them. Raises BadRequest."""
     spec = workload.spec
-    _check(name, workload)
-    settings = _immutable("ConfigMap", name, "settings", spec.env) if spec.env else None
+    _validate_workload(name, workload)
+    settings = _immutable_object("ConfigMap", name, "settings", spec.env) if spec.env else None
     requirements = None
     if workload.requirements and not spec.image:
-        requirements = _immutable("ConfigMap", name, "requirements", {"requirements.txt": workload.requirements})
+        requirements = _immutable_object("ConfigMap", name, "requirements", {"requirements.txt": workload.requirements})
     objects = [each for each in (settings, requirements) if each is not None]
     objects.append(_deployment(name, spec, _pod(name, workload, settings, requirements)))
     if spec.wanted_check is not None:
         port = {"name": "http", "port": _SERVICE_PORT, "targetPort": "http"}
-        objects.append(_object("v1", "Service", name, {"selector": labels_of(name), "ports": [port]}))
-    if (callers := _callers(spec)) is not None:
+        objects.append(_object("v1", "Service", name, {"selector": service_labels(name), "ports": [port]}))
+    if (callers := _enforced_callers(spec)) is not None:
         objects.append(_network_policy(name, callers))  # and no Ingress, which would let everyone in
     elif spec.route:
         objects.append(_ingress(name, spec.route))
-    if (policy := _scaling(spec)) is not None:
+    if (policy := _active_scaling_policy(spec)) is not None:
         objects.append(_autoscaler(name, spec, policy))
     return objects
 
 
 def unmapped_fields(spec: ServiceSpec) -> list[str]:
     """The fields that are set and have no counterpart in the objects."""
-    restricted = _callers(spec) is not None
+    restricted = _enforced_callers(spec) is not None
     conditional = {
         "directory": spec.image,
         "user": _user_id(spec),
         "callers": restricted,
         "route": not restricted,
-        "scaling": _scaling(spec) is not None,
+        "scaling": _active_scaling_policy(spec) is not None,
     }
     given = msgspec.to_builtins(spec)
-    fields = [field for field in given if field not in _MAPPED and not conditional.get(field)]
-    fields += [f"strategy.{field}" for field in given.get("strategy", ()) if field not in _MAPPED_STRATEGY]
+    fields = [field for field in given if field not in _SUPPORTED_FIELDS and not conditional.get(field)]
+    fields += [f"strategy.{field}" for field in given.get("strategy", ()) if field not in _SUPPORTED_STRATEGY_FIELDS]
     if spec.strategy.has_trial:
         fields.append("strategy.strategy_type")
     if spec.check.ttl_s:
         fields.append("check.ttl_s")
-    if (policy := _scaling(spec)) is not None and policy.response_time_threshold_ms:
+    if (policy := _active_scaling_policy(spec)) is not None and policy.response_time_threshold_ms:
         fields.append("scaling.response_time_threshold_ms")
     return fields
 
 
-def _check(name: str, workload: Workload) -> None:
+def _validate_workload(name: str, workload: Workload) -> None:
     spec = workload.spec
     # An image has a command of its own.
-    checked_spec(name, msgspec.structs.replace(spec, command=spec.command or spec.image))
+    validate_spec(name, msgspec.structs.replace(spec, command=spec.command or spec.image))
     if spec.wanted_check is not None and not name[0].isalpha():
         raise BadRequest(f"{name!r} cannot be the name of a Service in Kubernetes: it must begin with a letter")
     if not spec.image and (local := re.search(r"\bfile:\S+", workload.requirements)):
@@ -140,13 +142,13 @@ def _object(api_version: str, kind: str, name: str, spec: Object) -> Object:
     return {
         "apiVersion": api_version,
         "kind": kind,
-        "metadata": {"name": name, "labels": labels_of(name)},
+        "metadata": {"name": name, "labels": service_labels(name)},
         "spec": spec,
     }
 
 
-def _immutable(kind: str, name: str, purpose: str, data: Mapping[str, str]) -> Object:
-    metadata = {"name": f"{name}-{purpose}-{_digest(data)}", "labels": labels_of(name)}
+def _immutable_object(kind: str, name: str, purpose: str, data: Mapping[str, str]) -> Object:
+    metadata = {"name": f"{name}-{purpose}-{_digest(data)}", "labels": service_labels(name)}
     return {"apiVersion": "v1", "kind": kind, "metadata": metadata, "immutable": True, "data": dict(data)}
 
 
@@ -155,16 +157,16 @@ def _digest(content: object) -> str:
 
 
 def _deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
-    limits = spec.strategy
-    rolling = {"maxSurge": limits.max_surge, "maxUnavailable": limits.max_unavailable}
-    min_ready_s = math.ceil(limits.min_ready_s)
+    strategy = spec.strategy
+    rolling = {"maxSurge": strategy.max_surge, "maxUnavailable": strategy.max_unavailable}
+    min_ready_s = math.ceil(strategy.min_ready_s)
     deployment = {
-        **({"replicas": spec.replicas} if _scaling(spec) is None else {}),
-        "selector": {"matchLabels": labels_of(name)},
+        **({"replicas": spec.replicas} if _active_scaling_policy(spec) is None else {}),
+        "selector": {"matchLabels": service_labels(name)},
         "strategy": {"type": "Recreate"} if spec.one_at_a_time else {"type": "RollingUpdate", "rollingUpdate": rolling},
         "minReadySeconds": min_ready_s,
-        "progressDeadlineSeconds": max(math.ceil(limits.deadline_s), min_ready_s + 1),
-        "template": {"metadata": {"labels": labels_of(name) | {TEMPLATE_LABEL: _digest(pod)}}, "spec": pod},
+        "progressDeadlineSeconds": max(math.ceil(strategy.deadline_s), min_ready_s + 1),
+        "template": {"metadata": {"labels": service_labels(name) | {TEMPLATE_LABEL: _digest(pod)}}, "spec": pod},
     }
     return _object("apps/v1", "Deployment", name, deployment)
 
@@ -197,10 +199,10 @@ def _pod(name: str, workload: Workload, settings: Object | None, requirements: O
         pod["nodeSelector"] = spec.labels
     if requirements is not None:
         venv = {"name": "venv", "mountPath": _VENV}
-        mounts = [venv, {"name": "requirements", "mountPath": _REQUIREMENTS}]
+        mounts = [venv, {"name": "requirements", "mountPath": _REQUIREMENTS_DIR}]
         container["volumeMounts"] = [venv]
         pod["initContainers"] = [
-            common | {"name": "install", "command": ["sh", "-c", _INSTALL], "volumeMounts": mounts}
+            common | {"name": "install", "command": ["sh", "-c", _INSTALL_SCRIPT], "volumeMounts": mounts}
         ]
         pod["volumes"] = [
             {"name": "venv", "emptyDir": {}},
@@ -224,11 +226,11 @@ def _container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
         {"name": "SERVICE_ID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
     ]
     if spec.command:
-        words = ("/bin/sh", "-c", _INIT, "init", spec.command) if isinstance(spec.command, str) else spec.command
+        words = ("/bin/sh", "-c", _INIT_SCRIPT, "init", spec.command) if isinstance(spec.command, str) else spec.command
         # Kubernetes expands $(NAME) in commands, and turns $$ into $.
         container["command"] = [re.sub(r"\$(?=[$(])", "$$", word) for word in words]
     memory = {"memory": f"{spec.memory_mib}Mi"} if spec.memory_mib else {}
-    cpu = {} if (policy := _scaling(spec)) is None else {"cpu": f"{math.ceil(policy.cpus * 1000)}m"}
+    cpu = {} if (policy := _active_scaling_policy(spec)) is None else {"cpu": f"{math.ceil(policy.cpus * 1000)}m"}
     if memory or cpu:
         container["resources"] = {"requests": memory | cpu, **({"limits": memory} if memory else {})}
     container["terminationMessagePolicy"] = "FallbackToLogsOnError"  # the last lines of a crash, in the pod's status
@@ -240,7 +242,7 @@ def _container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
 
 
 def _readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
-    probe = probe_of(ServiceInstance(name, name, "", 0, 0, metadata={"route": spec.route}, check=check))
+    probe = probe_for(ServiceInstance(name, name, "", 0, 0, metadata={"route": spec.route}, check=check))
     action: Object = {"tcpSocket": {"port": "http"}}
     if probe.path:
         headers = [{"name": header, "value": value} for header, value in probe.headers.items()]
@@ -256,7 +258,7 @@ def _readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
 def _ingress(name: str, routes: str) -> Object:
     backend = {"service": {"name": name, "port": {"name": "http"}}}
     rules = []
-    for host, path in checked_routes(routes):
+    for host, path in parse_routes(routes):
         rule: Object = {"http": {"paths": [{"path": path or "/", "pathType": "Prefix", "backend": backend}]}}
         rules.append(rule if host in ("", "*") else rule | {"host": host})
     return _object("networking.k8s.io/v1", "Ingress", name, {"rules": rules})
@@ -266,7 +268,7 @@ def _network_policy(name: str, callers: Sequence[str]) -> Object:
     peers = [{"podSelector": {"matchLabels": {NAME_LABEL: caller}}} for caller in callers]
     # A rule without peers would admit everyone; a policy without rules admits no one.
     policy = {
-        "podSelector": {"matchLabels": labels_of(name)},
+        "podSelector": {"matchLabels": service_labels(name)},
         "policyTypes": ["Ingress"],
         "ingress": [{"from": peers}] if peers else [],
     }
@@ -299,17 +301,17 @@ def _percent(share: float) -> int:
     return max(round(share * 100), 1)
 
 
-def _scaling(spec: ServiceSpec) -> ScalingPolicy | None:
+def _active_scaling_policy(spec: ServiceSpec) -> ScalingPolicy | None:
     """The scaling policy if it is in effect; None if it is missing, has no range or is a dry run."""
     policy = spec.scaling
     return policy if policy is not None and policy.max_replicas and not policy.dry_run else None
 
 
-def _callers(spec: ServiceSpec) -> tuple[str, ...] | None:
+def _enforced_callers(spec: ServiceSpec) -> tuple[str, ...] | None:
     """The allowed callers; None if requests from anyone are accepted."""
     return None if spec.callers_dry_run else spec.callers
 
 
 def _user_id(spec: ServiceSpec) -> int:
-    """The id that `user` names; 0 for a name, which only the image could resolve."""
+    """The numeric user id in `spec.user`; 0 if that is a name, which only the image could resolve."""
     return int(spec.user) if spec.user.isascii() and spec.user.isdecimal() else 0

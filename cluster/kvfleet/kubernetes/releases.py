@@ -15,14 +15,14 @@ from kvfleet import limits
 from kvfleet.deploy.releases import DeploymentStatus
 from kvfleet.kubernetes import manifest
 from kvfleet.kubernetes.kubectl import Kubectl, KubectlFailed
-from kvfleet.kubernetes.manifest import TEMPLATE_LABEL, Object, Workload, labels_of
-from kvfleet.registry.rows import checked_service
+from kvfleet.kubernetes.manifest import TEMPLATE_LABEL, Object, Workload, service_labels
+from kvfleet.registry.rows import validate_service_name
 from kvstore.errors import BadRequest, NotFound
 
 _RELEASE_LABEL: Final = "kv/release"
-_STATUS: Final = "kv/status"
-_REASON: Final = "kv/reason"
-_RECORD: Final = "release.json"
+_STATUS_ANNOTATION: Final = "kv/status"
+_REASON_ANNOTATION: Final = "kv/reason"
+_RECORD_KEY: Final = "release.json"
 # By name, so that custom resources of the same kind do not match.
 _KINDS: Final = (
     "deployments.apps,services,configmaps,secrets,horizontalpodautoscalers.autoscaling,"
@@ -45,36 +45,38 @@ class Releases:
 
     def __init__(self, kubectl: Kubectl, name: str) -> None:
         self._kubectl = kubectl
-        self._name = checked_service(name)
-        self._selector = "--selector=" + ",".join(f"{key}={value}" for key, value in labels_of(name).items())
+        self._name = validate_service_name(name)
+        self._selector = "--selector=" + ",".join(f"{key}={value}" for key, value in service_labels(name).items())
 
     def history(self) -> list[Release]:
         """The releases that are kept, oldest first."""
         records = self._kubectl.get("configmaps", f"{self._selector},{_RELEASE_LABEL}")
-        return sorted(map(_release_of, records), key=lambda release: release.number)
+        return sorted(map(_parse_release, records), key=lambda release: release.number)
 
     def deploy(self, workload: Workload, secrets: Mapping[str, str] | None) -> Release:
         """Applies `workload` as a new release; with the secrets of the last one if `secrets` is None. Raises
         BadRequest.
         """
-        history = self._settled_history()
-        secret = [manifest.secret_of(self._name, secrets)] if secrets else []
+        history = self._updated_history()
+        secret = [manifest.render_secret(self._name, secrets)] if secrets else []
         if secrets is None and history:
-            workload = msgspec.structs.replace(workload, secret=(_last_good(history) or history[-1]).workload.secret)
+            workload = msgspec.structs.replace(
+                workload, secret=(_last_successful(history) or history[-1]).workload.secret
+            )
         elif secret:
             workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
-        return self._release(history, workload, secret)
+        return self._apply_new_release(history, workload, secret)
 
     def rollback(self, number: int | None) -> Release:
         """Applies release `number` again, or the last complete one that differs from the newest. Raises NotFound."""
-        history = self._settled_history()
+        history = self._updated_history()
         if number is None:
-            earlier = _last_good([each for each in history if each.workload != history[-1].workload])
+            earlier = _last_successful([each for each in history if each.workload != history[-1].workload])
         else:
             earlier = next((each for each in history if each.number == number), None)
         if earlier is None:
             raise NotFound(f"{self._name!r} has no {'earlier complete release' if number is None else 'such release'}")
-        return self._release(history, earlier.workload, [])
+        return self._apply_new_release(history, earlier.workload, [])
 
     def wait(self, release: Release) -> Release:
         """Wait for the rollout, and return `release` with its outcome. If it fails, the last complete release is
@@ -83,14 +85,14 @@ class Releases:
         reason = self._await_rollout(release.workload)
         history = self.history()
         if history and history[-1].number != release.number:
-            return self._conclude(release, f"superseded by release {history[-1].number}")
-        if reason and (good := _last_good(history)) is not None:
-            self._apply(manifest.objects_of(self._name, good.workload))
+            return self._record_outcome(release, f"superseded by release {history[-1].number}")
+        if reason and (good := _last_successful(history)) is not None:
+            self._apply(manifest.render_objects(self._name, good.workload))
             if problem := self._await_rollout(good.workload):
                 reason += f"; release {good.number} was applied again and is not ready either: {problem}"
         elif reason:
             self._prune([])
-        return self._conclude(release, reason)
+        return self._record_outcome(release, reason)
 
     def remove(self, *, wait: bool) -> None:
         """Delete every object of the service; with `wait`, wait until its pods have ended. Raises NotFound."""
@@ -101,24 +103,24 @@ class Releases:
             "delete", _KINDS, self._selector, "--cascade=foreground", f"--wait={str(wait).lower()}", timeout_s=timeout_s
         )
 
-    def _settled_history(self) -> list[Release]:
+    def _updated_history(self) -> list[Release]:
         """The history, after marking the newest release complete if it has rolled out without being waited for."""
         history = self.history()
         if history and history[-1].status is DeploymentStatus.IN_PROGRESS and self._is_rolled_out(history[-1].workload):
-            history[-1] = self._conclude(history[-1], "")
+            history[-1] = self._record_outcome(history[-1], "")
         return history
 
-    def _release(self, history: Sequence[Release], workload: Workload, secret: Sequence[Object]) -> Release:
-        objects = [*secret, *manifest.objects_of(self._name, workload)]
+    def _apply_new_release(self, history: Sequence[Release], workload: Workload, secret: Sequence[Object]) -> Release:
+        objects = [*secret, *manifest.render_objects(self._name, workload)]
         for existing in self._kubectl.get(objects=objects):
-            if not labels_of(self._name).items() <= existing["metadata"].get("labels", {}).items():
-                kind, name = _identity(existing)
+            if not service_labels(self._name).items() <= existing["metadata"].get("labels", {}).items():
+                kind, name = _kind_and_name(existing)
                 raise BadRequest(
                     f"{kind} {name!r} exists and was not made by 'kv deploy'; remove it, or rename the service"
                 )
         self._kubectl.apply(objects, dry_run=True)  # so that nothing is applied if anything would be refused
         release = Release(history[-1].number + 1 if history else 1, workload, DeploymentStatus.IN_PROGRESS)
-        self._kubectl.run("create", objects=[self._record(release)])
+        self._kubectl.run("create", objects=[self._record_object(release)])
         self._apply(objects)
         return release
 
@@ -135,11 +137,13 @@ class Releases:
         """Deletes everything but `objects` and what recent releases need for a rollback."""
         existing = self._kubectl.get(_KINDS, self._selector)
         history = self.history()  # read second: a concurrent deployment writes its record before its objects
-        needed = set(map(_identity, objects))
-        for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_good(history)]):
-            own = [self._record(release), *manifest.objects_of(self._name, release.workload)]
-            needed |= {_identity(each) for each in own if each.get("immutable")} | {("Secret", release.workload.secret)}
-        unused = [each for each in existing if _identity(each) not in needed]
+        needed = set(map(_kind_and_name, objects))
+        for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful(history)]):
+            own = [self._record_object(release), *manifest.render_objects(self._name, release.workload)]
+            needed |= {_kind_and_name(each) for each in own if each.get("immutable")} | {
+                ("Secret", release.workload.secret)
+            }
+        unused = [each for each in existing if _kind_and_name(each) not in needed]
         if unused:
             self._kubectl.run("delete", "--ignore-not-found", "--wait=false", objects=unused)
 
@@ -154,7 +158,7 @@ class Releases:
             pods = self._pods(workload)
             if (ready := sum(map(_is_ready, pods))) > most_ready:
                 most_ready, deadline = ready, time.monotonic() + strategy.min_ready_s + deadline_s
-            problems = sorted((problem for pod in pods for problem in _problems_of(pod)), reverse=True)
+            problems = sorted((problem for pod in pods for problem in _pod_problems(pod)), reverse=True)
             restarts, problem = problems[0] if problems else (0, "")
             if restarts >= limits.FLEET_CRASHES_MAX:
                 return f"a pod has crashed {restarts} times: {problem}"
@@ -164,60 +168,67 @@ class Releases:
         return ""
 
     def _is_rolled_out(self, workload: Workload) -> bool:
-        """Whether the Deployment is complete within a moment, and is that of `workload`."""
+        """Whether the Deployment runs `workload` and its rollout is complete. Waits up to `_POLL_S`."""
         with suppress(KubectlFailed):
             self._kubectl.run("rollout", "status", f"deployment/{self._name}", f"--timeout={_POLL_S}s")
             applied = self._kubectl.get("deployments.apps", self._name)
-            return _template_of(applied) == _template_of(manifest.objects_of(self._name, workload))
+            return _template_digest(applied) == _template_digest(manifest.render_objects(self._name, workload))
         return False
 
     def _pods(self, workload: Workload) -> Sequence[Object]:
         """The pods of `workload`; none if they cannot be listed."""
-        template = _template_of(manifest.objects_of(self._name, workload))
+        template = _template_digest(manifest.render_objects(self._name, workload))
         with suppress(KubectlFailed):
             return self._kubectl.get("pods", f"{self._selector},{TEMPLATE_LABEL}={template}")
         return ()
 
-    def _conclude(self, release: Release, reason: str) -> Release:
+    def _record_outcome(self, release: Release, reason: str) -> Release:
         status = DeploymentStatus.FAILED if reason else DeploymentStatus.SUCCESS
-        record = self._record(release)["metadata"]["name"]
-        self._kubectl.run("annotate", "--overwrite", "configmap", record, f"{_STATUS}={status}", f"{_REASON}={reason}")
+        record = self._record_object(release)["metadata"]["name"]
+        self._kubectl.run(
+            "annotate",
+            "--overwrite",
+            "configmap",
+            record,
+            f"{_STATUS_ANNOTATION}={status}",
+            f"{_REASON_ANNOTATION}={reason}",
+        )
         return release._replace(status=status, reason=reason)
 
-    def _record(self, release: Release) -> Object:
-        labels = labels_of(self._name) | {_RELEASE_LABEL: str(release.number)}
+    def _record_object(self, release: Release) -> Object:
+        labels = service_labels(self._name) | {_RELEASE_LABEL: str(release.number)}
         return {
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": f"{self._name}-release-{release.number}", "labels": labels},
             "immutable": True,
-            "data": {_RECORD: msgspec.json.encode(release.workload).decode()},
+            "data": {_RECORD_KEY: msgspec.json.encode(release.workload).decode()},
         }
 
 
-def _release_of(record: Object) -> Release:
+def _parse_release(record: Object) -> Release:
     metadata = record["metadata"]
     annotations = metadata.get("annotations", {})
     try:
         return Release(
             int(metadata["labels"][_RELEASE_LABEL]),
-            msgspec.json.decode(record["data"][_RECORD], type=Workload),
-            DeploymentStatus(annotations.get(_STATUS, DeploymentStatus.IN_PROGRESS)),
-            annotations.get(_REASON, ""),
+            msgspec.json.decode(record["data"][_RECORD_KEY], type=Workload),
+            DeploymentStatus(annotations.get(_STATUS_ANNOTATION, DeploymentStatus.IN_PROGRESS)),
+            annotations.get(_REASON_ANNOTATION, ""),
         )
     except (KeyError, ValueError) as error:
         raise BadRequest(f"ConfigMap {metadata['name']!r} is not a release of this version of kv: {error}") from None
 
 
-def _last_good(history: Sequence[Release]) -> Release | None:
+def _last_successful(history: Sequence[Release]) -> Release | None:
     return next((each for each in reversed(history) if each.status is DeploymentStatus.SUCCESS), None)
 
 
-def _identity(document: Object) -> tuple[str, str]:
+def _kind_and_name(document: Object) -> tuple[str, str]:
     return document["kind"], document["metadata"]["name"]
 
 
-def _template_of(objects: Sequence[Object]) -> str | None:
+def _template_digest(objects: Sequence[Object]) -> str | None:
     """The digest of the pod template of the Deployment among `objects`."""
     templates = (each["spec"]["template"] for each in objects if each["kind"] == "Deployment")
     return next((template["metadata"]["labels"].get(TEMPLATE_LABEL) for template in templates), None)
@@ -228,7 +239,7 @@ def _is_ready(pod: Object) -> bool:
     return any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
 
 
-def _problems_of(pod: Object) -> Iterator[tuple[int, str]]:
+def _pod_problems(pod: Object) -> Iterator[tuple[int, str]]:
     """For a pod that is not ready: how often it has restarted, and what Kubernetes reports."""
     status, name = pod.get("status", {}), pod["metadata"]["name"]
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):

@@ -38,12 +38,12 @@ def run(task: dict[str, Any], lock: int) -> str:
         with suppress(subprocess.TimeoutExpired):
             process.wait(_LOG_CHECK_S)
         if process.returncode is None:
-            bound_log(sys.stdout.fileno(), task["log_bytes_max"])
+            truncate_log(sys.stdout.fileno(), task["log_bytes_max"])
     code = process.returncode
     return "" if code == 0 else f"was ended by signal {-code}" if code < 0 else f"ended with exit code {code}"
 
 
-def bound_log(log: int, bytes_max: int) -> None:
+def truncate_log(log: int, bytes_max: int) -> None:
     """Truncate a log that has grown past `bytes_max`. Its writer must be in append mode."""
     if os.fstat(log).st_size > bytes_max:
         os.ftruncate(log, 0)

@@ -39,7 +39,7 @@ def choose(wanted: int, exact: bool, previous: int, is_usable: Callable[[int], b
 
 
 def is_free(port: int, address: str = "0.0.0.0") -> bool:
-    """Whether no other socket keeps a server from listening at `address`."""
+    """Whether a server could bind `port` at `address`."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -49,17 +49,17 @@ def is_free(port: int, address: str = "0.0.0.0") -> bool:
     return True
 
 
-def listens(port: int) -> bool:
+def is_listening(port: int) -> bool:
     """Whether a process listens at a port, on any address."""
-    return _sockets(port, _LISTEN) > 0
+    return _count_sockets(port, _LISTEN) > 0
 
 
-def connections(port: int) -> int:
+def connection_count(port: int) -> int:
     """The number of connections to a port of this host."""
-    return _sockets(port, _ESTABLISHED)
+    return _count_sockets(port, _ESTABLISHED)
 
 
-def _sockets(port: int, state: str) -> int:
+def _count_sockets(port: int, state: str) -> int:
     local = re.compile(rf"^\s*\d+: [0-9A-F]+:{port:04X} \S+ {state} ", re.MULTILINE)
     count = 0
     for table in ("tcp", "tcp6"):

@@ -9,8 +9,8 @@ import msgspec
 
 from kvfleet import limits
 from kvfleet.process.logs import last_lines
-from kvfleet.process.program import Program, task_of
-from kvfleet.process.runner import TASKS
+from kvfleet.process.program import Program, build_task
+from kvfleet.process.runner import TASKS_DIR
 from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import LocalError
 
@@ -29,18 +29,18 @@ async def run_release(program: Program, others: Iterable[str], directory: Path, 
     """Run `program`, unless one of the tasks `others` is running, which means that only the agent has restarted.
     `directory` is the agent's directory. Raises ReleaseFailed, BadRequest.
     """
-    if any(Supervisor(directory / TASKS).status(task_id).state != "ended" for task_id in others):
+    if any(Supervisor(directory / TASKS_DIR).status(task_id).state != "ended" for task_id in others):
         return
     supervisor = Supervisor(directory / _DIRECTORY)
     try:
         if supervisor.status(RELEASE).state == "ended":  # otherwise an agent was killed while it waited for it
-            supervisor.forget(RELEASE)
-            supervisor.start(RELEASE, msgspec.structs.replace(task_of(program, {}, user=user), once=True))
+            supervisor.remove(RELEASE)
+            supervisor.start(RELEASE, msgspec.structs.replace(build_task(program, {}, user=user), once=True))
         while (status := supervisor.status(RELEASE)).state != "ended":
             await asyncio.sleep(_POLL_S)
     finally:
-        await supervisor.end(RELEASE)
+        await supervisor.stop(RELEASE)
     if status.code != 0:
-        tail = last_lines(supervisor.home(RELEASE), limits.FLEET_LOG_LINES_TOLD)
+        tail = last_lines(supervisor.task_dir(RELEASE), limits.FLEET_ERROR_LOG_LINES)
         first = f"the Procfile's release command {status.last or 'was interrupted'}, so nothing was started"
         raise ReleaseFailed("\n".join([first, *(line.decode(errors="replace") for line in tail)]))

@@ -1,4 +1,4 @@
-"""What a service runs: a command, where and as whom, and within which limits; and Procfiles.
+"""The program of a service: its command, directory, user and resource limits. Also reads Procfiles.
 
 [service.shop]
 command = "uvicorn shop:app --port $PORT"
@@ -20,7 +20,7 @@ from kvstore.errors import BadRequest
 from kvstore.util.text_files import NotText, text_of
 
 # The agent's environment variables that a program inherits; the others may include the agent's password.
-_INHERITED: Final = ("PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR")
+_INHERITED_VARIABLES: Final = ("PATH", "LANG", "LC_ALL", "LC_CTYPE", "TZ", "TMPDIR")
 _STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH", "KILL")
 _PROCESS_TYPE: Final = re.compile(r"([A-Za-z0-9_-]+):\s*(\S.*)")
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -74,7 +74,7 @@ class Task(msgspec.Struct, frozen=True):
     once: bool = False
 
 
-def checked_program(program: Program) -> None:
+def validate_program(program: Program) -> None:
     """Raises BadRequest for a program that no host could run."""
     if not program.command:
         raise BadRequest("a command is missing")
@@ -83,28 +83,28 @@ def checked_program(program: Program) -> None:
     texts = (program.directory, program.user, *program.env.values())
     texts += (program.command,) if isinstance(program.command, str) else program.command
     if any("\0" in each for each in texts):
-        raise BadRequest("no text of a program may hold a zero byte")
-    _signal(program.stop_signal)
-    for name, least, most in (
+        raise BadRequest("a program's settings must not contain a zero byte")
+    _signal_number(program.stop_signal)
+    for name, minimum, maximum in (
         ("memory_mib", 0, limits.FLEET_MEMORY_MIB_MAX),
         ("open_files", 0, limits.FLEET_OPEN_FILES_MAX),
         ("stop_s", 0, limits.FLEET_STOP_S_MAX),
         ("log_mib", 1, limits.FLEET_LOG_MIB_MAX),
         ("log_files", 1, limits.FLEET_LOG_FILES_MAX),
     ):
-        if not least <= getattr(program, name) <= most:
-            raise BadRequest(f"{name} is {least} to {most:,}")
+        if not minimum <= getattr(program, name) <= maximum:
+            raise BadRequest(f"{name} must be {minimum} to {maximum:,}")
 
 
-def task_of(
+def build_task(
     program: Program, variables: Mapping[str, str], *, user: str, path: Path | None = None, version: object = None
 ) -> Task:
     """Build the task that runs `program` on this host with `variables`, as `user` unless the program names one, and
     with `path` first in PATH. `version` is included in the task's digest. Raises BadRequest.
     """
-    checked_program(program)
+    validate_program(program)
     account = _account(program.user or user)
-    env = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    env = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
     env |= {"PYTHONUNBUFFERED": "1", "HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}
     if path is not None:
         env |= {"PATH": f"{path}{os.pathsep}{env.get('PATH', os.defpath)}", "VIRTUAL_ENV": str(path.parent)}
@@ -117,39 +117,39 @@ def task_of(
         ("/bin/sh", "-c", program.command) if isinstance(program.command, str) else program.command,
         directory,
         env | dict(variables) | program.env,
-        _numbers(account),
+        _user_ids(account),
         program.memory_mib << 20,
         program.open_files,
         program.stop_s,
         program.log_mib << 20,
         program.log_files,
-        stop_signal=_signal(program.stop_signal),
+        stop_signal=_signal_number(program.stop_signal),
     )
 
 
-def _signal(name: str) -> int:
+def _signal_number(name: str) -> int:
     """The number of a stop signal. Raises BadRequest."""
     if (short := name.upper().removeprefix("SIG")) not in _STOP_SIGNALS:
-        raise BadRequest(f"stop_signal is one of {', '.join(_STOP_SIGNALS)}, not {name!r}")
+        raise BadRequest(f"stop_signal must be one of {', '.join(_STOP_SIGNALS)}, not {name!r}")
     return int(signal.Signals[f"SIG{short}"])
 
 
-def user_of(program: Program, user: str) -> User | None:
+def resolve_user(program: Program, user: str) -> User | None:
     """The user that a program runs as; None if that is the agent's own user. Raises BadRequest."""
-    return _numbers(_account(program.user or user))
+    return _user_ids(_account(program.user or user))
 
 
 def _account(name: str) -> pwd.struct_passwd:
     """The account called `name`. The default is the agent's own account, unless that is root."""
     if not name and os.geteuid() == 0:
-        raise BadRequest('this agent is root, and runs nothing as root unless told: say as whom, user = "NAME"')
+        raise BadRequest('this agent runs as root, so programs need an explicit user: set user = "NAME"')
     try:
         return pwd.getpwnam(name) if name else pwd.getpwuid(os.geteuid())
     except KeyError:
         raise BadRequest(f"this host has no user {name or os.geteuid()}") from None
 
 
-def _numbers(account: pwd.struct_passwd) -> User | None:
+def _user_ids(account: pwd.struct_passwd) -> User | None:
     if account.pw_uid == os.geteuid():
         return None
     if os.geteuid() != 0:
@@ -158,7 +158,7 @@ def _numbers(account: pwd.struct_passwd) -> User | None:
     return User(account.pw_uid, account.pw_gid, tuple(groups))
 
 
-def procfile(path: str) -> dict[str, str]:
+def read_procfile(path: str) -> dict[str, str]:
     """The command of each process type in a Procfile. Raises BadRequest, OSError."""
     try:
         lines = text_of(Path(path).read_bytes()).splitlines()
@@ -173,11 +173,11 @@ def procfile(path: str) -> dict[str, str]:
             raise BadRequest(f"{path}, line {number}: not NAME: COMMAND")
         name = match[1].lower().replace("_", "-")
         if name in commands:
-            raise BadRequest(f"{path}, line {number}: {match[1]} is there twice")
+            raise BadRequest(f"{path}, line {number}: {match[1]} appears twice")
         commands[name] = match[2]
     return commands
 
 
-def shown(task: Task) -> dict[str, Any]:
+def task_to_json(task: Task) -> dict[str, Any]:
     """A task in the JSON form that its shim reads."""
     return {name: msgspec.to_builtins(getattr(task, name)) for name in task.__struct_fields__}

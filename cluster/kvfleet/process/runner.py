@@ -20,7 +20,7 @@ import structlog
 
 from kvfleet import limits
 from kvfleet.process import ports
-from kvfleet.process.program import Program, Task, task_of
+from kvfleet.process.program import Program, Task, build_task
 from kvfleet.process.supervisor import Status, Supervisor
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import wall_ms
@@ -29,15 +29,15 @@ from kvstore.errors import KvError, LocalError, NotFound
 
 log = structlog.get_logger("kvfleet")
 
-TASKS: Final = "tasks"
-_ENDED: Final = Status("ended")
+TASKS_DIR: Final = "tasks"
+_ENDED_STATUS: Final = Status("ended")
 _DRAIN_S: Final = 10.0
 _POLL_S: Final = 0.05
 _PUBLISH_S_MAX: Final = 2.0
-_BEAT_S: Final = 5.0
+_HEARTBEAT_S: Final = 5.0
 _TTL_S: Final = 30.0
-_ENDS: Final = "ends"
-_PORT_RELEASED_S: Final = 0.2
+_DRAINING_REASON: Final = "ends"
+_PORT_RELEASE_S: Final = 0.2
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -64,11 +64,13 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class Runner:
-    """Runs between `begin` and `end`; the processes that it has started keep running afterwards."""
+    """Reconciles this host's tasks between `start` and `stop`. The processes that it has started keep running
+    afterwards.
+    """
 
     def __init__(self, agent: Agent, directory: Path, *, user: str = "") -> None:
         """`user`: the user of programs that name none."""
-        self.supervisor = Supervisor(directory / TASKS)
+        self.supervisor = Supervisor(directory / TASKS_DIR)
         self.problems: dict[str, str] = {}
         """By task id, why a task that should be running is not."""
         self.blocked: dict[str, str] = {}
@@ -81,42 +83,42 @@ class Runner:
         """Called with a registered instance and its ports before its process starts; an error prevents the start."""
         self._agent = agent
         self._user = user
-        self._wanted: dict[str, Assignment] = {}
-        self._turns: dict[str, asyncio.Task[None]] = {}
-        self._kept: dict[str, Assignment] = {}
+        self._desired: dict[str, Assignment] = {}
+        self._actions: dict[str, asyncio.Task[None]] = {}
+        self._started_assignments: dict[str, Assignment] = {}
         self._exits: dict[str, int] = {}
         self._last_heartbeat_s: dict[str, float] = {}
-        self._awake = asyncio.Event()
-        self._running: asyncio.Task[None] | None = None
+        self._wakeup = asyncio.Event()
+        self._loop_task: asyncio.Task[None] | None = None
 
-    async def begin(self, wanted: Mapping[str, Assignment]) -> None:
-        """Start reconciling. Processes that are already running are kept if they are in `wanted`."""
-        self.want(wanted)
-        self._running = asyncio.create_task(self._run())
+    async def start(self, desired: Mapping[str, Assignment]) -> None:
+        """Start reconciling. Processes that are already running are kept if they are in `desired`."""
+        self.set_desired(desired)
+        self._loop_task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop reconciling, and leave the processes running. Idempotent."""
-        tasks = [*self._turns.values(), *([self._running] if self._running is not None else [])]
+        tasks = [*self._actions.values(), *([self._loop_task] if self._loop_task is not None else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def finish(self) -> None:
+    async def stop_all_tasks(self) -> None:
         """Stop all processes, and return when the store has been updated, if it is reachable."""
-        self.want({})
-        while self._turns or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
+        self.set_desired({})
+        while self._actions or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
         with suppress(TimeoutError):
             async with asyncio.timeout(_PUBLISH_S_MAX):
                 while self._agent.name in self._agent.registry.hosts and not self._agent.is_published:
                     await asyncio.sleep(_POLL_S)
 
-    def want(self, wanted: Mapping[str, Assignment]) -> None:
+    def set_desired(self, desired: Mapping[str, Assignment]) -> None:
         """Set the complete list of assignments that this host should run."""
-        self._wanted = dict(wanted)
-        self._awake.set()
+        self._desired = dict(desired)
+        self._wakeup.set()
 
-    def runs(self, task_id: str) -> bool:
+    def is_running(self, task_id: str) -> bool:
         """Whether the task's shim is alive."""
         return self.supervisor.status(task_id).state != "ended"
 
@@ -127,19 +129,19 @@ class Runner:
 
     async def _run(self) -> None:
         while True:
-            self._awake.clear()
+            self._wakeup.clear()
             try:
                 self._reconcile()
                 self.problem = ""
             except Exception as error:  # a temporary error, such as a full disk, must not end this loop
-                fault = f"a fault of the agent: {type(error).__name__}"
+                fault = f"internal error in the agent: {type(error).__name__}"
                 problem = str(error) if isinstance(error, OSError) else fault
                 if problem != self.problem:
                     log.exception("cannot supervise", problem=problem)
                 self.problem = problem
             try:
-                async with asyncio.timeout(limits.FLEET_LOOK_S):
-                    await self._awake.wait()
+                async with asyncio.timeout(limits.FLEET_RECONCILE_S):
+                    await self._wakeup.wait()
             except TimeoutError:
                 pass
 
@@ -147,29 +149,29 @@ class Runner:
         """Start the actions that bring the tasks in line with the assignments. Raises OSError."""
         tasks = self.tasks()
         for task_id, (status, instance) in tasks.items():
-            if task_id not in self._wanted and (status.state != "ended" or instance is not None):
-                self._start_action(task_id, partial(self._finish, task_id, status, instance))
-        for task_id, assignment in self._wanted.items():
-            status, instance = tasks.get(task_id, (_ENDED, None))
-            settled = status.state != "ended" and self._kept.get(task_id) == assignment
-            if settled and instance is not None and task_id not in self._turns:
+            if task_id not in self._desired and (status.state != "ended" or instance is not None):
+                self._start_action(task_id, partial(self._stop_task, task_id, status, instance))
+        for task_id, assignment in self._desired.items():
+            status, instance = tasks.get(task_id, (_ENDED_STATUS, None))
+            settled = status.state != "ended" and self._started_assignments.get(task_id) == assignment
+            if settled and instance is not None and task_id not in self._actions:
                 self._update_health(instance, status)
                 if self._has_lost_port(instance, status):
                     log.warning("port taken by another program", task=task_id, port=instance.port)
-                    self._start_action(task_id, partial(self._finish, task_id, status, instance))
+                    self._start_action(task_id, partial(self._stop_task, task_id, status, instance))
             else:
                 self._start_action(task_id, partial(self._ensure_running, task_id, assignment))
-        for task_id in self.problems.keys() - self._wanted.keys() - self._turns.keys():
+        for task_id in self.problems.keys() - self._desired.keys() - self._actions.keys():
             del self.problems[task_id]
             self.blocked.pop(task_id, None)
-        self._forget_old(tasks)
+        self._prune_exited(tasks)
 
     def _start_action(self, task_id: str, action: Callable[[], Awaitable[None]]) -> None:
         """Start `action` unless one is already in progress for this task; a later pass picks up the remaining work."""
-        if task_id in self._turns:
+        if task_id in self._actions:
             return
 
-        async def turn() -> None:
+        async def run_action() -> None:
             try:
                 await action()
                 self.problems.pop(task_id, None)
@@ -177,57 +179,61 @@ class Runner:
                 if self.problems.get(task_id) != str(error):
                     log.warning("cannot run", task=task_id, problem=str(error))
                 self.problems[task_id] = str(error)
-            except Exception as fault:
-                log.exception("fault", task=task_id)
-                self.problems[task_id] = f"a fault of the agent: {type(fault).__name__}"
+            except Exception as error:
+                log.exception("internal error", task=task_id)
+                self.problems[task_id] = f"internal error in the agent: {type(error).__name__}"
             finally:
-                del self._turns[task_id]
+                del self._actions[task_id]
 
-        self._turns[task_id] = asyncio.create_task(turn())
+        self._actions[task_id] = asyncio.create_task(run_action())
 
     async def _ensure_running(self, task_id: str, assignment: Assignment) -> None:
         """Create the task's directory, register it, then start its process. Keep a process whose task is unchanged."""
-        before = next((each for each in self._agent.instances if each.id == task_id), None)
+        registered = next((each for each in self._agent.instances if each.id == task_id), None)
         status = self.supervisor.status(task_id)
         try:
-            port = self._port(task_id, assignment, before, status)
+            port = self._choose_port(task_id, assignment, registered, status)
         except ports.PortInUse:
-            if before is not None:  # its check would reach the other program
+            if registered is not None:  # its check would reach the other program
                 await self._agent.deregister(task_id)
             raise
-        extra = self._extra_ports(assignment, port, before, status)
-        task = self._task(task_id, assignment, port, extra)
+        extra = self._extra_ports(assignment, port, registered, status)
+        task = self._build_task(task_id, assignment, port, extra)
         if status.state in ("running", "waiting") and status.digest != task.digest:
-            log.info("has changed", task=task_id)
-            await self._finish(task_id, status, before)
+            log.info("task has changed", task=task_id)
+            await self._stop_task(task_id, status, registered)
             return
         check, host = assignment.check or Check(ttl_s=_TTL_S), assignment.host or self._agent.address
         registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
-        self.supervisor.home(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.supervisor.task_dir(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
         wanted = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
         instance = await self._agent.register(wanted, trusted=True)
-        if instance.maintenance == _ENDS:  # the agent was killed while it was draining this instance
+        if instance.maintenance == _DRAINING_REASON:  # the agent was killed while it was draining this instance
             await self._agent.maintain(task_id, "")
         if status.state == "ended":
             if self.before_start is not None:
                 await self.before_start(instance, [port, *map(int, extra.values())])
-            log.info("starts", task=task_id, port=port)
+            log.info("starting task", task=task_id, port=port)
             self.supervisor.start(task_id, task)
-        self._kept[task_id] = assignment
+        self._started_assignments[task_id] = assignment
 
-    def _port(self, task_id: str, assignment: Assignment, before: ServiceInstance | None, status: Status) -> int:
+    def _choose_port(
+        self, task_id: str, assignment: Assignment, registered: ServiceInstance | None, status: Status
+    ) -> int:
         """Choose a free port for the instance; it keeps its previous port if possible. Raises PortInUse."""
         self.blocked.pop(task_id, None)
         exact = assignment.port if assignment.exact_port else 0
-        own = exact or (0 if before is None else before.port)
-        if own and (status.state != "ended" or self.supervisor.orphan(task_id) is not None):
-            return own
+        current_port = exact or (0 if registered is None else registered.port)
+        if current_port and (status.state != "ended" or self.supervisor.orphan(task_id) is not None):
+            return current_port
         # The kernel considers the port of a restarting instance free, but no other instance may take it.
         holders = {each.port: each for each in self._agent.instances if each.id != task_id and not each.configured}
         if not exact:
-            return ports.choose(assignment.port, False, own, lambda port: port not in holders and ports.is_free(port))
+            return ports.choose(
+                assignment.port, False, current_port, lambda port: port not in holders and ports.is_free(port)
+            )
         holder = holders.get(exact)
-        if holder is not None and holder.service_name == assignment.service_name and self.runs(holder.id):
+        if holder is not None and holder.service_name == assignment.service_name and self.is_running(holder.id):
             self.blocked[task_id] = holder.id
         address = assignment.host or self._agent.address
         try:
@@ -238,10 +244,13 @@ class Runner:
             raise ports.PortInUse(f"{error} by {'another program' if holder is None else holder.id}") from None
 
     def _extra_ports(
-        self, assignment: Assignment, port: int, before: ServiceInstance | None, status: Status
+        self, assignment: Assignment, port: int, registered: ServiceInstance | None, status: Status
     ) -> dict[str, str]:
         """The instance's extra ports, by their metadata keys. A running process keeps its ports."""
-        names, known = [f"port_{name}" for name in assignment.extra_ports], {} if before is None else before.metadata
+        names, known = (
+            [f"port_{name}" for name in assignment.extra_ports],
+            {} if registered is None else registered.metadata,
+        )
         if status.state != "ended" and all(name in known for name in names):
             return {name: known[name] for name in names}
         taken = {str(port)} | {
@@ -255,16 +264,16 @@ class Runner:
 
     def _has_lost_port(self, instance: ServiceInstance, status: Status) -> bool:
         """Whether another program listens at the port of an instance that is waiting for its next start."""
-        waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASED_S
-        if not waiting or not ports.listens(instance.port) or ports.is_free(instance.port, instance.host):
+        waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASE_S
+        if not waiting or not ports.is_listening(instance.port) or ports.is_free(instance.port, instance.host):
             return False
         return self.supervisor.status(instance.id) == status
 
-    def _task(self, task_id: str, assignment: Assignment, port: int, extra: Mapping[str, str]) -> Task:
+    def _build_task(self, task_id: str, assignment: Assignment, port: int, extra: Mapping[str, str]) -> Task:
         variables = {"PORT": str(port), "SERVICE_NAME": assignment.service_name, "SERVICE_ID": task_id}
         variables |= {name.upper(): number for name, number in extra.items()}
         path, version = assignment.path, assignment.version
-        task = task_of(assignment.program, variables, user=self._user, path=path, version=version)
+        task = build_task(assignment.program, variables, user=self._user, path=path, version=version)
         return msgspec.structs.replace(task, lease=assignment.lease)
 
     def _update_health(self, instance: ServiceInstance, status: Status) -> None:
@@ -273,38 +282,42 @@ class Runner:
         """
         if (new_exits := status.exits - self._exits.setdefault(instance.id, status.exits)) > 0:
             self.restarts[instance.service_name] += new_exits
-            self._agent.fail(instance.id, f"its process {status.last}", status.exits)
+            self._agent.record_exit(instance.id, f"its process {status.last}", status.exits)
         self._exits[instance.id] = status.exits
-        steady = status.state == "running" and wall_ms() - status.since_ms >= 1000 * limits.FLEET_STEADY_S
+        steady = status.state == "running" and wall_ms() - status.since_ms >= 1000 * limits.FLEET_MIN_UPTIME_S
         now = asyncio.get_running_loop().time()
-        if instance.check.kind == "ttl" and steady and now - self._last_heartbeat_s.get(instance.id, 0.0) >= _BEAT_S:
+        if (
+            instance.check.kind == "ttl"
+            and steady
+            and now - self._last_heartbeat_s.get(instance.id, 0.0) >= _HEARTBEAT_S
+        ):
             self._agent.beat(instance.id)
             self._last_heartbeat_s[instance.id] = now
 
-    async def _finish(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
+    async def _stop_task(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
         """Drain an instance, stop its process, and deregister it."""
-        kept = self._kept.pop(task_id, None)
+        kept = self._started_assignments.pop(task_id, None)
         if status.state == "running" and instance is not None and instance.check.kind != "ttl":
-            await self._agent.maintain(task_id, _ENDS)
+            await self._agent.maintain(task_id, _DRAINING_REASON)
             await self._drain(instance.port, _DRAIN_S if kept is None else kept.drain_s)
         if status.state != "ended":
-            log.info("ends", task=task_id)
-        await self.supervisor.end(task_id)
+            log.info("stopping task", task=task_id)
+        await self.supervisor.stop(task_id)
         self._exits.pop(task_id, None)
         self._last_heartbeat_s.pop(task_id, None)
         with suppress(NotFound):
             await self._agent.deregister(task_id)
 
-    async def _drain(self, port: int, longest_s: float) -> None:
+    async def _drain(self, port: int, timeout_s: float) -> None:
         """Waits until no client is connected, after proxies have had time to learn of the maintenance."""
-        deadline = asyncio.get_running_loop().time() + longest_s
-        await asyncio.sleep(min(limits.FLEET_DRAIN_S_MIN, longest_s))
-        while ports.connections(port) and asyncio.get_running_loop().time() < deadline:
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        await asyncio.sleep(min(limits.FLEET_DRAIN_S_MIN, timeout_s))
+        while ports.connection_count(port) and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(0.1)
 
-    def _forget_old(self, tasks: Mapping[str, tuple[Status, ServiceInstance | None]]) -> None:
-        """Delete the directories and logs of ended tasks, except the latest FLEET_ENDED_KEPT_MAX."""
+    def _prune_exited(self, tasks: Mapping[str, tuple[Status, ServiceInstance | None]]) -> None:
+        """Delete the directories and logs of ended tasks, except the latest FLEET_EXITED_TASKS_KEPT."""
         ended = [(status.since_ms, task_id) for task_id, (status, _) in tasks.items() if status.state == "ended"]
-        for _, task_id in sorted(ended)[: -limits.FLEET_ENDED_KEPT_MAX]:
-            if task_id not in self._wanted and task_id not in self._turns:
-                self.supervisor.forget(task_id)
+        for _, task_id in sorted(ended)[: -limits.FLEET_EXITED_TASKS_KEPT]:
+            if task_id not in self._desired and task_id not in self._actions:
+                self.supervisor.remove(task_id)

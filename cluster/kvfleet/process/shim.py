@@ -38,22 +38,22 @@ _LEASE: Final = "lease"
 _PIPE_BYTES: Final = 1 << 20
 _BACKOFF_S_MIN: Final = 0.5
 _BACKOFF_S_MAX: Final = 60.0
-_STEADY_S: Final = 10.0
-_WATCH_S: Final = 1.0
-_LEASE_WATCH_S: Final = 0.2
-_CANNOT_START: Final = 127
-_SIGNALLED: Final = 128
+_BACKOFF_RESET_S: Final = 10.0
+_MEMORY_CHECK_S: Final = 1.0
+_LEASE_CHECK_S: Final = 0.2
+_EXIT_CANNOT_START: Final = 127
+_EXIT_SIGNAL_BASE: Final = 128
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
-class Log:
+class RotatingLog:
     """The service's output: `log`, and older parts as `log.1`, `log.2` and so on. A line is never split across files,
     unless it is longer than a file may be.
     """
 
     def __init__(self, path: str, bytes_max: int, files: int) -> None:
         self._path, self._bytes_max, self._files = path, bytes_max, files
-        self._lost = 0
+        self._lost_bytes = 0
         self._at_line_end = True
         self._open()
 
@@ -64,11 +64,11 @@ class Log:
                 if self._size + len(data) < 2 * self._bytes_max:
                     break
                 cut = len(data)
-            self._put(data[:cut])
+            self._append(data[:cut])
             data = data[cut:]
             self._rotate()
         if data:
-            self._put(data)
+            self._append(data)
 
     def note(self, text: str) -> None:
         """Write a line from the shim itself."""
@@ -78,20 +78,20 @@ class Log:
         self._fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         self._size = os.fstat(self._fd).st_size
 
-    def _put(self, data: bytes) -> None:
+    def _append(self, data: bytes) -> None:
         """Append `data`. A full disk must not stop the service: lost bytes are counted, and the count logged later."""
         try:
-            if self._lost:
-                notice = b"\n[agent] %d bytes of output are lost: the disk was full\n" % self._lost
+            if self._lost_bytes:
+                notice = b"\n[agent] %d bytes of output are lost: the disk was full\n" % self._lost_bytes
                 self._size += os.write(self._fd, notice)
-                self._lost = 0
+                self._lost_bytes = 0
             rest = data
             while rest:
                 written = os.write(self._fd, rest)
                 self._size += written
                 rest = rest[written:]
         except OSError:
-            self._lost += len(data)
+            self._lost_bytes += len(data)
         self._at_line_end = data.endswith(b"\n")
 
     def _rotate(self) -> None:
@@ -116,24 +116,24 @@ class Shim:
     def __init__(self, directory: str, task: dict[str, Any]) -> None:
         self._directory = directory
         self._task = task
-        self._log = Log(os.path.join(directory, _LOG), task["log_bytes_max"], task["log_files"])
+        self._log = RotatingLog(os.path.join(directory, _LOG), task["log_bytes_max"], task["log_files"])
         self._output, self._input = os.pipe()
         with suppress(OSError):  # the user's pipe quota is used up; a smaller pipe works too
             fcntl.fcntl(self._output, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         os.set_blocking(self._output, False)
         self._pid = 0
-        self._since = 0.0
+        self._started_at = 0.0
         self._backoff_s = _BACKOFF_S_MIN
         self._start_at: float | None = 0.0
         self._kill_at: float | None = None
-        self._ending = False
-        self._end_requested = False
-        self._cause = ""  # why the shim itself has stopped the process
-        self._code: int | None = None  # the main process's exit code, kept until its descendants have exited
+        self._shutting_down = False
+        self._stop_requested = False
+        self._stop_reason = ""  # why the shim itself has stopped the process
+        self._exit_code: int | None = None  # the main process's exit code, kept until its descendants have exited
         self._signalled: set[int] = set()
         self._status = {
             "task": task["digest"],
-            "shim": identity(os.getpid()),
+            "shim": process_identity(os.getpid()),
             "process": None,
             "since_ms": 0,
             "exits": 0,
@@ -153,69 +153,72 @@ class Shim:
         poller = select.poll()
         poller.register(self._output, select.POLLIN)
         poller.register(wakeup, select.POLLIN)
-        while not self._ending or self._pid:
-            self._act()
-            if self._ending and not self._pid:
+        while not self._shutting_down or self._pid:
+            self._reconcile()
+            if self._shutting_down and not self._pid:
                 break
-            poller.poll(self._pause_ms())
-            self._copy()
+            poller.poll(self._poll_timeout_ms())
+            self._copy_output()
             with suppress(BlockingIOError):
                 os.read(wakeup, 4096)
             self._reap()
-        self._copy()
+        self._copy_output()
         self._write_status()
 
     def _on_sigterm(self, *_: object) -> None:
-        self._end_requested = True
+        self._stop_requested = True
 
-    def _act(self) -> None:
+    def _reconcile(self) -> None:
         """Start, stop or kill the service, as its state, lease and limits require."""
         now = time.monotonic()
-        if self._end_requested and not self._ending:
-            self._end("asked to end")
-        if self._task["lease"] and not self._ending and lease_s(self._directory) <= self._task["stop_s"]:
-            self._end("this host may not run it any more")
+        if self._stop_requested and not self._shutting_down:
+            self._shut_down("stop requested")
+        if self._task["lease"] and not self._shutting_down and lease_left_s(self._directory) <= self._task["stop_s"]:
+            self._shut_down("its lease has expired, so this host may no longer run it")
         if self._pid and self._kill_at is not None and now >= self._kill_at:
             self._kill_all()
-        if self._pid and self._kill_at is None and not self._ending and (limit := self._task["memory_bytes_max"]):
+        if (
+            self._pid
+            and self._kill_at is None
+            and not self._shutting_down
+            and (limit := self._task["memory_bytes_max"])
+        ):
             used = memory_bytes(self._pid, limit)
             if used > limit:
-                self._log.note(
-                    f"uses {used >> 20} MiB of memory, more than {limit >> 20}: it is ended, and starts again"
-                )
-                self._cause = f"exceeded its memory limit of {limit >> 20} MiB"
+                self._log.note(f"uses {used >> 20} MiB of memory, more than {limit >> 20}: restarting it")
+                self._stop_reason = f"exceeded its memory limit of {limit >> 20} MiB"
                 self._stop()
-        if not self._pid and not self._ending and self._start_at is not None and now >= self._start_at:
+        if not self._pid and not self._shutting_down and self._start_at is not None and now >= self._start_at:
             self._start()
 
-    def _pause_ms(self) -> int:
+    def _poll_timeout_ms(self) -> int:
         due = [at for at in (self._kill_at if self._pid else None, None if self._pid else self._start_at) if at]
         pause_s = min(due) - time.monotonic() if due else 3600.0
-        if self._code is not None:  # no signal arrives when an orphan leaves orphans of its own
-            pause_s = min(pause_s, _LEASE_WATCH_S)
+        if self._exit_code is not None:  # no signal arrives when an orphan leaves orphans of its own
+            pause_s = min(pause_s, _LEASE_CHECK_S)
         if self._pid and self._task["memory_bytes_max"]:
-            pause_s = min(pause_s, _WATCH_S)
+            pause_s = min(pause_s, _MEMORY_CHECK_S)
         if self._task["lease"]:
-            pause_s = min(pause_s, _LEASE_WATCH_S)
+            pause_s = min(pause_s, _LEASE_CHECK_S)
         return max(0, int(pause_s * 1000) + 1)
 
-    def _end(self, why: str) -> None:
-        self._log.note(why)
-        self._ending = True
-        self._status["last"] = why
+    def _shut_down(self, reason: str) -> None:
+        self._log.note(reason)
+        self._shutting_down = True
+        self._status["last"] = reason
         self._stop()
 
     def _stop(self) -> None:
         if self._pid and self._kill_at is None:
-            send(self._pid, self._task["stop_signal"])
+            signal_process(self._pid, self._task["stop_signal"])
             self._kill_at = time.monotonic() + self._task["stop_s"]
 
     def _kill_all(self) -> None:
         """Kill the service and its descendants. Repeated until none is left, since a process may fork meanwhile."""
-        kill(self._pid, signal.SIGKILL)
+        signal_group(self._pid, signal.SIGKILL)
         for pid in descendants(os.getpid())[1:]:
-            send(pid, signal.SIGKILL)
-        self._kill_at = time.monotonic() + _WATCH_S
+            signal_process(pid, signal.SIGKILL)
+        self._kill_at = time.monotonic() + _MEMORY_CHECK_S
 
     def _start(self) -> None:
         ready, set_ready = os.pipe()
@@ -236,13 +239,13 @@ class Shim:
             os.setsid()
             os.write(set_ready, b".")
             if os.read(go, 1) != b".":
-                os._exit(_CANNOT_START)  # the shim died before recording this process
+                os._exit(_EXIT_CANNOT_START)  # the shim died before recording this process
             execute(self._task, self._input)
         os.close(set_ready)
         os.close(go)
         os.read(ready, 1)
-        self._pid, self._since, self._start_at = pid, time.monotonic(), None
-        self._status |= {"process": identity(pid), "since_ms": time.time_ns() // 1_000_000}
+        self._pid, self._started_at, self._start_at = pid, time.monotonic(), None
+        self._status |= {"process": process_identity(pid), "since_ms": time.time_ns() // 1_000_000}
         if self._write_status():
             os.write(set_go, b".")
         os.close(ready)
@@ -253,32 +256,32 @@ class Shim:
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._pid:
-                    self._code = os.waitstatus_to_exitcode(ended[1])
-        if self._code is None:
+                    self._exit_code = os.waitstatus_to_exitcode(ended[1])
+        if self._exit_code is None:
             return
         # A process that has become root by itself cannot be signalled, and is not waited for.
-        orphans = {pid for pid in children(os.getpid()) if send(pid, 0)}
+        orphans = {pid for pid in children(os.getpid()) if signal_process(pid, 0)}
         if not orphans:
-            kill(self._pid, signal.SIGKILL)
-            self._ended(self._code)
+            signal_group(self._pid, signal.SIGKILL)
+            self._on_exit(self._exit_code)
         elif self._kill_at is None:  # a crash: no leftover process may hold a port or a lock at the next start
             self._kill_all()
         else:
             for pid in orphans - self._signalled:
-                send(pid, self._task["stop_signal"])
+                signal_process(pid, self._task["stop_signal"])
             self._signalled |= orphans
 
-    def _ended(self, code: int) -> None:
-        self._copy()
-        reason = self._cause or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
-        if time.monotonic() - self._since >= _STEADY_S:
+    def _on_exit(self, code: int) -> None:
+        self._copy_output()
+        reason = self._stop_reason or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
+        if time.monotonic() - self._started_at >= _BACKOFF_RESET_S:
             self._backoff_s = _BACKOFF_S_MIN
-        self._pid, self._kill_at, self._code, self._cause, self._signalled = 0, None, None, "", set()
+        self._pid, self._kill_at, self._exit_code, self._stop_reason, self._signalled = 0, None, None, "", set()
         self._status["process"] = None
-        if self._task.get("once") and not self._ending:
-            self._ending = True
-            self._status |= {"last": reason, "code": code if code >= 0 else _SIGNALLED - code}
-        elif self._ending:
+        if self._task.get("once") and not self._shutting_down:
+            self._shutting_down = True
+            self._status |= {"last": reason, "code": code if code >= 0 else _EXIT_SIGNAL_BASE - code}
+        elif self._shutting_down:
             self._log.note(reason)
         else:
             self._log.note(f"{reason}; starts again in {self._backoff_s:g} s")
@@ -291,7 +294,7 @@ class Shim:
             }
             self._write_status()
 
-    def _copy(self) -> None:
+    def _copy_output(self) -> None:
         """Copy at most one pipeful of output to the log, so that endless output cannot block supervision."""
         for _ in range(16):
             try:
@@ -331,19 +334,19 @@ def execute(task: dict[str, Any], output: int) -> NoReturn:
         os.umask(0o022)
         os.execvpe(task["command"][0], task["command"], task["env"])
     except (OSError, ValueError) as error:
-        why = (error.strerror or error) if isinstance(error, OSError) else error
-        os.write(2, f"[agent] cannot start {task['command'][0]}: {why}\n".encode())
+        reason = (error.strerror or error) if isinstance(error, OSError) else error
+        os.write(2, f"[agent] cannot start {task['command'][0]}: {reason}\n".encode())
     finally:
-        os._exit(_CANNOT_START)
+        os._exit(_EXIT_CANNOT_START)
 
 
-def kill(pid: int, number: signal.Signals) -> None:
+def signal_group(pid: int, number: signal.Signals) -> None:
     """Send a signal to the process group that `pid` leads."""
     with suppress(ProcessLookupError, PermissionError):  # a process that has become root cannot be signalled
         os.killpg(pid, number)
 
 
-def send(pid: int, number: int) -> bool:
+def signal_process(pid: int, number: int) -> bool:
     """Send a signal to one process; False if that is not possible."""
     try:
         os.kill(pid, number)
@@ -365,7 +368,7 @@ def adopt_orphans() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def identity(pid: int) -> list[Any] | None:
+def process_identity(pid: int) -> list[Any] | None:
     """A process's pid, start time and boot id, as in kvcluster.processes: the pid alone may be reused."""
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as stat, open("/proc/sys/kernel/random/boot_id") as boot:
@@ -379,8 +382,8 @@ def memory_bytes(pid: int, limit: int) -> int:
     exceeds `limit`, because the kernel is slow to compute PSS.
     """
     pids = descendants(pid)
-    rss = sum(resident(each) for each in pids)
-    return rss if rss <= limit else sum(proportional(each) for each in pids)
+    rss = sum(rss_bytes(each) for each in pids)
+    return rss if rss <= limit else sum(pss_bytes(each) for each in pids)
 
 
 def descendants(pid: int) -> list[int]:
@@ -401,7 +404,7 @@ def children(pid: int) -> list[int]:
     return pids
 
 
-def resident(pid: int) -> int:
+def rss_bytes(pid: int) -> int:
     """The resident set size (RSS) of a process, in bytes."""
     try:
         with open(f"/proc/{pid}/statm") as statm:
@@ -410,16 +413,16 @@ def resident(pid: int) -> int:
         return 0
 
 
-def proportional(pid: int) -> int:
+def pss_bytes(pid: int) -> int:
     """The proportional set size (PSS) of a process, in bytes; its RSS if the PSS cannot be read."""
     try:
         with open(f"/proc/{pid}/smaps_rollup") as rollup:
             return next((int(line.split()[1]) << 10 for line in rollup if line.startswith("Pss:")), 0)
     except OSError:  # another user's process needs CAP_SYS_PTRACE, which containers lack
-        return resident(pid)
+        return rss_bytes(pid)
 
 
-def lease_s(directory: str) -> float:
+def lease_left_s(directory: str) -> float:
     """The seconds left on the task's lease."""
     try:
         with open(os.path.join(directory, _LEASE)) as file:
@@ -428,17 +431,17 @@ def lease_s(directory: str) -> float:
         return 0.0
 
 
-def end_left_behind(directory: str, wait: Callable[[float], None]) -> None:
+def kill_leftovers(directory: str, wait: Callable[[float], None]) -> None:
     """Kill the processes that a killed shim has left behind, so that the service never runs twice."""
     try:
         with open(os.path.join(directory, _STATUS)) as file:
             process = json.load(file)["process"]
     except (OSError, ValueError, KeyError, TypeError):
         return
-    while process is not None and identity(process[0]) == process and not is_zombie(process[0]):
+    while process is not None and process_identity(process[0]) == process and not is_zombie(process[0]):
         for pid in descendants(process[0]):
-            send(pid, signal.SIGKILL)
-        kill(process[0], signal.SIGKILL)
+            signal_process(pid, signal.SIGKILL)
+        signal_group(process[0], signal.SIGKILL)
         wait(0.01)
 
 
@@ -465,7 +468,7 @@ def main(directory: str) -> None:
     devnull = os.open(os.devnull, os.O_RDWR)
     for number in range(3):
         os.dup2(devnull, number)
-    end_left_behind(directory, time.sleep)
+    kill_leftovers(directory, time.sleep)
     adopt_orphans()
     Shim(directory, task).run()
 

@@ -24,7 +24,7 @@ from kvcluster import processes
 from kvcluster.processes import Process
 from kvfleet.process import shim
 from kvfleet.process.logs import LOG
-from kvfleet.process.program import Task, shown
+from kvfleet.process.program import Task, task_to_json
 from kvstore.util.atomic_file import write_atomically
 
 _LOCK: Final = "lock"
@@ -69,7 +69,7 @@ class Supervisor:
 
     def statuses(self) -> dict[str, Status]:
         """Every task that has a directory, also those that have ended."""
-        return {task_id: self.status(task_id) for task_id in self._ids()}
+        return {task_id: self.status(task_id) for task_id in self._task_ids()}
 
     def status(self, task_id: str) -> Status:
         """The current status of a task."""
@@ -77,28 +77,36 @@ class Supervisor:
         if child is not None and child.poll() is not None:
             del self._children[task_id]
             child = None
-        written = self._written(task_id)
-        if written is None or processes.state(written.shim) == "dead":
+        status_file = self._read_status_file(task_id)
+        if status_file is None or processes.state(status_file.shim) == "dead":
             state: Literal["starting", "ended"] = "ended" if child is None else "starting"
-            if written is None:
+            if status_file is None:
                 return Status(state)
-            return Status(state, written.task, None, written.since_ms, written.exits, written.last, written.code)
-        process = written.process
-        history = (written.since_ms, written.exits, written.last)
+            return Status(
+                state,
+                status_file.task,
+                None,
+                status_file.since_ms,
+                status_file.exits,
+                status_file.last,
+                status_file.code,
+            )
+        process = status_file.process
+        history = (status_file.since_ms, status_file.exits, status_file.last)
         if process is None:
-            return Status("waiting", written.task, None, *history)
-        return Status("running", written.task, process.pid, *history)
+            return Status("waiting", status_file.task, None, *history)
+        return Status("running", status_file.task, process.pid, *history)
 
     def start(self, task_id: str, task: Task) -> None:
         """Starts the shim of a task, which starts the task unless another shim has it already. Raises OSError."""
-        home = self.home(task_id)
-        home.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with open(home / LOG, "ab", opener=partial(os.open, mode=0o600)) as faults:
+        task_dir = self.task_dir(task_id)
+        task_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with open(task_dir / LOG, "ab", opener=partial(os.open, mode=0o600)) as log_file:
             child = subprocess.Popen(
-                [sys.executable, "-I", "-S", shim.__file__, str(home)],
+                [sys.executable, "-I", "-S", shim.__file__, str(task_dir)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
-                stderr=faults,
+                stderr=log_file,
                 cwd="/",
                 env={},
                 start_new_session=True,
@@ -107,40 +115,40 @@ class Supervisor:
         assert child.stdin is not None
         try:
             with child.stdin:
-                child.stdin.write(json.dumps(shown(task)).encode())
+                child.stdin.write(json.dumps(task_to_json(task)).encode())
         except BrokenPipeError:
             pass  # it has ended already; `status` will show that
 
-    def request_end(self, task_id: str) -> bool:
+    def request_stop(self, task_id: str) -> bool:
         """Signals the shim of a task to end it; False if there is none."""
-        written = self._written(task_id)
-        return written is not None and processes.send(written.shim, signal.SIGTERM)
+        status_file = self._read_status_file(task_id)
+        return status_file is not None and processes.send(status_file.shim, signal.SIGTERM)
 
-    async def end(self, task_id: str) -> None:
+    async def stop(self, task_id: str) -> None:
         """Stop a task, and return when all its processes have exited."""
         while self.status(task_id).state != "ended":
-            self.request_end(task_id)
+            self.request_stop(task_id)
             await asyncio.sleep(_POLL_S)
         if self.orphan(task_id) is not None:
-            await asyncio.to_thread(shim.end_left_behind, str(self.home(task_id)), time.sleep)
+            await asyncio.to_thread(shim.kill_leftovers, str(self.task_dir(task_id)), time.sleep)
 
     def orphan(self, task_id: str) -> Process | None:
         """The process of a task whose shim was killed, if it still runs."""
-        written = self._written(task_id)
-        if written is None or written.process is None or processes.state(written.shim) != "dead":
+        status_file = self._read_status_file(task_id)
+        if status_file is None or status_file.process is None or processes.state(status_file.shim) != "dead":
             return None
-        return None if processes.state(written.process) == "dead" else written.process
+        return None if processes.state(status_file.process) == "dead" else status_file.process
 
-    def forget(self, task_id: str) -> bool:
+    def remove(self, task_id: str) -> bool:
         """Remove the directory of an ended task, including its logs. False if a shim holds its lock."""
         try:
-            lock = os.open(self.home(task_id) / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+            lock = os.open(self.task_dir(task_id) / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         except FileNotFoundError:
             return True
         try:
             # a shim that is just starting finds the lock taken, and exits
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(self.home(task_id), ignore_errors=True)
+            shutil.rmtree(self.task_dir(task_id), ignore_errors=True)
         except BlockingIOError:
             return False
         finally:
@@ -149,22 +157,22 @@ class Supervisor:
 
     def allow_until(self, task_id: str, boot_s: float) -> None:
         """Allow a task with a lease to run until `boot_s`, a time on CLOCK_BOOTTIME."""
-        path = self.home(task_id) / _LEASE
+        path = self.task_dir(task_id) / _LEASE
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(path, repr(boot_s), durable=False)
 
-    def home(self, task_id: str) -> Path:
+    def task_dir(self, task_id: str) -> Path:
         """The directory of a task, with its logs."""
         return self._directory / task_id
 
-    def _ids(self) -> list[str]:
+    def _task_ids(self) -> list[str]:
         try:
             return sorted(each.name for each in self._directory.iterdir() if each.is_dir())
         except FileNotFoundError:
             return []
 
-    def _written(self, task_id: str) -> _StatusFile | None:
+    def _read_status_file(self, task_id: str) -> _StatusFile | None:
         try:
-            return msgspec.json.decode((self.home(task_id) / _STATUS).read_bytes(), type=_StatusFile)
+            return msgspec.json.decode((self.task_dir(task_id) / _STATUS).read_bytes(), type=_StatusFile)
         except (OSError, msgspec.DecodeError):
             return None  # not written yet, or damaged by a power loss

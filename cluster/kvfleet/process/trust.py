@@ -18,13 +18,15 @@ async def check_store(client: AsyncClient) -> None:
     if all(_is_loopback(each) for each in (*addresses, *client.endpoints)):
         return
     if not (await client.auth_status())["enabled"]:
-        raise LocalError("nothing is run for a store where everybody may write: enable auth ('kv auth enable')")
+        raise LocalError("this host runs nothing for a store that anyone may write to: enable auth ('kv auth enable')")
 
 
 def check_user(program: Program, user: str) -> None:
-    """Raises BadRequest if `program` asks for root and `user`, the default in the host's own file, is not root."""
+    """Raises BadRequest if `program` asks for root and `user`, the default in the agent's configuration file,
+    is not root.
+    """
     if _is_root(program.user) and not _is_root(user):
-        raise BadRequest(f"this host runs nothing as {program.user} unless its own file says so")
+        raise BadRequest(f"this host runs nothing as {program.user} unless the agent's configuration file allows it")
 
 
 def _is_root(name: str) -> bool:

@@ -14,14 +14,14 @@ from contextlib import suppress
 from typing import Final
 
 from kvfleet import limits
-from kvfleet.deploy.deployed import Deployed
+from kvfleet.deploy.deployed_services import DeployedService
 from kvfleet.deploy.releases import DeploymentStatus
-from kvfleet.deploy.routes import Route, route_of, route_of_release
+from kvfleet.deploy.routes import Route, route_from_metadata, route_from_spec
 from kvfleet.deploy.traffic import Traffic, release_number, weights
 from kvfleet.proxy.haproxy_config import Server
-from kvfleet.registry.checks import Probe, probe_of
+from kvfleet.registry.checks import Probe, probe_for
 from kvfleet.registry.registry import Service
-from kvfleet.registry.rows import URL_PATH, Check, ServiceInstance, checked
+from kvfleet.registry.rows import URL_PATH, Check, ServiceInstance, validate_instance
 from kvstore.errors import BadRequest
 
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9._:-]+")
@@ -32,17 +32,17 @@ Members = dict[Server, ServiceInstance]
 
 
 def _is_valid(instance: ServiceInstance) -> bool:
-    """Whether an agent would have registered it. Other hosts write their rows themselves, and a line break in a name
-    or an address would add a line to the configuration.
+    """Whether an instance passes the validation that an agent applies. Other hosts write their own rows, and a line
+    break in a name or an address would inject a line into the configuration.
     """
     try:
-        checked(instance)
+        validate_instance(instance)
     except BadRequest:
         return False
     return _ADDRESS.fullmatch(instance.host) is not None
 
 
-def _takes_requests(instance: ServiceInstance) -> bool:
+def _belongs_in_backend(instance: ServiceInstance) -> bool:
     """Whether an instance belongs in the backend. While a deployment adds or removes the route, some have no route."""
     deployed = {"release", "version"} <= instance.metadata.keys() and instance.id.startswith(
         f"{instance.service_name}-"
@@ -55,11 +55,11 @@ def registered_route(service: Service) -> Route | None:
     routed = [each.instance for each in service.instances if each.instance.metadata.get("route")]
     newest = max(filter(_is_valid, routed), key=lambda instance: instance.created_at_ms, default=None)
     with suppress(BadRequest):
-        return None if newest is None else route_of(newest.metadata)
+        return None if newest is None else route_from_metadata(newest.metadata)
     return None
 
 
-def current_route(service: Service, deployed: Deployed | None) -> Route | None:
+def current_route(service: Service, deployed: DeployedService | None) -> Route | None:
     """A service's current route, if any. For a deployed service it comes from the release.
 
     The route stays while the service has no instance; otherwise a service with a wider route would get its requests. A
@@ -67,16 +67,16 @@ def current_route(service: Service, deployed: Deployed | None) -> Route | None:
     """
     if deployed is None or not deployed.releases:
         return registered_route(service)
-    has_served = deployed.rollout.good and deployed.routed is deployed.serving
-    if deployed.routed is None or not (service.instances or has_served):
+    has_served = deployed.rollout.good and deployed.routed_spec is deployed.serving_spec
+    if deployed.routed_spec is None or not (service.instances or has_served):
         return None
-    route = route_of_release(deployed.routed)
+    route = route_from_spec(deployed.routed_spec)
     if route.balance == "leastconn" and deployed.traffic.candidate:
         return route._replace(balance="roundrobin")  # leastconn ignores weights among idle servers, and so the share
     return route
 
 
-def caller_tokens(services: Mapping[str, Deployed], running: Callable[[str], Collection[int]]) -> dict[str, str]:
+def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[str], Collection[int]]) -> dict[str, str]:
     """The service of each valid token, by its SHA-256. `running`: the releases of a service that have instances."""
     tokens = {}
     for name, each in sorted(services.items()):
@@ -89,12 +89,12 @@ def caller_tokens(services: Mapping[str, Deployed], running: Callable[[str], Col
     return tokens
 
 
-def members_of(service: Service, route: Route, resolve: Callable[[str], str | None]) -> Members:
+def backend_members(service: Service, route: Route, resolve: Callable[[str], str | None]) -> Members:
     """The instances that get requests, and those that are draining. If none is healthy, all that have been checked are
     kept, and HAProxy's own checks decide. `resolve`: returns the IP address of a host.
     """
-    valid = [each.instance for each in service.instances if _takes_requests(each.instance)]
-    ready = [each.instance for each in service.healthy if _takes_requests(each.instance)]
+    valid = [each.instance for each in service.instances if _belongs_in_backend(each.instance)]
+    ready = [each.instance for each in service.healthy if _belongs_in_backend(each.instance)]
     ready = ready or [each for each in valid if not each.maintenance and each.health_status.since_ms]
     by_address: dict[tuple[str, int], tuple[Server, ServiceInstance]] = {}
     draining = "maint" if route.sticky else "drain"  # a server in "drain" still gets the clients that have its cookie
@@ -108,10 +108,12 @@ def members_of(service: Service, route: Route, resolve: Callable[[str], str | No
 def with_shares(members: Members, traffic: Traffic, route: Route) -> Members:
     """The members with the weights that give each release its share of the requests."""
     ready = {server: release_number(instance) for server, instance in members.items() if server.state == "ready"}
-    shared = dict(zip(ready, weights(traffic, [(number, each.weight) for each, number in ready.items()]), strict=True))
+    new_weights = dict(
+        zip(ready, weights(traffic, [(number, each.weight) for each, number in ready.items()]), strict=True)
+    )
     changed = {}
     for server, instance in members.items():
-        weight = shared.get(server, server.weight)
+        weight = new_weights.get(server, server.weight)
         # A sticky cookie overrides a weight of 0. No client has a cookie for a release that has had no request yet.
         retired = server.weight and not weight and (ready[server] != traffic.candidate or traffic.share != 0)
         changed[server._replace(weight=weight, state="maint" if route.sticky and retired else server.state)] = instance
@@ -120,7 +122,7 @@ def with_shares(members: Members, traffic: Traffic, route: Route) -> Members:
 
 def common_probe(instances: Iterable[ServiceInstance]) -> Probe:
     """The check that HAProxy sends to all these instances: their shared HTTP probe, or else a TCP connect."""
-    probes = {probe_of(each) for each in instances}
+    probes = {probe_for(each) for each in instances}
     timeout_s = max((each.timeout_s for each in probes), default=Check().timeout_s)
     if len(requests := {(each.path, each.host) for each in probes}) == 1:
         path, host = requests.pop()

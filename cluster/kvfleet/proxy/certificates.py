@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 
 from kvstore.util.atomic_file import write_atomically
 
-_LIST: Final = "haproxy-tls/list"
+_CRT_LIST: Final = "haproxy-tls/list"
 
 
 class TlsFiles(NamedTuple):
-    """Paths relative to HAProxy's directory. `certificate_list`: "" if there is no certificate. `digest` changes with
-    their content.
+    """The TLS files of HAProxy, relative to its directory. `certificate_list`: "" if there is no certificate. `digest`
+    changes with their content.
     """
 
     certificate_list: str = ""
@@ -25,7 +25,7 @@ class TlsFiles(NamedTuple):
 
 
 class Certificates:
-    """Keeps the copies in `directory`/haproxy-tls."""
+    """Keeps verified copies of HAProxy's certificates in `directory`/haproxy-tls."""
 
     def __init__(self, directory: Path, patterns: str | Sequence[str], client_ca: str) -> None:
         """`patterns`: paths of certificate chains, with wildcards. The first one is for clients that name no host."""
@@ -35,7 +35,9 @@ class Certificates:
         self._client_ca = client_ca
 
     def refresh(self) -> TlsFiles:
-        """Copies what has changed. A file that cannot be used is named in `problem`, and its last copy stays."""
+        """Copy the files that have changed. An unusable file is reported in `problem`, and its last good copy
+        is kept.
+        """
         problems: list[str] = []
         paths = [path for pattern in self._patterns for path in sorted(glob.glob(pattern)) or [pattern]]
         certificates = [name for path in dict.fromkeys(paths) if (name := self._copy(Path(path), problems, key=True))]
@@ -44,17 +46,17 @@ class Certificates:
         digest = hashlib.sha256()
         for name in filter(None, (*certificates, client_ca)):
             digest.update((self._directory / name).read_bytes())
-        listing, text = self._directory / _LIST, "".join(f"{each}\n" for each in certificates)
+        listing, text = self._directory / _CRT_LIST, "".join(f"{each}\n" for each in certificates)
         if certificates and (not listing.exists() or listing.read_text() != text):
             write_atomically(listing, text, mode=0o600)
-        return TlsFiles(_LIST if certificates else "", client_ca, digest.hexdigest()[:16])
+        return TlsFiles(_CRT_LIST if certificates else "", client_ca, digest.hexdigest()[:16])
 
     def _copy(self, source: Path, problems: list[str], *, key: bool) -> str:
         """Verify and copy a file; return the copy's name, or "" if there has never been a usable one."""
         name = f"haproxy-tls/{hashlib.sha256(repr((str(source), key)).encode()).hexdigest()[:16]}.pem"
         copy = self._directory / name
         try:
-            text = _with_key(source) if key else source.read_text()
+            text = _read_chain_and_key(source) if key else source.read_text()
             if not copy.exists() or copy.read_text() != text:
                 copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_atomically(new := copy.with_suffix(".new"), text, mode=0o600)
@@ -68,7 +70,7 @@ class Certificates:
         return name if copy.exists() else ""
 
 
-def _with_key(certificate: Path) -> str:
+def _read_chain_and_key(certificate: Path) -> str:
     """The chain and its key, which is in the same file or in a sibling named as by lego, `kv cert` or certbot."""
     chain = certificate.read_text()
     if "PRIVATE KEY-----" in chain:

@@ -25,14 +25,14 @@ from kvfleet.deploy.releases import NO_FIREWALL, HostStatus
 from kvfleet.deploy.routes import is_restricted
 from kvfleet.proxy.backends import Resolver
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.rows import ServiceInstance, checked_host
+from kvfleet.registry.rows import ServiceInstance, validate_host_name
 from kvstore.errors import BadRequest, LocalError
 from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 
-_STATE: Final = "firewall.json"
-_EXTERNAL: Final = "*"
+_STATE_FILE: Final = "firewall.json"
+_EXTERNAL_FIREWALL: Final = "*"
 _NFT_S_MAX: Final = 30.0
 
 
@@ -41,7 +41,7 @@ class NoFirewall(LocalError):
 
 
 class _State(msgspec.Struct, frozen=True):
-    """On the disk: the closed ports by instance, and the last address of each name that may connect."""
+    """The firewall's saved state: the closed ports by instance, and the last address of each allowed name."""
 
     ports: dict[str, tuple[int, ...]] = {}
     addresses: dict[str, str] = {}
@@ -89,36 +89,38 @@ def _is_network(text: str) -> bool:
 
 
 class Firewall:
-    """Maintains the nftables table between `begin` and `end`."""
+    """Maintains the nftables table between `start` and `stop`."""
 
-    def __init__(self, agent: Agent, directory: Path, allowed: Sequence[str], runs: Callable[[str], bool]) -> None:
+    def __init__(
+        self, agent: Agent, directory: Path, allowed: Sequence[str], is_running: Callable[[str], bool]
+    ) -> None:
         """`allowed`: hosts of the fleet, other names, addresses and networks that may connect; ["*"] if the network
-        does the filtering. `runs`: whether an instance has a process. Raises BadRequest.
+        does the filtering. `is_running`: whether an instance has a process. Raises BadRequest.
         """
         self.problem = ""
         self._agent = agent
-        self._file = directory / _STATE
-        self._runs = runs
+        self._file = directory / _STATE_FILE
+        self._is_running = is_running
         self._configured = bool(allowed)
-        self._allowed = () if _EXTERNAL in allowed else allowed
+        self._allowed = () if _EXTERNAL_FIREWALL in allowed else allowed
         self._names = [each for each in self._allowed if not _is_network(each)]
         for name in self._names:
             try:
-                checked_host(name)
+                validate_host_name(name)
             except BadRequest:
                 raise BadRequest(f"{name!r} is neither a host, an address nor a network such as 10.0.0.0/8") from None
         self._table = f"kv_agent_{re.sub('[^A-Za-z0-9]', '_', agent.name)[:200]}"
         self._state = _State()
         self._resolver = Resolver()
-        self._loaded = self._listed = ""
+        self._loaded_ruleset = self._listed_ruleset = ""
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
     def report(self, status: HostStatus) -> HostStatus:
-        """The host's status with the reason why it cannot run services with `callers`."""
+        """Add to the host's status why it cannot run services with `callers`, if it cannot."""
         return msgspec.structs.replace(status, no_firewall=self.problem if self._configured else NO_FIREWALL)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Load the table and start checking it. On return, `problem` says whether the firewall works."""
         with suppress(OSError, msgspec.DecodeError):
             self._state = msgspec.json.decode(self._file.read_bytes(), type=_State)
@@ -126,7 +128,7 @@ class Firewall:
             await self._update()
             self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop checking the table. The ports of running instances stay closed. Idempotent."""
         if (task := self._task) is not None:
             self._task = None
@@ -141,15 +143,15 @@ class Firewall:
         """
         restricted = is_restricted(instance.metadata)
         if restricted:
-            self._save(_State(self._closed() | {instance.id: tuple(ports)}, self._state.addresses))
+            self._save(_State(self._closed_ports() | {instance.id: tuple(ports)}, self._state.addresses))
         if self._allowed:
             await self._update()
         if restricted and (problem := self.report(HostStatus()).no_firewall):
             raise NoFirewall(f"its port cannot be closed: {problem}")
 
-    def _closed(self) -> dict[str, tuple[int, ...]]:
+    def _closed_ports(self) -> dict[str, tuple[int, ...]]:
         registered = {each.id for each in self._agent.instances}
-        return {key: ports for key, ports in self._state.ports.items() if key in registered or self._runs(key)}
+        return {key: ports for key, ports in self._state.ports.items() if key in registered or self._is_running(key)}
 
     def _save(self, state: _State) -> None:
         if state != self._state:
@@ -164,8 +166,8 @@ class Firewall:
     async def _update(self) -> None:
         async with self._lock:
             try:
-                ports = [port for each in self._closed().values() for port in each]
-                await self._load(ruleset(self._table, ports, self._sources()))
+                ports = [port for each in self._closed_ports().values() for port in each]
+                await self._load(ruleset(self._table, ports, self._allowed_sources()))
                 self.problem = ""
             except (NoFirewall, OSError, ValueError) as error:
                 if self.problem != str(error):
@@ -173,16 +175,16 @@ class Firewall:
                 self.problem = str(error)
 
     async def _load(self, text: str) -> None:
-        if text == self._loaded:
+        if text == self._loaded_ruleset:
             with suppress(NoFirewall):
-                if await nft("list", "table", "inet", self._table) == self._listed:
+                if await nft("list", "table", "inet", self._table) == self._listed_ruleset:
                     return
             log.warning("the firewall's table was changed by something else, and is restored", table=self._table)
-        self._loaded = ""
+        self._loaded_ruleset = ""
         await nft("-f", "-", text=text)
-        self._listed, self._loaded = await nft("list", "table", "inet", self._table), text
+        self._listed_ruleset, self._loaded_ruleset = await nft("list", "table", "inet", self._table), text
 
-    def _sources(self) -> list[str]:
+    def _allowed_sources(self) -> list[str]:
         """The addresses and networks that may connect. A host whose agent is silent keeps its last address."""
         addresses, hosts = {}, self._agent.registry.hosts
         for name in self._names:
@@ -191,5 +193,5 @@ class Firewall:
             if address := current or self._state.addresses.get(name):
                 addresses[name] = address
         with suppress(OSError):  # a full disk must not keep the table from being loaded
-            self._save(_State(self._closed(), addresses))
+            self._save(_State(self._closed_ports(), addresses))
         return [*addresses.values(), *(each for each in self._allowed if each not in self._names)]

@@ -16,8 +16,10 @@ class FrozenServers:
         self._hosts: Mapping[Slot, str] = {}
         self._suspects: dict[Slot, str] = {}
 
-    def place(self, hosts: Mapping[Slot, str]) -> None:
-        """The host of each slot that gets requests now. A suspect stays one until its slot goes to another host."""
+    def set_hosts(self, hosts: Mapping[Slot, str]) -> None:
+        """Set the host of each slot that gets requests. A suspected slot stays suspected until it goes to
+        another host.
+        """
         self._hosts = hosts
         self._suspects = {slot: host for slot, host in self._suspects.items() if hosts.get(slot, host) == host}
 

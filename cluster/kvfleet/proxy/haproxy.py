@@ -15,12 +15,12 @@ from kvfleet import limits
 from kvstore.errors import LocalError
 
 STATUS_CLASSES: Final = ("1xx", "2xx", "3xx", "4xx", "5xx")
-REFUSALS: Final = "kv.refusals"
+REFUSALS_TABLE: Final = "kv.refusals"
 """The table that counts refused requests by SERVICE/CALLER."""
-_REFUSAL: Final = re.compile(r"key=([a-z0-9-]+)/(.*) use=.* http_req_cnt=(\d+)")
-_ACCEPTED: Final = ("IP changed", "port changed", "no need to change", "nothing changed")
-_PASSED: Final = ("L4OK", "L6OK", "L7OK", "L7OKC")
-_FAILED: Final = {
+_REFUSAL_LINE: Final = re.compile(r"key=([a-z0-9-]+)/(.*) use=.* http_req_cnt=(\d+)")
+_SUCCESS_RESPONSES: Final = ("IP changed", "port changed", "no need to change", "nothing changed")
+_PASSED_CHECKS: Final = ("L4OK", "L6OK", "L7OK", "L7OKC")
+_FAILED_CHECKS: Final = {
     "L4CON": "the connection is refused",
     "L4TOUT": "the connection times out",
     "SOCKERR": "the connection cannot be opened",
@@ -57,7 +57,7 @@ class Stats(NamedTuple):
     timed_out: bool = False
 
 
-def program() -> str:
+def find_executable() -> str:
     """The path of HAProxy. Raises NoProxy if it is not installed."""
     path = shutil.which("haproxy", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     if path is None:
@@ -90,15 +90,15 @@ def command_lines(commands: Iterable[str]) -> Iterator[str]:
 def parse_stats(text: str) -> list[Stats]:
     """Parse the response to `show stat`."""
     rows = csv.DictReader(text.removeprefix("# ").splitlines())
-    return [_stats_of(row) for row in rows if row.get("svname")]
+    return [_parse_stats_row(row) for row in rows if row.get("svname")]
 
 
 def parse_refusals(text: str) -> dict[tuple[str, str], int]:
     """Parse the response to `show table` into counts by service and caller."""
-    return {(service, caller or "anonymous"): int(count) for service, caller, count in _REFUSAL.findall(text)}
+    return {(service, caller or "anonymous"): int(count) for service, caller, count in _REFUSAL_LINE.findall(text)}
 
 
-def _stats_of(row: dict[str, str]) -> Stats:
+def _parse_stats_row(row: dict[str, str]) -> Stats:
     def number(column: str) -> int:
         return int(row.get(column) or 0)
 
@@ -112,9 +112,9 @@ def _stats_of(row: dict[str, str]) -> Stats:
 
 def _check_result(row: dict[str, str]) -> str | None:
     status = row["check_status"]
-    if status in _PASSED:
+    if status in _PASSED_CHECKS:
         return ""
-    return _FAILED[status].format(code=row["check_code"]) if status in _FAILED else None
+    return _FAILED_CHECKS[status].format(code=row["check_code"]) if status in _FAILED_CHECKS else None
 
 
 @contextmanager
@@ -137,12 +137,12 @@ class RuntimeApi:
         """Runs commands that change servers."""
         for line in command_lines(commands):
             response = await self.query(line)
-            if errors := [each for each in response.splitlines() if each and not each.startswith(_ACCEPTED)]:
+            if errors := [each for each in response.splitlines() if each and not each.startswith(_SUCCESS_RESPONSES)]:
                 raise NoProxy(f"HAProxy: {errors[0]}")
 
     async def stats(self) -> tuple[str, list[Stats], dict[tuple[str, str], int]]:
         """The pid of the worker, which a reload replaces; every backend and server; and the refused requests."""
-        response = await self.query(f"show info; show table {REFUSALS}; show stat -1 6 -1")
+        response = await self.query(f"show info; show table {REFUSALS_TABLE}; show stat -1 6 -1")
         head, header, rows = response.partition("\n# pxname")
         worker = head.partition("\nPid: ")[2].partition("\n")[0]
         return worker, parse_stats(header.lstrip() + rows), parse_refusals(head)

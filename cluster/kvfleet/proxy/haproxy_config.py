@@ -11,7 +11,7 @@
 6. A worker that a reload has replaced cannot learn of new instances. So it closes its connections within five seconds:
    after their next response, or else while they are idle. Requests in progress and WebSockets continue.
 
-Names of our own contain a dot, which those of services cannot.
+The names of internal sections contain a dot, which those of services cannot.
 """
 
 import hashlib
@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from kvfleet import limits
 from kvfleet.deploy.routes import Route
 from kvfleet.proxy.certificates import TlsFiles
-from kvfleet.proxy.haproxy import REFUSALS
+from kvfleet.proxy.haproxy import REFUSALS_TABLE
 from kvfleet.registry.checks import Probe
 from kvstore.config import Address
 
@@ -31,8 +31,8 @@ SLOTS_MIN: Final = 8
 CHECK_INTERVAL_S: Final = 1
 LOG_SOCKET: Final = "haproxy-log.sock"
 _CLIENT_S_MIN: Final = 60
-_NOWHERE: Final = ("127.0.0.1", 1)
-_SETTINGS: Final = """# Written by kv agent, again with each change.
+_EMPTY_SLOT_ADDRESS: Final = ("127.0.0.1", 1)
+_GLOBAL_SECTIONS: Final = """# Written by kv agent, again with each change.
 global
     stats socket unix@haproxy.sock mode 600 level admin expose-fd listeners
     description -
@@ -64,20 +64,20 @@ _ACCESS_LOG: Final = (
     "%tr %ci %HM %{+Q,+E}[var(txn.host)] %{+Q,+E}HPO status=%ST bytes=%B ms=%Ta service=%b instance=%si:%sp end=%ts"
     " caller=%[var(txn.caller)]"
 )
-_OWN_BACKENDS: Final = f"""backend kv.nothing
+_INTERNAL_BACKENDS: Final = f"""backend kv.nothing
     http-request return status 404 content-type text/plain string "no service has this route"
-backend {REFUSALS}
+backend {REFUSALS_TABLE}
     stick-table type string len 160 size 1k store http_req_cnt
 """
 _HTTPS_PORT: Final = 443
-_SERVER: Final = re.compile(r"    server s\d+ (\S+):(\d+) weight (\d+)( disabled)?")
+_SERVER_LINE: Final = re.compile(r"    server s\d+ (\S+):(\d+) weight (\d+)( disabled)?")
 
 
 class Server(NamedTuple):
     """A slot of a backend: its address, and whether new requests go there."""
 
-    host: str = _NOWHERE[0]
-    port: int = _NOWHERE[1]
+    host: str = _EMPTY_SLOT_ADDRESS[0]
+    port: int = _EMPTY_SLOT_ADDRESS[1]
     weight: int = 1
     state: str = "maint"
 
@@ -87,9 +87,10 @@ class Server(NamedTuple):
 
 
 class Frontend(NamedTuple):
-    """How this host takes requests: the settings of its agent (`kvfleet.agent.settings`), and the files of TLS. `user`:
-    of HAProxy's workers, "" to stay as it is. `tokens`: the names of callers, by the SHA-256 of their tokens.
-    `idle_s`: how long a connection stays open between requests.
+    """The settings of HAProxy's frontend on this host (see `kvfleet.agent.settings`).
+
+    `user`: the user of its workers, "" to keep the current one. `tokens`: the names of callers, by the SHA-256 of their
+    tokens. `idle_s`: how long a connection stays open between requests.
     """
 
     listen: Address | None
@@ -110,7 +111,7 @@ class Backend(NamedTuple):
     route: Route
     probe: Probe
 
-    def servers_of(self, number: int) -> list[str]:
+    def server_names(self, number: int) -> list[str]:
         """The server names of slot `number` (from 1): sN, plus its backup twin bN if the route has a
         circuit breaker.
         """
@@ -118,13 +119,14 @@ class Backend(NamedTuple):
 
 
 def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -> list[Server]:
-    """The slots as they should be: a server keeps its slot, a new one gets a free slot."""
+    """Assign the `wanted` servers to slots: an existing server keeps its slot, and a new one gets a free slot."""
     after = [wanted.get(each.address, Server()) for each in before]
     present = {each.address for each in before}
     new = [server for address, server in wanted.items() if address not in present]
     # A slot that is only now being freed may still have requests, so use the others first.
     free = sorted(
-        (at for at, each in enumerate(after) if each.address == _NOWHERE), key=lambda at: before[at].address != _NOWHERE
+        (at for at, each in enumerate(after) if each.address == _EMPTY_SLOT_ADDRESS),
+        key=lambda at: before[at].address != _EMPTY_SLOT_ADDRESS,
     )
     while len(free) < len(new):
         free += range(len(after), len(after) + max(len(after), SLOTS_MIN))
@@ -136,7 +138,7 @@ def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -
 
 def slot_commands(slot: str, server: Server) -> Iterator[str]:
     """The commands of the runtime API that put a server into the slot BACKEND/sN."""
-    if server.address == _NOWHERE or server.state != "ready":
+    if server.address == _EMPTY_SLOT_ADDRESS or server.state != "ready":
         yield f"set server {slot} state {server.state}"
     yield f"set server {slot} addr {server.host} port {server.port}"
     yield f"set server {slot} weight {server.weight}"
@@ -144,11 +146,11 @@ def slot_commands(slot: str, server: Server) -> Iterator[str]:
         yield f"set server {slot} state ready"
 
 
-def configuration(frontend: Frontend, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
-    """The whole file. Of two routes that match, the one with a host wins, and of these the longer path."""
+def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
+    """Render the configuration file. Among matching routes, one with a host wins, then the one with the longer path."""
     user, level = f"\n    user {frontend.user}" if frontend.user else "", "info" if frontend.access_log else "notice"
     ordered = sorted(backends, key=lambda backend: backend.name)
-    settings = _SETTINGS.format(
+    settings = _GLOBAL_SECTIONS.format(
         user=user,
         old_workers=limits.FLEET_PROXY_OLD_WORKERS_MAX,
         log_level=level,
@@ -160,14 +162,14 @@ def configuration(frontend: Frontend, backends: Iterable[Backend], slots: Mappin
     )
     text = [
         settings,
-        _section("frontend kv.requests", _frontend(frontend, ordered)),
-        _OWN_BACKENDS,
+        _section("frontend kv.requests", _frontend_lines(frontend, ordered)),
+        _INTERNAL_BACKENDS,
     ]
     if (acme := frontend.acme) is not None:
         text.append(_section("backend kv.acme", [f"server client {_address(acme.host, acme.port)}"]))
-    text += [_section(f"backend {each.name}", _backend(frontend, each, slots[each.name])) for each in ordered]
-    whole = "".join(text)
-    return whole.replace("description -", f"description {structure(whole)}", 1)
+    text += [_section(f"backend {each.name}", _backend_lines(frontend, each, slots[each.name])) for each in ordered]
+    config = "".join(text)
+    return config.replace("description -", f"description {structure_digest(config)}", 1)
 
 
 def read_slots(text: str) -> dict[str, list[Server]]:
@@ -177,20 +179,20 @@ def read_slots(text: str) -> dict[str, list[Server]]:
     for line in text.splitlines():
         if line.startswith("backend "):
             servers = slots.setdefault(line.removeprefix("backend "), [])
-        elif match := _SERVER.fullmatch(line):
+        elif match := _SERVER_LINE.fullmatch(line):
             host = match[1].removeprefix("[").removesuffix("]")
             servers.append(Server(host, int(match[2]), int(match[3]), "maint" if match[4] else "ready"))
     return slots
 
 
-def structure(text: str) -> str:
+def structure_digest(text: str) -> str:
     """A digest of everything in a file that only a reload changes."""
     return hashlib.sha256(re.sub(r"(?m)^(    server [sb]\d+|    description) .*", r"\1", text).encode()).hexdigest()[
         :16
     ]
 
 
-def _precedence(host: str, path: str) -> tuple[bool, bool, int]:
+def _route_precedence(host: str, path: str) -> tuple[bool, bool, int]:
     return not host, host.startswith("*"), -len(path)
 
 
@@ -198,7 +200,7 @@ def _address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _condition(host: str, path: str) -> str:
+def _route_condition(host: str, path: str) -> str:
     path = path.rstrip("/")
     if host.startswith("*"):
         flags = "-m end --" if host.startswith("*-") else "-m end"  # HAProxy takes "-api.example" for a flag
@@ -213,7 +215,7 @@ def _section(head: str, lines: Iterable[str]) -> str:
     return f"{head}\n" + "".join(f"    {line}\n" for line in lines)
 
 
-def _frontend(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
+def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
     if (plain := frontend.listen) is not None:
         yield f"bind {_address(plain.host, plain.port)}"
     if (secure := frontend.listen_tls) is not None and (tls := frontend.tls).certificate_list:
@@ -228,12 +230,12 @@ def _frontend(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
     yield "http-request set-var(txn.host) req.hdr(host),host_only"
     yield from _forwarded_headers(frontend.trusted)
     yield from _client_address(frontend.trusted)
-    yield from _identity(frontend.tokens)
+    yield from _caller_rules(frontend.tokens)
     if frontend.acme is not None:
         yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
     routes = [(pattern, each.name) for each in backends for pattern in each.route.patterns]
-    for pattern, name in sorted(routes, key=lambda route: _precedence(*route[0])):
-        yield f"use_backend {name} if {_condition(*pattern)}"
+    for pattern, name in sorted(routes, key=lambda route: _route_precedence(*route[0])):
+        yield f"use_backend {name} if {_route_condition(*pattern)}"
     yield "default_backend kv.nothing"
 
 
@@ -258,7 +260,7 @@ def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
             yield f"http-request set-var(txn.client) req.hdr_ip(X-Forwarded-For,-{hop}) if client_is_proxy"
 
 
-def _identity(tokens: Mapping[str, str]) -> Iterator[str]:
+def _caller_rules(tokens: Mapping[str, str]) -> Iterator[str]:
     """Identify the caller by its certificate, or else by its token, which is removed from the request."""
     yield "http-request del-header ^x[-_]service[-_]caller$ -m reg"
     if tokens:
@@ -270,15 +272,15 @@ def _identity(tokens: Mapping[str, str]) -> Iterator[str]:
     yield "http-request set-header X-Service-Caller %[var(txn.caller)] if { var(txn.caller) -m found }"
 
 
-def _only_callers(name: str, callers: tuple[str, ...], dry_run: bool) -> Iterator[str]:
+def _caller_acl_rules(name: str, callers: tuple[str, ...], dry_run: bool) -> Iterator[str]:
     yield from (f"acl caller var(txn.caller) -m str {each}" for each in callers)
     refused = "!caller" if callers else "TRUE"
-    yield f"http-request track-sc0 str({name}/),concat(,txn.caller) table {REFUSALS} if {refused}"
+    yield f"http-request track-sc0 str({name}/),concat(,txn.caller) table {REFUSALS_TABLE} if {refused}"
     if not dry_run:
         yield _deny(403, f"only the callers that {name} names may send requests to it", refused)
 
 
-def _backend(frontend: Frontend, backend: Backend, servers: list[Server]) -> Iterator[str]:
+def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) -> Iterator[str]:
     route = backend.route
     forwarded = route.balance == "source" and frontend.trusted
     yield "balance hash var(txn.client)" if forwarded else f"balance {route.balance}"
@@ -291,22 +293,22 @@ def _backend(frontend: Frontend, backend: Backend, servers: list[Server]) -> Ite
     yield f"timeout server {route.timeout_s}s"
     yield "retry-on conn-failure empty-response"
     if route.encrypted:
-        yield from _only_https(frontend.listen_tls)
+        yield from _https_only_rules(frontend.listen_tls)
     if route.callers is not None:
-        yield from _only_callers(backend.name, route.callers, route.callers_dry_run)
+        yield from _caller_acl_rules(backend.name, route.callers, route.callers_dry_run)
     if route.body_mib:
         yield from _body_limit(route.body_mib)
     yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
-    yield from _checks(backend.probe)
+    yield from _health_check_lines(backend.probe)
     if route.errors_max:  # the circuit breaker, with a backup twin for each slot
         yield "option allbackups"
         yield "default-server backup"
-        yield from _servers("b", servers)
+        yield from _server_lines("b", servers)
         yield f"default-server no-backup observe layer7 error-limit {route.errors_max} on-error mark-down"
-    yield from _servers("s", servers)
+    yield from _server_lines("s", servers)
 
 
-def _servers(prefix: str, servers: list[Server]) -> Iterator[str]:
+def _server_lines(prefix: str, servers: list[Server]) -> Iterator[str]:
     for number, each in enumerate(servers, 1):
         state = "" if each.state == "ready" else " disabled"
         yield f"server {prefix}{number} {_address(each.host, each.port)} weight {each.weight}{state}"
@@ -316,8 +318,10 @@ def _deny(status: int, reason: str, condition: str) -> str:
     return f'http-request deny status {status} content-type text/plain string "{reason}\\n" if {condition}'
 
 
-def _only_https(listen_tls: Address | None) -> Iterator[str]:
-    """Only GET and HEAD are redirected: a client that has sent a body in clear should notice it."""
+def _https_only_rules(listen_tls: Address | None) -> Iterator[str]:
+    """Rules that redirect plain GET and HEAD requests to HTTPS, and deny the others: a client that has sent a body
+    unencrypted should notice.
+    """
     port = "" if listen_tls is None or listen_tls.port == _HTTPS_PORT else f":{listen_tls.port}"
     plain = "!{ req.hdr(X-Forwarded-Proto) -m str -i https }"
     yield f"http-request redirect location https://%[var(txn.host)]{port}%[pathq] code 308 if {plain} METH_GET"
@@ -325,13 +329,15 @@ def _only_https(listen_tls: Address | None) -> Iterator[str]:
 
 
 def _body_limit(mib: int) -> Iterator[str]:
-    """HAProxy cannot stop a body while it streams, so its length must be declared."""
+    """Rules that limit the size of a request body. HAProxy cannot stop a streaming body, so its length must be
+    declared.
+    """
     yield _deny(413, f"the request body is larger than {mib} MiB", f"{{ req.hdr_val(content-length) gt {mib << 20} }}")
     streamed = "{ fc_http_major 2 } { method POST PUT PATCH } !{ req.hdr(content-length) -m found }"
     yield _deny(411, "the request needs a Content-Length", f"{{ req.hdr(transfer-encoding) -m found }} || {streamed}")
 
 
-def _checks(probe: Probe) -> Iterator[str]:
+def _health_check_lines(probe: Probe) -> Iterator[str]:
     if probe.path:
         yield "option httpchk"
         headers = "".join(f" hdr {name} {value}" for name, value in probe.headers.items())

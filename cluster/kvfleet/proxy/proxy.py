@@ -20,35 +20,35 @@ import msgspec
 import structlog
 
 from kvfleet import limits
-from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.deployed_services import DeployedServices
 from kvfleet.deploy.releases import HostStatus
 from kvfleet.deploy.reports import ProxyStatus
-from kvfleet.deploy.traffic import Judge, release_number
+from kvfleet.deploy.traffic import CanaryAnalyzer, release_number
 from kvfleet.process.program import Program
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.proxy.backends import (
     Members,
     Resolver,
+    backend_members,
     caller_tokens,
     common_probe,
     current_route,
-    members_of,
     with_shares,
 )
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.frozen_servers import FrozenServers
-from kvfleet.proxy.haproxy import NoProxy, RuntimeApi, Slot, Stats, program, worker_user
+from kvfleet.proxy.haproxy import NoProxy, RuntimeApi, Slot, Stats, find_executable, worker_user
 from kvfleet.proxy.haproxy_config import (
     CHECK_INTERVAL_S,
     SLOTS_MIN,
     Backend,
     Frontend,
     Server,
-    configuration,
     fill_slots,
     read_slots,
+    render_config,
     slot_commands,
-    structure,
+    structure_digest,
 )
 from kvfleet.proxy.request_counts import RequestCounts
 from kvfleet.proxy.request_durations import RequestDurations
@@ -61,14 +61,14 @@ from kvstore.util.atomic_file import write_atomically
 log = structlog.get_logger("kvfleet")
 
 TASK: Final = "haproxy-1"
-_MISSING_S: Final = 3.0
-_STARTS_S: Final = 5.0
+_MISSING_SERVER_GRACE_S: Final = 3.0
+_STARTUP_S: Final = 5.0
 _POLL_S: Final = 0.1
 _RETRY_S: Final = 0.5
 _RELOADS_MAX: Final = 10
 
 
-class _Occupant(NamedTuple):
+class _SlotState(NamedTuple):
     instance_id: str
     since_s: float
     check: str | None = None
@@ -80,21 +80,21 @@ class CheckResults:
     """
 
     def __init__(self) -> None:
-        self._slots: dict[Slot, _Occupant] = {}
+        self._slots: dict[Slot, _SlotState] = {}
 
-    def place(self, instances: Mapping[Slot, ServiceInstance], now_s: float) -> None:
+    def set_instances(self, instances: Mapping[Slot, ServiceInstance], now_s: float) -> None:
         """Set the instances that get requests now, by slot."""
         before, self._slots = self._slots, {}
         for slot, instance in instances.items():
             stays = slot in before and before[slot].instance_id == instance.id
-            self._slots[slot] = before[slot] if stays else _Occupant(instance.id, now_s)
+            self._slots[slot] = before[slot] if stays else _SlotState(instance.id, now_s)
 
     def observe(self, stats: Iterable[Stats], now_s: float) -> None:
         """Takes the results from statistics that were requested at `now_s`."""
         for each in stats:
-            occupant = self._slots.get((each.backend, each.server))
-            if occupant is not None and each.check is not None and now_s - occupant.since_s > 1.2 * CHECK_INTERVAL_S:
-                self._slots[each.backend, each.server] = occupant._replace(check=each.check)
+            state = self._slots.get((each.backend, each.server))
+            if state is not None and each.check is not None and now_s - state.since_s > 1.2 * CHECK_INTERVAL_S:
+                self._slots[each.backend, each.server] = state._replace(check=each.check)
 
     def status(self) -> ProxyStatus:
         """The results by instance."""
@@ -103,7 +103,7 @@ class CheckResults:
 
 
 class Proxy:
-    """Keeps this host's HAProxy, which is a task of the runner, up to date between `begin` and `end`."""
+    """Keeps this host's HAProxy, which is a task of the runner, up to date between `start` and `stop`."""
 
     def __init__(
         self,
@@ -127,23 +127,23 @@ class Proxy:
         self._api = RuntimeApi(self._directory)
         self._deployed = deployed
         self._certificates = certificates
-        self._program = program()
+        self._program = find_executable()
         self._frontend = frontend._replace(user=worker_user() if os.geteuid() == 0 else "")
         self._text = self._file.read_text() if self._file.exists() else ""
         self._slots = read_slots(self._text)
-        self._loaded = ""
+        self._loaded_digest = ""
         self._resolver = Resolver()
-        self._results = CheckResults()
+        self._check_results = CheckResults()
         self._frozen = FrozenServers()
-        self._judge = Judge()
+        self._analyzer = CanaryAnalyzer()
         self._releases: dict[Slot, int] = {}
-        self._missing: dict[tuple[str, str, int], float] = {}
+        self._missing_since: dict[tuple[str, str, int], float] = {}
         self._task: asyncio.Task[None] | None = None
 
     def assignment(self) -> Assignment:
         """The runner's assignment for HAProxy. Writes an initial configuration file if there is none."""
         if not self._text:
-            self._write(self._configuration((), {}))
+            self._write(self._render_config((), {}))
         wanted = Program(
             command=(self._program, "-W", "-db", "-f", str(self._file)),
             user=pwd.getpwuid(os.geteuid()).pw_name,
@@ -159,15 +159,15 @@ class Proxy:
         has no requests to lose, and must not hold up deployments.
         """
         runs = self._runner.supervisor.status(TASK).state == "running"
-        own = msgspec.structs.replace(self._results.status(), trials=self._judge.trials())
+        own = msgspec.structs.replace(self._check_results.status(), trials=self._analyzer.trials())
         return msgspec.structs.replace(status, proxy=own if runs else None)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start following the registry."""
         self.durations.listen(self._directory, self._frontend.user)
         self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop following the registry; HAProxy keeps running. Idempotent."""
         if self._task is not None:
             self._task.cancel()
@@ -177,33 +177,33 @@ class Proxy:
 
     async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
-        everything = True  # the previous agent may have written the file, and not updated HAProxy
+        full_sync = True  # the previous agent may have written the file, and not updated HAProxy
         applied, update_at = (0, 0, 0), 0.0
         while True:
             # keep the file on disk until the agent has current data
-            if not self._agent.up_to_date or (self._agent.informed and not self._deployed.loaded):
+            if not self._agent.up_to_date or (self._agent.has_registry and not self._deployed.loaded):
                 await asyncio.sleep(_POLL_S)
                 continue
             inputs = self._registry.index, self._resolver.changes, self._deployed.changes
             try:
-                if everything or inputs != applied or clock() >= update_at:
-                    await self._update(everything)
-                    applied, update_at = inputs, clock() + _MISSING_S
-                await self._measure()
-                everything, self.problem = False, ""
+                if full_sync or inputs != applied or clock() >= update_at:
+                    await self._update(full_sync)
+                    applied, update_at = inputs, clock() + _MISSING_SERVER_GRACE_S
+                await self._poll_stats()
+                full_sync, self.problem = False, ""
             except (LocalError, OSError) as error:
-                everything = True
-                await asyncio.sleep(_POLL_S if self._is_starting() else self._fail(str(error)))
+                full_sync = True
+                await asyncio.sleep(_POLL_S if self._is_starting() else self._record_failure(str(error)))
                 continue
-            except Exception as fault:  # HAProxy must not be left with old servers for ever
-                everything, problem = True, f"a fault of the agent: {type(fault).__name__}"
+            except Exception as error:  # HAProxy must not be left with old servers for ever
+                full_sync, problem = True, f"internal error in the agent: {type(error).__name__}"
                 if problem != self.problem:
-                    log.exception("fault")
-                await asyncio.sleep(self._fail(problem))
+                    log.exception("internal error")
+                await asyncio.sleep(self._record_failure(problem))
                 continue
             await self._registry.wait("", inputs[0], limits.FLEET_PROXY_POLL_S)
 
-    def _fail(self, problem: str) -> float:
+    def _record_failure(self, problem: str) -> float:
         """Record a problem; return the pause before the next attempt."""
         self.failures += 1
         self.requests.current = {}
@@ -215,53 +215,55 @@ class Proxy:
     def _is_starting(self) -> bool:
         """Whether HAProxy is being started for the first time."""
         status = self._runner.supervisor.status(TASK)
-        started = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTS_S
+        started = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTUP_S
         return TASK not in self._runner.problems and not status.exits and not started
 
-    async def _measure(self) -> None:
+    async def _poll_stats(self) -> None:
         now = asyncio.get_running_loop().time()
         worker, stats, refusals = await self._api.stats()
-        self._results.observe(stats, now)
+        self._check_results.observe(stats, now)
         for slot in self._frozen.observe(stats, self._registry.silent):
             log.warning("ending the requests of a frozen instance", service=slot[0])
             await self._api.execute([f"shutdown sessions server {'/'.join(slot)}"])
         tallies = self.requests.observe(worker, stats, refusals)
         handled = [(slot[0], self._releases[slot], each) for slot, each in tallies.items() if slot in self._releases]
-        if self._judge.observe(handled, now):
-            await self._update(everything=False)
+        if self._analyzer.observe(handled, now):
+            await self._update(full_sync=False)
 
-    async def _update(self, everything: bool) -> None:
+    async def _update(self, full_sync: bool) -> None:
         backends: list[Backend] = []
         slots: dict[str, list[Server]] = {}
         instances: dict[Slot, ServiceInstance] = {}
         hosts: dict[Slot, str] = {}
         deployed = self._deployed.services
-        self._judge.follow({name: each.traffic for name, each in deployed.items()}, asyncio.get_running_loop().time())
+        self._analyzer.update_traffic(
+            {name: each.traffic for name, each in deployed.items()}, asyncio.get_running_loop().time()
+        )
         for name in sorted({*self._registry.names(), *deployed}):
             service = self._registry.service(name)
             if (route := current_route(service, deployed.get(name))) is None:
                 continue
             self.requests.routes[name] = route.label
-            members = members_of(service, route, self._resolver.resolve)
-            members = with_shares(members, self._judge.traffic(name), route)
+            members = backend_members(service, route, self._resolver.resolve)
+            members = with_shares(members, self._analyzer.traffic(name), route)
             checked = members.values() or [each.instance for each in service.instances]
             backends.append(backend := Backend(name, route, common_probe(checked)))
-            slots[name] = self._fill(name, members)
+            slots[name] = self._assign_slots(name, members)
             host_names = {(each.instance.host, each.instance.port): each.host_name for each in service.instances}
             for number, server in enumerate(slots[name], 1):
                 if server.state == "ready" and (member := members.get(server)):
-                    for slot in ((name, each) for each in backend.servers_of(number)):
+                    for slot in ((name, each) for each in backend.server_names(number)):
                         instances[slot], hosts[slot] = member, host_names[member.host, member.port]
-        await self._apply(backends, slots, everything)
+        await self._apply(backends, slots, full_sync)
         self._releases = {slot: release_number(each) for slot, each in instances.items()}
-        self._results.place(instances, asyncio.get_running_loop().time())
-        self._frozen.place(hosts)
+        self._check_results.set_instances(instances, asyncio.get_running_loop().time())
+        self._frozen.set_hosts(hosts)
 
-    def _configuration(self, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
-        tokens = caller_tokens(self._deployed.services, self._deployed.running)
-        return configuration(self._frontend._replace(tls=self._certificates.refresh(), tokens=tokens), backends, slots)
+    def _render_config(self, backends: Iterable[Backend], slots: Mapping[str, list[Server]]) -> str:
+        tokens = caller_tokens(self._deployed.services, self._deployed.running_releases)
+        return render_config(self._frontend._replace(tls=self._certificates.refresh(), tokens=tokens), backends, slots)
 
-    def _fill(self, name: str, members: Members) -> list[Server]:
+    def _assign_slots(self, name: str, members: Members) -> list[Server]:
         """The new slots of a backend. A server that disappears without being drained is kept for a moment, because
         after a restore of the store it soon reappears.
         """
@@ -271,30 +273,30 @@ class Proxy:
         for server in before:
             key = name, *server.address
             if server.state != "ready" or server.address in wanted:
-                self._missing.pop(key, None)
-            elif now - self._missing.setdefault(key, now) < _MISSING_S:
+                self._missing_since.pop(key, None)
+            elif now - self._missing_since.setdefault(key, now) < _MISSING_SERVER_GRACE_S:
                 wanted[server.address] = server
             else:
-                del self._missing[key]
+                del self._missing_since[key]
         return fill_slots(before, wanted)
 
-    async def _apply(self, backends: list[Backend], slots: dict[str, list[Server]], everything: bool) -> None:
+    async def _apply(self, backends: list[Backend], slots: dict[str, list[Server]], full_sync: bool) -> None:
         """Write the file first, then update HAProxy, so that a HAProxy that starts meanwhile reads the new state."""
-        text = self._configuration(backends, slots)
-        if text == self._text and not everything:
+        text = self._render_config(backends, slots)
+        if text == self._text and not full_sync:
             return
-        if (digest := structure(text)) != structure(self._text):
+        if (digest := structure_digest(text)) != structure_digest(self._text):
             await self._validate(text)
         self._write(text)
         before, self._slots = self._slots, slots
-        if everything or digest != self._loaded:
+        if full_sync or digest != self._loaded_digest:
             await self._reload(digest)
         await self._api.execute(
             command
             for backend in backends
             for at, server in enumerate(slots[backend.name])
-            if everything or [server] != before.get(backend.name, [])[at : at + 1]
-            for name in backend.servers_of(at + 1)
+            if full_sync or [server] != before.get(backend.name, [])[at : at + 1]
+            for name in backend.server_names(at + 1)
             for command in slot_commands(f"{backend.name}/{name}", server)
         )
 
@@ -304,7 +306,7 @@ class Proxy:
         """
         for _ in range(_RELOADS_MAX):
             if f"description: {digest}" in await self._api.query("show info"):
-                self._loaded = digest
+                self._loaded_digest = digest
                 return
             pid = self._runner.supervisor.status(TASK).pid
             if pid is not None:

@@ -3,13 +3,13 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from kvfleet.deploy.traffic import Tally
+from kvfleet.deploy.traffic import RequestTally
 from kvfleet.proxy.haproxy import STATUS_CLASSES, Stats
 
 
 class RequestCounts:
-    """`responses`: by service and class of status, such as "2xx". `refusals`: by service and caller. `current`: the
-    last statistics of each service. `routes`: the last route of each service.
+    """Request counters per service. `responses`: by service and status class, such as "2xx". `refusals`: by service and
+    caller. `current`: the last statistics of each service. `routes`: the last route of each service.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class RequestCounts:
 
     def observe(
         self, worker: str, stats: Iterable[Stats], refusals: Mapping[tuple[str, str], int]
-    ) -> dict[tuple[str, str], Tally]:
+    ) -> dict[tuple[str, str], RequestTally]:
         """Adds what has happened since the last call, and returns it for each backend and server. A new `worker`
         process has started counting at 0.
         """
@@ -44,5 +44,5 @@ class RequestCounts:
             if server == "BACKEND":
                 self.responses.update({(name, status): n for status, n in zip(STATUS_CLASSES, added, strict=True)})
             elif not first:  # counts from before this agent started may belong to other instances
-                tallies[name, server] = Tally(sum(added) + errors, added[-1] + errors)
+                tallies[name, server] = RequestTally(sum(added) + errors, added[-1] + errors)
         return tallies

@@ -19,18 +19,18 @@ from kvfleet.proxy.haproxy_config import LOG_SOCKET
 from kvstore.telemetry.metrics import Seconds
 
 # The host and the path are quoted, and their quotes escaped, so a client cannot forge the fields after them.
-_LINE: Final = re.compile(
+_ACCESS_LOG_LINE: Final = re.compile(
     rb'\S+ \S+ (\S+) (?:(?:"(?:[^"\\]|\\.)*+"|-) ){2}status=(-?\d+) bytes=\S+ ms=\+?(\d+) service=(\S+) '
 )
 _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
 _STATUSES: Final = range(100, 600)
 _BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
-_LINES_PER_TURN: Final = 256
+_LINES_PER_READ_MAX: Final = 256
 _OTHER: Final = "other"
 
 
 class RequestDurations:
-    """`histograms`: by service, method and status, for the services in `routed`."""
+    """Histograms of request durations by service, method and status, for the services in `routed`."""
 
     def __init__(self, routed: Container[str]) -> None:
         self.histograms: dict[tuple[str, ...], Seconds] = {}
@@ -57,7 +57,7 @@ class RequestDurations:
 
     def observe(self, line: bytes) -> None:
         """Count one line of the access log; ignore HAProxy's other messages."""
-        if (match := _LINE.match(line)) is None:
+        if (match := _ACCESS_LOG_LINE.match(line)) is None:
             return
         method, status, milliseconds, service = (field.decode("latin-1") for field in match.groups())
         if service not in self._routed or status == "101":  # the duration of a WebSocket is not a latency
@@ -71,5 +71,5 @@ class RequestDurations:
 
     def _receive(self, source: socket.socket) -> None:
         with suppress(BlockingIOError):
-            for _ in range(_LINES_PER_TURN):
+            for _ in range(_LINES_PER_READ_MAX):
                 self.observe(source.recv(limits.FLEET_PROXY_LINE_BYTES_MAX))

@@ -24,7 +24,7 @@ import msgspec
 import structlog
 
 from kvfleet import limits
-from kvfleet.registry.checks import Checker, Health, is_own_address, shortened, wall_ms
+from kvfleet.registry.checks import HealthChecker, HealthTracker, is_own_address, truncate_line, wall_ms
 from kvfleet.registry.events import SERVICES, EventWriter
 from kvfleet.registry.registry import Registry
 from kvfleet.registry.rows import (
@@ -35,10 +35,10 @@ from kvfleet.registry.rows import (
     Roles,
     ServiceInstance,
     change_events,
-    checked,
-    checked_host,
-    hosts_of,
-    instances_of,
+    hosts_table,
+    instances_table,
+    validate_host_name,
+    validate_instance,
 )
 from kvstore import __version__
 from kvstore.client import AsyncClient, txn
@@ -48,34 +48,34 @@ from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 
-_STATE: Final = "agent.json"
-_REGISTRY: Final = "registry.json"
+_STATE_FILE: Final = "agent.json"
+_REGISTRY_FILE: Final = "registry.json"
 _SAVE_REGISTRY_S = 10.0
 _RETRY_S: Final = 1.0
 
 
-class Published(msgspec.Struct, frozen=True):
+class LastWrite(msgspec.Struct, frozen=True):
     """This agent's last write: the row's revision, and each instance's creation time and maintenance reason."""
 
     revision: int = 0
     instances: dict[str, tuple[int, str]] = {}
 
     @classmethod
-    def of(cls, revision: int, row: HostInstances) -> "Published":
+    def from_row(cls, revision: int, row: HostInstances) -> "LastWrite":
         """Summarize a row that was written at `revision`."""
         return cls(revision, {each.id: (each.created_at_ms, each.maintenance) for each in row.instances})
 
 
-class State(msgspec.Struct):
+class AgentState(msgspec.Struct):
     """The agent's persistent state on this host's disk."""
 
     agent: str
     lease: int = 0
-    published: Published = Published()
+    published: LastWrite = LastWrite()
     instances: dict[str, ServiceInstance] = {}
 
 
-class Remembered(msgspec.Struct, frozen=True):
+class SavedRegistry(msgspec.Struct, frozen=True):
     """The last saved copy of the registry, for an agent that starts while the store is unreachable."""
 
     hosts: dict[str, Host]
@@ -84,20 +84,22 @@ class Remembered(msgspec.Struct, frozen=True):
     at_ms: int
 
 
-class Part(Protocol):
+class Component(Protocol):
     """A component that runs in the agent's process and reports its current problem."""
 
     problem: str
 
 
 class Agent:
-    """Runs between `begin` and `end`. `registry` can be queried at any time."""
+    """Registers, checks and publishes this host's instances between `start` and `stop`. `registry` can be queried at
+    any time.
+    """
 
     def __init__(
         self, client: AsyncClient, directory: Path, *, name: str, address: str, roles: Roles | None = None
     ) -> None:
         """`address`: where other hosts reach this one. Raises BadRequest for an invalid name."""
-        self.name = checked_host(name)
+        self.name = validate_host_name(name)
         self.address = address
         self._roles = roles or Roles()
         self.problems: dict[str, str] = {}
@@ -106,25 +108,25 @@ class Agent:
         """The time, on CLOCK_BOOTTIME, until which the store considers this host alive."""
         self.name_conflict = ""
         """Set while another agent is alive under this host's name; nothing can be registered then."""
-        self.parts: list[Part] = []
+        self.components: list[Component] = []
         """The other components of this host, each with its problem, if any."""
-        self.redact: Callable[[ServiceInstance, str], str] = _without_details
+        self.redact: Callable[[ServiceInstance, str], str] = _default_redaction
         """Removes secrets from the reason why an instance is unhealthy, before that is kept or published."""
         self._client = client
         self._directory = directory
         self._writer = EventWriter(client, SERVICES)
-        self._state = State(uuid.uuid4().hex)
-        self._health: dict[str, Health] = {}
+        self._state = AgentState(uuid.uuid4().hex)
+        self._health: dict[str, HealthTracker] = {}
         self._checks: dict[str, asyncio.Task[None]] = {}
-        self._beats: dict[str, asyncio.Event] = {}
-        self._checker = Checker()
+        self._heartbeats: dict[str, asyncio.Event] = {}
+        self._checker = HealthChecker()
         self._changed = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
-        self._disk = ThreadPoolExecutor(1)  # one thread keeps writes in order, even if a caller is cancelled
-        self._hosts: Cache[Host] = hosts_of(client).cache()
-        self._placed: Cache[HostInstances] = instances_of(client).cache()
-        self._remembered = self._remembered_ms = 0
-        self._followed = False
+        self._disk_executor = ThreadPoolExecutor(1)  # one thread keeps writes in order, even if a caller is cancelled
+        self._hosts: Cache[Host] = hosts_table(client).cache()
+        self._instance_rows: Cache[HostInstances] = instances_table(client).cache()
+        self._saved_index = self._saved_at_ms = 0
+        self._watching = False
         self._unsaved = False
         self._started_ms = wall_ms()
         self.registry = Registry(lambda: asyncio.get_running_loop().time())
@@ -136,27 +138,27 @@ class Agent:
 
     # -- lifecycle
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Resume from the state on disk and start the background tasks, whether or not the store is reachable."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._state = _read(self._directory / _STATE, State) or self._state
-        if (remembered := _read(self._directory / _REGISTRY, Remembered)) is not None:
-            self._remembered_ms = remembered.at_ms
-            hosts, placed = remembered.hosts, remembered.placed
-            self.registry.update(hosts, placed, remembered.revision, {*hosts, *placed})
+        self._state = _read(self._directory / _STATE_FILE, AgentState) or self._state
+        if (saved := _read(self._directory / _REGISTRY_FILE, SavedRegistry)) is not None:
+            self._saved_at_ms = saved.at_ms
+            hosts, placed = saved.hosts, saved.placed
+            self.registry.update(hosts, placed, saved.revision, {*hosts, *placed})
         for instance in self._state.instances.values():
             self._start_check(instance)
         self._hosts.on_change(self._on_change)
-        self._placed.on_change(self._on_change)
+        self._instance_rows.on_change(self._on_change)
         for work, every_s in (
-            (self._follow, limits.FLEET_FORGET_S / 60),
-            (self._stay_known, limits.FLEET_LEASE_S / 3),
+            (self._watch_store, limits.FLEET_HOST_EXPIRY_S / 60),
+            (self._renew_lease, limits.FLEET_LEASE_S / 3),
             (self._publish, limits.FLEET_PUBLISH_S_MIN),
-            (self._remember, _SAVE_REGISTRY_S),
+            (self._save_registry, _SAVE_REGISTRY_S),
         ):
             self._tasks.append(asyncio.create_task(self._repeat(work, every_s)))
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop the agent. Instances keep running, and the lease is left to expire. Idempotent."""
         if not self._tasks:
             return
@@ -165,11 +167,11 @@ class Agent:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._hosts.end()
-        await self._placed.end()
+        await self._instance_rows.end()
         await self._checker.close()
         await self._save()
-        await self._remember()
-        self._disk.shutdown()
+        await self._save_registry()
+        self._disk_executor.shutdown()
 
     async def _repeat(self, work: Callable[[], Coroutine[None, None, None]], every_s: float) -> None:
         """Run `work` repeatedly, pausing up to `every_s` after a success and up to `_RETRY_S` after a failure."""
@@ -181,9 +183,9 @@ class Agent:
             except Exception as error:  # a full disk is temporary, and a bug here must not stop other tasks
                 problem = str(error)
                 if not isinstance(error, KvError | LocalError | OSError):
-                    problem = f"a fault of the agent: {type(error).__name__}"
+                    problem = f"internal error in the agent: {type(error).__name__}"
                     if self.problems.get(work.__name__) != problem:
-                        log.exception("fault")
+                        log.exception("internal error")
                 self.problems[work.__name__] = problem
                 await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
 
@@ -211,17 +213,17 @@ class Agent:
         """Register an instance, replacing any with the same id, and return it as registered. `trusted`: it comes from
         this host's own configuration, so its check may be a command. Raises BadRequest, Overloaded.
         """
-        checked(instance)
+        validate_instance(instance)
         if self.name_conflict and not trusted:
             raise BadRequest(self.name_conflict)
         if instance.check.command and not trusted:
-            raise BadRequest("a check by a command stands in the configuration of the agent, not in a request")
+            raise BadRequest("a command check is allowed only in the agent's configuration file, not in a request")
         if not is_own_address(instance.host):
             raise BadRequest(f"{instance.host} is not an address of this host")
         before = self._state.instances.get(instance.id)
         if before is None and len(self._state.instances) >= limits.FLEET_INSTANCES_MAX:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
-        if before is not None and _same(before, instance):
+        if before is not None and _is_same_registration(before, instance):
             if self._unsaved:
                 await self._save()
             return next(each for each in self.instances if each.id == instance.id)
@@ -237,7 +239,7 @@ class Agent:
         self._state.instances[instance.id] = instance
         if before is None or not same_address or before.check != instance.check:
             self._stop_check(instance.id)
-            self._start_check(instance, anew=True)
+            self._start_check(instance, replaced=True)
         await self._save()
         self._changed.set()
         return instance
@@ -246,7 +248,7 @@ class Agent:
         """Remove an instance from this host. Raises NotFound."""
         if instance_id not in self._state.instances:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
-        self._forget(instance_id)
+        self._remove_instance(instance_id)
         await self._save()
         self._changed.set()
 
@@ -267,25 +269,27 @@ class Agent:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         if instance.check.kind != "ttl":
             raise BadRequest(f"{instance_id} is not checked by heartbeats")
-        self._record(instance_id, problem)
-        self._beats[instance_id].set()
+        self._record_check(instance_id, problem)
+        self._heartbeats[instance_id].set()
 
-    def fail(self, instance_id: str, problem: str, restarts: int = 0) -> None:
+    def record_exit(self, instance_id: str, problem: str, restarts: int = 0) -> None:
         """Record that an instance's process has exited. Like a new instance, it is healthy once a check passes."""
         self._stop_check(instance_id)
-        health = HealthStatus(HealthState.UNKNOWN, wall_ms(), shortened(problem))
+        health = HealthStatus(HealthState.UNKNOWN, wall_ms(), truncate_line(problem))
         instance = msgspec.structs.replace(self._state.instances[instance_id], health_status=health, restarts=restarts)
         self._state.instances[instance_id] = instance
         self._start_check(instance)
         self._changed.set()
 
-    def _start_check(self, instance: ServiceInstance, *, anew: bool = False) -> None:
-        """`anew`: this check is new for the instance, so the first success makes it healthy."""
-        health = self._health[instance.id] = Health(instance.check, instance.health_status, wall_ms, anew=anew)
+    def _start_check(self, instance: ServiceInstance, *, replaced: bool = False) -> None:
+        """`replaced`: this check is new for the instance, so the first success makes it healthy."""
+        health = self._health[instance.id] = HealthTracker(
+            instance.check, instance.health_status, wall_ms, replaced=replaced
+        )
         if instance.check.kind == "none":
-            health.note(None)
+            health.record(None)
             return
-        self._beats[instance.id] = asyncio.Event()
+        self._heartbeats[instance.id] = asyncio.Event()
         waiting = self._await_heartbeats(instance) if instance.check.kind == "ttl" else self._probe(instance, health)
         self._checks[instance.id] = asyncio.create_task(waiting)
 
@@ -293,13 +297,13 @@ class Agent:
         if (check := self._checks.pop(instance_id, None)) is not None:
             check.cancel()
 
-    async def _probe(self, instance: ServiceInstance, health: Health) -> None:
+    async def _probe(self, instance: ServiceInstance, health: HealthTracker) -> None:
         while True:
-            self._record(instance.id, await self._checker.problem(instance))
-            await asyncio.sleep(health.pause_s * random.uniform(0.9, 1.0))
+            self._record_check(instance.id, await self._checker.problem(instance))
+            await asyncio.sleep(health.next_check_s * random.uniform(0.9, 1.0))
 
     async def _await_heartbeats(self, instance: ServiceInstance) -> None:
-        beat = self._beats[instance.id]
+        beat = self._heartbeats[instance.id]
         while True:
             try:
                 async with asyncio.timeout(instance.check.ttl_s):
@@ -307,25 +311,25 @@ class Agent:
                 beat.clear()
             except TimeoutError:
                 for _ in range(instance.check.fall):  # the TTL is the grace period already
-                    self._record(instance.id, f"no heartbeat for {instance.check.ttl_s:g} s")
+                    self._record_check(instance.id, f"no heartbeat for {instance.check.ttl_s:g} s")
 
-    def _record(self, instance_id: str, problem: str | None) -> None:
+    def _record_check(self, instance_id: str, problem: str | None) -> None:
         if problem:
             problem = self.redact(self._state.instances[instance_id], problem)
-        if self._health[instance_id].note(problem):
+        if self._health[instance_id].record(problem):
             self._changed.set()
 
-    def _forget(self, instance_id: str) -> None:
+    def _remove_instance(self, instance_id: str) -> None:
         self._stop_check(instance_id)
         self._state.instances.pop(instance_id, None)
         self._health.pop(instance_id, None)
-        self._beats.pop(instance_id, None)
+        self._heartbeats.pop(instance_id, None)
 
     # -- publishing
 
-    async def _stay_known(self) -> None:
+    async def _renew_lease(self) -> None:
         """Renew the host's lease or get a new one, and keep the row that marks this agent as alive up to date."""
-        table, lease = hosts_of(self._client), self._state.lease
+        table, lease = hosts_table(self._client), self._state.lease
         sent_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         lease_alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
         if lease_alive:
@@ -337,7 +341,7 @@ class Agent:
         if lease_alive and self._is_current(stored):
             return
         if stored is not None and stored.row.agent != self._state.agent:
-            conflict = f"another agent is alive by the name {self.name}, at {stored.row.address}"
+            conflict = f"another agent named {self.name} is alive at {stored.row.address}"
             if not self.name_conflict:
                 log.error("name in use", problem=f"{conflict}; no other host sees what runs here")
             self.name_conflict = f"{conflict}: give one of them another name"
@@ -346,7 +350,7 @@ class Agent:
         if not lease_alive:
             lease = await self._client.grant(limits.FLEET_LEASE_S)
         unchanged = txn.mod_revision(table.key(self.name)) == (0 if stored is None else stored.revision)
-        if (await self._client.txn([unchanged], [table.step(self.name, self._host(), lease=lease)])).succeeded:
+        if (await self._client.txn([unchanged], [table.step(self.name, self._host_row(), lease=lease)])).succeeded:
             self._state.lease = lease
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
             await self._save()
@@ -356,25 +360,25 @@ class Agent:
         """Whether the store's row describes this agent. After a restart it may have another version or other roles."""
         if entry is None or entry.lease != self._state.lease:
             return False
-        return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host()
+        return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host_row()
 
     async def _publish(self) -> None:
         """Write the host's row if it has changed, provided this agent holds the lease and was the row's last writer."""
         await self._changed.wait()
         self._changed.clear()
         self._update_registry({}, {}, {self.name})
-        if not self._followed or not self._state.lease:
-            return  # `_follow` and `_stay_known` set `_changed` again
-        published, entry = self._state.published, self._placed.get(self.name)
-        if self._placed.revision < published.revision:
+        if not self._watching or not self._state.lease:
+            return  # `_watch_store` and `_renew_lease` set `_changed` again
+        published, entry = self._state.published, self._instance_rows.get(self.name)
+        if self._instance_rows.revision < published.revision:
             return  # the cache has not seen the last write yet; `_changed` is set when it does
         row = self._row()
         if entry is None and not row.instances:
             return
         if entry is not None and entry.revision == published.revision and entry.row == row:
             return
-        table = instances_of(self._client)
-        holds_lease = txn.lease(hosts_of(self._client).key(self.name)) == self._state.lease
+        table = instances_table(self._client)
+        holds_lease = txn.lease(hosts_table(self._client).key(self.name)) == self._state.lease
         unchanged = txn.mod_revision(table.key(self.name)) == published.revision
         try:
             events = change_events(self.name, None if entry is None else entry.row, row)
@@ -383,23 +387,23 @@ class Agent:
             self._changed.set()
             raise
         if result.succeeded:
-            self._state.published = Published.of(result.revision, row)
+            self._state.published = LastWrite.from_row(result.revision, row)
         else:
-            await self._adopt()
+            await self._apply_external_edits()
             self._changed.set()
         await self._save()
 
-    def _host(self) -> Host:
+    def _host_row(self) -> Host:
         return Host(self.address, self._state.agent, __version__, self._started_ms, self._roles)
 
     def _row(self) -> HostInstances:
         return HostInstances(tuple(sorted(self.instances, key=lambda each: each.id)))
 
-    async def _adopt(self) -> None:
+    async def _apply_external_edits(self) -> None:
         """Apply the deregistrations and maintenance marks that others have written to this host's row. A row that is
         missing, or older than the last write, means that the store was restored: nothing was deregistered.
         """
-        entry = await instances_of(self._client).get(self.name)
+        entry = await instances_table(self._client).get(self.name)
         published, row = self._state.published, HostInstances(()) if entry is None else entry.row
         stored = {each.id: each for each in row.instances}
         edited = entry is not None and entry.revision > published.revision
@@ -409,51 +413,53 @@ class Agent:
                 continue
             if instance_id not in stored:
                 log.info("deregistered elsewhere", instance=instance_id)
-                self._forget(instance_id)
+                self._remove_instance(instance_id)
             elif (wanted := stored[instance_id].maintenance) != maintenance:
                 self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=wanted)
-        self._state.published = Published.of(0 if entry is None else entry.revision, row)
+        self._state.published = LastWrite.from_row(0 if entry is None else entry.revision, row)
 
     # -- following the other hosts
 
     @property
     def up_to_date(self) -> bool:
-        """False from the agent's start until it has reached the store: its saved registry may lack the last changes
-        that the previous agent received.
+        """Whether `registry` may be acted on. False after a restart until the agent has reached the store: the saved
+        registry may lack the last changes.
         """
-        return self._followed or not self._state.lease
+        return self._watching or not self._state.lease
 
     @property
-    def informed(self) -> bool:
+    def has_registry(self) -> bool:
         """Whether `registry` has ever come from the store. Until then it has only this host's instances."""
-        return self._followed or bool(self._remembered_ms)
+        return self._watching or bool(self._saved_at_ms)
 
     def age_s(self) -> float:
         """The maximum staleness of `registry`, in seconds."""
-        if self._followed:
-            return max(self._hosts.age_s(), self._placed.age_s())
-        return max(0.0, (wall_ms() - self._remembered_ms) / 1000) if self._remembered_ms else float("inf")
+        if self._watching:
+            return max(self._hosts.age_s(), self._instance_rows.age_s())
+        return max(0.0, (wall_ms() - self._saved_at_ms) / 1000) if self._saved_at_ms else float("inf")
 
-    async def _follow(self) -> None:
-        if not self._followed:
+    async def _watch_store(self) -> None:
+        if not self._watching:
             await self._hosts.begin()
             try:
-                await self._placed.begin()
+                await self._instance_rows.begin()
             except BaseException:
                 await self._hosts.end()
                 raise
-            self._followed = True
-            if self._placed.revision < self._state.published.revision:
-                self._state.published = Published()  # a different store, or one that was restored
-            self._on_change({*self.registry.hosts, *self.registry.silent, *self._hosts, *self._placed, self.name})
-        for host in self.registry.forget_old():
-            log.warning("host forgotten", host=host, silent_s=limits.FLEET_FORGET_S)
+            self._watching = True
+            if self._instance_rows.revision < self._state.published.revision:
+                self._state.published = LastWrite()  # a different store, or one that was restored
+            self._on_change(
+                {*self.registry.hosts, *self.registry.silent, *self._hosts, *self._instance_rows, self.name}
+            )
+        for host in self.registry.expire_silent_hosts():
+            log.warning("host forgotten", host=host, silent_s=limits.FLEET_HOST_EXPIRY_S)
 
     def _on_change(self, changed: set[str]) -> None:
-        if not self._followed:
+        if not self._watching:
             return
         hosts = {name: self._hosts[name].row for name in changed if name in self._hosts}
-        placed = {name: self._placed[name].row for name in changed if name in self._placed}
+        placed = {name: self._instance_rows[name].row for name in changed if name in self._instance_rows}
         self._update_registry(hosts, placed, changed)
         if self.name in changed:
             self._changed.set()
@@ -461,8 +467,8 @@ class Agent:
     def _update_registry(self, hosts: dict[str, Host], placed: dict[str, HostInstances], changed: set[str]) -> None:
         """Update `registry`. For its own host the agent uses its local state, which the store may not have yet."""
         if self.name in changed:
-            hosts[self.name], placed[self.name] = self._host(), self._row()
-        self.registry.update(hosts, placed, max(self._hosts.revision, self._placed.revision), changed)
+            hosts[self.name], placed[self.name] = self._host_row(), self._row()
+        self.registry.update(hosts, placed, max(self._hosts.revision, self._instance_rows.revision), changed)
 
     # -- persistence
 
@@ -470,32 +476,32 @@ class Agent:
         """Write the state to disk, and return once it is there."""
         self._state.instances = {each.id: each for each in self.instances}
         self._unsaved = True
-        await self._write(_STATE, self._state)
+        await self._write(_STATE_FILE, self._state)
         self._unsaved = False
 
-    async def _remember(self) -> None:
-        if not self._followed or self.registry.index == self._remembered:
+    async def _save_registry(self) -> None:
+        if not self._watching or self.registry.index == self._saved_index:
             return
-        self._remembered = self.registry.index
-        snapshot = Remembered(
+        self._saved_index = self.registry.index
+        snapshot = SavedRegistry(
             {name: entry.row for name, entry in self._hosts.items()},
-            {name: entry.row for name, entry in self._placed.items()},
-            max(self._hosts.revision, self._placed.revision),
+            {name: entry.row for name, entry in self._instance_rows.items()},
+            max(self._hosts.revision, self._instance_rows.revision),
             wall_ms() - int(1000 * self.age_s()),
         )
-        await self._write(_REGISTRY, snapshot)
+        await self._write(_REGISTRY_FILE, snapshot)
 
     async def _write(self, name: str, content: msgspec.Struct) -> None:
         write = partial(write_atomically, self._directory / name, msgspec.json.encode(content).decode(), mode=0o600)
-        await asyncio.get_running_loop().run_in_executor(self._disk, write)
+        await asyncio.get_running_loop().run_in_executor(self._disk_executor, write)
 
 
-def _without_details(instance: ServiceInstance, problem: str) -> str:
+def _default_redaction(instance: ServiceInstance, problem: str) -> str:
     """The default redaction: hide a deployed instance's problem, as checks resume before its secrets are loaded."""
     return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
 
 
-def _same(before: ServiceInstance, now: ServiceInstance) -> bool:
+def _is_same_registration(before: ServiceInstance, now: ServiceInstance) -> bool:
     """Whether a registration repeats the current one. If so, its state is kept and nothing is published."""
     same = msgspec.structs.replace(
         now, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
@@ -510,4 +516,4 @@ def _read(path: Path, kind: type[Row]) -> Row | None:
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
-        raise LocalError(f"{path} cannot be read: {error}. Move it away to begin anew") from None
+        raise LocalError(f"{path} cannot be read: {error}. Move it away to start afresh") from None

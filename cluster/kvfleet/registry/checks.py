@@ -15,11 +15,11 @@ import aiohttp
 import msgspec
 
 from kvfleet import limits
-from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance, checked_routes
+from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance, parse_routes
 from kvstore.errors import BadRequest
 
 _OUTPUT_BYTES_MAX: Final = 4_096
-_STARTING_S: Final = 1.0
+_STARTUP_INTERVAL_S: Final = 1.0
 _LOOPBACK: Final = "127.0.0.1"
 _LOOPBACK_S_MAX: Final = 1.0
 
@@ -39,7 +39,7 @@ class Probe(NamedTuple):
         return {"Host": self.host, "X-Forwarded-Proto": "https"} if self.host else {}
 
 
-def probe_of(instance: ServiceInstance) -> Probe:
+def probe_for(instance: ServiceInstance) -> Probe:
     """The probe for an instance. Its Host header comes from the first route, because applications refuse other hosts
     (Django's ALLOWED_HOSTS): "www.example" for "*.example", "localhost" for a route that is only a path, and "" (the
     instance's address) without a route.
@@ -47,57 +47,59 @@ def probe_of(instance: ServiceInstance) -> Probe:
     host = ""
     if route := instance.metadata.get("route"):
         with suppress(BadRequest):
-            host = checked_routes(route)[0][0]
+            host = parse_routes(route)[0][0]
             host = "localhost" if host in ("", "*") else host.replace("*", "www")
     return Probe(instance.check.http, host, instance.check.timeout_s)
 
 
-class Health:
+class HealthTracker:
     """The health state of one instance.
 
     While an instance is starting, one failure makes it unhealthy and one success makes it healthy. After that it takes
-    `fall` consecutive failures or `rise` consecutive successes. An instance whose check was replaced (`anew`) keeps its
-    state until the new check has a result; here too the first success is enough.
+    `fall` consecutive failures or `rise` consecutive successes. An instance whose check was replaced (`replaced`) keeps
+    its state until the new check has a result; here too the first success is enough.
     """
 
-    def __init__(self, check: Check, status: HealthStatus, now_ms: Callable[[], int], *, anew: bool = False) -> None:
+    def __init__(
+        self, check: Check, status: HealthStatus, now_ms: Callable[[], int], *, replaced: bool = False
+    ) -> None:
         self.status = status
         self._check = check
         self._now_ms = now_ms
-        self._in_a_row = 0
-        self._starting = status.status is not HealthState.HEALTHY if anew else status.status is HealthState.UNKNOWN
+        self._consecutive = 0
+        self._starting = status.status is not HealthState.HEALTHY if replaced else status.status is HealthState.UNKNOWN
 
     @property
-    def pause_s(self) -> float:
+    def next_check_s(self) -> float:
         """How long to wait before the next check."""
-        return min(self._check.interval_s, _STARTING_S) if self._starting else self._check.interval_s
+        return min(self._check.interval_s, _STARTUP_INTERVAL_S) if self._starting else self._check.interval_s
 
-    def note(self, problem: str | None) -> bool:
+    def record(self, problem: str | None) -> bool:
         """Record the result of a check (None for a success); return whether the status has changed."""
         wanted = HealthState.HEALTHY if problem is None else HealthState.UNHEALTHY
         if self.status.status is wanted:
-            self._in_a_row = 0
-            message = shortened(problem or "")
+            self._consecutive = 0
+            message = truncate_line(problem or "")
             # Ignore a change in the response body alone, which may differ each time: every change is a write to the
             # store.
             if message.split(": ")[:2] == self.status.error_message.split(": ")[:2]:
                 return False
             self.status = msgspec.structs.replace(self.status, error_message=message)
             return True
-        self._in_a_row += 1
-        if not self._starting and self._in_a_row < (self._check.rise if problem is None else self._check.fall):
+        self._consecutive += 1
+        if not self._starting and self._consecutive < (self._check.rise if problem is None else self._check.fall):
             return False
-        self._in_a_row = 0
+        self._consecutive = 0
         self._starting = self._starting and problem is not None
-        self.status = HealthStatus(wanted, self._now_ms(), shortened(problem or ""))
+        self.status = HealthStatus(wanted, self._now_ms(), truncate_line(problem or ""))
         return True
 
 
-class Checker:
+class HealthChecker:
     """Runs checks: a bounded number at once, and only against the instance's own address."""
 
     def __init__(self) -> None:
-        self._turns = asyncio.Semaphore(limits.FLEET_CHECKS_AT_ONCE_MAX)
+        self._semaphore = asyncio.Semaphore(limits.FLEET_CHECKS_AT_ONCE_MAX)
         self._http: aiohttp.ClientSession | None = None
 
     async def close(self) -> None:
@@ -108,7 +110,7 @@ class Checker:
     async def problem(self, instance: ServiceInstance) -> str | None:
         """Run the instance's check; return the reason for a failure, or None if it passes."""
         check = instance.check
-        async with self._turns:
+        async with self._semaphore:
             try:
                 async with asyncio.timeout(check.timeout_s):
                     if check.kind == "http":
@@ -116,13 +118,13 @@ class Checker:
                     if check.kind == "tcp":
                         await _connect(instance)
                         return None
-                    return await _run(instance)
+                    return await _run_command_check(instance)
             except TimeoutError:
                 return f"no answer within {check.timeout_s:g} s"
             except (OSError, aiohttp.ClientError, ValueError) as error:  # ValueError: invalid host name or argument
                 code = error.errno if isinstance(error, OSError) else None
                 if code == errno.ECONNREFUSED:
-                    return await _refused(instance)
+                    return await _explain_refusal(instance)
                 return os.strerror(code) if code is not None else str(error) or type(error).__name__
 
     async def _get(self, instance: ServiceInstance) -> str | None:
@@ -130,7 +132,7 @@ class Checker:
             # No keep-alive: a reused connection would still reach an instance that accepts no new ones.
             self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
         host = f"[{instance.host}]" if ":" in instance.host else instance.host
-        probe = probe_of(instance)
+        probe = probe_for(instance)
         path = probe.path
         while True:
             url = f"http://{host}:{instance.port}{path}"
@@ -154,7 +156,7 @@ async def _connect(instance: ServiceInstance) -> None:
     writer.close()
 
 
-async def _refused(instance: ServiceInstance) -> str:
+async def _explain_refusal(instance: ServiceInstance) -> str:
     """Explain a refused connection. Many programs listen on loopback by default, which other hosts cannot reach."""
     where = f"{instance.host}:{instance.port}"
     try:
@@ -165,7 +167,7 @@ async def _refused(instance: ServiceInstance) -> str:
     return f"listens at {_LOOPBACK}:{instance.port} alone, which other hosts do not reach, and not at {where}"
 
 
-async def _run(instance: ServiceInstance) -> str | None:
+async def _run_command_check(instance: ServiceInstance) -> str | None:
     """Run a check's command in its own process group, which is killed on timeout."""
     process = await asyncio.create_subprocess_exec(
         *instance.check.command,
@@ -190,7 +192,7 @@ async def _run(instance: ServiceInstance) -> str | None:
     )
 
 
-def shortened(text: str) -> str:
+def truncate_line(text: str) -> str:
     """`text` as one printable line, truncated to fit into a row."""
     line = "".join(each if each.isprintable() else " " for each in text.strip())
     return line if len(line) <= limits.FLEET_TEXT_CHARS_MAX else line[: limits.FLEET_TEXT_CHARS_MAX - 1] + "…"

@@ -1,11 +1,11 @@
-"""Services by DNS, under Consul's names. DOMAIN is "consul" by default; the datacenter may stand before it.
+"""Service discovery by DNS, with Consul's names. DOMAIN is "consul" by default, and may be preceded by the datacenter.
 
     NAME.service.DOMAIN, TAG.NAME.service.DOMAIN     A, AAAA: addresses of healthy instances; SRV: with their ports
     _NAME._tcp.service.DOMAIN, _NAME._TAG...         the same, as in RFC 2782
     HOST.node.DOMAIN                                 the address of a host
 
 Responses have TTL 0 and a random order. One that is too large has the records that fit, always the same ones, and the
-flag TC. Queries for other domains are refused, so that a resolver goes on to its next server.
+flag TC. Queries for other domains are refused, so that a resolver tries its next server.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ _UDP_BYTES: Final = 512
 _UDP_BYTES_MAX: Final = 8_192
 _TCP_BYTES_MAX: Final = 0x3FFF  # the largest offset of a name compression pointer
 _RECORD_BYTES_MIN: Final = 16
-_ORDERS: Final = 8
+_SHUFFLES_CACHED: Final = 8
 _CACHED_MAX: Final = 1_000
 _TCP_IDLE_S: Final = 10.0
 _ID_BYTES: Final = 2
@@ -54,31 +54,31 @@ class _Records(NamedTuple):
     additional: RR | None = None
 
 
-class Names:
+class DnsResponder:
     """Answers queries from a registry. Packets in, packets out: no sockets here."""
 
     def __init__(
-        self, registry: Registry, domain: str, datacenter: str = "dc1", informed: Callable[[], bool] = lambda: True
+        self, registry: Registry, domain: str, datacenter: str = "dc1", has_registry: Callable[[], bool] = lambda: True
     ) -> None:
-        """`informed`: whether the registry has ever come from the store."""
+        """`has_registry`: whether the registry has ever come from the store."""
         self._registry = registry
         self._zone = domain.lower().strip(".")
         self._domain = tuple(self._zone.split("."))
         self._datacenter = datacenter.lower()
-        self._informed = informed
+        self._has_registry = has_registry
         self._state = (-1, False)
         self._cache: dict[bytes, list[bytes]] = {}
 
     def answer(self, packet: bytes, *, udp: bool) -> bytes | None:
-        """The response, None if the packet is no query. A response is encoded a few times, each in another order, and
-        cached until something changes.
+        """The response to `packet`; None if it is not a query. A few shuffled encodings of each response are cached
+        until the registry changes.
         """
-        state = self._registry.index, self._informed()
+        state = self._registry.index, self._has_registry()
         if self._state != state or len(self._cache) > _CACHED_MAX:
             self._state = state
             self._cache.clear()
         cached = self._cache.setdefault(packet[_ID_BYTES:] + (b"u" if udp else b"t"), [])
-        if len(cached) >= _ORDERS:
+        if len(cached) >= _SHUFFLES_CACHED:
             return packet[:_ID_BYTES] + random.choice(cached)
         try:
             query = DNSRecord.parse(packet)
@@ -100,7 +100,7 @@ class Names:
         if query.header.opcode:
             reply.header.opcode, reply.header.rcode = query.header.opcode, RCODE.NOTIMP
             return _pack(reply, [], options)
-        return _fit(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
+        return _pack_truncated(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
 
     def _resolve(self, reply: DNSRecord) -> list[_Records]:
         """The records for the question of `reply`, in a stable order. Sets its response code."""
@@ -109,7 +109,7 @@ class Names:
             reply.header.rcode = RCODE.REFUSED
             return []
         targets = self._targets(labels[: -len(self._domain)])
-        if not targets and not self._informed():
+        if not targets and not self._has_registry():
             reply.header.rcode = RCODE.SERVFAIL
             return []
         if targets is None:
@@ -165,7 +165,7 @@ class Names:
 
 
 def _address_record(name: str | DNSLabel, host: str) -> RR | None:
-    """None if `host` is not an IP address."""
+    """The A or AAAA record for `host`; None if `host` is not an IP address."""
     try:
         version = ipaddress.ip_address(host).version
     except ValueError:
@@ -174,7 +174,7 @@ def _address_record(name: str | DNSLabel, host: str) -> RR | None:
     return RR(name, kind, ttl=_TTL, rdata=data)
 
 
-def _fit(reply: DNSRecord, records: list[_Records], options: list[RR], size: int) -> bytes:
+def _pack_truncated(reply: DNSRecord, records: list[_Records], options: list[RR], size: int) -> bytes:
     """The response with the first records that fit into `size` bytes (RFC 6891, section 7)."""
     count = min(len(records), size // _RECORD_BYTES_MIN)
     if len(_pack(reply, records[:count], options)) > size:
@@ -193,7 +193,7 @@ def _pack(reply: DNSRecord, records: list[_Records], options: list[RR]) -> bytes
 class DnsServer:
     """Serves DNS over UDP and TCP at one address."""
 
-    def __init__(self, names: Names) -> None:
+    def __init__(self, names: DnsResponder) -> None:
         self._names = names
         self._udp: socket.socket | None = None
         self._tcp: asyncio.Server | None = None
@@ -242,7 +242,7 @@ class DnsServer:
         """Serve the length-prefixed queries of one TCP connection, in order."""
         self._connections += 1
         try:
-            while self._connections <= limits.FLEET_WAITING_MAX:
+            while self._connections <= limits.FLEET_BLOCKING_REQUESTS_MAX:
                 async with asyncio.timeout(_TCP_IDLE_S):
                     (size,) = struct.unpack("!H", await reader.readexactly(2))
                     response = self._names.answer(await reader.readexactly(size), udp=False)

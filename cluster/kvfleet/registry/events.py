@@ -21,7 +21,7 @@ SERVICES: Final = "services"
 _EVENTS_KEPT: Final = 10_000
 _RETRY_S: Final = 60.0
 # A node that predates streams knows neither their routes nor their step in a transaction.
-_REFUSED: Final = (Forbidden, StreamFull, UpgradeIncomplete, RouteNotFound, BadRequest, TooLarge)
+_EVENT_REFUSALS: Final = (Forbidden, StreamFull, UpgradeIncomplete, RouteNotFound, BadRequest, TooLarge)
 
 log = structlog.get_logger("kvfleet")
 
@@ -35,7 +35,9 @@ async def ensure_bounded(client: AsyncClient, stream: str) -> None:
 
 
 class EventWriter:
-    """Transactions with events for one stream. After a refusal, events are left out for a minute."""
+    """Commits transactions together with events for one stream. After the store refuses the events, they are left out
+    for a minute.
+    """
 
     def __init__(self, client: AsyncClient, stream: str, *, quiet: bool = False) -> None:
         """`quiet`: do not log refusals, for callers that have no log."""
@@ -63,9 +65,9 @@ class EventWriter:
                 result = await self._client.txn(compare, [*steps, *events], timeout_s=timeout_s)
                 self._refusal = ""
                 return result
-            except _REFUSED as error:
+            except _EVENT_REFUSALS as error:
                 self._retry_at_s = now_s + _RETRY_S
                 if not self._quiet and self._refusal != str(error):
-                    log.warning("no events", stream=self._stream, problem=str(error))
+                    log.warning("cannot publish events", stream=self._stream, problem=str(error))
                 self._refusal = str(error)
         return await self._client.txn(compare, steps, timeout_s=timeout_s)

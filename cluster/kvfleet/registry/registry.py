@@ -24,18 +24,18 @@ from kvfleet import limits
 from kvfleet.registry.rows import Host, HostInstances, ServiceInstance
 
 _SILENT_HOSTS_MIN: Final = 2
-_SILENT_SHARE: Final = 3
-_LOCAL_STEPS: Final = 1_000
+_SILENT_FRACTION_DIVISOR: Final = 3
+_INDEXES_PER_REVISION: Final = 1_000
 
 
-class Placed(NamedTuple):
+class RegisteredInstance(NamedTuple):
     """An instance, the name of its host, and whether that host's agent is alive."""
 
     instance: ServiceInstance
     host_name: str
     connected: bool
 
-    def order(self) -> tuple[str, str]:
+    def sort_key(self) -> tuple[str, str]:
         """The sort key: instance id, then host name."""
         return self.instance.id, self.host_name
 
@@ -47,11 +47,11 @@ class Service:
     """
 
     index: int
-    instances: tuple[Placed, ...]
-    healthy: tuple[Placed, ...]
+    instances: tuple[RegisteredInstance, ...]
+    healthy: tuple[RegisteredInstance, ...]
 
 
-_NOTHING: Final = Service(0, (), ())
+_EMPTY_SERVICE: Final = Service(0, (), ())
 
 
 class Registry:
@@ -65,15 +65,15 @@ class Registry:
         """
         self._now = now
         self._hosts: dict[str, Host] = {}
-        self._at: dict[str, dict[tuple[str, str], Placed]] = {}  # per host, by service and id
-        self._by_service: dict[str, SortedKeyList[Placed]] = {}
+        self._by_host: dict[str, dict[tuple[str, str], RegisteredInstance]] = {}  # per host, by service and id
+        self._by_service: dict[str, SortedKeyList[RegisteredInstance]] = {}
         self._silent_since: dict[str, float] = {}
-        self._widespread = False
+        self._widespread_outage = False
         self._services: dict[str, Service] = {}  # as of their last query
         self._changed: dict[str, int] = {}  # the new index of each service that has changed since
         self._revision = 0
         self._unconfirmed: set[str] = set()  # services whose index is not based on a store revision
-        self._waiting: dict[str, set[asyncio.Future[None]]] = {}
+        self._waiters: dict[str, set[asyncio.Future[None]]] = {}
 
     # -- queries
 
@@ -88,28 +88,28 @@ class Registry:
         return sorted(self._silent_since)
 
     @property
-    def widespread(self) -> bool:
+    def widespread_outage(self) -> bool:
         """Whether at least two hosts, and at least a third of all hosts, are silent."""
-        return self._widespread
+        return self._widespread_outage
 
     def names(self) -> list[str]:
         """The services that have an instance."""
-        return sorted(name for name, placed in self._by_service.items() if placed)
+        return sorted(name for name, instances in self._by_service.items() if instances)
 
     def service(self, name: str) -> Service:
         """The service called `name`; an empty one if it has no instances."""
         index = self._changed.pop(name, 0)
         if index:  # built lazily: most agents are never queried for most services
             instances = tuple(self._by_service[name])
-            self._services[name] = Service(index, instances, self._usable(instances))
-        return self._services.get(name, _NOTHING)
+            self._services[name] = Service(index, instances, self._routable_instances(instances))
+        return self._services.get(name, _EMPTY_SERVICE)
 
     async def wait(self, name: str, index: int, timeout_s: float) -> None:
         """Wait until the index of `service(name)` (for "", of the registry) differs from `index`, or the timeout."""
         if (self.service(name).index if name else self.index) != index:
             return
         changed = asyncio.get_running_loop().create_future()
-        waiting = self._waiting.setdefault(name, set())
+        waiting = self._waiters.setdefault(name, set())
         waiting.add(changed)
         try:
             async with asyncio.timeout(timeout_s):
@@ -122,7 +122,7 @@ class Registry:
     # -- updates
 
     def update(
-        self, hosts: Mapping[str, Host], placed: Mapping[str, HostInstances], revision: int, changed: Iterable[str]
+        self, hosts: Mapping[str, Host], instances: Mapping[str, HostInstances], revision: int, changed: Iterable[str]
     ) -> None:
         """Apply the store's rows at `revision`. `changed`: the hosts whose rows have changed."""
         names: set[str] = set()
@@ -133,50 +133,52 @@ class Registry:
                 self._hosts[host] = hosts[host]
             else:
                 self._hosts.pop(host, None)
-            names |= self._place(host, placed.get(host))
-            if host in self._at and host not in self._hosts:
+            names |= self._replace_instances(host, instances.get(host))
+            if host in self._by_host and host not in self._hosts:
                 self._silent_since.setdefault(host, self._now())
             else:
                 self._silent_since.pop(host, None)
-        self._advance(names, revision, hosts_changed=hosts_changed)
+        self._advance_index(names, revision, hosts_changed=hosts_changed)
 
-    def forget_old(self) -> list[str]:
-        """Drop the hosts that have been silent for FLEET_FORGET_S, and return their names. Call it periodically."""
-        if self._widespread:
+    def expire_silent_hosts(self) -> list[str]:
+        """Drop the hosts that have been silent for FLEET_HOST_EXPIRY_S, and return their names. Call it
+        periodically.
+        """
+        if self._widespread_outage:
             return []
-        old = [host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_FORGET_S]
+        old = [host for host, since in self._silent_since.items() if self._now() - since >= limits.FLEET_HOST_EXPIRY_S]
         names: set[str] = set()
         for host in old:
-            names |= self._place(host, None)
+            names |= self._replace_instances(host, None)
             del self._silent_since[host]
-        self._advance(names, 0)
+        self._advance_index(names, 0)
         return old
 
-    def _place(self, host: str, row: HostInstances | None) -> set[str]:
+    def _replace_instances(self, host: str, row: HostInstances | None) -> set[str]:
         """Replace a host's instances; return the names of the services that have changed."""
-        before, now, connected = self._at.pop(host, {}), {}, host in self._hosts
+        before, after, connected = self._by_host.pop(host, {}), {}, host in self._hosts
         if row is not None:
-            now = {(each.service_name, each.id): Placed(each, host, connected) for each in row.instances}
-            self._at[host] = now
-        changed = [key for key in before.keys() | now.keys() if before.get(key) != now.get(key)]
+            after = {(each.service_name, each.id): RegisteredInstance(each, host, connected) for each in row.instances}
+            self._by_host[host] = after
+        changed = [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]
         for key in changed:
             name = key[0]
             if name not in self._by_service:
-                self._by_service[name] = SortedKeyList(key=Placed.order)
+                self._by_service[name] = SortedKeyList(key=RegisteredInstance.sort_key)
             if key in before:
                 self._by_service[name].remove(before[key])
-            if key in now:
-                self._by_service[name].add(now[key])
+            if key in after:
+                self._by_service[name].add(after[key])
         return {name for name, _ in changed}
 
-    def _advance(self, names: set[str], revision: int, *, hosts_changed: bool = False) -> None:
+    def _advance_index(self, names: set[str], revision: int, *, hosts_changed: bool = False) -> None:
         """Gives the services that have changed a new index, and wakes the requests that wait for them."""
         silent = len(self._silent_since)
         known = silent + len(self._hosts)
-        widespread = silent >= _SILENT_HOSTS_MIN and silent * _SILENT_SHARE >= known
-        if widespread is not self._widespread:
-            self._widespread = widespread
-            names |= {name for host in self._silent_since for name, _ in self._at[host]}
+        widespread = silent >= _SILENT_HOSTS_MIN and silent * _SILENT_FRACTION_DIVISOR >= known
+        if widespread is not self._widespread_outage:
+            self._widespread_outage = widespread
+            names |= {name for host in self._silent_since for name, _ in self._by_host[host]}
         if revision > self._revision:
             self._revision = revision
             names, self._unconfirmed = names | self._unconfirmed, set()
@@ -184,17 +186,17 @@ class Registry:
             self._unconfirmed |= names
         if not names and not hosts_changed:
             return
-        self.index = max(revision * _LOCAL_STEPS, self.index + 1)
+        self.index = max(revision * _INDEXES_PER_REVISION, self.index + 1)
         self._changed |= dict.fromkeys(names, self.index)
         for name in (*names, ""):
-            for future in self._waiting.pop(name, ()):
+            for future in self._waiters.pop(name, ()):
                 if not future.done():
                     future.set_result(None)
 
-    def _usable(self, instances: Sequence[Placed]) -> tuple[Placed, ...]:
+    def _routable_instances(self, instances: Sequence[RegisteredInstance]) -> tuple[RegisteredInstance, ...]:
         """The healthy instances on live hosts; all healthy ones if that is under half, or the outage is widespread."""
         healthy = [each for each in instances if each.instance.healthy]
         connected = [each for each in healthy if each.connected]
-        if self._widespread or 2 * len(connected) < len(healthy):
+        if self._widespread_outage or 2 * len(connected) < len(healthy):
             return tuple(healthy)
         return tuple(connected)

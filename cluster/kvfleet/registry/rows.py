@@ -24,11 +24,11 @@ HOSTS: Final = "fleet/up/"
 INSTANCES: Final = "fleet/at/"
 
 # Service names are DNS labels; host names are machine names.
-_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-_HOST: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
-_ROUTED: Final = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]*[A-Za-z0-9])?")
+_DNS_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_HOST_NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
+_ROUTE_HOST: Final = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 URL_PATH: Final = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]*")
-_ID: Final = re.compile(r"[A-Za-z0-9_.:@-]{1,128}")
+_INSTANCE_ID: Final = re.compile(r"[A-Za-z0-9_.:@-]{1,128}")
 _PORT_MAX: Final = 65_535
 _EVENTS_MAX: Final = 100  # leaves room for the rest of the transaction
 
@@ -106,7 +106,9 @@ class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The settings of an agent that others need to know."""
+    """The settings that an agent publishes: its labels, whether it handles events, and the schedules that it
+    may run.
+    """
 
     labels: dict[str, str] = {}
     events: bool = False
@@ -131,19 +133,19 @@ class HostInstances(msgspec.Struct, frozen=True):
     instances: tuple[ServiceInstance, ...]
 
 
-def whole(row: msgspec.Struct) -> dict[str, Any]:
+def row_to_dict(row: msgspec.Struct) -> dict[str, Any]:
     """A row as a dict with every field; the stored form omits fields that have their default."""
     fields = zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True)
     values = ((name, getattr(row, field)) for name, field in fields)
-    return {name: whole(each) if isinstance(each, msgspec.Struct) else each for name, each in values}
+    return {name: row_to_dict(each) if isinstance(each, msgspec.Struct) else each for name, each in values}
 
 
-def hosts_of(client: AsyncClient) -> Table[Host]:
+def hosts_table(client: AsyncClient) -> Table[Host]:
     """The hosts whose agents are alive, by name."""
     return Table(client, HOSTS, Host)
 
 
-def instances_of(client: AsyncClient) -> Table[HostInstances]:
+def instances_table(client: AsyncClient) -> Table[HostInstances]:
     """The instances of each host, by host name."""
     return Table(client, INSTANCES, HostInstances)
 
@@ -154,7 +156,7 @@ async def edit_instance(
     """Change an instance by editing its host's row. The host's agent may be down: it applies the edit when it returns.
     If `change` returns None, the instance is removed. Raises NotFound.
     """
-    table, writer = instances_of(client), EventWriter(client, SERVICES, quiet=True)
+    table, writer = instances_table(client), EventWriter(client, SERVICES, quiet=True)
     while (entry := await table.get(host)) is not None:
         before = entry.row
         instance = next((each for each in before.instances if each.id == instance_id), None)
@@ -172,15 +174,15 @@ async def edit_instance(
     raise NotFound(f"nothing is registered on {host}")
 
 
-def change_events(host: str, before: HostInstances | None, now: HostInstances) -> list[txn.Append]:
+def change_events(host: str, before: HostInstances | None, after: HostInstances) -> list[txn.Append]:
     """The events for a change of a host's row, as many as fit into its transaction."""
     previous = {} if before is None else {each.id: each for each in before.instances}
     changes: list[tuple[str, ServiceInstance, str]] = []
-    for instance in now.instances:
+    for instance in after.instances:
         old = previous.pop(instance.id, None)
         if old is None or old.created_at_ms != instance.created_at_ms:
             changes.append(("registered", instance, ""))
-        if (health := _health(instance)) and (old is None or health != _health(old)):
+        if (health := _health_event_kind(instance)) and (old is None or health != _health_event_kind(old)):
             changes.append((health, instance, instance.health_status.error_message))
     changes[:0] = [("deregistered", each, "") for each in previous.values()]
     events = []
@@ -190,7 +192,7 @@ def change_events(host: str, before: HostInstances | None, now: HostInstances) -
     return events
 
 
-def _health(instance: ServiceInstance) -> str:
+def _health_event_kind(instance: ServiceInstance) -> str:
     """The health as events name it: "" before the first check, and "unhealthy" also if its process has exited."""
     status = instance.health_status
     if status.status is HealthState.HEALTHY:
@@ -198,36 +200,36 @@ def _health(instance: ServiceInstance) -> str:
     return "unhealthy" if status.status is HealthState.UNHEALTHY or status.error_message else ""
 
 
-def checked_routes(routes: str) -> tuple[tuple[str, str], ...]:
+def parse_routes(routes: str) -> tuple[tuple[str, str], ...]:
     """Parse space-separated routes into (lower-case host, path) pairs; an omitted part is "". Raises BadRequest."""
     parsed = []
     for route in routes.split(" "):
         host, slash, path = route.partition("/")
-        valid = (not host or _ROUTED.fullmatch(host)) and (not slash or URL_PATH.fullmatch(slash + path))
+        valid = (not host or _ROUTE_HOST.fullmatch(host)) and (not slash or URL_PATH.fullmatch(slash + path))
         if not valid or (routes and not route):
             raise BadRequest(f"{route or routes!r} is not a route: HOST, /PATH or both, as in shop.example/api")
         parsed.append((host.lower(), slash + path))
     return tuple(dict.fromkeys(parsed))
 
 
-def checked_host(name: str) -> str:
+def validate_host_name(name: str) -> str:
     """Validate and return a host name. Raises BadRequest."""
-    if not _HOST.fullmatch(name):
+    if not _HOST_NAME.fullmatch(name):
         raise BadRequest(f"{name!r} is not the name of a host: letters, digits, and . _ - between them")
     return name
 
 
-def checked_service(name: str) -> str:
+def validate_service_name(name: str) -> str:
     """Validate and return a service name. Raises BadRequest."""
-    if not _LABEL.fullmatch(name):
+    if not _DNS_LABEL.fullmatch(name):
         raise BadRequest(f"{name!r} is not the name of a service: 1 to 63 of a-z and 0-9, with - between them")
     return name
 
 
-def checked(instance: ServiceInstance) -> ServiceInstance:
+def validate_instance(instance: ServiceInstance) -> ServiceInstance:
     """Validate and return an instance to register. Raises BadRequest if the registry's clients could not use it."""
-    checked_service(instance.service_name)
-    if not _ID.fullmatch(instance.id):
+    validate_service_name(instance.service_name)
+    if not _INSTANCE_ID.fullmatch(instance.id):
         raise BadRequest(f"{instance.id!r} is not an id: 1 to 128 letters, digits and _ . : @ -")
     if not 0 < instance.port <= _PORT_MAX:
         raise BadRequest(f"{instance.port} is not a port")
@@ -238,18 +240,18 @@ def checked(instance: ServiceInstance) -> ServiceInstance:
         raise BadRequest(f"{invalid[0][:20]!r}... is not printable text of {limits.FLEET_TEXT_CHARS_MAX} characters")
     if len(instance.tags) > limits.FLEET_TAGS_MAX or len(instance.metadata) > limits.FLEET_METADATA_MAX:
         raise BadRequest(f"an instance has at most {limits.FLEET_TAGS_MAX} tags, and as many entries of metadata")
-    _check_times(instance.check)
+    _validate_check(instance.check)
     return instance
 
 
-def _check_times(check: Check) -> None:
+def _validate_check(check: Check) -> None:
     kinds = [name for name in ("http", "tcp", "ttl_s", "command") if getattr(check, name)]
     if len(kinds) > 1:
-        raise BadRequest(f"a check is one of {', '.join(kinds)}, not both")
+        raise BadRequest(f"a check may have only one of {', '.join(kinds)}")
     if check.http and not check.http.startswith("/"):
         raise BadRequest(f"{check.http!r} is not a path of the service itself, which begins with /")
     times = (check.interval_s, check.timeout_s, *([check.ttl_s] if check.ttl_s else []))
     if not all(limits.FLEET_CHECK_S_MIN <= each <= limits.FLEET_CHECK_S_MAX for each in times):
-        raise BadRequest(f"times of a check are {limits.FLEET_CHECK_S_MIN:g} to {limits.FLEET_CHECK_S_MAX:g} s")
-    if not all(1 <= each <= limits.FLEET_CHECK_TIMES_MAX for each in (check.rise, check.fall)):
-        raise BadRequest(f"rise and fall are 1 to {limits.FLEET_CHECK_TIMES_MAX}")
+        raise BadRequest(f"the times of a check must be {limits.FLEET_CHECK_S_MIN:g} to {limits.FLEET_CHECK_S_MAX:g} s")
+    if not all(1 <= each <= limits.FLEET_CHECK_THRESHOLD_MAX for each in (check.rise, check.fall)):
+        raise BadRequest(f"rise and fall must be 1 to {limits.FLEET_CHECK_THRESHOLD_MAX}")

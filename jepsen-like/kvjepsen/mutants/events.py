@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from unittest import mock
 
-from kvfleet.events.webhooks import Refused, Sender
+from kvfleet.events.webhooks import DeliveryFailed, WebhookSender
 from kvstore.model.commands import OP_STREAM
 from kvstore.model.results import OpResult
 from kvstore.model.streams import CONSUME_NEW
@@ -45,12 +45,12 @@ def events_appended_twice() -> Iterator[None]:
 def sent_once() -> Iterator[None]:
     """A webhook's event counts as taken once it was sent, whatever the receiver says."""
 
-    async def post(self: Sender, event: Any) -> None:
-        with suppress(Refused):
+    async def post(self: WebhookSender, event: Any) -> None:
+        with suppress(DeliveryFailed):
             await original(self, event)
 
-    original = Sender._post
-    with mock.patch.object(Sender, "_post", post):
+    original = WebhookSender._post
+    with mock.patch.object(WebhookSender, "_post", post):
         yield
 
 

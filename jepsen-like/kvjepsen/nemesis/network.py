@@ -9,7 +9,7 @@ from typing import Final
 
 from kvcluster import faults, privileged
 from kvcluster.faults import Pair, cut_pairs
-from kvcluster.proxies import Link
+from kvcluster.link import Link
 from kvcluster.topology import HOST
 from kvjepsen.nemesis.fault import (
     LONG_DURATION_S,

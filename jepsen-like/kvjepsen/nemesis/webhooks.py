@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from kvcluster.proxies import Link
+from kvcluster.link import Link
 from kvcluster.topology import HOST, free_ports
 from kvjepsen.nemesis.fault import LONG_DURATION_S, Fault, FaultContext, Injection
 from kvjepsen.programs import receiver

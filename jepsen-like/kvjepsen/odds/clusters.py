@@ -436,7 +436,7 @@ def real_cluster_factory(
             progress(f"data and logs of the cluster that broke are kept in {directory}")
             raise
         finally:
-            await in_thread(lifecycle.end, directory, keep=keep_logs)
+            await in_thread(lifecycle.destroy, directory, keep=keep_logs)
 
     return real_cluster
 

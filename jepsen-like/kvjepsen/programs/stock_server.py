@@ -272,7 +272,7 @@ def main() -> int:
             return 2
     topology = Topology.load(Path.cwd().parent)
     peers = [node for node in topology.nodes if node.name != args.name]
-    others = [Peer(node.peer, topology.dialed(args.name, node.name)) for node in peers]
+    others = [Peer(node.peer, topology.dial_address(args.name, node.name)) for node in peers]
     data = Path(args.data_dir)
     data.mkdir(parents=True, exist_ok=True)
     store = Store(args.listen_peer, others, data / "journal.bin")

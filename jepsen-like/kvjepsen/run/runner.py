@@ -240,7 +240,7 @@ def run(
             if plan.sealed:
                 access = secure_cluster(cluster)
         except BaseException:
-            lifecycle.end(home, keep=True)
+            lifecycle.destroy(home, keep=True)
             raise
     result: RunResult | None = None
     try:
@@ -255,7 +255,7 @@ def run(
             passed = result is not None and result.verdict == "passed"
             if passed and key_file is not None:
                 key_file.delete()
-            lifecycle.end(home, keep=not passed)
+            lifecycle.destroy(home, keep=not passed)
     return result
 
 

@@ -37,11 +37,11 @@ from kvfleet.deploy.releases import (
     DeploymentStrategy,
     ServiceSpec,
     find_release,
-    in_force,
     release_key,
+    serving_target,
 )
 from kvfleet.host import assignments, host_keys, local_state, preparation, task_reports
-from kvfleet.host.assignments import Assignments
+from kvfleet.host.assignments import AssignmentSync
 from kvfleet.process import ports, runner
 from kvfleet.process.runner import Runner
 from kvfleet.registry import agent as agents
@@ -97,13 +97,13 @@ class DeployingHosts(Hosts):
 
         async def begin(agent: Agent) -> None:
             client = self.clients[host]
-            host_part = Assignments(
+            host_part = AssignmentSync(
                 client, agent, cast(Runner, simulated), self._homes / host, services=("*",), labels={}, user="nobody"
             )
             host_part.reporters.append(partial(with_proxy_report, self.machines.values()))
-            await host_part.begin({})
+            await host_part.start({})
             self._controllers[host] = Controller(client, host, agent.registry)
-            await self._controllers[host].begin()
+            await self._controllers[host].start()
 
         self.run_on(host, begin)
         return agent
@@ -333,7 +333,7 @@ class _Run:
                 DeploymentStatus.FAILED,
             ):
                 raise Violation(f"in the end release {service.release} of {name} is {latest.status}")
-            number, count = in_force(service, state)
+            number, count = serving_target(service, state)
             command = self._request(partial(_command, name, number)) if number else ""
             present = [(each.release, each.command) for each in running if each.service == name]
             if present != [(f"{name}/{number}", command)] * (count if number else 0):
@@ -364,9 +364,9 @@ async def _rows(name: str, deployments: Deployments) -> list[str]:
 def simulated_agents(seed: int, *writers: ModuleType) -> Iterator[Path]:
     """Like `simulated`, and also stubs out host keys and system users."""
     with simulated(seed, agents, local_state, host_keys, *writers) as directory, ExitStack() as stack:
-        stack.enter_context(mock.patch.object(host_keys, "load_or_make", return_value=None))
-        stack.enter_context(mock.patch.object(preparation, "task_of"))
-        stack.enter_context(mock.patch.object(Assignments, "check_store", mock.AsyncMock()))
+        stack.enter_context(mock.patch.object(host_keys, "load_or_create_key", return_value=None))
+        stack.enter_context(mock.patch.object(preparation, "build_task"))
+        stack.enter_context(mock.patch.object(AssignmentSync, "check_store", mock.AsyncMock()))
         yield directory
 
 
@@ -387,7 +387,7 @@ def _old_instances_end_too_early() -> Any:
     """An old instance ends before the new one is ready."""
     converge = rollout._converge
 
-    def early(goal: rollout.Goal, release_of: Any, tasks: list[rollout.Task], plan: Any) -> bool:
+    def early(goal: rollout.Goal, release_of: Any, tasks: list[rollout.AssignedTask], plan: Any) -> bool:
         return converge(goal, release_of, [task._replace(ready=True) for task in tasks], plan)
 
     return mock.patch.object(rollout, "_converge", early)
@@ -430,7 +430,7 @@ def _the_first_check_is_enough() -> Any:
 
 def _haproxy_is_not_consulted() -> Any:
     """An instance is ready when its agent's check passes."""
-    return mock.patch.object(rollout, "proxy_objection", return_value="")
+    return mock.patch.object(rollout, "proxy_check_problem", return_value="")
 
 
 MUTANTS: Final[dict[str, Callable[[], Any]]] = {

@@ -26,7 +26,7 @@ from kvfleet.registry import agent as agents
 from kvfleet.registry import checks
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.registry import Registry
-from kvfleet.registry.rows import Check, ServiceInstance, edit_instance, instances_of
+from kvfleet.registry.rows import Check, ServiceInstance, edit_instance, instances_table
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.client.retry import Pacing
@@ -127,7 +127,7 @@ class Hosts:
             endpoints = [f"http://{_http_host(node)}" for node in self.cluster.first_names]
             client = self.clients[host] = AsyncClient(endpoints, discover=False, pacing=Pacing(now=loop.time))
             agent = Agent(client, self._directory / host, name=host, address=self.address(host))
-            await agent.begin()
+            await agent.start()
             return agent
 
         self.agents[host] = self.on(loop, begin())
@@ -183,7 +183,7 @@ class Hosts:
     def close(self) -> None:
         """Stops all agents and the cluster."""
         for host, agent in self.agents.items():
-            self.on(self._loops[host], agent.end())
+            self.on(self._loops[host], agent.stop())
             self.on(self._loops[host], self.clients[host].close())
         self.cluster.close()
 
@@ -409,7 +409,7 @@ def _silent_hosts_take_their_instances_along() -> Any:
     """Instances of silent hosts are in no answer, however few are left."""
     return mock.patch.object(
         Registry,
-        "_usable",
+        "_routable_instances",
         lambda _self, found: tuple(each for each in found if each.instance.healthy and each.connected),
     )
 
@@ -418,15 +418,15 @@ def _an_agent_that_comes_back_registers_everything_again() -> Any:
     """An agent that comes back registers everything again, also what was deregistered meanwhile."""
 
     async def adopt(self: Agent) -> None:
-        there = await instances_of(self._client).get(self.name)
-        self._state.published = agents.Published(0 if there is None else there.revision)
+        there = await instances_table(self._client).get(self.name)
+        self._state.published = agents.LastWrite(0 if there is None else there.revision)
 
-    return mock.patch.object(Agent, "_adopt", adopt)
+    return mock.patch.object(Agent, "_apply_external_edits", adopt)
 
 
 def _silent_hosts_are_forgotten_at_once() -> Any:
     """What was on a silent host is forgotten at once, and not after an hour."""
-    return mock.patch.object(limits, "FLEET_FORGET_S", 5.0)
+    return mock.patch.object(limits, "FLEET_HOST_EXPIRY_S", 5.0)
 
 
 MUTANTS: Final[dict[str, Callable[[], Any]]] = {

@@ -21,8 +21,8 @@ from unittest import mock
 
 from kvfleet import limits
 from kvfleet.controller.controller import Controller
-from kvfleet.deploy.deployed import DeployedServices
-from kvfleet.host.assignments import Assignments
+from kvfleet.deploy.deployed_services import DeployedServices
+from kvfleet.host.assignments import AssignmentSync
 from kvfleet.host.load import LoadMeter, Usage
 from kvfleet.process.program import Task
 from kvfleet.process.runner import Assignment, Runner
@@ -32,12 +32,12 @@ from kvfleet.proxy.backends import Resolver
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.firewall import Firewall, NoFirewall
 from kvfleet.proxy.haproxy import NoProxy, Stats
-from kvfleet.proxy.haproxy_config import Frontend, Server, read_slots, structure
+from kvfleet.proxy.haproxy_config import Frontend, Server, read_slots, structure_digest
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry import agent as agents
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.checks import Checker
+from kvfleet.registry.checks import HealthChecker
 from kvfleet.registry.rows import ServiceInstance
 from kvjepsen.simulator.deployments import DeployingHosts, simulated_agents, use_virtual_time
 from kvjepsen.simulator.fleet import Hosts
@@ -126,9 +126,9 @@ class SimHAProxy:
         """`show info`."""
         if not self.runs:
             raise NoProxy("HAProxy does not run")
-        if structure(self.file.read_text()) != structure(self.text):
+        if structure_digest(self.file.read_text()) != structure_digest(self.text):
             self.load()
-        return f"description: {structure(self.text)}"
+        return f"description: {structure_digest(self.text)}"
 
     async def execute(self, commands: Iterable[str]) -> None:
         """`set server`."""
@@ -192,11 +192,11 @@ class _Supervisor:
         self._hosts, self._host, self._directory = hosts, host, directory
         self._homes: set[str] = set()
 
-    def home(self, task_id: str) -> Path:
+    def task_dir(self, task_id: str) -> Path:
         self._homes.add(task_id)
         return self._directory / task_id
 
-    def forget(self, task_id: str) -> None:
+    def remove(self, task_id: str) -> None:
         self._homes.discard(task_id)
 
     def orphan(self, _task_id: str) -> None:
@@ -215,7 +215,7 @@ class _Supervisor:
     def start(self, task_id: str, task: Task) -> None:
         self._hosts.start_instance(self._host, task_id, task)
 
-    async def end(self, task_id: str) -> None:
+    async def stop(self, task_id: str) -> None:
         await asyncio.sleep(_STOP_S)
         self._hosts.instances.pop((self._host, task_id), None)
 
@@ -228,20 +228,22 @@ class _Runner(Runner):
         self.supervisor = cast(Any, hosts.supervisors[agent.name])
         self._hosts = hosts
 
-    def want(self, wanted: Mapping[str, Assignment]) -> None:
-        if wanted == self._wanted and self._running is not None:
+    def set_desired(self, wanted: Mapping[str, Assignment]) -> None:
+        if wanted == self._desired and self._loop_task is not None:
             return  # it polls anyway
         for (host, task_id), each in self._hosts.instances.items():
             each.ending = each.ending or (host == self._agent.name and task_id not in wanted)
-        super().want(wanted)
+        super().set_desired(wanted)
 
-    def _port(self, _task_id: str, _assignment: Assignment, before: ServiceInstance | None, _status: Status) -> int:
+    def _choose_port(
+        self, _task_id: str, _assignment: Assignment, before: ServiceInstance | None, _status: Status
+    ) -> int:
         held = {each.port for each in self._agent.instances}
         return next(port for port in itertools.count(8000) if port not in held) if before is None else before.port
 
-    async def _finish(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
+    async def _stop_task(self, task_id: str, status: Status, instance: ServiceInstance | None) -> None:
         await asyncio.sleep(self._hosts.stalled_until_s - self._hosts.now_s)
-        await super()._finish(task_id, status, instance)
+        await super()._stop_task(task_id, status, instance)
 
     async def _drain(self, _port: int, _longest_s: float) -> None:
         await asyncio.sleep(_DRAIN_S)
@@ -281,24 +283,24 @@ class LoadedHosts(DeployingHosts):
         client, home, requests = self.clients[agent.name], self._homes / agent.name, None
         runner, deployed = _Runner(self, agent, home), DeployedServices(client, agent.registry)
         services = ("*",) * (agent.name in WORKERS)
-        assignments = Assignments(client, agent, runner, home, services=services, labels={}, user="nobody")
+        assignments = AssignmentSync(client, agent, runner, home, services=services, labels={}, user="nobody")
         if agent.name in PROXIES:
             own = Proxy(agent, runner, home, Frontend(Address("127.0.0.1", 80)), deployed, Certificates(home, (), ""))
             own._api, requests = cast(Any, self.haproxies[agent.name]), own.requests
             assignments.reporters.append(own.report)
-            await own.begin()
+            await own.start()
         meter = LoadMeter(runner, deployed, requests, partial(self._usage, agent.name))
         assignments.reporters.append(meter.report)
-        await deployed.begin()
-        await meter.begin()
+        await deployed.start()
+        await meter.start()
         if services:
-            wall = Firewall(agent, home, PROXIES, runner.runs)
-            await wall.begin()
+            wall = Firewall(agent, home, PROXIES, runner.is_running)
+            await wall.start()
             runner.before_start = wall.before_start
             assignments.reporters.append(wall.report)
-        await assignments.begin({})
+        await assignments.start({})
         self._controllers[agent.name] = Controller(client, agent.name, agent.registry)
-        await self._controllers[agent.name].begin()
+        await self._controllers[agent.name].start()
 
     # -- processes
 
@@ -315,7 +317,7 @@ class LoadedHosts(DeployingHosts):
         return instance if instance is not None and instance.ready_s <= self.now_s else None
 
     async def check(self, instance: ServiceInstance) -> str | None:
-        """As `kvfleet.registry.checks.Checker.problem`."""
+        """As `kvfleet.registry.checks.HealthChecker.problem`."""
         return None if self.listener(instance.host, instance.port) else "nothing listens"
 
     def _usage(self, host: str, pid: int, _with_memory: bool) -> Usage:
@@ -362,11 +364,11 @@ def loaded_hosts(nodes: tuple[str, ...], seed: int) -> Iterator[LoadedHosts]:
         hosts = LoadedHosts(nodes, directory, seed)
         use_virtual_time(stack, hosts)
         for owner, name, substitute in (
-            (limits, "FLEET_LOOK_S", 2.0),  # agents poll less often, to save CPU time
+            (limits, "FLEET_RECONCILE_S", 2.0),  # agents poll less often, to save CPU time
             (agents, "is_own_address", lambda _: True),
-            (Checker, "problem", hosts.check),
+            (HealthChecker, "problem", hosts.check),
             (Resolver, "_refresh", mock.AsyncMock()),  # there is no DNS
-            (proxy, "program", lambda: "haproxy"),
+            (proxy, "find_executable", lambda: "haproxy"),
             (Proxy, "_validate", mock.AsyncMock()),
             (RequestDurations, "listen", mock.Mock()),  # there are no sockets
             (firewall, "nft", hosts.nft),

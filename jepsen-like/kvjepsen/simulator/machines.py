@@ -147,15 +147,15 @@ class SimRunner:
         self.problems: dict[str, str] = {}
         self.blocked: dict[str, str] = {}
         self.supervisor = SimpleNamespace(
-            home=lambda task_id: directory / task_id, allow_until=machine.allowed.__setitem__
+            task_dir=lambda task_id: directory / task_id, allow_until=machine.allowed.__setitem__
         )
         self._machine = machine
 
-    async def begin(self, wanted: Mapping[str, Assignment]) -> None:
+    async def start(self, wanted: Mapping[str, Assignment]) -> None:
         """See Runner."""
-        self.want(wanted)
+        self.set_desired(wanted)
 
-    def want(self, wanted: Mapping[str, Assignment]) -> None:
+    def set_desired(self, wanted: Mapping[str, Assignment]) -> None:
         """See Runner."""
         machine = self._machine
         machine.reap()
@@ -182,7 +182,7 @@ class SimRunner:
             assignment.port, assignment.exact_port, 0, lambda port: port not in held
         )
 
-    def runs(self, task_id: str) -> bool:
+    def is_running(self, task_id: str) -> bool:
         """See Runner."""
         self._machine.reap()
         return task_id in self._machine.processes

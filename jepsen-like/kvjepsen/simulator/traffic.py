@@ -39,7 +39,7 @@ from kvfleet import limits
 from kvfleet.controller import rollout, trials
 from kvfleet.deploy import deployments, release_store, scaling, traffic
 from kvfleet.deploy.configuration import TOKEN, Value
-from kvfleet.deploy.deployed import DeployedServices
+from kvfleet.deploy.deployed_services import DeployedServices
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.releases import (
     DeploymentStatus,
@@ -48,7 +48,7 @@ from kvfleet.deploy.releases import (
     Service,
     ServiceSpec,
     StrategyType,
-    service_for,
+    service_row_for,
 )
 from kvfleet.deploy.scaling import ScalingPolicy
 from kvfleet.proxy.firewall import Firewall
@@ -321,7 +321,7 @@ def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **mor
 
 def _no_clamp() -> Any:
     """A step upwards ignores the maximum."""
-    return mock.patch.object(scaling, "more", lambda policy, replicas: 2 * replicas)
+    return mock.patch.object(scaling, "scaled_up", lambda policy, replicas: 2 * replicas)
 
 
 def _unknown_is_idle() -> Any:
@@ -343,10 +343,12 @@ def _useless_steps_are_repeated() -> Any:
 @contextmanager
 def _the_file_wins() -> Iterator[None]:
     """A deployment goes back to the `replicas` of its file."""
-    begin = rollout._begin
+    begin = rollout._start_deployment
     with (
-        mock.patch.object(rollout, "_begin", lambda state, *more: begin(replace(state, scaled=None), *more)),
-        mock.patch.object(release_store, "service_for", lambda number, spec, _running: service_for(number, spec, 0)),
+        mock.patch.object(rollout, "_start_deployment", lambda state, *more: begin(replace(state, scaled=None), *more)),
+        mock.patch.object(
+            release_store, "service_row_for", lambda number, spec, _running: service_row_for(number, spec, 0)
+        ),
     ):
         yield
 
@@ -363,7 +365,7 @@ def _a_third_release_gets_requests() -> Any:
 
 def _no_verdict() -> Any:
     """Failed requests reject no release."""
-    return mock.patch.object(traffic, "verdict", return_value="")
+    return mock.patch.object(traffic, "rejection_reason", return_value="")
 
 
 def _the_firewall_follows_the_start() -> Any:
@@ -384,12 +386,12 @@ def _a_flushed_table_stays_away() -> Any:
 
 def _a_token_ends_before_its_instances() -> Any:
     """Only the tokens of the newest and of the last complete release are valid."""
-    return mock.patch.object(DeployedServices, "running", return_value=set())
+    return mock.patch.object(DeployedServices, "running_releases", return_value=set())
 
 
 def _a_token_outlives_its_instances() -> Any:
     """The token of every release stays valid."""
-    return mock.patch.object(DeployedServices, "running", return_value={*range(100)})
+    return mock.patch.object(DeployedServices, "running_releases", return_value={*range(100)})
 
 
 SCENARIO_MUTANTS: Final[tuple[dict[str, Callable[[], Any]], ...]] = (

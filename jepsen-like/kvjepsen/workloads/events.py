@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvfleet import limits
-from kvfleet.events.webhooks import Webhook, group_of, webhooks_of
+from kvfleet.events.webhooks import Webhook, consumer_group_name, webhooks_table
 from kvjepsen.checking import events
 from kvjepsen.programs.receiver import Receiver
 from kvjepsen.records import FINAL, History
@@ -100,8 +100,8 @@ class Streams(Workload):
             )
             with suppress(KvError, LocalError):
                 with suppress(GroupExists):
-                    await client.add_group(key, group_of(key), after="0", timeout_s=WRITE_S_MAX)
-                await webhooks_of(client).put(key, webhook)
+                    await client.add_group(key, consumer_group_name(key), after="0", timeout_s=WRITE_S_MAX)
+                await webhooks_table(client).put(key, webhook)
                 self._with_group.add(key)
         return key in self._with_group
 

@@ -21,7 +21,7 @@ def running_cluster(directory: Path, size: int, **options: Any) -> Iterator[Clus
     try:
         yield lifecycle.bring_up(directory, size, **options)
     finally:
-        lifecycle.end(directory, keep=False)
+        lifecycle.destroy(directory, keep=False)
 
 
 def preload(cluster: Cluster) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from kvfleet.agent import access
 from kvfleet.events.scheduled_runs import ScheduledRuns
-from kvfleet.events.schedules import Schedule, Schedules, schedules_of
+from kvfleet.events.schedules import Schedule, Scheduler, schedules_table
 from kvfleet.process.program import Program
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.events import SCHEDULES
@@ -28,10 +28,10 @@ async def test_admitted_host_runs_schedules_or_says_why_not(steady_cluster, tmp_
     ):
         await access.admit(root, "h1", PASSWORD, controller=controller)
         overdue = Schedule(cron="* * * * *", program=Program(command="true", user=USER), since_ms=wall_ms() - 60_000)
-        await schedules_of(root).put("backup", overdue)
-        timer, runner = Schedules(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, USER)
+        await schedules_table(root).put("backup", overdue)
+        timer, runner = Scheduler(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, USER)
         for work in (timer, runner):
-            await work.begin()
+            await work.start()
         try:
             if controller:
                 await eventually(lambda: root.events(SCHEDULES))
@@ -40,4 +40,4 @@ async def test_admitted_host_runs_schedules_or_says_why_not(steady_cluster, tmp_
                 await eventually(lambda: timer.problem == "write is not allowed on the key 'fleet/schedules/'")
         finally:
             for work in (timer, runner):
-                await work.end()
+                await work.stop()

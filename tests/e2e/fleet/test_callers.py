@@ -15,8 +15,8 @@ import pytest
 from kvcluster.topology import free_ports
 from kvfleet.deploy.routes import Route
 from kvfleet.proxy.certificates import Certificates
-from kvfleet.proxy.haproxy import program
-from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration
+from kvfleet.proxy.haproxy import find_executable
+from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, render_config
 from kvfleet.registry.checks import Probe
 from kvstore.config import Address
 from tests.support.cluster.namespaces import Host, Network, skip_reason
@@ -55,12 +55,12 @@ def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[Pr
     backends = [
         Backend(name, Route(((f"{name}.example", ""),), **each), Probe("", "", 60)) for name, each in options.items()
     ]
-    text = configuration(frontend, backends, {name: [Server("127.0.0.1", port, 1, "ready")] for name in options})
+    text = render_config(frontend, backends, {name: [Server("127.0.0.1", port, 1, "ready")] for name in options})
     (directory / "cfg").write_text("".join(line for line in text.splitlines(True) if without not in line))
     env = {"PORT": str(port), "SERVICE_ID": "users"}
     with (
         subprocess.Popen([sys.executable, "app.py"], cwd=directory, env=env) as application,
-        subprocess.Popen([program(), "-db", "-f", "cfg"], cwd=directory, stdout=subprocess.DEVNULL) as haproxy,
+        subprocess.Popen([find_executable(), "-db", "-f", "cfg"], cwd=directory, stdout=subprocess.DEVNULL) as haproxy,
     ):
         try:
             wait_for(lambda: host.curl("open", "/")[0] == 200, within_s=120)
@@ -183,4 +183,4 @@ def test_an_agent_without_the_privilege_refuses_the_service_and_says_why(open_di
         wait_for(lambda: web.run(*cli, "get", "fleet/status/web", env=env, code=None), within_s=120)
         (web.directory / "one.toml").write_text(service_table("users", 'callers = ["billing"]'))
         printed = web.run(*cli, "deploy", "-f", "one.toml", env=env, code=4)
-        assert "web cannot close its ports to others than its callers: nft fails (it needs root" in printed
+        assert "web cannot close its ports to clients other than its callers: nft fails (it needs root" in printed

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvfleet.agent import access
-from kvfleet.agent.api import Api
+from kvfleet.agent.api import AgentApi
 from kvfleet.agent.deploy_api import DeployApi
 from kvfleet.client import AgentClient
 from kvfleet.controller.controller import Controller
@@ -28,7 +28,7 @@ from kvfleet.deploy.releases import (
     ServiceSpec,
     remove_host,
 )
-from kvfleet.host.assignments import Assignments
+from kvfleet.host.assignments import AssignmentSync
 from kvfleet.process.runner import Runner
 from kvfleet.registry.agent import Agent
 from kvstore.client import AsyncClient
@@ -95,14 +95,14 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
 
         agent = Agent(clients["web-1"], tmp_path / "agent", name="web-1", address="127.0.0.1")
         runner = Runner(agent, tmp_path / "agent", user=ME)
-        assignments = Assignments(
+        assignments = AssignmentSync(
             clients["web-1"], agent, runner, tmp_path / "agent", services=("shop",), labels={}, user=ME
         )
         controller = Controller(clients["web-1"], "web-1", agent.registry)
-        await agent.begin()
-        await assignments.begin({})
-        await controller.begin()
-        application = Api(agent).application
+        await agent.start()
+        await assignments.start({})
+        await controller.start()
+        application = AgentApi(agent).application
         DeployApi(runner, assignments, ME, lambda token: AsyncClient(endpoints, token=token)).add_to(application)
         served = web.AppRunner(application)
         await served.setup()
@@ -141,12 +141,12 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
                 await deployments.remove("shop")
                 await deployments.ended("shop")
         finally:
-            await controller.end()
-            await assignments.end()
-            await runner.end()
-            await agent.end()
+            await controller.stop()
+            await assignments.stop()
+            await runner.stop()
+            await agent.stop()
             await served.cleanup()
-            await asyncio.gather(*(runner.supervisor.end(task) for task in runner.supervisor.statuses()))
+            await asyncio.gather(*(runner.supervisor.stop(task) for task in runner.supervisor.statuses()))
 
 
 async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_them(kv_cluster: ClusterFactory) -> None:
@@ -197,5 +197,5 @@ async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> No
                     await agent_client.ask(method, path, body)
     async with AgentClient(agent) as agent_client:
         check = {"service_name": "shop", "port": 1, "check": {"command": ["sh", "-c", command]}}
-        with pytest.raises(KvError, match="stands in the configuration of the agent"):
+        with pytest.raises(KvError, match="check is allowed only in the agent's configuration file"):
             await agent_client.register("x", check)

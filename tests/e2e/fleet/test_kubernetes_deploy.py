@@ -13,7 +13,7 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvfleet.deploy.releases import ServiceSpec
 from kvfleet.kubernetes.kubectl import as_list
-from kvfleet.kubernetes.manifest import Workload, objects_of
+from kvfleet.kubernetes.manifest import Workload, render_objects
 from tests.support.commands import environment
 from tests.support.pages import blocks
 from tests.support.programs.kubernetes import WAIT_S, ControlPlane, FakeKubelet, wait_for
@@ -94,7 +94,7 @@ def test_deploy_change_fail_roll_back_and_remove(kv_cluster: ClusterFactory, kub
 
         # Pods that install their package are "restricted" too.
         spec = msgspec.convert({"command": "exec tool", "package": "tool==1", "memory_mib": 64}, ServiceSpec)
-        document = as_list(objects_of("tool", Workload(spec, "3.12", "tool==1 --hash=sha256:00\n")))
+        document = as_list(render_objects("tool", Workload(spec, "3.12", "tool==1 --hash=sha256:00\n")))
         applied = run(kubernetes / "kubectl", "apply", "--server-side", "-n", "shop", "-f-", stdin=json.dumps(document))
         assert (applied.returncode, applied.stderr) == (0, "")
         wait_for("a pod", lambda: names(f"{CORE}/pods"))

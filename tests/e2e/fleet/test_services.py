@@ -127,7 +127,7 @@ def test_everything_at_once_for_a_look(tmp_path: Path) -> None:
     with subprocess.Popen(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True) as process:
         told = [process.stdout.readline().strip() for _ in range(5)]
         try:
-            assert told[0] == "shop and news are found in these ways, until Ctrl-C:"
+            assert told[0] == "shop and news are running until Ctrl-C. To discover them:"
             assert told[1].endswith("/ui#/services")
             assert told[3] == f"curl http://{http}/v1/services/shop"
 

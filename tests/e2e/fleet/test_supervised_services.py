@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvfleet.agent.settings import load
-from kvfleet.process.logs import files
+from kvfleet.process.logs import log_files
 from tests.support.pages import blocks, run_commands
 from tests.support.steady import wait_for
 
@@ -69,7 +69,7 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> 
     for number in range(1, rounds + 1):
         (host.directory / "agent.toml").write_text(f"{CONFIG}replicas = {number}\n")
         agent = host.start()
-        wait_for(lambda told=number: any(each["task"] == f"printer-{told}" for each in host.said("starts")))
+        wait_for(lambda told=number: any(each["task"] == f"printer-{told}" for each in host.said("starting task")))
         time.sleep(chance.uniform(0.0, 0.05))
         agent.kill()
         agent.wait()
@@ -77,12 +77,12 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> 
     agent = host.start()
     wait_for(lambda: len(host.said("agent")) > agents)
     tasks = [host.directory / "data" / "tasks" / f"printer-{number}" for number in range(1, rounds + 1)]
-    wait_for(lambda: all(files(task) and files(task)[-1].stat().st_size for task in tasks))
+    wait_for(lambda: all(log_files(task) and log_files(task)[-1].stat().st_size for task in tasks))
     done = subprocess.run(host.command("--stop"), cwd=host.directory, env=host.env, capture_output=True, text=True)
     assert sorted(done.stdout.splitlines()) == sorted(f"{task.name} has ended" for task in tasks), done.stderr
     assert agent.wait(PATIENCE_S) == 0
     for task in tasks:
-        lines = b"".join(path.read_bytes() for path in reversed(files(task))).decode().splitlines()
+        lines = b"".join(path.read_bytes() for path in reversed(log_files(task))).decode().splitlines()
         printed = [line for line in lines if not line.startswith("[agent]")]
         assert printed == ["begins", *(str(each) for each in range(1, len(printed)))]
         assert (len(printed) > 10_000) is (task == tasks[0])

@@ -89,7 +89,7 @@ async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(kv_clus
         new, _ = await next_leader(endpoints_without(cluster, old), old)
         assert new != old
         assert (await majority.put(b"other-side", b"1")).outcome == "committed"
-        await eventually(lambda: "no quorum" in (probe.not_ready(cluster.topology.node(old), ()) or ""))
+        await eventually(lambda: "no quorum" in (probe.readiness_error(cluster.topology.node(old), ()) or ""))
         # From now on it refuses without waiting for the request's timeout.
         status, code, seconds = await put_once(cluster.topology.node(old).http, 20_000)
         assert (status, code) == (503, "no_quorum")

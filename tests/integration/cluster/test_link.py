@@ -12,7 +12,8 @@ import pytest
 
 from kvcluster import faults, limits
 from kvcluster.faults import BadPartition, NoProxies, faulty_links
-from kvcluster.proxies import Link, run
+from kvcluster.link import Link
+from kvcluster.proxies import run
 from kvcluster.topology import HOST, PROXIES, Topology, UnknownNode
 
 SOON_S = 0.1
@@ -266,7 +267,7 @@ async def test_a_partition_is_shown_and_healed(topology: Topology) -> None:
 async def test_link_forwards_to_its_node(topology: Topology) -> None:
     listener = Door()
     await listener.open(topology.node("n3").peer_port)
-    port = int(topology.dialed("n1", "n3").rpartition(":")[2])
+    port = int(topology.dial_address("n1", "n3").rpartition(":")[2])
     _, writer = await asyncio.open_connection(HOST, port)
     writer.write(b"hello")
     there_reader, _ = await within(listener.came.get())
@@ -281,7 +282,7 @@ async def test_invalid_command_changes_nothing(topology: Topology) -> None:
         await asyncio.to_thread(faults.partition, topology, "n1")
     with pytest.raises(NoProxies, match="not links of this cluster"):
         await asyncio.to_thread(faults.delay, topology, [("n1", "n1")], 20)
-    with pytest.raises(NoProxies, match="no such order"):
+    with pytest.raises(NoProxies, match="unknown command"):
         await asyncio.to_thread(faults.delay, topology, None, -1)
     assert await asyncio.to_thread(faulty_links, topology) == []
 
@@ -292,7 +293,7 @@ def test_a_cluster_without_proxies_says_how_to_get_them(tmp_path: Path) -> None:
 
 
 def test_proxies_that_do_not_run_are_named(tmp_path: Path) -> None:
-    with pytest.raises(NoProxies, match="do not answer"):
+    with pytest.raises(NoProxies, match="do not respond"):
         faults.heal(Topology.create(tmp_path, 3, proxy=True))
 
 

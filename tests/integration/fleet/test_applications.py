@@ -13,13 +13,13 @@ from kvfleet.build.bundles import Bundle
 from kvfleet.build.installers import CannotInstall
 from kvfleet.deploy import remote_run
 from kvfleet.deploy.applications import is_member
-from kvfleet.deploy.configuration import Configuration, Value, opened
+from kvfleet.deploy.configuration import Configuration, Value, decrypt_settings
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.projects import Code
-from kvfleet.deploy.releases import DeploymentStatus, Release, Rollout, releases_of, rollouts_of
+from kvfleet.deploy.releases import DeploymentStatus, Release, Rollout, releases_table, rollouts_table
 from kvfleet.deploy.sealing import CannotOpen
 from kvfleet.events.scheduled_runs import ScheduledRuns
-from kvfleet.events.schedules import Run, RunState, Schedule, runs_of, schedules_of
+from kvfleet.events.schedules import Run, RunState, Schedule, last_runs_table, schedules_table
 from kvfleet.process.program import Program
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
@@ -35,7 +35,7 @@ SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
 def project(directory: Path, version: str) -> Code:
     (directory / "version").write_text(f"{version}\n")
     archive = bundles.pack({"app/version": directory / "version"})
-    return Code(bundle=Bundle.of(archive, f"shop@{version}"), archive=archive)
+    return Code(bundle=Bundle.from_archive(archive, f"shop@{version}"), archive=archive)
 
 
 async def run(client: AsyncClient, name: str, script: str) -> tuple[int, bytes]:
@@ -84,7 +84,7 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
 async def test_one_off_command_runs_in_the_serving_release(
     client: AsyncClient, hosts: Callable, node: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FLEET_LOG_ASKED_BYTES_MAX", 1_000)
+    monkeypatch.setattr(limits, "FLEET_LOG_RESPONSE_BYTES_MAX", 1_000)
     one, deployments = await hosts("one"), Deployments(client)
     with pytest.raises(NotFound, match="no release of 'shop' is complete"):
         await run(client, "shop", "true")
@@ -103,12 +103,12 @@ async def test_one_off_command_runs_in_the_serving_release(
     assert not [key for key in node.store.records if key.startswith(b"fleet/job/")]
 
     scheduled = ScheduledRuns(client, "one", lambda: "a", ("*",), tmp_path, RUN_AS, one.assignments.task_in_release)
-    await scheduled.begin()
-    one.stack.push_async_callback(scheduled.end)
+    await scheduled.start()
+    one.stack.push_async_callback(scheduled.stop)
     program = Program(command=f"echo $(cat version) $COLOR $SCHEDULE > {tmp_path}/seen")
-    await schedules_of(client).put("tidy", Schedule(cron="0 0 1 1 *", program=program, service="shop"))
-    await runs_of(client).put("tidy", Run(due_ms=1, state=RunState.DUE))
-    await eventually(lambda: b"done" in node.store.records[runs_of(client).key("tidy")].value)
+    await schedules_table(client).put("tidy", Schedule(cron="0 0 1 1 *", program=program, service="shop"))
+    await last_runs_table(client).put("tidy", Run(due_ms=1, state=RunState.DUE))
+    await eventually(lambda: b"done" in node.store.records[last_runs_table(client).key("tidy")].value)
     assert (tmp_path / "seen").read_text() == "v1 blue tidy\n"
 
 
@@ -121,9 +121,9 @@ async def test_bundles_are_removed_with_their_releases(
     await bundles.upload(client, "shop", codes[0].bundle, codes[0].archive)  # by a command that was interrupted
     for code in codes[1:]:
         await deployments.deploy("shop", SLEEPER, code=code)
-        await rollouts_of(client).put("shop", Rollout(1))
+        await rollouts_table(client).put("shop", Rollout(1))
     await deployments.configure("shop", {"A": Value("b")})
-    assert [entry.row.version[-2:] async for entry in releases_of(client).scan("shop/")] == ["v1", "v3", "v4", "v4"]
+    assert [entry.row.version[-2:] async for entry in releases_table(client).scan("shop/")] == ["v1", "v3", "v4", "v4"]
     for number, code in enumerate(codes):
         if number in (0, 2):
             with pytest.raises(CannotInstall, match="is missing from the store"):
@@ -160,4 +160,4 @@ async def test_application_cannot_be_split(client: AsyncClient) -> None:
 @pytest.mark.parametrize("setting", ["../outside", "/outside", ""])
 def test_a_host_refuses_a_setting_whose_name_is_a_path(setting: str) -> None:
     with pytest.raises(CannotOpen, match="is not the name of a variable"):
-        opened("shop", Configuration(0, {setting: Value("text", file=True)}), None)
+        decrypt_settings("shop", Configuration(0, {setting: Value("text", file=True)}), None)

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from kvfleet.agent.demo import Requests
+from kvfleet.agent.demo import LoadGenerator
 from tests.support.steady import eventually
 
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
@@ -30,9 +30,9 @@ async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, cut, fai
 
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as instance:
         async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-            requests = Requests(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
+            requests = LoadGenerator(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
             if kill == "before":
                 requests.kill(instance.pid)
             async with requests.running():
-                await eventually(lambda: requests.answered and (requests.cut or requests.failed))
-    assert (requests.cut, len(requests.failed)) == (cut, failed)
+                await eventually(lambda: requests.succeeded and (requests.interrupted or requests.failed))
+    assert (requests.interrupted, len(requests.failed)) == (cut, failed)

@@ -19,16 +19,16 @@ from aiohttp import web
 from structlog.testing import capture_logs
 
 from kvfleet import limits as fleet_limits
-from kvfleet.agent.api import Api
+from kvfleet.agent.api import AgentApi
 from kvfleet.agent.deploy_api import DeployApi
-from kvfleet.agent.metrics import values
-from kvfleet.agent.settings import OwnService, started
+from kvfleet.agent.metrics import metric_readers
+from kvfleet.agent.settings import LocalService, local_assignments
 from kvfleet.build import installers
 from kvfleet.build.environments import CannotInstall, Environment, Environments, lock
 from kvfleet.client import AgentClient
 from kvfleet.controller.controller import Controller
 from kvfleet.deploy.configuration import Value
-from kvfleet.deploy.deployments import Deployments, service_of
+from kvfleet.deploy.deployments import Deployments, default_service_name
 from kvfleet.deploy.releases import (
     Assigned,
     DeploymentStatus,
@@ -37,19 +37,19 @@ from kvfleet.deploy.releases import (
     HostStatus,
     Rollout,
     ServiceSpec,
+    assignments_table,
     is_task_id,
-    releases_of,
+    releases_table,
     remove_host,
-    rollouts_of,
-    runs_of,
-    statuses_of,
+    rollouts_table,
+    statuses_table,
 )
-from kvfleet.deploy.remote_logs import bounded, read_logs
-from kvfleet.deploy.sealing import CannotOpen, load_or_make
-from kvfleet.errors import WrongSettings
+from kvfleet.deploy.remote_logs import read_logs, trim_logs
+from kvfleet.deploy.sealing import CannotOpen, load_or_create_key
+from kvfleet.errors import InvalidSettings
 from kvfleet.host.preparation import _write_private
 from kvfleet.process.logs import last_lines
-from kvfleet.process.program import Program, User, user_of
+from kvfleet.process.program import Program, User, resolve_user
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.process.trust import check_user
 from kvfleet.proxy.proxy import Proxy
@@ -112,21 +112,21 @@ async def test_good_release_replaces_the_current_one_and_bad_release_does_not(
 async def test_release_reaches_more_hosts_than_fit_in_one_transaction(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fleet_limits, "FLEET_CONTROL_S", 0.1)
+    monkeypatch.setattr(fleet_limits, "FLEET_CONTROLLER_STEP_S", 0.1)
     names = [f"web-{number}" for number in range(limits.TXN_OPS_MAX // 2 + 6)]
     for name in names:
-        await statuses_of(client).put(name, HostStatus(services=("shop",)))
+        await statuses_table(client).put(name, HostStatus(services=("shop",)))
     registry = Registry(lambda: 0.0)
     registry.update({name: registered.Host("127.0.0.1", name, "1", 0) for name in names}, {}, 1, set(names))
     controller = Controller(client, "web-0", registry)
     await Deployments(client).deploy("shop", msgspec.structs.replace(SLEEPER, replicas=len(names)))
-    await controller.begin()
+    await controller.start()
     try:
         async with asyncio.timeout(60):
-            while len([run async for run in runs_of(client).scan() if run.row.prepare]) < len(names):
+            while len([run async for run in assignments_table(client).scan() if run.row.prepare]) < len(names):
                 await asyncio.sleep(0.05)
     finally:
-        await controller.end()
+        await controller.stop()
 
 
 def _fields(spec: ServiceSpec) -> dict[str, object]:
@@ -138,7 +138,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
 ) -> None:
     host = await hosts("one")
     endpoint = client.endpoints[0]
-    application = Api(host.agent).application
+    application = AgentApi(host.agent).application
     reported: list[str | None] = []
 
     def client_of(token: str | None) -> AsyncClient:
@@ -159,8 +159,8 @@ async def test_agent_deploys_only_with_the_callers_permissions(
         assert await agent.ask("PUT", "/v1/deployments/shop/replicas", {"replicas": 2})
         await eventually(lambda: len(host.pids()) == 2)
         proxy = Mock(spec=Proxy, problem="", reloads=1, failures=0, requests=RequestCounts())
-        host.agent.parts += [host.runner, host.controller, proxy]
-        assert values(host.agent).keys() == AGENT_ROWS.keys()
+        host.agent.components += [host.runner, host.controller, proxy]
+        assert metric_readers(host.agent).keys() == AGENT_ROWS.keys()
         async with aiohttp.ClientSession() as http, http.get(f"{agent.endpoints[0]}/metrics") as answer:
             told_metrics = (await answer.text()).splitlines()
         assert {
@@ -171,7 +171,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
         } <= {*told_metrics}
         with pytest.raises(MembershipRefused, match="the agent of one is alive"):
             await agent.ask("DELETE", "/v1/hosts/one")
-        await statuses_of(client).put("gone", HostStatus(("*",)))
+        await statuses_table(client).put("gone", HostStatus(("*",)))
         assert await agent.ask("DELETE", "/v1/hosts/gone") == {"host": "gone", "instances": []}
         assert await agent.ask("DELETE", "/v1/deployments/shop") == {"service": "shop"}
         await eventually(lambda: not host.pids() and b"fleet/rollout/shop" not in node.store.records)
@@ -206,7 +206,7 @@ async def test_unused_environments_are_removed(
 async def test_download_cache_is_deleted_when_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     environments, cache = Environments(tmp_path), tmp_path / "cache-0"
     (cache / "wheels").mkdir(parents=True)
-    monkeypatch.setattr(environments, "_free", lambda: 0 if cache.exists() else 1 << 40)
+    monkeypatch.setattr(environments, "_free_bytes", lambda: 0 if cache.exists() else 1 << 40)
     monkeypatch.setattr(environments, "_install", AsyncMock(side_effect=lambda home, *_: home.mkdir()))
     assert (await environments.make(Environment("shop==1", None))).name == "bin"
     assert not cache.exists()
@@ -230,29 +230,31 @@ def test_new_instance_does_not_take_the_port_of_a_restarting_one(
     monkeypatch.setattr("kvfleet.process.ports.free_ports", Mock(side_effect=[[7], [8]]))
     monkeypatch.setattr("kvfleet.process.ports.is_free", Mock(return_value=True))
     runner = Runner(Mock(instances=[Mock(port=7, configured=False)]), tmp_path)
-    assert runner._port("shop-1-1", Assignment("shop", Program()), None, runner.supervisor.status("shop-1-1")) == 8
+    assert (
+        runner._choose_port("shop-1-1", Assignment("shop", Program()), None, runner.supervisor.status("shop-1-1")) == 8
+    )
 
 
 def test_host_key_is_intact_or_regenerated(tmp_path: Path) -> None:
     path = tmp_path / "key"
     path.touch()  # left behind by a full disk
-    key = load_or_make(str(path))
-    assert load_or_make(str(path)).public == key.public
+    key = load_or_create_key(str(path))
+    assert load_or_create_key(str(path)).public == key.public
     path.write_bytes(b"?")
-    with pytest.raises(CannotOpen, match="is no key. Move it away"):
-        load_or_make(str(path))
+    with pytest.raises(CannotOpen, match="is not a key. Move it away"):
+        load_or_create_key(str(path))
 
 
 def test_environment_survives_a_python_patch_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = Environments(tmp_path).home(Environment("shop==1", None))
+    before = Environments(tmp_path).path(Environment("shop==1", None))
     monkeypatch.setattr(sys, "version", f"{sys.version} (another build)")
-    assert Environments(tmp_path).home(Environment("shop==1", None)) == before
+    assert Environments(tmp_path).path(Environment("shop==1", None)) == before
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
 async def test_installer_running_as_another_user_can_read_its_input() -> None:
     """The installer opens its standard input by name, as `pip install -r /dev/stdin` does."""
-    nobody = user_of(Program(user="nobody"), "")
+    nobody = resolve_user(Program(user="nobody"), "")
     assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=nobody) == "shop==1"
 
 
@@ -332,9 +334,9 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
 
 async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
     """Starts a host with the same name and an empty disk, once the previous one no longer counts as alive."""
-    name, home = host.agent.name, host.runner.supervisor.home("x").parents[1]
+    name, home = host.agent.name, host.runner.supervisor.task_dir("x").parents[1]
     await host.stack.aclose()
-    await asyncio.gather(*(host.runner.supervisor.end(task) for task in host.pids()))
+    await asyncio.gather(*(host.runner.supervisor.stop(task) for task in host.pids()))
     shutil.rmtree(home)
     await client.revoke(host.agent.lease)
     return await hosts(name)
@@ -343,7 +345,7 @@ async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
 async def key_of(client: AsyncClient, name: str, other_than: str = "") -> str:
     """The public key that a host has published."""
     async with asyncio.timeout(60):
-        while (entry := await statuses_of(client).get(name)) is None or entry.row.public_key == other_than:
+        while (entry := await statuses_table(client).get(name)) is None or entry.row.public_key == other_than:
             await asyncio.sleep(0.02)
     return entry.row.public_key
 
@@ -359,7 +361,7 @@ async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncC
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
     assert (len(one.pids()), len(other.pids())) == (1, 1)
-    with pytest.raises(BadRequest, match="one has no other key than at the last deployment of shop"):
+    with pytest.raises(BadRequest, match="one has the same key as at the last deployment of shop"):
         await deployments.trust("shop", "one")
 
     one = await reinstalled(client, hosts, one)
@@ -369,7 +371,7 @@ async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncC
     assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
     await eventually(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
     with pytest.raises(CannotOpen):
-        one.assignments._keys._key("shop")
+        one.assignments._keys._service_key("shop")
 
     assert await final_status(deployments, "shop", await deployments.trust("shop", "one")) is DeploymentStatus.SUCCESS
     await eventually(lambda: (len(one.pids()), len(other.pids())) == (1, 1))
@@ -388,7 +390,7 @@ async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts
 
     one = await reinstalled(client, hosts, one)
     await key_of(client, "one", before)
-    with pytest.raises(BadRequest, match="no host that is alive can open the secrets of shop.*TOKEN"):
+    with pytest.raises(BadRequest, match="no live host can decrypt the secrets of shop.*TOKEN"):
         await deployments.configure("shop", password)
     with pytest.raises(BadRequest, match="'kv config trust shop one'"):
         await deployments.configure("shop", password | {"TOKEN": None})
@@ -402,7 +404,7 @@ async def test_invalid_host_key_does_not_block_secrets_for_other_hosts(client: A
     await hosts("one")
     await key_of(client, "one")
     for name, public in (("short", "AAAA"), ("zero", "A" * 43 + "="), ("text", "?")):
-        await statuses_of(client).put(name, HostStatus(("*",), public_key=public))
+        await statuses_table(client).put(name, HostStatus(("*",), public_key=public))
     deployments = Deployments(client)
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
     spec = msgspec.structs.replace(PRINTS, replicas=1)
@@ -451,11 +453,11 @@ async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Cal
     assert (
         await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
     )
-    await one.controller.end()
+    await one.controller.stop()
     waits = asyncio.create_task(final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
     await deployments.remove("shop")
     await deployments.remove("shop")  # a retry after a lost response
-    with pytest.raises(PreconditionFailed, match="shop was removed, and its instances are still ending"):
+    with pytest.raises(PreconditionFailed, match="shop was removed, and its instances are still stopping"):
         await deployments.deploy("shop", SLEEPER)
     assert [*one.pids()] == ["shop-1-1"]
     assert await deployments.ending("shop") == ["shop-1-1 on one"]
@@ -478,9 +480,9 @@ async def test_returning_host_runs_the_new_release_with_a_reused_number(client: 
     await client.delete_range(prefix="fleet/")
     anew = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000")
     assert await deployments.deploy("shop", anew) == 1
-    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     one = await hosts("one")
-    await eventually(lambda: b"anew" in last_lines(one.runner.supervisor.home("shop-1-1"), 1))
+    await eventually(lambda: b"anew" in last_lines(one.runner.supervisor.task_dir("shop-1-1"), 1))
 
 
 async def test_instance_crashing_on_only_one_host_moves_to_another(
@@ -507,18 +509,18 @@ async def test_controller_without_a_store_reports_each_problem_once(
     monkeypatch.setattr(client, "elect", tries)
     controller = Controller(client, "one", Registry(lambda: 0.0))
     with capture_logs() as logs:
-        await controller.begin()
+        await controller.start()
         await eventually(lambda: tries.call_count > 10)
-        monkeypatch.setattr("kvfleet.elected._WELL_S", 0.0)  # as if it had been healthy for a while
+        monkeypatch.setattr("kvfleet.leader_election._LOG_AGAIN_AFTER_S", 0.0)  # as if it had been healthy for a while
         await eventually(lambda: len(logs) > 2)
-        await controller.end()
+        await controller.stop()
     assert [each["problem"] for each in logs[:2]] == ["n0 has no leader", "n1 has no leader"]
 
 
 async def test_removed_host_is_unlisted_and_its_instances_move(
     client: AsyncClient, hosts: Callable, node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fleet_limits, "FLEET_LOST_S", 0.5)
+    monkeypatch.setattr(fleet_limits, "FLEET_HOST_LOST_S", 0.5)
     one, other = await hosts("one"), await hosts("other")
     await wait_until_placeable(one, other)
     deployments = Deployments(client)
@@ -526,7 +528,7 @@ async def test_removed_host_is_unlisted_and_its_instances_move(
     assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
     (left,) = other.pids()
     await eventually(lambda: len(one.agent.registry.service("shop").healthy) == 2)
-    with pytest.raises(MembershipRefused, match="the agent of other is alive; end it first"):
+    with pytest.raises(MembershipRefused, match="the agent of other is alive; first stop it"):
         await remove_host(client, "other")
 
     await other.stack.aclose()
@@ -556,17 +558,17 @@ async def test_old_releases_and_settings_are_pruned_except_rollback_targets(
         await deployments.configure("shop", {"N": Value(str(number))})
     assert [*await deployments.configurations("shop")] == [3, 4, 5]
     await deployments.deploy("shop", SLEEPER)  # with 5
-    await rollouts_of(client).put("shop", Rollout(1))  # and that is complete
+    await rollouts_table(client).put("shop", Rollout(1))  # and that is complete
     for number in range(6, 12):
         await deployments.configure("shop", {"N": Value(str(number))})
-    assert {each.key: each.row.config async for each in releases_of(client).scan("shop/")} == {
+    assert {each.key: each.row.config async for each in releases_table(client).scan("shop/")} == {
         "shop/1": 5,
         "shop/5": 9,
         "shop/6": 10,
         "shop/7": 11,
     }
     assert [*await deployments.configurations("shop")] == [5, 9, 10, 11]
-    await rollouts_of(client).put("shop", Rollout(7))
+    await rollouts_table(client).put("shop", Rollout(7))
     await deployments.reconfigure("shop", 9)
     await deployments.configure("shop", {"N": None})
     assert [*await deployments.configurations("shop")] == [9, 11, 12]
@@ -594,7 +596,7 @@ async def test_logs_are_read_across_hosts_without_plaintext_in_the_store(
     (mine,), (theirs,) = one.pids(), other.pids()
     for host, task_id in ((one, mine), (other, theirs)):
         await host.wait_for_output(task_id, f"from {task_id}".encode())
-    response = await read_logs(client, "shop", 2, but="one", within_s=60)
+    response = await read_logs(client, "shop", 2, exclude_host="one", within_s=60)
     assert response == {"other": {theirs: ["1000", f"from {theirs}"]}}
     assert b'"said"' in stored_values(node)
     assert b"from shop-" not in stored_values(node)
@@ -602,23 +604,23 @@ async def test_logs_are_read_across_hosts_without_plaintext_in_the_store(
     found = await read_logs(client, "shop", 1, within_s=60)
     assert found == {"one": {mine: [f"from {mine}"]}, "other": {theirs: [f"from {theirs}"]}}
     await other.stack.aclose()  # its agent is silent, but not yet known to be gone
-    assert await read_logs(client, "shop", 2, but="one", within_s=0.1) == {"other": None}
+    assert await read_logs(client, "shop", 2, exclude_host="one", within_s=0.1) == {"other": None}
 
 
 def test_log_response_budget_is_shared_among_instances(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fleet_limits, "FLEET_LOG_ASKED_BYTES_MAX", 60)
-    found = bounded({"a": ["x" * 20, "y" * 10, "z" * 10], "b": ["\0" * 100]})
+    monkeypatch.setattr(fleet_limits, "FLEET_LOG_RESPONSE_BYTES_MAX", 60)
+    found = trim_logs({"a": ["x" * 20, "y" * 10, "z" * 10], "b": ["\0" * 100]})
     assert found == {"a": ["y" * 10, "z" * 10], "b": ["\0" * 5]}
 
 
 async def failures(client: AsyncClient, host: str) -> list[str]:
     """The problems of the instances that a host reports as failed."""
-    entry = await statuses_of(client).get(host)
+    entry = await statuses_table(client).get(host)
     return [] if entry is None else [task.problem for task in entry.row.tasks.values() if task.failed]
 
 
 async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hosts: Callable) -> None:
-    own = started({"shop-1": OwnService(command="exec sleep 1000")})
+    own = local_assignments({"shop-1": LocalService(command="exec sleep 1000")})
     one = await hosts("one", local=own)
     await eventually(lambda: one.pids().get("shop-1-1") is not None)
     pid = one.pids()["shop-1-1"]
@@ -629,12 +631,12 @@ async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hos
     )
     assert [*one.pids()] == ["shop-1-1", "shop-1-2"]
     # A controller with outdated information.
-    await one.controller.end()
-    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await one.controller.stop()
+    await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: [*one.pids()] == ["shop-1-1"])
     assert one.pids()["shop-1-1"] == pid
     await eventually(partial(failures, client, "one"))
-    assert (await failures(client, "one"))[0].startswith("the host's own file has an instance with this id")
+    assert (await failures(client, "one"))[0].startswith("the agent's configuration file has an instance with this id")
 
 
 async def test_host_file_service_avoids_ids_used_by_a_release(client: AsyncClient, hosts: Callable) -> None:
@@ -644,8 +646,10 @@ async def test_host_file_service_avoids_ids_used_by_a_release(client: AsyncClien
         await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
     )
     await one.stack.aclose()
-    with pytest.raises(WrongSettings, match=r"\[service.shop-1\]: shop-1-1 is an instance of shop, which is deployed"):
-        await hosts("one", local=started({"shop-1": OwnService(command="exec sleep 1000")}))
+    with pytest.raises(
+        InvalidSettings, match=r"\[service.shop-1\]: shop-1-1 is an instance of shop, which is deployed"
+    ):
+        await hosts("one", local=local_assignments({"shop-1": LocalService(command="exec sleep 1000")}))
 
 
 async def test_unreadable_release_stops_no_other_service(client: AsyncClient, hosts: Callable) -> None:
@@ -672,7 +676,7 @@ async def test_temporarily_full_disk_stops_neither_services_nor_their_supervisio
     with monkeypatch.context() as patch:
         patch.setattr(one.runner.supervisor, "statuses", Mock(side_effect=full))
         patch.setattr(one.assignments._preparer, "program", Mock(side_effect=full))
-        await eventually(lambda: "the disk is full" in one.runner.problem and one.assignments._unwritten)
+        await eventually(lambda: "the disk is full" in one.runner.problem and one.assignments._file_errors)
     assert one.pids() == before
     await deployments.scale("shop", 2)
     await eventually(lambda: len(one.pids()) == 2 and not one.runner.problem)
@@ -690,11 +694,11 @@ def test_service_user_owns_the_secret_file_but_not_its_directory(tmp_path: Path)
 async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one", ("news",)), await hosts("other", ())
     for host in (one, other):
-        await host.controller.end()  # it would remove assignments that it did not make
+        await host.controller.stop()  # it would remove assignments that it did not make
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
-    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
-    await runs_of(client).put("other", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await assignments_table(client).put("other", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: "one" in other.agent.registry.hosts)
     await eventually(partial(failures, client, "one"))
     assert await failures(client, "one") == ["this host may not run it"]
@@ -704,16 +708,16 @@ async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, ho
 async def test_restarted_agent_still_refuses_what_it_refused_before(client: AsyncClient, hosts: Callable) -> None:
     """The agent remembers its assignments and starts them before it has queried the store."""
     one = await hosts("one", ("news",))
-    await one.controller.end()
+    await one.controller.stop()
     await Deployments(client).deploy("shop", SLEEPER)
-    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: one.assignments._preparer.results.get("shop/1"))
     await one.stack.aclose()
     with capture_logs() as logs:
         again = await hosts("one", ("news",))
         await eventually(lambda: again.assignments._preparer.results.get("shop/1"))
     assert "cannot prepare" in {each["event"] for each in logs}
-    assert "starts" not in {each["event"] for each in logs}
+    assert "starting task" not in {each["event"] for each in logs}
     assert again.pids() == {}
 
 
@@ -727,7 +731,7 @@ def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
     program = ServiceSpec(command="id", user="root")
     check_user(program, "root")
     for own in ("", "nobody"):
-        with pytest.raises(BadRequest, match="runs nothing as root unless its own file says so"):
+        with pytest.raises(BadRequest, match="runs nothing as root unless the agent's configuration file allows it"):
             check_user(program, own)
 
 
@@ -735,11 +739,14 @@ def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
     ("spec", "said"),
     [
         (ServiceSpec(), "a command is missing"),
-        (ServiceSpec(command="x", replicas=2, single=True), "replicas is 0 to 1"),
+        (ServiceSpec(command="x", replicas=2, single=True), "replicas must be 0 to 1"),
         (ServiceSpec(command="x", env={"A B": ""}), "is not the name of a variable"),
         (ServiceSpec(command="x", strategy=DeploymentStrategy(max_surge=0)), "nothing could ever be replaced"),
         (ServiceSpec(command="x", health="up"), "is not a path of the service itself"),
-        (ServiceSpec(command="x", check=Check(command=("id",))), "stands in the configuration of the agent"),
+        (
+            ServiceSpec(command="x", check=Check(command=("id",))),
+            "check is allowed only in the agent's configuration file",
+        ),
     ],
 )
 async def test_unrunnable_service_is_refused(client: AsyncClient, spec: ServiceSpec, said: str) -> None:
@@ -748,7 +755,7 @@ async def test_unrunnable_service_is_refused(client: AsyncClient, spec: ServiceS
 
 
 def test_service_is_named_after_its_package() -> None:
-    assert service_of("My_Shop.web[fast]==1.4") == "my-shop-web"
+    assert default_service_name("My_Shop.web[fast]==1.4") == "my-shop-web"
 
 
 async def test_nothing_runs_for_a_world_writable_store(
@@ -759,9 +766,9 @@ async def test_nothing_runs_for_a_world_writable_store(
     monkeypatch.setattr(AsyncClient, "cluster_document", AsyncMock(return_value=members))
     host = await hosts("one")
     await Deployments(client).deploy("shop", SLEEPER)
-    await runs_of(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
+    await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: host.assignments.problem != "")
-    assert host.assignments.problem.startswith("nothing is run for a store where everybody may write")
+    assert host.assignments.problem.startswith("this host runs nothing for a store that anyone may write to")
     assert host.pids() == {}
 
 

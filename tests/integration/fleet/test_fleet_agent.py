@@ -11,8 +11,8 @@ import pytest
 
 from kvfleet import limits
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.checks import Checker
-from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_of
+from kvfleet.registry.checks import HealthChecker
+from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
 from tests.support.fleet.in_process_hosts import wait_until_connected
@@ -40,14 +40,14 @@ async def agents(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.Monkey
 
     async def start(name: str) -> Agent:
         agent = Agent(client, tmp_path / name, name=name, address="127.0.0.1")
-        await agent.begin()
+        await agent.start()
         started.append(agent)
         await wait_until_connected(agent)
         return agent
 
     yield start
     for agent in started:
-        await agent.end()
+        await agent.stop()
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ async def test_registered_instance_is_visible_on_other_hosts_once_healthy(agents
 
 async def test_service_listening_only_on_loopback_is_reported(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_S_MAX", 60.0)
-    checker = Checker()
+    checker = HealthChecker()
     elsewhere = msgspec.structs.replace(instance("shop", port), host="127.0.0.2")
     expected = f"listens at 127.0.0.1:{port} alone, which other hosts do not reach, and not at 127.0.0.2:{port}"
     assert await checker.problem(elsewhere) == expected
@@ -94,7 +94,7 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
     await one.maintain(shop.id, "moving")  # not a health event
     await eventually(lambda: other.registry.service("shop").healthy == ())
     await one.register(shop)  # nor is this
-    await one.end()
+    await one.stop()
     again = await agents("one")
     await again.register(instance("news", 1, check=shop.check))
     await eventually(lambda: len(other.registry.service("news").instances) == 1)
@@ -121,7 +121,7 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
 async def test_registry_works_when_the_store_refuses_events(
     agents: Callable, client: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch, refusal: type[KvError]
 ) -> None:
-    refuses = AsyncMock(side_effect=refusal("no events"))
+    refuses = AsyncMock(side_effect=refusal("cannot publish events"))
     monkeypatch.setattr(client, "stream", refuses)
     one, other = await agents("one"), await agents("other")
     await one.register(instance("shop", port))
@@ -147,7 +147,7 @@ async def test_temporarily_full_disk_stops_nothing(
         full.setattr(
             "kvfleet.registry.agent.write_atomically", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full"))
         )
-        one.fail(shop.id, "its process has ended")
+        one.record_exit(shop.id, "its process has ended")
         await eventually(lambda: "the disk is full" in str(one.problems))
     await one.deregister(shop.id)
     await eventually(lambda: not other.registry.service("shop").instances and not one.problems)
@@ -159,7 +159,7 @@ async def test_agent_restart_is_invisible_to_other_hosts(agents: Callable, clien
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     await eventually(lambda: "one" in other.registry.hosts)
     index, leases = other.registry.index, await client.leases()
-    await one.end()
+    await one.stop()
     again = await agents("one")
     await eventually(lambda: again.registry.names() == ["shop"] and not again.problems)
     assert [each.id for each in again.instances] == [f"shop-{port}"]
@@ -175,13 +175,13 @@ async def test_deregistration_and_maintenance_by_others_persist(
     await one.register(instance("shop", port))
     await one.register(instance("news", port))
     await eventually(lambda: one.is_published)
-    table = instances_of(client)
+    table = instances_table(client)
 
     def edit(row: object) -> object:
         news, _ = row.instances
         return msgspec.structs.replace(row, instances=(msgspec.structs.replace(news, maintenance="moving"),))
 
-    await one.end()
+    await one.stop()
     await table.update("one", edit)
     again = await agents("one")
     await eventually(lambda: len(again.instances) == 1)
@@ -195,7 +195,7 @@ async def test_emptied_store_is_repopulated(agents: Callable, client: AsyncClien
     one = await agents("one")
     await one.register(instance("shop", port))
     await eventually(lambda: one.is_published)
-    await one.end()
+    await one.stop()
     await client.delete_range(prefix="fleet/")
     await agents("one")
     other = await agents("other")
@@ -209,15 +209,15 @@ async def test_second_agent_with_the_same_name_does_not_displace_the_first(
     await one.register(instance("shop", port))
     await eventually(lambda: one.is_published)
     double = Agent(client, tmp_path / "elsewhere", name="one", address="127.0.0.2")
-    await double.begin()
+    await double.start()
     try:
         await eventually(lambda: bool(double.problems))
-        assert double.problems["_stay_known"].startswith("another agent is alive by the name one, at 127.0.0.1: give")
+        assert double.problems["_renew_lease"].startswith("another agent named one is alive at 127.0.0.1: give")
         assert one.registry.names() == ["shop"]
-        with pytest.raises(BadRequest, match="another agent is alive by the name one"):
+        with pytest.raises(BadRequest, match="another agent named one is alive"):
             await double.register(instance("news", port))
     finally:
-        await double.end()
+        await double.stop()
 
 
 @pytest.mark.parametrize(
@@ -226,8 +226,11 @@ async def test_second_agent_with_the_same_name_does_not_displace_the_first(
         (instance("Shop", 80), "is not the name of a service"),
         (instance("shop", 0), "0 is not a port"),
         (instance("shop", 80, check=Check(http="up")), "is not a path of the service itself"),
-        (instance("shop", 80, check=Check(http="/up", tcp=True)), "a check is one of http, tcp, not both"),
-        (instance("shop", 80, check=Check(command=("true",))), "stands in the configuration of the agent"),
+        (instance("shop", 80, check=Check(http="/up", tcp=True)), "a check may have only one of http, tcp"),
+        (
+            instance("shop", 80, check=Check(command=("true",))),
+            "check is allowed only in the agent's configuration file",
+        ),
         (msgspec.structs.replace(instance("shop", 80), host="192.0.2.1"), "192.0.2.1 is not an address of this host"),
         (msgspec.structs.replace(instance("shop", 80), host="a" * 70), "a is not an address of this host"),
     ],
@@ -245,7 +248,7 @@ async def test_reregistered_instance_stays_in_service(agents: Callable, port: in
     await one.register(shop)
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     healthy_counts: list[int] = []
-    other._placed.on_change(lambda _: healthy_counts.append(len(other.registry.service("shop").healthy)))
+    other._instance_rows.on_change(lambda _: healthy_counts.append(len(other.registry.service("shop").healthy)))
     for tags in (("blue",), ("green",)):
         await one.register(msgspec.structs.replace(shop, tags=tags, metadata={"route": "/"}, weight=7))
         await eventually(lambda tags=tags: other.registry.service("shop").instances[0].instance.tags == tags)
@@ -269,7 +272,7 @@ async def test_failure_in_one_agent_task_is_reported_and_stops_nothing(
     with monkeypatch.context() as patch:
         patch.setattr(one, "_row", Mock(side_effect=ZeroDivisionError))
         await one.register(instance("shop", port))
-        await eventually(lambda: one.problems.get("_publish") == "a fault of the agent: ZeroDivisionError")
+        await eventually(lambda: one.problems.get("_publish") == "internal error in the agent: ZeroDivisionError")
     await one.register(instance("news", port))
     await eventually(lambda: other.registry.names() == ["news", "shop"])
 

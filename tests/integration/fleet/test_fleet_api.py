@@ -10,12 +10,12 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 
 from kvfleet import limits
-from kvfleet.agent.api import Api
-from kvfleet.agent.consul import ConsulApi, duration_s
+from kvfleet.agent.api import AgentApi
+from kvfleet.agent.consul import ConsulApi, parse_duration_s
 from kvfleet.agent.http_server import HttpServer
 from kvfleet.client import AgentClient, Fleet, NoAgent
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.rows import Roles, hosts_of
+from kvfleet.registry.rows import Roles, hosts_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, NotFound
 from tests.support.fleet.in_process_hosts import wait_until_connected
@@ -29,10 +29,10 @@ async def agent(node: HttpFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     host, port = node.server.address
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         agent = Agent(client, tmp_path, name="one", address="127.0.0.1", roles=Roles({"zone": "a"}))
-        await agent.begin()
+        await agent.start()
         await wait_until_connected(agent)
         yield agent
-        await agent.end()
+        await agent.stop()
 
 
 async def _serve(application: web.Application) -> HttpServer:
@@ -44,7 +44,7 @@ async def _serve(application: web.Application) -> HttpServer:
 @pytest.fixture
 async def at(agent: Agent) -> AsyncIterator[str]:
     """The address of the agent's API."""
-    server = await _serve(Api(agent).application)
+    server = await _serve(AgentApi(agent).application)
     yield f"http://127.0.0.1:{server.listener.address[1]}"
     await server.close()
 
@@ -82,7 +82,7 @@ async def test_invalid_requests_are_refused_like_in_the_store(at: str) -> None:
             await agent.register("a", {"service_name": "A B", "port": 80})
         with pytest.raises(BadRequest, match="unknown field `colour`"):
             await agent.register("a", {"service_name": "a", "port": 80, "colour": "red"})
-        with pytest.raises(BadRequest, match="command stands in the configuration"):
+        with pytest.raises(BadRequest, match="command check is allowed only in the agent's configuration file"):
             await agent.register("a", {"service_name": "a", "port": 80, "check": {"command": ["id"]}})
         with pytest.raises(NotFound, match="no instance 'a' is registered on one"):
             await agent.deregister("a")
@@ -128,7 +128,7 @@ async def test_consul_clients_find_services(at: str, agent: Agent, port: int) ->
     async with AgentClient(at) as own, aiohttp.ClientSession() as http:
         await own.register("a", {"service_name": "shop", "port": port, "tags": ["blue"], "check": {"tcp": True}})
         # The service gets one more index when the store confirms the row, which would end the long poll below.
-        await eventually(lambda: "one" in agent._placed and agent._placed["one"].row.instances[0].healthy)
+        await eventually(lambda: "one" in agent._instance_rows and agent._instance_rows["one"].row.instances[0].healthy)
         server = await _serve(ConsulApi(agent, "dc1").application)
         consul = f"http://127.0.0.1:{server.listener.address[1]}/v1"
         assert await _json(http, f"{consul}/catalog/services") == {"shop": ["blue"]}
@@ -182,11 +182,11 @@ async def test_missing_agent_gives_a_clear_error() -> None:
 
 @pytest.mark.parametrize(("text", "seconds"), [("5m0s", 300), ("1h2m1.5s", 3721.5), ("120000ms", 120), ("30", 30)])
 def test_consul_api_accepts_go_durations(text: str, seconds: float) -> None:
-    assert duration_s(text) == seconds
+    assert parse_duration_s(text) == seconds
 
 
 async def test_additional_host_names_can_be_allowed(agent: Agent) -> None:
-    async with TestClient(TestServer(Api(agent, ["*.internal"]).application)) as http:
+    async with TestClient(TestServer(AgentApi(agent, ["*.internal"]).application)) as http:
         assert (await http.get("/v1/agent", headers={"Host": "web-1.internal:8490"})).status == 200
         refused = await http.get("/v1/agent", headers={"Host": "web-1.example"})
         assert (refused.status, "allowed_hosts" in await refused.text()) == (403, True)
@@ -197,7 +197,7 @@ async def test_agent_that_never_reached_the_store_responds_with_errors(
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_FIRST_CONTACT_S", 0.0)
     agent = Agent(AsyncClient(["http://127.0.0.1:1"]), tmp_path, name="one", address="127.0.0.1")  # never started
-    async with TestClient(TestServer(Api(agent).application)) as http:
+    async with TestClient(TestServer(AgentApi(agent).application)) as http:
         for path in ("targets", "services", "services/shop"):
             assert (await http.get(f"/v1/{path}")).status == 503
     async with TestClient(TestServer(ConsulApi(agent, "dc1").application)) as http:
@@ -207,11 +207,11 @@ async def test_agent_that_never_reached_the_store_responds_with_errors(
 
 async def test_an_agent_that_restarts_with_other_roles_publishes_them(node: HttpFixture, tmp_path: Path) -> None:
     host, port = node.server.address
-    async with AsyncClient([f"http://{host}:{port}"]) as client, hosts_of(client).cache() as hosts:
+    async with AsyncClient([f"http://{host}:{port}"]) as client, hosts_table(client).cache() as hosts:
         for roles in (Roles(), Roles(events=True)):
             agent = Agent(client, tmp_path, name="one", address="127.0.0.1", roles=roles)
-            await agent.begin()
+            await agent.start()
             async with asyncio.timeout(60):
                 while not agent.lease or "one" not in hosts or hosts["one"].row.roles != roles:
                     await asyncio.sleep(0.01)
-            await agent.end()
+            await agent.stop()

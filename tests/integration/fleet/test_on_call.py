@@ -11,7 +11,15 @@ from kvfleet.controller.autoscaler import Autoscaler
 from kvfleet.deploy import drains
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.log_streams import follow_logs
-from kvfleet.deploy.releases import Deployment, DeploymentStatus, Rollout, in_force, rollouts_of, scaling_policy, wanted
+from kvfleet.deploy.releases import (
+    Deployment,
+    DeploymentStatus,
+    Rollout,
+    desired_replicas,
+    rollouts_table,
+    scaling_policy,
+    serving_target,
+)
 from kvfleet.deploy.scaling import Scaled, ScalingPolicy
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
@@ -32,12 +40,16 @@ __all__ = ["client", "hosts"]
 async def test_stopped_service_stays_stopped_and_restarts_with_its_replica_count(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, replicas=3, release="migrate"))
-    await rollouts_of(client).put("shop", Rollout(1, (Deployment(1, "", DeploymentStatus.SUCCESS, 0, 0),)))
+    await rollouts_table(client).put("shop", Rollout(1, (Deployment(1, "", DeploymentStatus.SUCCESS, 0, 0),)))
     await deployments.stop("shop")
     assert await deployments.restart("shop") == 2
     release = await deployments._store.release("shop", 2)
-    assert (release.change, release.repeated, wanted(*(await deployments.services())["shop"])) == ("restart", True, 0)
-    assert await deployments.start("shop") == wanted(*(await deployments.services())["shop"]) == 3
+    assert (release.change, release.repeated, desired_replicas(*(await deployments.services())["shop"])) == (
+        "restart",
+        True,
+        0,
+    )
+    assert await deployments.start("shop") == desired_replicas(*(await deployments.services())["shop"]) == 3
     await deployments.stop("shop")
     await deployments.scale("shop", 0)
     with pytest.raises(BadRequest, match="'shop' was scaled to 0 instances"):
@@ -47,9 +59,9 @@ async def test_stopped_service_stays_stopped_and_restarts_with_its_replica_count
 async def test_scaled_service_starts_with_its_previous_replica_count(client: AsyncClient) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", replace(SLEEPER, replicas=2, scaling=ScalingPolicy(2, 12)))
-    await rollouts_of(client).put("shop", Rollout(1, scaled=Scaled(8)))
+    await rollouts_table(client).put("shop", Rollout(1, scaled=Scaled(8)))
     await deployments.stop("shop")
-    await rollouts_of(client).put("shop", Rollout(1))  # as the controller does
+    await rollouts_table(client).put("shop", Rollout(1))  # as the controller does
     await deployments.stop("shop")
     assert await deployments.start("shop") == 8
 
@@ -64,14 +76,14 @@ async def test_replica_range_applies_only_once_its_release_is_complete(
 ) -> None:
     deployments, first = Deployments(client), replace(SLEEPER, replicas=8, scaling=old)
     await deployments.deploy("shop", first)
-    await rollouts_of(client).put("shop", Rollout(1))
+    await rollouts_table(client).put("shop", Rollout(1))
     await deployments.deploy("shop", replace(SLEEPER, command="other", replicas=2, scaling=new))
     rollout = Rollout(1, (Deployment(2, "", status, 0, 0),))
-    await rollouts_of(client).put("shop", rollout)
+    await rollouts_table(client).put("shop", rollout)
     service, _ = (await deployments.services())["shop"]
     assert scaling_policy(service, rollout, first) == old
-    assert in_force(service, Autoscaler().step("shop", service, rollout, first, {}, 0, frozen=False)) == (1, 8)
-    assert in_force(service, Rollout(2)) == (2, 2)
+    assert serving_target(service, Autoscaler().step("shop", service, rollout, first, {}, 0, frozen=False)) == (1, 8)
+    assert serving_target(service, Rollout(2)) == (2, 2)
     await (deployments.restart if status is DeploymentStatus.FAILED else deployments.rollback)("shop")
     assert await deployments.spec("shop") == first
 
@@ -93,7 +105,9 @@ async def test_a_restart_skips_no_release_command_or_trial_that_is_due(
     deployments = Deployments(client)
     for command in ("old", "new"):
         await deployments.deploy("shop", replace(SLEEPER, command=command, release="migrate"))
-    await rollouts_of(client).put("shop", Rollout(good, () if status is None else (Deployment(2, "", status, 0, 0),)))
+    await rollouts_table(client).put(
+        "shop", Rollout(good, () if status is None else (Deployment(2, "", status, 0, 0),))
+    )
     release = await deployments._store.release("shop", await deployments.restart("shop"))
     service, _ = (await deployments.services())["shop"]
     assert (release.repeated, service.promoted == 3) == (repeated, promoted)

@@ -20,7 +20,7 @@ from kvfleet.build import installers
 from kvfleet.deploy.configuration import Value
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.overview import Overview, overview
-from kvfleet.deploy.releases import Deployment, DeploymentStatus, Release, Rollout, ServiceSpec, rollouts_of
+from kvfleet.deploy.releases import Deployment, DeploymentStatus, Release, Rollout, ServiceSpec, rollouts_table
 from kvfleet.host.local_state import StateFile
 from kvfleet.process.ports import PortInUse
 from kvfleet.process.program import Program
@@ -28,7 +28,7 @@ from kvfleet.process.runner import Assignment, Runner
 from kvfleet.process.supervisor import Status
 from kvfleet.registry import rows
 from kvfleet.registry.agent import Agent
-from kvfleet.registry.checks import Checker, Health
+from kvfleet.registry.checks import HealthChecker, HealthTracker
 from kvfleet.registry.rows import Check, HealthStatus, HostInstances, ServiceInstance
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
@@ -45,7 +45,7 @@ ENDED = Status("ended")
 async def complete(client: AsyncClient, *numbers: int) -> None:
     """As a controller would record it."""
     done = tuple(Deployment(number, "", SUCCESS, 0, 0) for number in numbers)
-    await rollouts_of(client).put("shop", Rollout(numbers[-1], done))
+    await rollouts_table(client).put("shop", Rollout(numbers[-1], done))
 
 
 async def overview_with(client: AsyncClient, condition: Callable[[Overview], object]) -> Overview:
@@ -80,7 +80,7 @@ async def test_rollback_runs_release_command_only_for_a_never_completed_release(
     for number in range(1, 7):
         await deployments.deploy("shop", replace(SLEEPER, command=f"v{number}", release="migrate"))
     history = {2: SUCCESS, 3: failed, 5: SUCCESS, 6: failed}  # 1 is older than the history; 4 never started
-    await rollouts_of(client).put("shop", Rollout(5, tuple(Deployment(n, "", s, 0, 0) for n, s in history.items())))
+    await rollouts_table(client).put("shop", Rollout(5, tuple(Deployment(n, "", s, 0, 0) for n, s in history.items())))
     again = {n: await deployments._store.release("shop", await deployments.rollback("shop", n)) for n in range(1, 7)}
     assert [number for number, release in again.items() if not release.repeated] == [3, 4, 6]
 
@@ -90,7 +90,7 @@ async def test_the_retry_of_a_first_deployment_is_a_change(client: AsyncClient, 
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     first = Deployment(1, "", SUCCESS if good else DeploymentStatus.FAILED, 0, 0)
-    await rollouts_of(client).put("shop", Rollout(good, (first,)))
+    await rollouts_table(client).put("shop", Rollout(good, (first,)))
     assert (await deployments._store.release("shop", await deployments.deploy("shop", SLEEPER))).change == change
 
 
@@ -98,7 +98,7 @@ async def test_the_retry_of_a_first_deployment_is_a_change(client: AsyncClient, 
 async def test_a_route_belongs_to_one_service(client: AsyncClient, route: str) -> None:
     deployments = Deployments(client)
     own = ServiceInstance("own-1", "own", "127.0.0.1", 1, 0, metadata={"route": "own.example"})
-    await rows.instances_of(client).put("one", HostInstances((own,)))
+    await rows.instances_table(client).put("one", HostInstances((own,)))
     for _ in range(2):
         await deployments.deploy("shop", replace(SLEEPER, route="shop.example/api"))
     with pytest.raises(BadRequest, match=f"belongs to the service '{route.split('.')[0].lower()}'"):
@@ -107,7 +107,7 @@ async def test_a_route_belongs_to_one_service(client: AsyncClient, route: str) -
 
 
 async def test_release_unreadable_by_an_older_agent_is_refused(client: AsyncClient) -> None:
-    await rows.hosts_of(client).put("old", rows.Host("127.0.0.1", "a", "0.6.0", 0))
+    await rows.hosts_table(client).put("old", rows.Host("127.0.0.1", "a", "0.6.0", 0))
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     with pytest.raises(BadRequest, match="'stop_signal' needs agents of version 0.7 or later, and 'old' runs 0.6.0"):
@@ -133,24 +133,24 @@ def test_no_process_is_started_on_an_occupied_port(tmp_path) -> None:
     with socket.create_server(("127.0.0.1", free_ports(1)[0])) as held:
         port = held.getsockname()[1]
         exact, before = Assignment("shop", Program(), port), ServiceInstance("shop-2-1", "shop", "127.0.0.1", port, 0)
-        assert runner._port("shop-2-1", replace(exact, exact_port=False), None, ENDED) > port
-        assert runner._port("shop-2-1", replace(exact, port=0), before, ENDED) != port  # after a power cut
-        assert runner._port("shop-2-1", replace(exact, port=0), before, Status("running")) == port
+        assert runner._choose_port("shop-2-1", replace(exact, exact_port=False), None, ENDED) > port
+        assert runner._choose_port("shop-2-1", replace(exact, port=0), before, ENDED) != port  # after a power cut
+        assert runner._choose_port("shop-2-1", replace(exact, port=0), before, Status("running")) == port
         with pytest.raises(PortInUse, match=f"port {port} is in use by another program"):
-            runner._port("shop-2-1", exact, before, ENDED)
+            runner._choose_port("shop-2-1", exact, before, ENDED)
         runner.supervisor.status = lambda _: Status("waiting")
         assert runner._has_lost_port(before, Status("waiting"))
         agent.instances = [replace(before, id="shop-1-1")]
         with pytest.raises(PortInUse, match="in use by shop-1-1"):
-            runner._port("shop-2-1", exact, None, ENDED)
+            runner._choose_port("shop-2-1", exact, None, ENDED)
         assert runner.blocked == {"shop-2-1": "shop-1-1"}
 
 
 def test_unhealthy_instance_reports_the_latest_reason() -> None:
-    health = Health(Check(http="/up"), HealthStatus(), lambda: 1)
-    assert health.note("nothing listens at 127.0.0.1:1")
-    assert health.note("GET /up: 500 Internal Server Error: no database at 12:00")
-    assert not health.note("GET /up: 500 Internal Server Error: no database at 12:01")
+    health = HealthTracker(Check(http="/up"), HealthStatus(), lambda: 1)
+    assert health.record("nothing listens at 127.0.0.1:1")
+    assert health.record("GET /up: 500 Internal Server Error: no database at 12:00")
+    assert not health.record("GET /up: 500 Internal Server Error: no database at 12:01")
     assert health.status.error_message.endswith("no database at 12:00")
 
 
@@ -222,7 +222,9 @@ async def test_the_response_to_a_failed_check_is_published_without_secrets(
     client: AsyncClient, hosts: Callable, node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     padding = "x" * (limits.FLEET_TEXT_CHARS_MAX - 32)  # shortening it first would leave a part of the second
-    monkeypatch.setattr(Checker, "problem", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2"))
+    monkeypatch.setattr(
+        HealthChecker, "problem", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2")
+    )
     one, deployments = await hosts("one"), Deployments(client)
     monkeypatch.setattr(one.runner.supervisor, "start", Mock())
     await eventually(lambda: b"fleet/status/one" in node.store.records)

@@ -19,17 +19,17 @@ from kvfleet.events.schedules import (
     Run,
     RunState,
     Schedule,
-    Schedules,
-    checked,
-    due_after,
-    last_due,
-    runs_of,
-    schedules_of,
-    why_not_run,
+    Scheduler,
+    last_due_ms,
+    last_runs_table,
+    next_due_ms,
+    no_runner_reason,
+    schedules_table,
+    validate_schedule,
 )
 from kvfleet.process import job
 from kvfleet.process.program import Program
-from kvfleet.registry.rows import Host, Roles, hosts_of
+from kvfleet.registry.rows import Host, Roles, hosts_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 from tests.support.servers.http_server import HttpFixture
@@ -46,7 +46,7 @@ def dues(cron: str, after: str, until: str) -> list[str]:
     """The due times in Berlin local time, with their UTC offset."""
     schedule, at, end = Schedule(cron=cron, timezone="Europe/Berlin", stream="s"), ms(after), ms(until)
     found = []
-    while (at := due_after(schedule, at)) < end:
+    while (at := next_due_ms(schedule, at)) < end:
         found.append(datetime.fromtimestamp(at / 1_000, ZoneInfo("Europe/Berlin")).isoformat())
     return found
 
@@ -66,11 +66,11 @@ def test_due_time_skipped_or_repeated_by_daylight_saving_fires_once() -> None:
 def test_only_the_last_missed_run_starts_unless_too_old() -> None:
     schedule = Schedule(cron="*/10 * * * *", stream="s")
     begin = ms("2026-01-01T00:00")
-    assert last_due(schedule, begin, ms("2026-01-01T00:35")) == ms("2026-01-01T00:30")
-    assert last_due(schedule, begin, ms("2026-01-01T00:09")) is None
+    assert last_due_ms(schedule, begin, ms("2026-01-01T00:35")) == ms("2026-01-01T00:30")
+    assert last_due_ms(schedule, begin, ms("2026-01-01T00:09")) is None
     daily = Schedule(cron="0 0 * * *", stream="s")
-    assert last_due(daily, ms("2025-12-31T12:00"), ms("2026-01-01T00:59")) == begin
-    assert last_due(daily, ms("2025-12-31T12:00"), ms("2026-01-01T01:01")) is None
+    assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T00:59")) == begin
+    assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T01:01")) is None
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_only_the_last_missed_run_starts_unless_too_old() -> None:
 )
 def test_schedule_that_is_never_due_or_does_nothing_is_refused(wrong: Schedule) -> None:
     with pytest.raises(BadRequest):
-        checked(wrong)
+        validate_schedule(wrong)
 
 
 START_MS = ms("2026-01-01T00:00:30")
@@ -124,13 +124,13 @@ async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
 
 async def test_each_due_time_publishes_one_event_under_any_leader(client: AsyncClient) -> None:
     clock = Clock()
-    await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
+    await schedules_table(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
     for minute in range(1, 4):
-        scheduler = Schedules(client, f"h{minute}", clock)
-        await scheduler.begin()
+        scheduler = Scheduler(client, f"h{minute}", clock)
+        await scheduler.start()
         clock.now_ms += 60_000
         await eventually(lambda count=minute: published(client, count))
-        await scheduler.end()
+        await scheduler.stop()
     assert [event.text("due") for event in await client.events("ticks")] == [
         f"2026-01-01T00:0{minute}:00+00:00" for minute in range(1, 4)
     ]
@@ -143,18 +143,18 @@ async def published(client: AsyncClient, count: int) -> bool:
 async def test_command_runs_on_one_host_and_its_result_is_published(client: AsyncClient, tmp_path: Path) -> None:
     clock = Clock()
     program = Program(command=f"echo $SCHEDULE_DUE >> {tmp_path}/ran; exit 3", user=USER)
-    await schedules_of(client).put("backup", Schedule(cron="1 0 * * *", program=program, since_ms=clock.now_ms))
+    await schedules_table(client).put("backup", Schedule(cron="1 0 * * *", program=program, since_ms=clock.now_ms))
     hosts = [
         ScheduledRuns(client, name, lambda name=name: f"agent-{name}", allowed, tmp_path / name, USER)
         for name, allowed in (("h1", ("back*",)), ("h2", ("*",)), ("h3", ("other",)))
     ]
-    leader = Schedules(client, "h1", clock)
+    leader = Scheduler(client, "h1", clock)
     for each in (leader, *hosts):
-        await each.begin()
+        await each.start()
     clock.now_ms += 60_000
     await eventually(lambda: client.events(SCHEDULES))
     for each in (leader, *hosts):
-        await each.end()
+        await each.stop()
     (event,) = await client.events(SCHEDULES)
     assert (event.text("type"), event.text("subject")) == ("schedule.failed", "backup")
     assert event.text("reason") == "ended with exit code 3"
@@ -170,22 +170,22 @@ async def test_no_command_runs_for_a_world_writable_store(
     members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
     cluster_mock = AsyncMock(return_value=members)
     program = Program(command=f"touch {tmp_path}/ran")
-    await schedules_of(client).put("backup", Schedule(cron="* * * * *", program=program))
+    await schedules_table(client).put("backup", Schedule(cron="* * * * *", program=program))
     host = ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER)
     if runs:
-        await host.begin()
+        await host.start()
         async with asyncio.timeout(60):
             while not host._runs.revision:
                 await asyncio.sleep(0.01)
     monkeypatch.setattr(AsyncClient, "cluster_document", cluster_mock)
-    await runs_of(client).put("backup", Run(1))
+    await last_runs_table(client).put("backup", Run(1))
     if not runs:
-        await host.begin()
+        await host.start()
     async with asyncio.timeout(60):
         while cluster_mock.await_count < 3:
             await asyncio.sleep(0.01)
-    await host.end()
-    entry = await runs_of(client).get("backup")
+    await host.stop()
+    entry = await last_runs_table(client).get("backup")
     assert entry is not None
     assert entry.row == Run(1)
 
@@ -197,29 +197,29 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     monkeypatch.setattr(limits, "SCHEDULE_LOST_S", 0.05)
     clock = Clock()
     schedule = Schedule(cron="1 0 * * *", program=Program(command="true"), retry=retry, since_ms=clock.now_ms)
-    await schedules_of(client).put("backup", schedule)
+    await schedules_table(client).put("backup", schedule)
     run = Run(clock.now_ms, RunState.RUNNING, host="dead", agent="a", changed_at_ms=clock.now_ms)
-    await runs_of(client).put("backup", run)
-    await hosts_of(client).put("h1", Host("127.0.0.1", "b", "1", 0))
-    scheduler = Schedules(client, "h1", clock)
-    await scheduler.begin()
+    await last_runs_table(client).put("backup", run)
+    await hosts_table(client).put("h1", Host("127.0.0.1", "b", "1", 0))
+    scheduler = Scheduler(client, "h1", clock)
+    await scheduler.start()
     await eventually(lambda: client.events(SCHEDULES))
     await asyncio.sleep(0.2)
-    await scheduler.end()
+    await scheduler.stop()
     (event,) = await client.events(SCHEDULES)
     assert (event.text("type"), event.text("reason")) == ("schedule.lost", "dead is silent")
-    entry = await runs_of(client).get("backup")
+    entry = await last_runs_table(client).get("backup")
     assert entry is not None
     assert (entry.row.state, entry.row.attempt) == ((RunState.DUE, 2) if retry else (RunState.LOST, 1))
 
 
 async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
-    await schedules_of(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
-    scheduler = Schedules(client, "h1", clock)
-    await scheduler.begin()
+    await schedules_table(client).put("tick", Schedule(cron="* * * * *", stream="ticks", since_ms=clock.now_ms))
+    scheduler = Scheduler(client, "h1", clock)
+    await scheduler.start()
     async with asyncio.timeout(60):
-        while not scheduler.leads:
+        while not scheduler.is_leader:
             await asyncio.sleep(0.01)
     clock.now_ms += 3_600_000
     async with asyncio.timeout(60):
@@ -228,7 +228,7 @@ async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: A
     assert await client.events("ticks") == []
     clock.now_ms = START_MS + 60_000
     await eventually(lambda: published(client, 1))
-    await scheduler.end()
+    await scheduler.stop()
     (event,) = await client.events("ticks")
     assert event.text("due") == "2026-01-01T00:01:00+00:00"
 
@@ -240,60 +240,60 @@ async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatc
     await client.add_group("full", "nobody", after="0")
     await client.publish("full", {"n": "0"})
     each = Schedule(cron="* * * * *", stream="full", since_ms=clock.now_ms)
-    await schedules_of(client).put("a", each)
-    await schedules_of(client).put("b", msgspec.structs.replace(each, since_ms=1 << 62))
-    await schedules_of(client).put("tick", msgspec.structs.replace(each, stream="ticks"))
-    scheduler = Schedules(client, "h1", clock)
-    await scheduler.begin()
+    await schedules_table(client).put("a", each)
+    await schedules_table(client).put("b", msgspec.structs.replace(each, since_ms=1 << 62))
+    await schedules_table(client).put("tick", msgspec.structs.replace(each, stream="ticks"))
+    scheduler = Scheduler(client, "h1", clock)
+    await scheduler.start()
     clock.now_ms += 60_000
     await eventually(lambda: published(client, 1))
     async with asyncio.timeout(60):
         while "schedule a: the stream is full" not in scheduler.problem or "schedule b: " not in scheduler.problem:
             await asyncio.sleep(0.01)
-    await scheduler.end()
+    await scheduler.stop()
 
 
 async def test_command_not_started_by_the_next_due_time_is_reported(client: AsyncClient) -> None:
     clock = Clock()
     schedule = Schedule(cron="* * * * *", program=Program(command="true"), since_ms=clock.now_ms)
-    await schedules_of(client).put("backup", schedule)
-    scheduler = Schedules(client, "h1", clock)
-    await scheduler.begin()
+    await schedules_table(client).put("backup", schedule)
+    scheduler = Scheduler(client, "h1", clock)
+    await scheduler.start()
     for _ in range(2):
         clock.now_ms += 60_000
         await eventually(lambda: due_at(client, clock.now_ms - 30_000))
-    await scheduler.end()
+    await scheduler.stop()
     (event,) = await client.events(SCHEDULES)
     assert (event.text("type"), event.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
 
 
 async def due_at(client: AsyncClient, due_ms: int) -> bool:
-    entry = await runs_of(client).get("backup")
+    entry = await last_runs_table(client).get("backup")
     return entry is not None and entry.row.due_ms == due_ms
 
 
 async def test_unclaimed_command_is_not_started_hours_later(node: HttpFixture, client: AsyncClient) -> None:
     clock = Clock()
     schedule = Schedule(cron="0 0 1 1 *", program=Program(command="true"), since_ms=clock.now_ms)
-    await schedules_of(client).put("backup", schedule)
-    await runs_of(client).put("backup", Run(clock.now_ms, changed_at_ms=clock.now_ms))
+    await schedules_table(client).put("backup", schedule)
+    await last_runs_table(client).put("backup", Run(clock.now_ms, changed_at_ms=clock.now_ms))
     clock.now_ms += 3_601_000
     node.store.advance_log_time(3_601_000)
-    scheduler = Schedules(client, "h1", clock)
-    await scheduler.begin()
+    scheduler = Scheduler(client, "h1", clock)
+    await scheduler.start()
     await eventually(lambda: client.events(SCHEDULES))
-    await scheduler.end()
+    await scheduler.stop()
     (event,) = await client.events(SCHEDULES)
-    assert (event.text("type"), event.text("reason")) == ("schedule.lost", "no host has begun it")
+    assert (event.text("type"), event.text("reason")) == ("schedule.lost", "no host has started it")
 
 
 def test_log_above_its_limit_is_truncated(tmp_path: Path) -> None:
     log = tmp_path / "log"
     log.write_bytes(b"x" * 101)
     with log.open("ab") as output:
-        job.bound_log(output.fileno(), 101)
+        job.truncate_log(output.fileno(), 101)
         assert log.stat().st_size == 101
-        job.bound_log(output.fileno(), 100)
+        job.truncate_log(output.fileno(), 100)
     assert log.stat().st_size == 0
 
 
@@ -305,39 +305,39 @@ async def test_the_next_agent_adopts_a_running_command(
         "echo start >> trace; for _ in $(seq 6000); do [ -e go ] && break; sleep 0.02; done; echo end >> trace; exit 3"
     )
     program, trace = Program(command=script, directory=str(tmp_path)), tmp_path / "trace"
-    await schedules_of(client).put("backup", Schedule(cron="* * * * *", program=program))
-    await runs_of(client).put("backup", Run(1))
+    await schedules_table(client).put("backup", Schedule(cron="* * * * *", program=program))
+    await last_runs_table(client).put("backup", Run(1))
     first, second = (ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER) for _ in range(2))
-    await first.begin()
+    await first.start()
     await eventually(AsyncMock(side_effect=trace.exists))
-    await first.end()
+    await first.stop()
     if declared_lost:
-        await runs_of(client).put("backup", Run(1, attempt=2))
-    await second.begin()
+        await last_runs_table(client).put("backup", Run(1, attempt=2))
+    await second.start()
     await eventually(AsyncMock(side_effect=lambda: second._running))
     (tmp_path / "go").touch()
     await eventually(lambda: client.events(SCHEDULES))
-    await second.end()
+    await second.stop()
     assert [each.text("reason") for each in await client.events(SCHEDULES)] == ["ended with exit code 3"]
     assert trace.read_text().split() == ["start", "end"] * (1 + declared_lost)
 
 
 def test_macros_are_stored_as_five_fields() -> None:
-    assert checked(Schedule(cron="@daily", stream="s")).cron == "0 0 * * *"
+    assert validate_schedule(Schedule(cron="@daily", stream="s")).cron == "0 0 * * *"
     with pytest.raises(BadRequest, match="@hourly"):
-        checked(Schedule(cron="@reboot", stream="s"))
+        validate_schedule(Schedule(cron="@reboot", stream="s"))
 
 
 def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
     command, event = Schedule(cron="@daily", program=Program(command="true")), Schedule(cron="@daily", stream="s")
     clock, worker, old = (Host("", "", "", 0, each) for each in (Roles(events=True), Roles(schedules=("back*",)), None))
-    assert "'events = true'" in why_not_run("backup", event, [])
-    assert "'events = true'" in why_not_run("backup", command, [worker])
-    assert 'schedules = ["report"]' in why_not_run("report", command, [clock, worker])
-    assert why_not_run("backup", command, [clock, worker]) == why_not_run("backup", event, [clock]) == ""
-    assert why_not_run("backup", command, [old]) == ""
+    assert "'events = true'" in no_runner_reason("backup", event, [])
+    assert "'events = true'" in no_runner_reason("backup", command, [worker])
+    assert 'schedules = ["report"]' in no_runner_reason("report", command, [clock, worker])
+    assert no_runner_reason("backup", command, [clock, worker]) == no_runner_reason("backup", event, [clock]) == ""
+    assert no_runner_reason("backup", command, [old]) == ""
 
 
 def test_times_are_utc_without_a_zone() -> None:
-    assert due_after(Schedule(cron="0 3 * * *", stream="s"), ms("2026-01-01T00:00")) == ms("2026-01-01T03:00")
+    assert next_due_ms(Schedule(cron="0 3 * * *", stream="s"), ms("2026-01-01T00:00")) == ms("2026-01-01T03:00")
     assert datetime.fromtimestamp(0, UTC).year == 1970

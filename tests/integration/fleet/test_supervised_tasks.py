@@ -15,12 +15,12 @@ from unittest.mock import Mock
 import pytest
 
 from kvcluster import processes
-from kvfleet.agent.settings import OwnService, of_commands, started
-from kvfleet.errors import WrongSettings
+from kvfleet.agent.settings import LocalService, local_assignments, services_from_commands
+from kvfleet.errors import InvalidSettings
 from kvfleet.process import shim
-from kvfleet.process.logs import Reader, files, last_lines
+from kvfleet.process.logs import LogReader, last_lines, log_files
 from kvfleet.process.procfiles import ReleaseFailed, run_release
-from kvfleet.process.program import Program, procfile, task_of
+from kvfleet.process.program import Program, build_task, read_procfile
 from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import BadRequest
 from tests.support.steady import wait_for
@@ -36,28 +36,29 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
     yield supervisor
     for task_id, status in supervisor.statuses().items():
         if status.state != "ended":
-            asyncio.run(supervisor.end(task_id))
+            asyncio.run(supervisor.stop(task_id))
 
 
 def start(supervisor: Supervisor, task_id: str, command: str, **more: object) -> None:
-    supervisor.start(task_id, task_of(Program(command=command, **more), {"PORT": "7"}, user=ME))
+    supervisor.start(task_id, build_task(Program(command=command, **more), {"PORT": "7"}, user=ME))
 
 
 def test_process_is_restarted_and_its_output_kept(supervisor: Supervisor) -> None:
     start(supervisor, "a", "echo port $PORT; exit 3")
-    wait_for(lambda: supervisor.status("a").exits >= 2 and len(last_lines(supervisor.home("a"), 100)) >= 4)
+    wait_for(lambda: supervisor.status("a").exits >= 2 and len(last_lines(supervisor.task_dir("a"), 100)) >= 4)
     status = supervisor.status("a")
     assert (status.state in ("waiting", "running"), status.last) == (True, "ended with status 3")
-    lines = last_lines(supervisor.home("a"), 100)
+    lines = last_lines(supervisor.task_dir("a"), 100)
     assert lines[:3] == [b"port 7", b"[agent] ended with status 3; starts again in 0.5 s", b"port 7"]
     assert lines[3] == b"[agent] ended with status 3; starts again in 1 s"
 
 
 def test_failed_start_reports_the_reason(supervisor: Supervisor) -> None:
     start(supervisor, "a", ("/nowhere/program",))
-    wait_for(lambda: supervisor.status("a").exits and last_lines(supervisor.home("a"), 1))
+    wait_for(lambda: supervisor.status("a").exits and last_lines(supervisor.task_dir("a"), 1))
     assert (
-        last_lines(supervisor.home("a"), 999)[0] == b"[agent] cannot start /nowhere/program: No such file or directory"
+        last_lines(supervisor.task_dir("a"), 999)[0]
+        == b"[agent] cannot start /nowhere/program: No such file or directory"
     )
 
 
@@ -70,22 +71,22 @@ def test_new_supervisor_adopts_the_task_without_starting_a_duplicate(supervisor:
     start(again, "a", "exec sleep 200")  # by an agent unaware of the running task
     wait_for(lambda: not again._children or again._children["a"].poll() is not None)
     assert again.status("a").pid == pid
-    asyncio.run(again.end("a"))
+    asyncio.run(again.stop("a"))
     assert again.status("a").state == "ended"
     assert not Path(f"/proc/{pid}").exists()
-    assert again.forget("a")
+    assert again.remove("a")
     assert again.statuses() == {}
 
 
 DIES = """
 import os, signal, subprocess, sys
 from pathlib import Path
-from kvfleet.process.program import Program, task_of
+from kvfleet.process.program import Program, build_task
 from kvfleet.process.supervisor import Supervisor
 if sys.argv[3] == "before the task is sent":
     subprocess.Popen.__init__ = lambda self, *a, _init=subprocess.Popen.__init__, **b: (
         _init(self, *a, **b), os.kill(os.getpid(), signal.SIGKILL))
-task = task_of(Program(command="echo begins; exec sleep 100"), {"PORT": "7"}, user=sys.argv[2])
+task = build_task(Program(command="echo begins; exec sleep 100"), {"PORT": "7"}, user=sys.argv[2])
 Supervisor(Path(sys.argv[1])).start("a", task)
 os.kill(os.getpid(), signal.SIGKILL)
 """
@@ -105,9 +106,9 @@ def test_agent_killed_during_a_start_starts_the_task_once(supervisor: Supervisor
     dead = subprocess.run([sys.executable, "-c", DIES, tmp_path / "tasks", ME, when], env=os.environ | PATHS)
     assert dead.returncode == -signal.SIGKILL
     start(supervisor, "a", "echo begins; exec sleep 100")  # by the next agent, which cannot know of it
-    wait_for(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.home("a"), 9))
-    wait_for(lambda: count_shims(supervisor.home("a")) == 1)  # a shim that started a duplicate would stay
-    assert last_lines(supervisor.home("a"), 9) == [b"begins"]
+    wait_for(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.task_dir("a"), 9))
+    wait_for(lambda: count_shims(supervisor.task_dir("a")) == 1)  # a shim that started a duplicate would stay
+    assert last_lines(supervisor.task_dir("a"), 9) == [b"begins"]
 
 
 def test_orphans_of_a_killed_shim_are_ended_before_the_next_start(supervisor: Supervisor) -> None:
@@ -129,8 +130,8 @@ def test_no_line_is_lost_during_log_rotation(supervisor: Supervisor) -> None:
     line = "x" * 60
     loop = f"i=0; while [ $i -lt {count} ]; do echo $i {line}; i=$((i+1)); done; exec sleep 100"
     start(supervisor, "a", loop, log_mib=1, log_files=9)
-    wait_for(lambda: (supervisor.home("a") / "log").exists())
-    reader = Reader(supervisor.home("a"), from_start=True)
+    wait_for(lambda: (supervisor.task_dir("a") / "log").exists())
+    reader = LogReader(supervisor.task_dir("a"), from_start=True)
     followed: list[bytes] = []
 
     def read() -> bool:
@@ -140,25 +141,25 @@ def test_no_line_is_lost_during_log_rotation(supervisor: Supervisor) -> None:
     wait_for(read)
     reader.close()
     assert [int(each.split()[0]) for each in followed] == list(range(count))
-    kept = files(supervisor.home("a"))
+    kept = log_files(supervisor.task_dir("a"))
     assert len(kept) >= 4
     whole = b"".join(path.read_bytes() for path in reversed(kept)).splitlines()
     assert whole == followed
     assert all(path.stat().st_size < (1 << 20) + 100 for path in kept)
-    assert last_lines(supervisor.home("a"), 30_000) == followed[-30_000:]
+    assert last_lines(supervisor.task_dir("a"), 30_000) == followed[-30_000:]
 
 
 def test_a_single_file_is_bounded_too(tmp_path: Path) -> None:
-    log = shim.Log(str(tmp_path / "log"), 1000, 1)
+    log = shim.RotatingLog(str(tmp_path / "log"), 1000, 1)
     for number in range(100):
         log.write(b"%099d\n" % number)
-    (only,) = files(tmp_path)
+    (only,) = log_files(tmp_path)
     assert only.stat().st_size <= 1000
     assert int(last_lines(tmp_path, 1)[0]) == 99
 
 
 def test_logging_continues_when_the_file_cannot_be_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    log = shim.Log(str(tmp_path / "log"), 1000, 5)
+    log = shim.RotatingLog(str(tmp_path / "log"), 1000, 5)
     with monkeypatch.context() as full:
         full.setattr(shim.os, "open", Mock(side_effect=OSError))
         for number in range(15):
@@ -166,7 +167,7 @@ def test_logging_continues_when_the_file_cannot_be_rotated(tmp_path: Path, monke
     for number in range(15, 100):
         log.write(b"%099d\n" % number)
     assert [int(line) for line in last_lines(tmp_path, 30)] == [*range(70, 100)]
-    assert b"lost" not in b"".join(path.read_bytes() for path in files(tmp_path))
+    assert b"lost" not in b"".join(path.read_bytes() for path in log_files(tmp_path))
 
 
 def test_memory_and_open_file_limits_are_enforced(supervisor: Supervisor) -> None:
@@ -174,18 +175,18 @@ def test_memory_and_open_file_limits_are_enforced(supervisor: Supervisor) -> Non
     start(supervisor, "hungry", hungry, memory_mib=100)
     start(supervisor, "files", "ulimit -n; exec sleep 100", open_files=77)
     wait_for(
-        lambda: supervisor.status("files").state == "running" and last_lines(supervisor.home("files"), 1) == [b"77"]
+        lambda: supervisor.status("files").state == "running" and last_lines(supervisor.task_dir("files"), 1) == [b"77"]
     )
     wait_for(lambda: supervisor.status("hungry").exits)
-    output = last_lines(supervisor.home("hungry"), 9)[0]
-    assert output.endswith(b"MiB of memory, more than 100: it is ended, and starts again")
+    output = last_lines(supervisor.task_dir("hungry"), 9)[0]
+    assert output.endswith(b"MiB of memory, more than 100: restarting it")
     assert supervisor.status("hungry").last == "exceeded its memory limit of 100 MiB"
 
 
 def test_task_ignoring_the_stop_signal_is_killed_with_its_descendants(supervisor: Supervisor) -> None:
     start(supervisor, "a", "trap '' TERM; sleep 300 & echo $!; while :; do sleep 0.1; done", stop_s=0.3)
     child = int(first_line(supervisor, "a"))
-    asyncio.run(supervisor.end("a"))
+    asyncio.run(supervisor.stop("a"))
     process = processes.identify(child)
     assert process is None or processes.state(process) == "dead"
 
@@ -193,29 +194,29 @@ def test_task_ignoring_the_stop_signal_is_killed_with_its_descendants(supervisor
 def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
     import msgspec
 
-    task = msgspec.structs.replace(task_of(Program(command="exec sleep 99", stop_s=0.2), {}, user=ME), lease=True)
+    task = msgspec.structs.replace(build_task(Program(command="exec sleep 99", stop_s=0.2), {}, user=ME), lease=True)
     supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 2 * PATIENCE_S)
     supervisor.start("a", task)
     wait_for(lambda: supervisor.status("a").state == "running")
     supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 0.3)
     wait_for(lambda: supervisor.status("a").state == "ended")
-    assert supervisor.status("a").last == "this host may not run it any more"
+    assert supervisor.status("a").last == "its lease has expired, so this host may no longer run it"
 
 
 def test_program_inherits_none_of_the_agents_own_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_PASSWORD", "secret")
-    task = task_of(Program(command="env", env={"A": "b"}), {"PORT": "7"}, user=ME)
+    task = build_task(Program(command="env", env={"A": "b"}), {"PORT": "7"}, user=ME)
     assert "KV_PASSWORD" not in task.env
     assert (task.env["A"], task.env["PORT"]) == ("b", "7")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
 def test_root_agent_runs_nothing_as_root_unless_configured(supervisor: Supervisor) -> None:
-    with pytest.raises(BadRequest, match="runs nothing as root unless told"):
-        task_of(Program(command="id"), {}, user="")
+    with pytest.raises(BadRequest, match="programs need an explicit user"):
+        build_task(Program(command="id"), {}, user="")
     start(supervisor, "a", "id -un; id -G; exec sleep 100", user="nobody")
-    wait_for(lambda: len(last_lines(supervisor.home("a"), 9)) == 2)
-    assert last_lines(supervisor.home("a"), 9) == [
+    wait_for(lambda: len(last_lines(supervisor.task_dir("a"), 9)) == 2)
+    assert last_lines(supervisor.task_dir("a"), 9) == [
         b"nobody",
         subprocess.run(["id", "-G", "nobody"], capture_output=True).stdout.strip(),
     ]
@@ -224,17 +225,17 @@ def test_root_agent_runs_nothing_as_root_unless_configured(supervisor: Superviso
 def test_a_procfile_is_read(tmp_path: Path) -> None:
     path = tmp_path / "Procfile"
     path.write_text("# both\nweb: python -m http.server $PORT\n\nsend_mail:  ./mail --fast\n")
-    assert procfile(str(path)) == {"web": "python -m http.server $PORT", "send-mail": "./mail --fast"}
+    assert read_procfile(str(path)) == {"web": "python -m http.server $PORT", "send-mail": "./mail --fast"}
     path.write_text("web python\n")
     with pytest.raises(BadRequest, match="line 1: not NAME: COMMAND"):
-        procfile(str(path))
+        read_procfile(str(path))
 
 
 def test_task_digest_is_stable_across_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     """An agent uses this digest to see that nothing has changed; a different digest would restart every service."""
     monkeypatch.setattr("kvfleet.process.program._account", lambda _: pwd.getpwuid(os.geteuid()))
     program = Program(command="exec shop --port $PORT", env={"B": "1", "A": "2"}, memory_mib=300)
-    task = task_of(program, {"PORT": "8000", "SERVICE_ID": "shop-1"}, user="www", version="shop/3")
+    task = build_task(program, {"PORT": "8000", "SERVICE_ID": "shop-1"}, user="www", version="shop/3")
     assert task.digest == "42923379794840792d46845fc4dc9cd8dbca563016ae164f023897eb3a04aaa7"
 
 
@@ -244,8 +245,8 @@ def is_dead(pid: int) -> bool:
 
 
 def first_line(supervisor: Supervisor, task_id: str) -> bytes:
-    wait_for(lambda: supervisor.status(task_id).state == "running" and last_lines(supervisor.home(task_id), 9))
-    return last_lines(supervisor.home(task_id), 9)[0]
+    wait_for(lambda: supervisor.status(task_id).state == "running" and last_lines(supervisor.task_dir(task_id), 9))
+    return last_lines(supervisor.task_dir(task_id), 9)[0]
 
 
 # Its worker has no handler, and reports only if no signal has reached it.
@@ -267,9 +268,9 @@ os.wait()
 def test_only_the_main_process_receives_the_stop_signal(supervisor: Supervisor) -> None:
     start(supervisor, "a", (sys.executable, "-S", "-c", POOL), stop_signal="SIGQUIT", stop_s=60)
     assert first_line(supervisor, "a") == b"works"
-    asyncio.run(supervisor.end("a"))
-    assert last_lines(supervisor.home("a"), 2) == [b"job done", b"[agent] ended with status 0"]
-    with pytest.raises(BadRequest, match="stop_signal is one of TERM, INT"):
+    asyncio.run(supervisor.stop("a"))
+    assert last_lines(supervisor.task_dir("a"), 2) == [b"job done", b"[agent] ended with status 0"]
+    with pytest.raises(BadRequest, match="stop_signal must be one of TERM, INT"):
         start(supervisor, "b", "true", stop_signal="STOP")
 
 
@@ -277,8 +278,8 @@ def test_a_program_below_a_shell_receives_the_stop_signal_too(supervisor: Superv
     inner = "trap 'echo in order; exit' TERM; echo runs; while :; do sleep 0.05; done"
     start(supervisor, "a", f'sh -c "{inner}"; true', stop_s=60)
     first_line(supervisor, "a")
-    asyncio.run(supervisor.end("a"))
-    assert b"in order" in last_lines(supervisor.home("a"), 9)
+    asyncio.run(supervisor.stop("a"))
+    assert b"in order" in last_lines(supervisor.task_dir("a"), 9)
 
 
 @pytest.mark.parametrize("how", ["stopped", "crashed", "shim killed"])
@@ -291,7 +292,7 @@ def test_process_in_its_own_session_ends_with_its_service(supervisor: Supervisor
     else:
         if how == "shim killed":
             supervisor._children["a"].kill()
-        asyncio.run(supervisor.end("a"))
+        asyncio.run(supervisor.stop("a"))
     wait_for(lambda: is_dead(pid))
 
 
@@ -302,7 +303,7 @@ def test_processes_are_ended_by_a_python_without_pidfds(
     start(supervisor, "a", "echo $$; exec sleep 100")
     process = processes.identify(int(first_line(supervisor, "a")))
     assert not processes.wait_dead(process, 0.01)
-    asyncio.run(supervisor.end("a"))
+    asyncio.run(supervisor.stop("a"))
     assert processes.wait_dead(process, PATIENCE_S)
     assert not processes.send(process, signal.SIGTERM)
 
@@ -310,7 +311,7 @@ def test_processes_are_ended_by_a_python_without_pidfds(
 async def test_procfile_release_line_runs_once_with_its_env_file(supervisor: Supervisor, tmp_path: Path) -> None:
     (tmp_path / "Procfile").write_text("release: echo $LEVEL >> migrations; echo why; exit $CODE\nweb: x\nmail: y\n")
     (tmp_path / ".env").write_text("LEVEL=debug\nCODE=0\nPORT=5000\n")
-    lines = of_commands(str(tmp_path / "Procfile"), ())
+    lines = services_from_commands(str(tmp_path / "Procfile"), ())
     assert [(each.port, each.env["PORT"]) for each in (lines["web"], lines["mail"])] == [(5000, "5000"), (0, "5100")]
     await run_release(lines["release"], ["web-1"], tmp_path, ME)
     with pytest.raises(ReleaseFailed, match="ended with status 3, so nothing was started\nwhy"):
@@ -322,5 +323,5 @@ async def test_procfile_release_line_runs_once_with_its_env_file(supervisor: Sup
 
 
 def test_error_names_both_missing_command_and_missing_port() -> None:
-    with pytest.raises(WrongSettings, match=r"\[service.web\] needs a 'command' to start, or the 'port'"):
-        started({"web": OwnService()})
+    with pytest.raises(InvalidSettings, match=r"\[service.web\] needs a 'command' to start, or the 'port'"):
+        local_assignments({"web": LocalService()})

@@ -12,7 +12,16 @@ from aiohttp import web
 
 from kvfleet import limits as fleet_limits
 from kvfleet.events import webhooks
-from kvfleet.events.webhooks import Networks, Sender, Webhook, Webhooks, checked, group_of, signed, webhooks_of
+from kvfleet.events.webhooks import (
+    AllowedNetworks,
+    Webhook,
+    WebhookDispatcher,
+    WebhookSender,
+    consumer_group_name,
+    signature_headers,
+    validate_webhook,
+    webhooks_table,
+)
 from kvstore import limits
 from kvstore.client import AsyncClient, Event
 from kvstore.errors import BadRequest, LeaseLost
@@ -84,7 +93,7 @@ async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
     monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)
     host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
-        await client.add_group("orders", group_of("billing"), after="0")
+        await client.add_group("orders", consumer_group_name("billing"), after="0")
         yield client
 
 
@@ -100,11 +109,11 @@ async def test_events_arrive_in_their_order_as_cloud_events(
     client: AsyncClient, receiver: Receiver, structured: bool
 ) -> None:
     ids = [await client.publish("orders", {"type": "order.created", "data": f'{{"n": {n}}}'}) for n in range(3)]
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 3)
-    await sender.end()
+    await sender.stop()
     headers, body = receiver.got[0]
     if structured:
         bodies = [json.loads(body) for _, body in receiver.got]
@@ -117,7 +126,7 @@ async def test_events_arrive_in_their_order_as_cloud_events(
     else:
         assert (receiver.ids, body) == (ids, b'{"n": 0}')
         assert (headers["ce-type"], headers["Content-Type"]) == ("order.created", "application/json")
-    expected = signed("whsec_c2VjcmV0", ids[0], body, int(headers["webhook-timestamp"]))
+    expected = signature_headers("whsec_c2VjcmV0", ids[0], body, int(headers["webhook-timestamp"]))
     assert headers["webhook-signature"] == expected["webhook-signature"]
 
 
@@ -126,11 +135,11 @@ async def test_rejected_event_is_resent_with_its_id_before_later_events(
 ) -> None:
     receiver.answers = [500, 302, 429, 200]
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 5)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == [ids[0]] * 4 + [ids[1]]
 
 
@@ -139,9 +148,9 @@ async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
 ) -> None:
     receiver.answers = [400, 400, 200]
     first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=2))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=2))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 3)
     assert receiver.ids == [first, first, second]
     (letter,) = await client.events("orders.dead")
@@ -150,10 +159,10 @@ async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     bounds = (await client.stream("orders.dead"))["bounds"]
     assert (bounds["events"], bounds["discard"]) == (10_000, True)
     await acknowledged(client)
-    await client.consume("orders", group_of("billing"), "replay", ids=[first])
+    await client.consume("orders", consumer_group_name("billing"), "replay", ids=[first])
     node.store.advance_log_time(10)
     await eventually(lambda: len(receiver.got) == 4)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids[3] == first
 
 
@@ -161,48 +170,48 @@ async def test_largest_event_does_not_block_later_events(client: AsyncClient, re
     receiver.answers = [413, 200]
     large = await client.publish("orders", {"data": "x" * (limits.EVENT_BYTES_MAX - 100)})
     following = await client.publish("orders", {"n": "1"})
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 2)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == [large, following]
     (letter,) = await client.events("orders.dead")
     assert (letter.text("deadid"), letter.text("deadreason")) == (large, "answered 413")
 
 
 def test_unusable_signing_secret_is_refused() -> None:
-    with pytest.raises(BadRequest, match="goes on in base64"):
-        checked(Webhook("orders", "http://host/", secret="whsec_abcde"))
+    with pytest.raises(BadRequest, match="must continue in base64"):
+        validate_webhook(Webhook("orders", "http://host/", secret="whsec_abcde"))
 
 
 async def test_successor_starts_with_the_pending_events_of_its_predecessor(
     node: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
-    await client.consume("orders", group_of("billing"), "dead-host", limit=2)
+    await client.consume("orders", consumer_group_name("billing"), "dead-host", limit=2)
     node.store.advance_log_time(10)
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    sender = Webhooks(client, "h2")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h2")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 3)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == ids
 
 
 async def test_any_number_of_inherited_pending_events_precede_later_ones(
     node: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(webhooks, "_AT_ONCE", 2)
+    monkeypatch.setattr(webhooks, "_BATCH_SIZE", 2)
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(5)]
-    await client.consume("orders", group_of("billing"), "dead-host", limit=5)
+    await client.consume("orders", consumer_group_name("billing"), "dead-host", limit=5)
     node.store.advance_log_time(10)
     ids.append(await client.publish("orders", {"n": "5"}))
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    sender = Webhooks(client, "h2")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h2")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 6)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == ids
 
 
@@ -218,11 +227,11 @@ async def test_events_of_a_lost_response_precede_later_ones(
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(3)]
     consume = AsyncClient.consume
     monkeypatch.setattr(AsyncClient, "consume", lost_first)
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: len(receiver.got) == 3)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == ids
 
 
@@ -234,38 +243,38 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
             await client.publish("orders", {"n": "1"})
 
     first = await client.publish("orders", {"n": "0"})
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: receiver.got)
     await acknowledged(client)
     publishing = asyncio.create_task(publish())
-    await client.consume("orders", group_of("billing"), "replay", ids=[first])
+    await client.consume("orders", consumer_group_name("billing"), "replay", ids=[first])
     node.store.advance_log_time(10)
     await eventually(lambda: receiver.ids.count(first) == 2)
     publishing.cancel()
-    await sender.end()
+    await sender.stop()
 
 
 async def test_dead_letter_without_room_is_kept_and_not_resent(
     node: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(webhooks, "_BEGIN_AGAIN_S", 0.02)
+    monkeypatch.setattr(webhooks, "_RETRY_S", 0.02)
     receiver.answers = [400]
     await client.publish("orders", {"data": "x" * 1_000})
     node.store.machine = with_settings(node.store.machine, streams_bytes_max=1_100)
     host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as impatient:
-        await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
-        sender = Webhooks(impatient, "h1")
-        await sender.begin()
+        await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
+        sender = WebhookDispatcher(impatient, "h1")
+        await sender.start()
         await eventually(lambda: "no room for its dead letter" in sender.problem)
         await asyncio.sleep(0.5)
         node.store.machine = with_settings(node.store.machine, streams_bytes_max=1 << 20)
         async with asyncio.timeout(10):
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)
-        await sender.end()
+        await sender.stop()
     assert len(receiver.got) == 1
 
 
@@ -274,10 +283,10 @@ async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiv
         raise LeaseLost("it stood still for too long")
 
     await client.publish("orders", {"n": "0"})
-    events = await client.consume("orders", group_of("billing"), "h1")
+    events = await client.consume("orders", consumer_group_name("billing"), "h1")
     webhook = Webhook("orders", receiver.url)
-    async with webhooks._session(Networks()) as session:
-        sender = Sender(client, session, SimpleNamespace(check=lost), "billing", webhook, "h1", lambda *_: None)
+    async with webhooks._http_session(AllowedNetworks()) as session:
+        sender = WebhookSender(client, session, SimpleNamespace(check=lost), "billing", webhook, "h1", lambda *_: None)
         with pytest.raises(LeaseLost):
             await sender._send(events)
     assert receiver.got == []
@@ -286,15 +295,15 @@ async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiv
 async def test_hanging_or_endless_receivers_block_no_other_webhook(client: AsyncClient, receiver: Receiver) -> None:
     hanging = 101  # more connections than the library opens by default
     for number in range(hanging):
-        await client.add_group("orders", group_of(f"hangs-{number}"), after="0")
-        await webhooks_of(client).put(f"hangs-{number}", Webhook("orders", receiver.url.replace("/hook", "/hang")))
+        await client.add_group("orders", consumer_group_name(f"hangs-{number}"), after="0")
+        await webhooks_table(client).put(f"hangs-{number}", Webhook("orders", receiver.url.replace("/hook", "/hang")))
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: receiver.hanging == hanging)
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
     await eventually(lambda: len(receiver.got) == 2)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == ids
 
 
@@ -303,20 +312,20 @@ async def test_events_are_sent_to_networks_that_the_host_allows(
     client: AsyncClient, receiver: Receiver, host: str
 ) -> None:
     await client.publish("orders", {"n": "0"})
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url.replace("127.0.0.1", host)))
-    sender = Webhooks(client, "h1", Networks(("10.0.0.0/8", "fd00::/8")))
-    await sender.begin()
-    await eventually(lambda: "sends no events to" in sender.problem)
-    await sender.end()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url.replace("127.0.0.1", host)))
+    sender = WebhookDispatcher(client, "h1", AllowedNetworks(("10.0.0.0/8", "fd00::/8")))
+    await sender.start()
+    await eventually(lambda: "may not send events to" in sender.problem)
+    await sender.stop()
     assert receiver.got == []
 
 
 def test_link_local_addresses_are_excluded_by_default() -> None:
-    networks = Networks()
-    assert all(map(networks.has, ["127.0.0.1", "10.1.2.3", "::1", "2001:db8::1", "::ffff:10.1.2.3"]))
-    assert not any(map(networks.has, ["169.254.7.7", "::ffff:169.254.7.7", "fe80::1%eth0", "0.0.0.0", "224.0.0.1"]))
+    networks = AllowedNetworks()
+    assert all(map(networks.allows, ["127.0.0.1", "10.1.2.3", "::1", "2001:db8::1", "::ffff:10.1.2.3"]))
+    assert not any(map(networks.allows, ["169.254.7.7", "::ffff:169.254.7.7", "fe80::1%eth0", "0.0.0.0", "224.0.0.1"]))
     with pytest.raises(ValueError, match="does not appear to be"):
-        Networks(("everywhere",))
+        AllowedNetworks(("everywhere",))
 
 
 async def test_problem_reveals_neither_secret_nor_address(client: AsyncClient) -> None:
@@ -330,13 +339,13 @@ async def test_problem_reveals_neither_secret_nor_address(client: AsyncClient) -
     webhook = Webhook("orders", url, secret="S3CR3T", tries=1)
     assert "S3CR3T" not in repr(webhook)
     await client.publish("orders", {"n": "0"})
-    await webhooks_of(client).put("billing", webhook)
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", webhook)
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     async with asyncio.timeout(10):
         while not (letters := await client.events("orders.dead")):
             await asyncio.sleep(0.01)
-    await sender.end()
+    await sender.stop()
     server.close()
     assert "T0K3N" not in letters[0].text("deadreason") != ""
 
@@ -344,22 +353,22 @@ async def test_problem_reveals_neither_secret_nor_address(client: AsyncClient) -
 async def test_updated_webhook_keeps_its_secret_and_leaves_nothing_behind(client: AsyncClient) -> None:
     await webhooks.set_webhook(client, "billing", Webhook("orders", "http://host/", secret="s"))
     await webhooks.set_webhook(client, "billing", Webhook("paid", "http://host/"), after="0")
-    entry = await webhooks_of(client).get("billing")
+    entry = await webhooks_table(client).get("billing")
     assert entry is not None
     assert (entry.row.stream, entry.row.secret) == ("paid", "s")
     assert (await client.stream("orders"))["groups"] == []
-    assert [group["name"] for group in (await client.stream("paid"))["groups"]] == [group_of("billing")]
+    assert [group["name"] for group in (await client.stream("paid"))["groups"]] == [consumer_group_name("billing")]
 
 
 async def test_unusable_webhook_is_reported_and_the_others_continue(client: AsyncClient, receiver: Receiver) -> None:
     await client.publish("orders", {"data": "[" * 100_000})  # JSON that cannot be parsed
-    await webhooks_of(client).put("broken", Webhook("orders", "http://[::1", tries=0))
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, structured=True))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("broken", Webhook("orders", "http://[::1", tries=0))
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url, structured=True))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: receiver.got)
     assert sender.problem.startswith("webhook broken: the URL")
-    await sender.end()
+    await sender.stop()
 
 
 @pytest.mark.parametrize(
@@ -367,7 +376,7 @@ async def test_unusable_webhook_is_reported_and_the_others_continue(client: Asyn
 )
 def test_invalid_url_is_refused(url: str) -> None:
     with pytest.raises(BadRequest):
-        checked(Webhook("orders", url))
+        validate_webhook(Webhook("orders", url))
 
 
 async def test_new_secrets_are_base64_and_old_secrets_sign_as_before(
@@ -378,7 +387,7 @@ async def test_new_secrets_are_base64_and_old_secrets_sign_as_before(
 
     assert await stored("a", "c2VjcmV0") == await stored("b", "whsec_c2VjcmV0") == "whsec_c2VjcmV0"
     assert await stored("c", "no base64!") == "no base64!"
-    await webhooks_of(client).put("old", Webhook("orders", "http://host/", secret="c2VjcmV0"))
+    await webhooks_table(client).put("old", Webhook("orders", "http://host/", secret="c2VjcmV0"))
     assert await stored("old", "c2VjcmV0") == await stored("old", "") == "c2VjcmV0"
 
 
@@ -403,14 +412,14 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
 ) -> None:
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(3)]
     receiver.answers = [204, 410, 204]
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: "410 (Gone)" in sender.problem)
     assert receiver.ids == ids[:2]
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url))
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     await eventually(lambda: len(receiver.got) == 4)
-    await sender.end()
+    await sender.stop()
     assert receiver.ids == [*ids[:2], *ids[1:]]
 
 
@@ -427,11 +436,11 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
     monkeypatch.setattr(asyncio, "sleep", skip_long_pause)
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(2)]
     receiver.answers, receiver.headers = [429, 204], {"Retry-After": "500"}
-    await webhooks_of(client).put("billing", Webhook("orders", receiver.url, tries=1))
-    sender = Webhooks(client, "h1")
-    await sender.begin()
+    await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
+    sender = WebhookDispatcher(client, "h1")
+    await sender.start()
     await eventually(lambda: receiver.ids == ids)
-    await sender.end()
+    await sender.stop()
     assert requests_before_pause == [1]
 
 
@@ -443,5 +452,5 @@ async def test_content_type_decides_that_a_cloud_event_is_structured(client: Asy
     ]
     body = json.dumps(attributes | {"data": {"n": 1}}).encode()
     assert (await node.request("POST", "/v1/streams/orders", *headers, body=body)).status == 201
-    (event,) = await client.consume("orders", group_of("billing"), "test")
+    (event,) = await client.consume("orders", consumer_group_name("billing"), "test")
     assert json.loads(event.fields["data"]) == {"n": 1}

@@ -17,7 +17,7 @@ from kvfleet.deploy.releases import (
     DeploymentStrategy,
     ServiceSpec,
 )
-from kvfleet.host.assignments import Assignments
+from kvfleet.host.assignments import AssignmentSync
 from kvfleet.process.logs import last_lines
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.registry.agent import Agent
@@ -40,24 +40,24 @@ class Host:
     def __init__(self, client: AsyncClient, directory: Path, name: str, services: tuple[str, ...]) -> None:
         self.agent = Agent(client, directory / name, name=name, address="127.0.0.1")
         self.runner = Runner(self.agent, directory / name, user=RUN_AS)
-        self.assignments = Assignments(
+        self.assignments = AssignmentSync(
             client, self.agent, self.runner, directory / name, services=services, labels={}, user=RUN_AS
         )
         self.controller = Controller(client, name, self.agent.registry)
         self.stack = AsyncExitStack()
 
-    async def begin(self, local: Mapping[str, Assignment]) -> None:
-        await self.agent.begin()
-        self.stack.push_async_callback(self.agent.end)
-        self.stack.push_async_callback(self.runner.end)
-        await self.assignments.begin(local)
-        self.stack.push_async_callback(self.assignments.end)
-        await self.controller.begin()
-        self.stack.push_async_callback(self.controller.end)
+    async def start(self, local: Mapping[str, Assignment]) -> None:
+        await self.agent.start()
+        self.stack.push_async_callback(self.agent.stop)
+        self.stack.push_async_callback(self.runner.stop)
+        await self.assignments.start(local)
+        self.stack.push_async_callback(self.assignments.stop)
+        await self.controller.start()
+        self.stack.push_async_callback(self.controller.stop)
 
     async def wait_for_output(self, task_id: str, *lines: bytes) -> None:
         """Waits until these are the last lines of an instance: it may count as ready before they are in its log."""
-        await eventually(lambda: last_lines(self.runner.supervisor.home(task_id), len(lines)) == [*lines])
+        await eventually(lambda: last_lines(self.runner.supervisor.task_dir(task_id), len(lines)) == [*lines])
 
     def pids(self) -> dict[str, int | None]:
         return {task: status.pid for task, (status, _) in self.runner.tasks().items() if status.state != "ended"}
@@ -80,13 +80,13 @@ async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
 async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable]:
     for name, value in (
         ("FLEET_PUBLISH_S_MIN", 0.01),
-        ("FLEET_LOOK_S", 0.05),
-        ("FLEET_CONTROL_S", 0.1),
-        ("FLEET_STEADY_S", 0.2),
+        ("FLEET_RECONCILE_S", 0.05),
+        ("FLEET_CONTROLLER_STEP_S", 0.1),
+        ("FLEET_MIN_UPTIME_S", 0.2),
     ):
         monkeypatch.setattr(limits, name, value)
     monkeypatch.setattr(limits, "FLEET_CRASHES_MAX", 1)
-    monkeypatch.setattr("kvfleet.host.assignments._HAND_ON_S", 0.1)
+    monkeypatch.setattr("kvfleet.host.assignments._KEY_SHARING_INTERVAL_S", 0.1)
     running: list[Host] = []
 
     async def start(
@@ -94,14 +94,14 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
     ) -> Host:
         host = Host(client, tmp_path, name, services)
         running.append(host)
-        await host.begin(local or {})
+        await host.start(local or {})
         return host
 
     yield start
     for host in running:
         await host.stack.aclose()
     for host in running:
-        await asyncio.gather(*(host.runner.supervisor.end(task) for task in host.pids()))
+        await asyncio.gather(*(host.runner.supervisor.stop(task) for task in host.pids()))
 
 
 async def wait_until_placeable(*hosts: Host) -> None:
@@ -109,7 +109,7 @@ async def wait_until_placeable(*hosts: Host) -> None:
     names = {host.agent.name for host in hosts}
     await eventually(
         lambda: any(
-            host.controller.leads and names <= host.controller._statuses.keys() & host.agent.registry.hosts.keys()
+            host.controller.is_leader and names <= host.controller._statuses.keys() & host.agent.registry.hosts.keys()
             for host in hosts
         )
     )
@@ -117,7 +117,7 @@ async def wait_until_placeable(*hosts: Host) -> None:
 
 async def wait_until_connected(agent: Agent) -> None:
     """Waits until an agent has its lease, follows the store, and has received its own row from it."""
-    await eventually(lambda: agent.lease and agent._followed and agent.name in agent._hosts)
+    await eventually(lambda: agent.lease and agent._watching and agent.name in agent._hosts)
 
 
 async def final_status(deployments: Deployments, name: str, number: int) -> DeploymentStatus:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from kvfleet import limits
-from kvfleet.controller.rollout import Host, step
+from kvfleet.controller.rollout import HostState, step
 from kvfleet.deploy.releases import (
     DeploymentStatus,
     HostRun,
@@ -16,7 +16,7 @@ from kvfleet.deploy.releases import (
     Service,
     ServiceSpec,
     TaskStatus,
-    in_force,
+    serving_target,
 )
 
 SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
@@ -52,7 +52,7 @@ class Fleet:
         self.spec = msgspec.structs.replace(self.spec, **spec)
         self.releases[number] = Release(self.spec, 0)
         self.behaviour[number] = behaviour
-        held = in_force(self.service, self.rollout)[1] if number > 1 else 0
+        held = serving_target(self.service, self.rollout)[1] if number > 1 else 0
         self.service = Service(number, self.spec.replicas, held)
 
     def ready(self) -> int:
@@ -88,7 +88,7 @@ class Fleet:
     def settled(self) -> bool:
         deployment = self.rollout.deployments[-1]
         done = deployment.release == self.service.release and deployment.status in (SUCCESS, FAILED)
-        return done and self.ready() == (in_force(self.service, self.rollout)[1] if self.rollout.good else 0)
+        return done and self.ready() == (serving_target(self.service, self.rollout)[1] if self.rollout.good else 0)
 
     def control(self) -> None:
         hosts = {}
@@ -96,7 +96,9 @@ class Fleet:
             silent_s = self.now_s - self.away.get(name, self.now_s)
             alive = silent_s < limits.FLEET_LEASE_S
             drain = {"draining": name in self.draining, "returning": name in self.returning}
-            hosts[name] = Host(self.runs[name], self.statuses[name], alive, silent_s >= limits.FLEET_LOST_S, **drain)
+            hosts[name] = HostState(
+                self.runs[name], self.statuses[name], alive, silent_s >= limits.FLEET_HOST_LOST_S, **drain
+            )
         now_ms = self.now_s * 1000
         self.rollout, changed = step("shop", self.service, self.rollout, self.releases.__getitem__, hosts, now_ms)
         self.runs |= changed

@@ -36,8 +36,8 @@ def test_every_directed_link_has_its_own_proxy_port(tmp_path: Path) -> None:
 
 def test_node_dials_peer_through_its_proxy_or_directly(tmp_path: Path) -> None:
     proxied, direct = Topology.create(tmp_path, 3, proxy=True), Topology.create(tmp_path, 3)
-    assert len({proxied.dialed(source, "n3") for source in ("n1", "n2")} | {proxied.node("n3").peer}) == 3
-    assert direct.dialed("n1", "n3") == direct.node("n3").peer
+    assert len({proxied.dial_address(source, "n3") for source in ("n1", "n2")} | {proxied.node("n3").peer}) == 3
+    assert direct.dial_address("n1", "n3") == direct.node("n3").peer
     assert PROXIES in proxied.processes
     assert PROXIES not in direct.processes
 
@@ -125,7 +125,7 @@ def test_unknown_node_error_lists_the_nodes(tmp_path: Path) -> None:
 
 def test_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, taken_port: int) -> None:
     spare = free_ports(1)[0]
-    monkeypatch.setattr(topology, "_candidates", lambda: [taken_port, spare])
+    monkeypatch.setattr(topology, "_candidate_ports", lambda: [taken_port, spare])
     assert free_ports(1) == [spare]
 
 
@@ -135,7 +135,7 @@ def test_stopped_clusters_ports_stay_reserved_until_it_is_deleted(
     there = Topology.create(tmp_path, 1)
     there.save()
     theirs, spare = there.nodes[0].peer_port, free_ports(1)[0]
-    monkeypatch.setattr(topology, "_candidates", lambda: [theirs, spare])
+    monkeypatch.setattr(topology, "_candidate_ports", lambda: [theirs, spare])
     assert port_is_free(theirs)
     assert free_ports(1) == [spare]
     (tmp_path / topology.FILE_NAME).unlink()
@@ -143,7 +143,7 @@ def test_stopped_clusters_ports_stay_reserved_until_it_is_deleted(
 
 
 def test_no_candidate_left_takes_any_free_port(monkeypatch: pytest.MonkeyPatch, taken_port: int) -> None:
-    monkeypatch.setattr(topology, "_candidates", lambda: [taken_port])
+    monkeypatch.setattr(topology, "_candidate_ports", lambda: [taken_port])
     first, second = free_ports(2)
     assert len({first, second, taken_port}) == 3
 
@@ -151,7 +151,7 @@ def test_no_candidate_left_takes_any_free_port(monkeypatch: pytest.MonkeyPatch, 
 def test_ports_avoid_the_ephemeral_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ephemeral = tmp_path / "range"
     ephemeral.write_text("20000\t65000\n")
-    monkeypatch.setattr(topology, "_EPHEMERAL", ephemeral)
+    monkeypatch.setattr(topology, "_EPHEMERAL_RANGE_FILE", ephemeral)
     assert all(port > 65_000 for port in free_ports(4))
 
 

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from kvfleet.deploy.deployed import Deployed
+from kvfleet.deploy.deployed_services import DeployedService
 from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
@@ -15,9 +15,9 @@ from kvfleet.deploy.releases import (
     Rollout,
     Service,
     ServiceSpec,
-    checked_spec,
+    validate_spec,
 )
-from kvfleet.deploy.routes import route_metadata, route_of
+from kvfleet.deploy.routes import route_from_metadata, route_metadata
 from kvfleet.process.program import Program
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.proxy import firewall
@@ -35,14 +35,16 @@ OPEN = ServiceInstance("shop-1-1", "shop", "127.0.0.1", 8002, 0)
 
 
 def test_the_list_comes_from_the_release_and_without_it_nobody_gets_in() -> None:
-    assert current_route(Mock(), Deployed(Service(1, 1), Rollout(1), {1: Release(SPEC, 0)})).callers == ("billing",)
-    assert route_of(RESTRICTED.metadata).callers == ()
+    assert current_route(Mock(), DeployedService(Service(1, 1), Rollout(1), {1: Release(SPEC, 0)})).callers == (
+        "billing",
+    )
+    assert route_from_metadata(RESTRICTED.metadata).callers == ()
 
 
 @pytest.mark.parametrize("wrong", [{"route": ""}, {"callers": ("a b",)}, {"callers": None, "callers_dry_run": True}])
 def test_callers_that_cannot_be_enforced_are_refused(wrong: dict) -> None:
     with pytest.raises(BadRequest):
-        checked_spec("users", ServiceSpec(**{"command": "true", "route": "/", "callers": ()} | wrong))
+        validate_spec("users", ServiceSpec(**{"command": "true", "route": "/", "callers": ()} | wrong))
 
 
 def test_a_token_is_valid_while_its_release_runs() -> None:
@@ -50,7 +52,7 @@ def test_a_token_is_valid_while_its_release_runs() -> None:
     releases[4] = Release(SPEC, 0, token_sha256="a }\n    http-request allow")
 
     def valid(status: DeploymentStatus, *running: int) -> list[str]:
-        deployed = Deployed(Service(3, 1), Rollout(2, (Deployment(3, "", status, 0, 0),)), releases)
+        deployed = DeployedService(Service(3, 1), Rollout(2, (Deployment(3, "", status, 0, 0),)), releases)
         return sorted(each[0] for each in caller_tokens({"billing": deployed}, lambda _: {*running}))
 
     assert valid(DeploymentStatus.PENDING) == ["2", "3"]
@@ -95,15 +97,15 @@ async def test_a_flushed_table_is_restored_and_a_silent_proxy_keeps_its_address(
     agent.registry.hosts = {"lb": Host("10.0.0.7", "", "", 0)}
     first = Firewall(agent, tmp_path, ["lb"], NOT_RUNNING)
     await first.before_start(RESTRICTED, [8001, 9001])
-    await first.begin()
+    await first.start()
     await first.before_start(OPEN, [8002])
     assert len(loaded(nft)) == 1
     nft.return_value = "flushed"
-    await first.end()
+    await first.stop()
     agent.registry.hosts, agent.registry.silent = {}, ["lb"]
     second = Firewall(agent, tmp_path, ["lb"], NOT_RUNNING)
-    await second.begin()
-    await second.end()
+    await second.start()
+    await second.stop()
     assert loaded(nft) == [ruleset("kv_agent_web_1", [8001, 9001], ["10.0.0.7"])] * 3
 
 
@@ -125,8 +127,8 @@ async def test_a_process_starts_only_once_its_port_is_closed(nft: AsyncMock, tmp
     agent, closed_at_start = agent_with(), []
     agent.register = AsyncMock(side_effect=lambda instance, **_: agent.instances.append(instance) or instance)
     runner = Runner(agent, tmp_path)
-    runner.before_start = Firewall(agent, tmp_path, ["10.0.0.9"], runner.runs).before_start
-    runner._task = Mock()
+    runner.before_start = Firewall(agent, tmp_path, ["10.0.0.9"], runner.is_running).before_start
+    runner._build_task = Mock()
     runner.supervisor.start = lambda *_: closed_at_start.append(
         f"{{ {agent.instances[0].port} }}" in "".join(loaded(nft))
     )

@@ -14,21 +14,21 @@ from aiohttp.test_utils import RawTestServer
 from structlog.testing import capture_logs
 
 from kvfleet.deploy import releases
-from kvfleet.deploy.deployed import Deployed
-from kvfleet.deploy.releases import ServiceSpec, checked_spec
-from kvfleet.deploy.reports import ProxyStatus, proxy_objection
+from kvfleet.deploy.deployed_services import DeployedService
+from kvfleet.deploy.releases import ServiceSpec, validate_spec
+from kvfleet.deploy.reports import ProxyStatus, proxy_check_problem
 from kvfleet.deploy.routes import Route
 from kvfleet.deploy.traffic import Traffic
 from kvfleet.process.supervisor import Status
-from kvfleet.proxy.backends import Resolver, common_probe, current_route, members_of, registered_route
+from kvfleet.proxy.backends import Resolver, backend_members, common_probe, current_route, registered_route
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.frozen_servers import FrozenServers
 from kvfleet.proxy.haproxy import NoProxy, Stats, command_lines, parse_stats
-from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, configuration, fill_slots, slot_commands
+from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, fill_slots, render_config, slot_commands
 from kvfleet.proxy.proxy import TASK, CheckResults, Proxy
 from kvfleet.proxy.request_durations import RequestDurations
-from kvfleet.registry.checks import Checker, Probe, probe_of
-from kvfleet.registry.registry import Placed, Service
+from kvfleet.registry.checks import HealthChecker, Probe, probe_for
+from kvfleet.registry.registry import RegisteredInstance, Service
 from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInstance
 from kvstore.config import Address
 from kvstore.errors import BadRequest
@@ -42,24 +42,26 @@ ODD = "/a-._~!$&()*+,;=:@%20%s"
 """Every kind of character that a path may have."""
 
 
-def instance(port: int, state: HealthState = HealthState.HEALTHY, maintenance: str = "", route: str = "/") -> Placed:
+def instance(
+    port: int, state: HealthState = HealthState.HEALTHY, maintenance: str = "", route: str = "/"
+) -> RegisteredInstance:
     health = HealthStatus(state, 1 if state is not HealthState.UNKNOWN else 0)
     told = ServiceInstance(
         f"shop-{port}", "shop", "10.0.0.1", port, port, metadata={"route": route}, health_status=health
     )
-    return Placed(_maintained(told, maintenance), "a", True)
+    return RegisteredInstance(_maintained(told, maintenance), "a", True)
 
 
 def _maintained(told: ServiceInstance, maintenance: str) -> ServiceInstance:
     return msgspec.structs.replace(told, maintenance=maintenance)
 
 
-def service(*instances: Placed) -> Service:
+def service(*instances: RegisteredInstance) -> Service:
     return Service(1, instances, tuple(each for each in instances if each.instance.healthy))
 
 
 def wanted_servers(service: Service) -> dict[tuple[str, int], Server]:
-    return {each.address: each for each in members_of(service, ANY, lambda host: host)}
+    return {each.address: each for each in backend_members(service, ANY, lambda host: host)}
 
 
 def checked_by(route: str, path: str = "/up", timeout_s: float = 2.0, port: int = 1) -> ServiceInstance:
@@ -108,7 +110,7 @@ def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
 )
 def test_another_host_cannot_inject_configuration_lines(wrong: dict[str, Any]) -> None:
     good = instance(1, route="/")
-    bad = Placed(msgspec.structs.replace(good.instance, id="bad", **wrong), "b", True)
+    bad = RegisteredInstance(msgspec.structs.replace(good.instance, id="bad", **wrong), "b", True)
     assert registered_route(service(bad)) is None
     if "metadata" not in wrong:
         assert [*wanted_servers(service(good, bad))] == [("10.0.0.1", 1)]
@@ -122,9 +124,9 @@ def test_path_with_every_allowed_character_is_a_valid_route() -> None:
 
 def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
     for route in ("", "shop.example", "/api", "*.example/a", "a.example b.example/x"):
-        checked_spec("shop", ServiceSpec(command="true", route=route))
+        validate_spec("shop", ServiceSpec(command="true", route=route))
     with pytest.raises(BadRequest, match="'a_b.example' is not a route"):
-        checked_spec("shop", ServiceSpec(command="true", route="a_b.example"))
+        validate_spec("shop", ServiceSpec(command="true", route="a_b.example"))
 
 
 @pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
@@ -138,7 +140,7 @@ def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
         Backend("odd", Route((("odd.example", ODD),), errors_max=1_000_000), Probe(ODD, "odd.example", 2.0)),
     ]
     places = {each.name: [A, Server("::1", 8000, 3, "drain"), Server(), Server()] for each in backends}
-    text = configuration(
+    text = render_config(
         Frontend(Address("::1", 8080), trusted=("10.0.0.0/8", "::1/128"), tokens={"0" * 64: "a"}), backends, places
     )
     order = [line.split()[1] for line in text.splitlines() if "use_backend" in line]
@@ -163,7 +165,7 @@ def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
 async def test_haproxy_not_running_is_not_logged_during_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvfleet.proxy.proxy.program", lambda: "haproxy")
+    monkeypatch.setattr("kvfleet.proxy.proxy.find_executable", lambda: "haproxy")
     monkeypatch.setattr("kvfleet.proxy.proxy._POLL_S", 0.001)
     monkeypatch.setattr("kvfleet.proxy.proxy._RETRY_S", 0.001)
     runner = Mock(problems={})
@@ -179,12 +181,12 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
                 await asyncio.sleep(0.001)
 
     with capture_logs() as logs:
-        await proxy.begin()
+        await proxy.start()
         await several_updates()
         assert (logs, proxy.problem) == ([], "")
         runner.problems[TASK] = "the disk is full"
         await several_updates()
-        await proxy.end()
+        await proxy.stop()
     assert [each["problem"] for each in logs] == ["HAProxy does not run"]
 
 
@@ -193,20 +195,20 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
     [("Shop.example/api", "shop.example"), ("*.example", "www.example"), ("/api", "localhost"), ("", ""), ("a_b", "")],
 )
 def test_a_check_has_the_host_of_the_route(route: str, host: str) -> None:
-    assert probe_of(checked_by(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
+    assert probe_for(checked_by(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
 
 
 async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
     async def only_its_own_name(request: web.BaseRequest) -> web.Response:
         return web.Response(status=200 if request.host == "shop.example" else 400)
 
-    checker = Checker()
+    checker = HealthChecker()
     async with RawTestServer(only_its_own_name) as server:
         good, bad = (checked_by(route, timeout_s=60.0, port=server.port) for route in ("shop.example", "a.example"))
         assert await checker.problem(good) is None
         assert "400" in await checker.problem(bad)
     await checker.close()
-    assert common_probe([good]) == probe_of(good)
+    assert common_probe([good]) == probe_for(good)
 
 
 def test_instances_with_different_checks_get_only_a_connect_check() -> None:
@@ -224,13 +226,13 @@ def test_commands_are_sent_in_lines_that_fit_the_buffer_of_haproxy() -> None:
 
 
 async def test_an_instance_that_is_registered_by_name_gets_its_address() -> None:
-    named = Placed(msgspec.structs.replace(instance(1).instance, host="localhost"), "a", True)
+    named = RegisteredInstance(msgspec.structs.replace(instance(1).instance, host="localhost"), "a", True)
     resolver = Resolver()
-    assert members_of(service(named), ANY, resolver.resolve) == {}
+    assert backend_members(service(named), ANY, resolver.resolve) == {}
     async with asyncio.timeout(60):
         while not resolver.changes:
             await asyncio.sleep(0.001)
-    assert [*members_of(service(named), ANY, resolver.resolve)] == [Server("127.0.0.1", 1, 1, "ready")]
+    assert [*backend_members(service(named), ANY, resolver.resolve)] == [Server("127.0.0.1", 1, 1, "ready")]
     await resolver.close()
 
 
@@ -239,27 +241,27 @@ def test_a_result_of_haproxy_counts_only_for_the_instance_that_was_checked() -> 
     stats = parse_stats(text)
     assert stats[1] == Stats("shop", "s2", "status 400")
     results, slots = CheckResults(), {("shop", f"s{port}"): checked_by("a", port=port) for port in (1, 2, 3)}
-    results.place(slots, 0.0)
+    results.set_instances(slots, 0.0)
     results.observe(stats, 0.5)
     assert results.status() == ProxyStatus()
     results.observe(stats, 2.0)
     assert results.status() == ProxyStatus(("shop-1",), {"shop-2": "status 400"})
-    results.place(slots | {("shop", "s1"): checked_by("a", port=4)}, 3.0)
+    results.set_instances(slots | {("shop", "s1"): checked_by("a", port=4)}, 3.0)
     results.observe(stats, 3.5)
     assert results.status() == ProxyStatus((), {"shop-2": "status 400"})
 
 
 def test_every_haproxy_must_find_an_instance_healthy() -> None:
     proxies = {"lb-1": ProxyStatus(("a", "b")), "lb-2": ProxyStatus(("a",), {"c": "status 400"}), "web-1": None}
-    assert proxy_objection("a", proxies) == proxy_objection("d", {"web-1": None}) == ""
-    assert proxy_objection("b", proxies) == "has not been checked by HAProxy on lb-2"
-    assert proxy_objection("c", proxies) == "fails the check of HAProxy on lb-2: status 400"
+    assert proxy_check_problem("a", proxies) == proxy_check_problem("d", {"web-1": None}) == ""
+    assert proxy_check_problem("b", proxies) == "has not been checked by HAProxy on lb-2"
+    assert proxy_check_problem("c", proxies) == "fails the check of HAProxy on lb-2: status 400"
 
 
-def deployed(good: int, *specs: ServiceSpec) -> Deployed:
+def deployed(good: int, *specs: ServiceSpec) -> DeployedService:
     """The releases 1, 2, ... of a service."""
     by_number = {number: releases.Release(spec, 0) for number, spec in enumerate(specs, 1)}
-    return Deployed(releases.Service(len(specs), 1), releases.Rollout(good), by_number)
+    return DeployedService(releases.Service(len(specs), 1), releases.Rollout(good), by_number)
 
 
 def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() -> None:
@@ -273,7 +275,7 @@ def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() 
 
 def test_sticky_route_keeps_no_client_on_a_draining_instance() -> None:
     ending = service(instance(1), instance(2, maintenance="ends"))
-    assert {each.state for each in members_of(ending, ANY._replace(sticky=True), str)} == {"ready", "maint"}
+    assert {each.state for each in backend_members(ending, ANY._replace(sticky=True), str)} == {"ready", "maint"}
 
 
 def test_a_certificate_is_replaced_only_by_one_that_works(tmp_path: Path) -> None:
@@ -296,7 +298,7 @@ def test_a_certificate_is_replaced_only_by_one_that_works(tmp_path: Path) -> Non
 
 def test_a_wildcard_before_a_hyphen_is_no_flag_of_haproxy() -> None:
     backend = Backend("shop", Route((("*-api.example", ""),)), Probe("", "", 2.0))
-    text = configuration(Frontend(Address("127.0.0.1", 8080)), [backend], {"shop": [A]})
+    text = render_config(Frontend(Address("127.0.0.1", 8080)), [backend], {"shop": [A]})
     assert "use_backend shop if { req.hdr(host),host_only,lower -m end -- -api.example }" in text
 
 
@@ -317,7 +319,7 @@ def test_canary_is_balanced_by_weight() -> None:
 def test_each_route_of_a_service_has_its_own_precedence() -> None:
     routes = {"a": (("", "/"), ("shop.example", "/cart")), "b": (("shop.example", ""),)}
     backends = [Backend(name, Route(patterns), Probe("", "", 2.0)) for name, patterns in routes.items()]
-    text = configuration(Frontend(Address("127.0.0.1", 8080)), backends, {"a": [A], "b": [B]})
+    text = render_config(Frontend(Address("127.0.0.1", 8080)), backends, {"a": [A], "b": [B]})
     assert [line.split()[1] for line in text.splitlines() if "use_backend" in line] == ["a", "b", "a"]
 
 
@@ -339,7 +341,7 @@ async def test_check_reaches_the_health_page_behind_a_redirect(path: str, proble
             return web.Response(status=301, headers={"Location": locations[request.path]})
         return web.Response(status=500)
 
-    checker = Checker()
+    checker = HealthChecker()
     async with RawTestServer(broken) as server:
         found = await checker.problem(checked_by("shop.example", path, 60.0, server.port))
     await checker.close()
@@ -348,13 +350,13 @@ async def test_check_reaches_the_health_page_behind_a_redirect(path: str, proble
 
 def test_requests_are_ended_only_if_checks_time_out_and_the_host_is_silent() -> None:
     frozen, slot = FrozenServers(), ("shop", "s1")
-    frozen.place({slot: "web"})
+    frozen.set_hosts({slot: "web"})
     refusing = Stats(*slot, "the connection is refused", active=1)
     assert frozen.observe([refusing], {"web"}) == []
     assert frozen.observe([refusing._replace(timed_out=True)], set()) == []
-    frozen.place({})  # the registry drops the instance of a silent host, and its checks end
+    frozen.set_hosts({})  # the registry drops the instance of a silent host, and its checks end
     assert frozen.observe([Stats(*slot, active=1)], {"web"}) == [slot]
-    frozen.place({slot: "other"})
+    frozen.set_hosts({slot: "other"})
     assert frozen.observe([Stats(*slot, active=1)], {"web"}) == []
 
 

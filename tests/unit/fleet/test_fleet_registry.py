@@ -7,7 +7,7 @@ import pytest
 from dnslib import EDNS0, QTYPE, RCODE, DNSQuestion, DNSRecord
 
 from kvfleet import limits
-from kvfleet.registry.dns import DnsServer, Names
+from kvfleet.registry.dns import DnsResponder, DnsServer
 from kvfleet.registry.registry import Registry
 from kvfleet.registry.rows import HealthState, HealthStatus, Host, HostInstances, ServiceInstance
 
@@ -83,14 +83,14 @@ def test_silent_agents_remove_at_most_half_of_a_service() -> None:
 def test_nothing_is_removed_when_a_third_of_hosts_are_silent() -> None:
     fleet = Fleet(6)
     fleet.silence(1)
-    assert (fleet.healthy(), fleet.registry.widespread) == (["h2", "h3", "h4", "h5", "h6"], False)
+    assert (fleet.healthy(), fleet.registry.widespread_outage) == (["h2", "h3", "h4", "h5", "h6"], False)
     fleet.silence(2)
-    assert (fleet.healthy(), fleet.registry.widespread) == (["h1", "h2", "h3", "h4", "h5", "h6"], True)
-    fleet.clock.now += limits.FLEET_FORGET_S
-    assert fleet.registry.forget_old() == []
+    assert (fleet.healthy(), fleet.registry.widespread_outage) == (["h1", "h2", "h3", "h4", "h5", "h6"], True)
+    fleet.clock.now += limits.FLEET_HOST_EXPIRY_S
+    assert fleet.registry.expire_silent_hosts() == []
     fleet.hosts["h2"] = host(2)
     fleet.tell("h2")
-    assert (fleet.registry.widespread, fleet.registry.forget_old()) == (False, ["h1"])
+    assert (fleet.registry.widespread_outage, fleet.registry.expire_silent_hosts()) == (False, ["h1"])
     assert [each.host_name for each in fleet.registry.service("shop").instances] == ["h2", "h3", "h4", "h5", "h6"]
 
 
@@ -109,7 +109,7 @@ async def test_waiter_wakes_only_for_its_own_service() -> None:
     news.cancel()
 
 
-def ask(names: Names, name: str, kind: str, *, udp: bool = True, edns: int = 0) -> DNSRecord:
+def ask(names: DnsResponder, name: str, kind: str, *, udp: bool = True, edns: int = 0) -> DNSRecord:
     query = DNSRecord(q=DNSQuestion(name, getattr(QTYPE, kind)), ar=[EDNS0(udp_len=edns)] if edns else [])
     answer = names.answer(bytes(query.pack()), udp=udp)
     assert answer is not None
@@ -118,7 +118,7 @@ def ask(names: Names, name: str, kind: str, *, udp: bool = True, edns: int = 0) 
 
 
 def test_dns_returns_shuffled_addresses_and_ports_with_short_ttl() -> None:
-    names = Names(Fleet(4).registry, "consul")
+    names = DnsResponder(Fleet(4).registry, "consul")
     seen = set()
     for _ in range(50):
         answer = ask(names, "shop.service.consul", "A")
@@ -137,7 +137,7 @@ def test_dns_returns_shuffled_addresses_and_ports_with_short_ttl() -> None:
 
 def test_dns_distinguishes_missing_names_from_foreign_names() -> None:
     fleet = Fleet(1)
-    names = Names(fleet.registry, "consul")
+    names = DnsResponder(fleet.registry, "consul")
     assert ask(names, "news.service.consul", "A").header.rcode == RCODE.NXDOMAIN
     assert ask(names, "www.example.com", "A").header.rcode == RCODE.REFUSED
     v6 = ask(names, "shop.service.consul", "AAAA")
@@ -152,7 +152,7 @@ def test_dns_truncates_large_replies_and_serves_them_over_tcp() -> None:
     fleet = Fleet(1)
     fleet.placed["h1"] = HostInstances(tuple(instance(number) for number in range(1, 101)))
     fleet.tell("h1")
-    names = Names(fleet.registry, "consul")
+    names = DnsResponder(fleet.registry, "consul")
     short = ask(names, "shop.service.consul", "A")
     assert (short.header.tc, str(short.q.qname), len(short.rr)) == (1, "shop.service.consul.", 29)
     subsets = set()
@@ -168,7 +168,7 @@ def test_dns_truncates_large_replies_and_serves_them_over_tcp() -> None:
 
 @pytest.mark.parametrize("packet", [b"", b"\0", b"\xff" * 600, bytes(12)])
 def test_dns_ignores_packets_that_are_not_queries(packet: bytes) -> None:
-    assert Names(Fleet(1).registry, "consul").answer(packet, udp=True) is None
+    assert DnsResponder(Fleet(1).registry, "consul").answer(packet, udp=True) is None
 
 
 def test_dns_knows_the_names_of_consul() -> None:
@@ -177,7 +177,7 @@ def test_dns_knows_the_names_of_consul() -> None:
     fleet.hosts["web.example"] = host(9)
     fleet.placed["h1"] = HostInstances((instance(1, tags=("v1.2", "blue"), weight=7), named))
     fleet.tell("h1", "web.example")
-    names = Names(fleet.registry, "consul", "fra")
+    names = DnsResponder(fleet.registry, "consul", "fra")
     for name in (
         "shop.service.fra",
         "v1.2.shop.service",
@@ -194,13 +194,13 @@ def test_dns_knows_the_names_of_consul() -> None:
 
 
 def test_dns_fails_rather_than_deny_a_name_before_it_has_reached_the_store() -> None:
-    names = Names(Fleet(1).registry, "consul", informed=lambda: False)
+    names = DnsResponder(Fleet(1).registry, "consul", has_registry=lambda: False)
     assert ask(names, "news.service.consul", "A").header.rcode == RCODE.SERVFAIL
     assert len(ask(names, "shop.service.consul", "A").rr) == 1
 
 
 async def test_dns_responds_from_the_address_that_was_queried() -> None:
-    server, loop = DnsServer(Names(Fleet(1).registry, "consul")), asyncio.get_running_loop()
+    server, loop = DnsServer(DnsResponder(Fleet(1).registry, "consul")), asyncio.get_running_loop()
     port = await server.start("0.0.0.0", 0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
         client.sendto(DNSRecord.question("shop.service.consul").pack(), ("127.0.0.2", port))
@@ -230,5 +230,5 @@ def test_dns_repeats_the_address_for_each_instance_on_one_host() -> None:
     instances = (ServiceInstance(f"shop-{n}", "shop", "10.0.0.1", 8000 + n, 1, health_status=HEALTHY) for n in range(9))
     fleet.placed["h1"] = HostInstances(tuple(instances))
     fleet.tell("h1")
-    answer = ask(Names(fleet.registry, "consul"), "_shop._tcp.service.consul", "SRV")
+    answer = ask(DnsResponder(fleet.registry, "consul"), "_shop._tcp.service.consul", "SRV")
     assert [str(each.rdata) for each in answer.ar] == ["10.0.0.1"] * len(answer.rr) == ["10.0.0.1"] * 8

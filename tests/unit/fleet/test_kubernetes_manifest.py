@@ -18,7 +18,7 @@ from click.testing import CliRunner
 from kvcli.main import cli
 from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
 from kvfleet.kubernetes import releases
-from kvfleet.kubernetes.manifest import Workload, objects_of, unmapped_fields
+from kvfleet.kubernetes.manifest import Workload, render_objects, unmapped_fields
 from kvfleet.process import shim
 from kvstore.errors import BadRequest
 from tests.support.steady import PATIENCE_S, wait_for
@@ -31,7 +31,7 @@ def spec_of(**table: Any) -> ServiceSpec:
 
 
 def objects(requirements: str = "", **table: Any) -> dict[str, Any]:
-    return {each["kind"]: each for each in objects_of("shop", Workload(spec_of(**table), "3.12", requirements))}
+    return {each["kind"]: each for each in render_objects("shop", Workload(spec_of(**table), "3.12", requirements))}
 
 
 def pod(requirements: str = "", **table: Any) -> dict[str, Any]:
@@ -147,7 +147,7 @@ def test_service_that_no_pod_could_run_is_refused() -> None:
     with pytest.raises(BadRequest, match="command"):
         objects(command="")
     with pytest.raises(BadRequest, match="must begin with a letter"):
-        objects_of("1shop", Workload(spec_of(port=80), "3.12"))
+        render_objects("1shop", Workload(spec_of(port=80), "3.12"))
 
 
 def test_fields_without_a_counterpart_are_named() -> None:

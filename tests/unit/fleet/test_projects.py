@@ -106,7 +106,7 @@ def names(code: projects.Code) -> list[str]:
     ],
 )
 async def test_a_lock_file_is_read(tmp_path: Path, files: dict[str, str], lines: list[str], locked: bool) -> None:
-    assert await lock_files.read(Project.of(write(tmp_path, files))) == (next(iter(files)), lines, locked, "")
+    assert await lock_files.read(Project.load(write(tmp_path, files))) == (next(iter(files)), lines, locked, "")
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ async def test_a_lock_file_that_cannot_be_used_is_refused(tmp_path: Path, name: 
 
 
 async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None:
-    project = Project.of(write(tmp_path / "poetry", {"poetry.lock": POETRY}))
+    project = Project.load(write(tmp_path / "poetry", {"poetry.lock": POETRY}))
     lines = (await lock_files.read(project, ["dev"])).lines
     assert lines[1:3] == [
         'tzdata==2025.2 ; (sys_platform == "win32") or (os_name == "nt") --hash=sha256:cc',
@@ -142,7 +142,7 @@ async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None
     with pytest.raises(CannotInstall, match="no dependency group 'prod', only dev, main"):
         await lock_files.read(project, ["prod"])
     text = 'project.dependencies = ["a"]\n[dependency-groups]\nbase = ["b"]\nprod = ["c", {include-group = "base"}]'
-    project = Project.of(write(tmp_path / "plain", {"pyproject.toml": text}))
+    project = Project.load(write(tmp_path / "plain", {"pyproject.toml": text}))
     assert (await lock_files.read(project, ["prod"])).lines == ["a", "c", "b"]
 
 
@@ -183,7 +183,7 @@ async def test_include_ships_ignored_files_but_no_secrets(tmp_path: Path) -> Non
     ):
         with pytest.raises(CannotInstall, match=message):
             await projects.build(str(folder), include=[pattern])
-    with pytest.raises(BadRequest, match="'include' is a list"):
+    with pytest.raises(BadRequest, match="'include' must be a list"):
         service_files.read(write(folder, {"shop.toml": '[service.shop]\ninclude = "dist"'}) / "shop.toml")
 
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from kvfleet import limits
-from kvfleet.controller.rollout import Host, releases_needed, step
+from kvfleet.controller.rollout import HostState, releases_needed, step
 from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
@@ -83,7 +83,7 @@ def test_deadline_failure_reports_that_the_old_release_is_incomplete_too() -> No
         fleet.run(1)
     assert 290 <= fleet.now_s - began_s <= 301
     assert fleet.rollout.deployments[-1].status is FAILED
-    assert fleet.rollout.deployments[-1].reason.endswith("exit 3; nor is release 1 complete again")
+    assert fleet.rollout.deployments[-1].reason.endswith("exit 3; the rollback to release 1 has not completed either")
     fleet.behaviour[1] = ""
     fleet.run()
     assert fleet.ready() == 2
@@ -166,7 +166,7 @@ def test_instances_on_silent_hosts_stay_until_replacements_are_ready(behaviour: 
     fleet.away = dict.fromkeys(silent, fleet.now_s - int(limits.FLEET_LEASE_S))
     for _ in range(2):  # the second comes while the first is under way
         fleet.deploy(behaviour)
-        for _ in range(int(limits.FLEET_LOST_S - limits.FLEET_LEASE_S) // 2 - 1):
+        for _ in range(int(limits.FLEET_HOST_LOST_S - limits.FLEET_LEASE_S) // 2 - 1):
             fleet.now_s += 1
             fleet.control()
             for name in set("abcd") - {*silent}:
@@ -441,7 +441,9 @@ def test_release_command_runs_on_one_host_and_never_concurrently() -> None:
     assert (fleet.run(), job_hosts(fleet)) == (SUCCESS, [])
 
 
-@pytest.mark.parametrize(("lost", "reason"), [(True, "may or may not have run"), (False, "has not ended within 300 s")])
+@pytest.mark.parametrize(
+    ("lost", "reason"), [(True, "may or may not have run"), (False, "has not finished within 300 s")]
+)
 def test_a_release_command_without_a_result_fails_the_deployment_and_is_not_repeated(lost: bool, reason: str) -> None:
     fleet = deployed("ab", replicas=2)
     fleet.deploy(release="migrate")
@@ -482,7 +484,7 @@ def test_complete_service_rolls_back_with_its_application_at_any_time() -> None:
     now_ms = int(1000 * (fleet.now_s + 2 * limits.FLEET_PROBATION_S))
     loaded = {number: fleet.releases[number] for number in releases_needed(fleet.service, fleet.rollout, now_ms)}
     peers = {"worker": Deployment(2, "", FAILED, 0, 0, "crashes")}
-    hosts = {"a": Host(fleet.runs["a"], fleet.statuses["a"])}
+    hosts = {"a": HostState(fleet.runs["a"], fleet.statuses["a"])}
     fleet.rollout, _ = step("shop", fleet.service, fleet.rollout, loaded.__getitem__, hosts, now_ms, peers)
     assert (fleet.run(), fleet.rollout.good, fleet.rollout.latest.reason) == (FAILED, 1, "service worker: crashes")
 
@@ -491,7 +493,7 @@ def test_a_service_that_is_scaled_while_it_waits_for_its_application_gets_a_new_
     release = Release(ServiceSpec(command="work"), 0, app="shop", members={"shop": 1, "worker": 1})
     rollout = Rollout(0, (Deployment(1, "", DeploymentStatus.IN_PROGRESS, 0, 0, stage=Stage.COMPLETE),))
     peers = {"shop": Deployment(1, "", DeploymentStatus.IN_PROGRESS, 0, 0, stage=Stage.PREPARED)}  # a long watch
-    hosts, statuses = {"a": Host(HostRun(), HostStatus(services=("*",)))}, []
+    hosts, statuses = {"a": HostState(HostRun(), HostStatus(services=("*",)))}, []
     for now_s in (1_000, 1_001, 1_400):
         rollout, _ = step("worker", Service(1, 1), rollout, lambda _: release, hosts, 1000 * now_s, peers)
         statuses.append(rollout.latest.status)

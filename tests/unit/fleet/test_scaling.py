@@ -8,8 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvfleet.controller.autoscaler import Autoscaler, scaling_events
-from kvfleet.controller.rollout import Host
-from kvfleet.deploy.deployed import Deployed
+from kvfleet.controller.rollout import HostState
+from kvfleet.deploy.deployed_services import DeployedService
 from kvfleet.deploy.releases import (
     Deployment,
     DeploymentStatus,
@@ -19,12 +19,20 @@ from kvfleet.deploy.releases import (
     Rollout,
     Service,
     ServiceSpec,
-    checked_spec,
-    service_for,
-    wanted,
+    desired_replicas,
+    service_row_for,
+    validate_spec,
 )
 from kvfleet.deploy.reports import Load, ProxyStatus
-from kvfleet.deploy.scaling import DemandHistory, Observation, Scaled, ScalingPolicy, decide, figures_of, more
+from kvfleet.deploy.scaling import (
+    DemandHistory,
+    Observation,
+    Scaled,
+    ScalingPolicy,
+    aggregate_metrics,
+    decide,
+    scaled_up,
+)
 from kvfleet.host.load import LoadMeter, Usage, read_usage
 from kvfleet.process.supervisor import Status
 from kvfleet.proxy.haproxy import Stats
@@ -42,7 +50,7 @@ def steps(
     scaled, history, made = Scaled(replicas), DemandHistory(), []
     for second in range(seconds):
         report = load(scaled.replicas)
-        figures = figures_of(policy, 100, [report])
+        figures = aggregate_metrics(policy, 100, [report])
         seen = Observation(figures, report.instances, scaled.replicas, report.requests_per_s)
         before, scaled = scaled, decide(policy, scaled, seen, history, 1000 * (START_S + second))
         if (scaled.replicas, scaled.would) != (before.replicas, before.would):
@@ -52,7 +60,7 @@ def steps(
 
 def test_scales_up_to_the_maximum() -> None:
     assert steps(2, lambda n: Load(n, 1.0)) == [(0, 3), (30, 5), (60, 8), (90, 10)]
-    assert more(replace(POLICY, max_replicas=20, scale_up_factor=1.1), 10) == 11
+    assert scaled_up(replace(POLICY, max_replicas=20, scale_up_factor=1.1), 10) == 11
 
 
 def test_scales_down_after_five_minutes_regardless_of_memory() -> None:
@@ -96,22 +104,22 @@ def test_some_conditions_block_scaling_down(hindrance: str) -> None:
     rollout, autoscaler = Rollout(1, (Deployment(1, "", status, 0, 0),)), Autoscaler()
     load = Load(4, 0.0, response_ms=None if hindrance == "no response time" else 0.0)
     hosts = {
-        "web": Host(HostRun(), HostStatus(load={"shop": load})),
-        "lb": Host(HostRun(), HostStatus(proxy=ProxyStatus()), alive=hindrance != "silent proxy"),
+        "web": HostState(HostRun(), HostStatus(load={"shop": load})),
+        "lb": HostState(HostRun(), HostStatus(proxy=ProxyStatus()), alive=hindrance != "silent proxy"),
     }
     service, spec = Service(1, 4, 0, 2, 10), ServiceSpec(scaling=POLICY)
     for second in range(START_S, START_S + 310, 5):
         rollout = autoscaler.step("shop", service, rollout, spec, hosts, 1000 * second, frozen=hindrance == "frozen")
-    assert wanted(service, rollout) == (4 if hindrance else 3)
+    assert desired_replicas(service, rollout) == (4 if hindrance else 3)
 
 
 def test_a_deployment_leaves_the_number_alone_and_a_new_range_applies_at_once() -> None:
     spec, rollout = ServiceSpec(replicas=3, scaling=POLICY), Rollout(scaled=Scaled(8))
-    assert wanted(service_for(1, spec, 0), Rollout()) == 3
-    assert wanted(service_for(2, spec, 5), Rollout()) == 5
-    assert wanted(service_for(2, spec, 8), rollout) == 8
-    assert wanted(Service(2, 3, 0, 2, 4), rollout) == 4
-    assert wanted(service_for(2, ServiceSpec(replicas=3), 8), rollout) == 3
+    assert desired_replicas(service_row_for(1, spec, 0), Rollout()) == 3
+    assert desired_replicas(service_row_for(2, spec, 5), Rollout()) == 5
+    assert desired_replicas(service_row_for(2, spec, 8), rollout) == 8
+    assert desired_replicas(Service(2, 3, 0, 2, 4), rollout) == 4
+    assert desired_replicas(service_row_for(2, ServiceSpec(replicas=3), 8), rollout) == 3
 
 
 @pytest.mark.parametrize(
@@ -120,13 +128,13 @@ def test_a_deployment_leaves_the_number_alone_and_a_new_range_applies_at_once() 
 )
 def test_a_policy_that_cannot_work_is_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(BadRequest, match="scaling: "):
-        checked_spec("shop", ServiceSpec(command="true", route="/", scaling=replace(POLICY, **wrong)))
+        validate_spec("shop", ServiceSpec(command="true", route="/", scaling=replace(POLICY, **wrong)))
 
 
 def test_host_reports_after_30_s_and_then_only_changes() -> None:
     instance, cpu_s = Mock(healthy=True, service_name="shop", metadata={}), 0.0
     runner = Mock(tasks=lambda: {"shop-1-1": (Status("running", pid=7), instance)})
-    service = Deployed(Service(1, 2, 0, 2, 10), Rollout(1), {1: Release(ServiceSpec(), 0)})
+    service = DeployedService(Service(1, 2, 0, 2, 10), Rollout(1), {1: Release(ServiceSpec(), 0)})
     meter, reports = LoadMeter(runner, Mock(services={"shop": service}), None, lambda *_: Usage(cpu_s, 0.0)), {}
     for second in range(0, 3_700, 5):
         cpu_s += 5 * (0.9 if second > 3_600 else 0.1 + second % 7 / 200)

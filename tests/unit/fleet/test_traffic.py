@@ -10,11 +10,11 @@ from kvfleet.deploy.releases import (
     HostStatus,
     ServiceSpec,
     StrategyType,
-    checked_spec,
+    validate_spec,
 )
 from kvfleet.deploy.reports import ProxyStatus, Trial
 from kvfleet.deploy.routes import Route
-from kvfleet.deploy.traffic import Judge, Phase, Tally, Traffic, verdict, weights
+from kvfleet.deploy.traffic import CanaryAnalyzer, Phase, RequestTally, Traffic, rejection_reason, weights
 from kvfleet.proxy.backends import with_shares
 from kvfleet.proxy.haproxy_config import Server
 from kvfleet.registry.rows import ServiceInstance
@@ -59,32 +59,32 @@ def test_no_cookie_keeps_a_client_on_a_rejected_release() -> None:
 def test_verdict_compares_the_new_release_with_the_old(
     new: tuple[int, int], old: tuple[int, int], rejected: bool
 ) -> None:
-    assert bool(verdict(Tally(*new), Tally(*old))) is rejected
+    assert bool(rejection_reason(RequestTally(*new), RequestTally(*old))) is rejected
 
 
 def test_a_rejected_candidate_gets_nothing_without_the_store_and_its_verdict_outlasts_the_watch() -> None:
-    judge = Judge()
-    judge.follow({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
-    assert not judge.observe([("shop", 1, Tally(90, 0)), ("shop", 2, Tally(10, 2))], 1.0)
+    judge = CanaryAnalyzer()
+    judge.update_traffic({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
+    assert not judge.observe([("shop", 1, RequestTally(90, 0)), ("shop", 2, RequestTally(10, 2))], 1.0)
     assert judge.trials() == {"shop": Trial(2)}
-    assert judge.observe([("shop", 2, Tally(15, 3))], 2.0)
+    assert judge.observe([("shop", 2, RequestTally(15, 3))], 2.0)
     assert judge.traffic("shop").is_idle(2)
-    judge.follow({"shop": Traffic(2)}, 3.0)
+    judge.update_traffic({"shop": Traffic(2)}, 3.0)
     assert judge.trials()["shop"].verdict == "5 of 25 requests failed, against 0 of 90 of the old release"
 
 
 def test_blue_green_is_compared_with_the_time_before() -> None:
-    judge = Judge()
-    judge.follow({"shop": Traffic(0)}, 0.0)
-    judge.observe([("shop", 1, Tally(100, 10))], 1.0)
-    judge.follow({"shop": Traffic(2, 0.0, phase=Phase.STARTING, watch_ms=60_000)}, 30.0)
-    assert not judge.observe([("shop", 2, Tally(100, 10))], 40.0)
-    assert judge.observe([("shop", 2, Tally(100, 60))], 41.0)
+    judge = CanaryAnalyzer()
+    judge.update_traffic({"shop": Traffic(0)}, 0.0)
+    judge.observe([("shop", 1, RequestTally(100, 10))], 1.0)
+    judge.update_traffic({"shop": Traffic(2, 0.0, phase=Phase.STARTING, watch_ms=60_000)}, 30.0)
+    assert not judge.observe([("shop", 2, RequestTally(100, 10))], 40.0)
+    assert judge.observe([("shop", 2, RequestTally(100, 60))], 41.0)
 
 
 def test_a_trial_needs_a_route() -> None:
     with pytest.raises(BadRequest, match="'canary' needs a 'route'"):
-        checked_spec("shop", ServiceSpec(command="true", strategy=DeploymentStrategy(CANARY)))
+        validate_spec("shop", ServiceSpec(command="true", strategy=DeploymentStrategy(CANARY)))
 
 
 class Watched(Fleet):
@@ -122,7 +122,7 @@ def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadlin
     fleet = Watched(strategy)
     fleet.run(190)
     assert fleet.releases_running() == [1] * 4 + [2] * new
-    assert fleet.rollout.traffic.watch(1000 * fleet.now_s) == f"{100 * share:g} % for 10 s more"
+    assert fleet.rollout.traffic.describe_watch(1000 * fleet.now_s) == f"{100 * share:g} % for 10 s more"
     assert fleet.run() is DeploymentStatus.SUCCESS
     assert (fleet.releases_running(), "no requests" in fleet.rollout.latest.reason) == ([2] * 4, True)
 
@@ -151,7 +151,7 @@ def test_watch_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
     fleet.run(60)
     del fleet.away["lb"]
     fleet.run(1)
-    assert fleet.rollout.traffic.left_ms(1000 * fleet.now_s) == 190_000
+    assert fleet.rollout.traffic.watch_left_ms(1000 * fleet.now_s) == 190_000
     fleet.away["lb"] = fleet.now_s
     assert fleet.run() is DeploymentStatus.FAILED
     assert "lb runs HAProxy and is silent" in fleet.rollout.latest.reason

@@ -1,4 +1,4 @@
-"""The base class for a duty that one elected agent performs for the fleet. If it fails, another takes over."""
+"""The base class for work that only one agent of the fleet does at a time, chosen by leader election."""
 
 import asyncio
 import random
@@ -17,13 +17,13 @@ from kvstore.errors import KvError, LocalError
 
 log = structlog.get_logger("kvfleet")
 
-_AGAIN_S: Final = 1.0, 2.0
+_RETRY_RANGE_S: Final = 1.0, 2.0
 _CANDIDATE_ID: Final = re.compile(r"(?<=/)[0-9a-f]{16}\b")  # differs in each attempt
-_WELL_S: Final = 60.0
+_LOG_AGAIN_AFTER_S: Final = 60.0
 
 
-class Elected(ABC):
-    """A candidate in an election, between `begin` and `end`."""
+class ElectedWorker(ABC):
+    """Campaigns in an election between `start` and `stop`, and runs `_lead` while it is the leader."""
 
     def __init__(
         self,
@@ -31,32 +31,32 @@ class Elected(ABC):
         election: str,
         host: str,
         *caches: Cache[Any],
-        again_s: tuple[float, float] = _AGAIN_S,
+        retry_range_s: tuple[float, float] = _RETRY_RANGE_S,
     ) -> None:
-        """`host`: this host's name. `caches` are kept current while it leads. `again_s`: the minimum and maximum pause
-        before it retries after a failure.
+        """`host`: this host's name. `caches` are kept current while it leads. `retry_range_s`: the minimum and maximum
+        pause before it retries after a failure.
         """
-        self.leads = False
+        self.is_leader = False
         self.problem = ""
         """Why it cannot stand for election."""
         self._client = client
         self._election = election
         self._host = host
         self._caches = caches
-        self._again_s = again_s
+        self._retry_range_s = retry_range_s
         self._changed = asyncio.Event()
         """Set by each change of the caches."""
-        self._logged: set[str] = set()
-        self._failed_s = 0.0
+        self._logged_problems: set[str] = set()
+        self._last_failure_s = 0.0
         self._task: asyncio.Task[None] | None = None
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Stand for election, whether or not the store is reachable."""
         for cache in self._caches:
             cache.on_change(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Withdraw from the election, so that another agent can lead. Idempotent."""
         if self._task is not None:
             self._task.cancel()
@@ -65,48 +65,48 @@ class Elected(ABC):
     async def _run(self) -> None:
         while True:
             # A candidate that has waited for leadership this long without an error has recovered from its last problem.
-            recovery = asyncio.get_running_loop().call_later(limits.FLEET_LEASE_S, self._forget_problem)
+            recovery = asyncio.get_running_loop().call_later(limits.FLEET_LEASE_S, self._clear_problem)
             try:
                 async with (
                     self._client.elect(self._election, self._host, limits.FLEET_LEASE_S) as election,
                     AsyncExitStack() as stack,
                 ):
                     recovery.cancel()
-                    self._forget_problem()
+                    self._clear_problem()
                     for cache in self._caches:
                         await stack.enter_async_context(cache)
-                    self.leads = True
+                    self.is_leader = True
                     await self._lead(election)
             except (KvError, LocalError) as error:
                 self.problem = _CANDIDATE_ID.sub("", str(error))
                 if self._is_new_problem():
-                    self._fail(self.problem)
-            except Exception as fault:
-                self.problem = f"a fault of the {type(self).__name__.lower()}: {type(fault).__name__}"
+                    self._log_problem(self.problem)
+            except Exception as error:
+                self.problem = f"internal error in the {type(self).__name__.lower()}: {type(error).__name__}"
                 if self._is_new_problem():
-                    log.exception("fault")
+                    log.exception("internal error")
             finally:
                 recovery.cancel()
-                self.leads = False
-            await asyncio.sleep(random.uniform(*self._again_s))
+                self.is_leader = False
+            await asyncio.sleep(random.uniform(*self._retry_range_s))
 
-    def _forget_problem(self) -> None:
+    def _clear_problem(self) -> None:
         self.problem = ""
 
     def _is_new_problem(self) -> bool:
         """Whether the problem has not been logged lately. Its wording can differ with each attempt."""
         now = asyncio.get_running_loop().time()
-        if now - self._failed_s >= _WELL_S:
-            self._logged.clear()
-        self._failed_s = now
-        logged = self.problem in self._logged
-        self._logged.add(self.problem)
+        if now - self._last_failure_s >= _LOG_AGAIN_AFTER_S:
+            self._logged_problems.clear()
+        self._last_failure_s = now
+        logged = self.problem in self._logged_problems
+        self._logged_problems.add(self.problem)
         return not logged
 
-    async def _change(self, within_s: float) -> bool:
-        """Wait up to `within_s` for `_changed`; return whether it is set."""
+    async def _wait_for_change(self, timeout_s: float) -> bool:
+        """Wait up to `timeout_s` for `_changed`; return whether it is set."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
         return self._changed.is_set()
 
@@ -115,5 +115,5 @@ class Elected(ABC):
         """Do the leader's work until leadership is lost."""
 
     @abstractmethod
-    def _fail(self, problem: str) -> None:
-        """Logs why it does not lead."""
+    def _log_problem(self, problem: str) -> None:
+        """Log why this agent cannot lead."""

@@ -11,43 +11,43 @@ from kvfleet.build import bundles
 from kvfleet.deploy.releases import Release
 from kvfleet.process.program import User
 
-_READY: Final = "ready"
+_READY_FILE: Final = "ready"
 
 
-class Folders:
+class ReleaseDirs:
     """The folders below one directory. The services of an application share theirs, if they run as the same user."""
 
     def __init__(self, directory: Path) -> None:
-        self.turn = asyncio.Lock()
-        """Held from `unpack` until `complete`."""
+        self.lock = asyncio.Lock()
+        """Held from `unpack` until `mark_complete`."""
         self._directory = directory.absolute()
 
-    def home(self, owner: str, release: Release, user: User | None) -> Path:
+    def path(self, owner: str, release: Release, user: User | None) -> Path:
         """The folder for the bundle of a release of the service or application `owner`. It may not exist yet."""
         identity = (owner, release.created_at_ms, release.bundle, release.config, None if user is None else user.uid)
         return self._directory / hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
     @staticmethod
-    def is_complete(home: Path) -> bool:
-        """Whether it is unpacked and built."""
-        return (home / _READY).exists()
+    def is_complete(release_dir: Path) -> bool:
+        """Whether a release's directory is unpacked and built."""
+        return (release_dir / _READY_FILE).exists()
 
-    def unpack(self, home: Path, archive: bytes, user: User | None) -> None:
-        """Unpack `archive` into `home`, replacing the leftovers of any earlier attempt. Raises
+    def unpack(self, release_dir: Path, archive: bytes, user: User | None) -> None:
+        """Unpack `archive` into `path`, replacing the leftovers of any earlier attempt. Raises
         CannotInstall, OSError.
         """
-        shutil.rmtree(home, ignore_errors=True)
+        shutil.rmtree(release_dir, ignore_errors=True)
         self._directory.mkdir(parents=True, exist_ok=True)
-        bundles.unpack(archive, home, user)
+        bundles.unpack(archive, release_dir, user)
 
     @staticmethod
-    def complete(home: Path) -> None:
+    def mark_complete(release_dir: Path) -> None:
         """Mark a folder as unpacked and built. Raises OSError."""
-        (home / _READY).touch()
+        (release_dir / _READY_FILE).touch()
 
     def remove_unused(self, used: Container[Path]) -> None:
         """Removes every folder that is not `used`."""
-        for home in self._directory.glob("*"):
-            if home not in used:
-                (home / _READY).unlink(missing_ok=True)
-                shutil.rmtree(home, ignore_errors=True)
+        for release_dir in self._directory.glob("*"):
+            if release_dir not in used:
+                (release_dir / _READY_FILE).unlink(missing_ok=True)
+                shutil.rmtree(release_dir, ignore_errors=True)

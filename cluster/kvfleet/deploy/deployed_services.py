@@ -12,11 +12,11 @@ from kvfleet.deploy.releases import (
     Rollout,
     Service,
     ServiceSpec,
-    checked_spec,
     find_release,
     release_key,
-    rollouts_of,
-    services_of,
+    rollouts_table,
+    services_table,
+    validate_spec,
 )
 from kvfleet.deploy.traffic import Traffic, release_number
 from kvfleet.registry.registry import Registry
@@ -30,8 +30,8 @@ _RETRY_S: Final = 1.0
 _FORBIDDEN_RETRY_S: Final = 60.0
 
 
-class Deployed(NamedTuple):
-    """One service. `releases`: the newest, the last complete and the running ones, except any that are invalid."""
+class DeployedService(NamedTuple):
+    """A deployed service, with its newest, its last complete and its running releases; invalid ones are left out."""
 
     service: Service
     rollout: Rollout
@@ -43,14 +43,16 @@ class Deployed(NamedTuple):
         return self.rollout.traffic or Traffic(0)
 
     @property
-    def serving(self) -> ServiceSpec | None:
-        """The spec of the last complete release, or else of the first."""
+    def serving_spec(self) -> ServiceSpec | None:
+        """The spec of the last complete release; before any is complete, that of the newest."""
         release = self.releases.get(self.rollout.good or self.service.release)
         return None if release is None else release.spec
 
     @property
-    def routed(self) -> ServiceSpec | None:
-        """The spec whose route applies: a release changes the route once it is complete, unless there was none."""
+    def routed_spec(self) -> ServiceSpec | None:
+        """The spec whose route applies: the serving release's, or the newest release's if the serving one has
+        no route.
+        """
         specs = (
             self.releases[each].spec for each in (self.rollout.good, self.service.release) if each in self.releases
         )
@@ -58,10 +60,10 @@ class Deployed(NamedTuple):
 
 
 class DeployedServices:
-    """Watches the store between `begin` and `end`. While the store is unreachable, `services` does not change."""
+    """Watches the store between `start` and `stop`. While the store is unreachable, `services` does not change."""
 
     def __init__(self, client: AsyncClient, registry: Registry) -> None:
-        self.services: dict[str, Deployed] = {}
+        self.services: dict[str, DeployedService] = {}
         self.changes = 0
         """Grows whenever `services` changes."""
         self.loaded = False
@@ -69,20 +71,20 @@ class DeployedServices:
         self.problem = ""
         self._client = client
         self._registry = registry
-        self._services = services_of(client).cache()
-        self._rollouts = rollouts_of(client).cache()
+        self._services = services_table(client).cache()
+        self._rollouts = rollouts_table(client).cache()
         # keyed by the service's creation revision and the release key
         self._releases: dict[tuple[int, str], Release | None] = {}
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Start watching. Returns at once, whether or not the store is reachable."""
         for cache in (self._services, self._rollouts):
             cache.on_change(lambda _: self._changed.set())
         self._task = asyncio.create_task(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop watching. Idempotent."""
         if self._task is not None:
             self._task.cancel()
@@ -90,17 +92,17 @@ class DeployedServices:
         await self._services.end()
         await self._rollouts.end()
 
-    def running(self, name: str) -> set[int]:
+    def running_releases(self, name: str) -> set[int]:
         """The releases of a service that have instances."""
         return {release_number(each.instance) for each in self._registry.service(name).instances}
 
     async def _run(self) -> None:
-        unread: list[Cache[Any]] = [self._services, self._rollouts]
+        unstarted: list[Cache[Any]] = [self._services, self._rollouts]
         while True:
             try:
-                while unread:
-                    await unread[0].begin()
-                    del unread[0]
+                while unstarted:
+                    await unstarted[0].begin()
+                    del unstarted[0]
                 self._changed.clear()
                 await self._refresh()
                 self.loaded, self.problem = True, ""
@@ -118,23 +120,23 @@ class DeployedServices:
             rollout = self._rollouts[name].row if name in self._rollouts else Rollout()
             releases = {}
             # The tokens of earlier releases are needed until their last instance has ended.
-            earlier = {each.release for each in rollout.deployments} & self.running(name)
+            earlier = {each.release for each in rollout.deployments} & self.running_releases(name)
             for number in {entry.row.release, rollout.good, *earlier} - {0}:
                 used.add(key := (entry.created_revision, release_key(name, number)))
                 if key not in self._releases:
-                    self._releases[key] = await self._fetch(name, number)
+                    self._releases[key] = await self._fetch_release(name, number)
                 if (release := self._releases[key]) is not None:
                     releases[number] = release
-            services[name] = Deployed(entry.row, rollout, releases)
+            services[name] = DeployedService(entry.row, rollout, releases)
         self._releases = {key: self._releases[key] for key in used}
         if services != self.services:
             self.services = services
             self.changes += 1
 
-    async def _fetch(self, name: str, number: int) -> Release | None:
+    async def _fetch_release(self, name: str, number: int) -> Release | None:
         """Read a release; None if it is missing or invalid, since its writer may not have used `kv deploy`."""
         if (release := await find_release(self._client, release_key(name, number))) is not None:
             with suppress(BadRequest):
-                checked_spec(name, release.spec)
+                validate_spec(name, release.spec)
                 return release
         return None
