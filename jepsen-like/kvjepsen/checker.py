@@ -47,7 +47,7 @@ class Witness(NamedTuple):
 class Linearizability:
     """The result of `check`. `keys` and `ops` are counts; `undecided` pairs each UNKNOWN key with the reason.
 
-    `failed` lists the keys that are not linearizable, and `find_witness` is for the key that fails earliest.
+    `failed` lists the keys that are not linearizable, and `witness` is for the key that fails earliest.
     """
 
     verdict: Verdict

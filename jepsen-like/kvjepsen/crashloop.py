@@ -25,7 +25,7 @@ _WORKLOADS: Final = ("register", "set", "counter", "levels", "mixed")
 @click.option("--nodes", type=click.IntRange(1, limits.MEMBERS_MAX), default=3, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option(
-    "--dir", "directory", type=click.Path(path_type=Path), help="For the report. A new one is made if not given."
+    "--dir", "directory", type=click.Path(path_type=Path), help="Directory for the report.  [default: a temporary one]"
 )
 def main(kills: int, nodes: int, seed: int, directory: Path | None) -> NoReturn:
     """Kill nodes at random moments under load, and check that no acknowledged write is lost.

@@ -229,7 +229,7 @@ class _Schedule:
 
 
 def _has_replicated(view: dict[str, Any], name: str, index: int) -> bool:
-    """Whether the leader that gave `view` knows the entry at `index` to be durable at `name`."""
+    """Whether the leader's `view` shows the entry at `index` as durable on node `name`."""
     return any(each["name"] == name and (each["match_index"] or 0) >= index for each in view["members"])
 
 
@@ -248,14 +248,12 @@ def run_on_new_cluster(directory: Path, times: int, mutant: str | None, progress
 
 @click.command()
 @click.option("--times", type=click.IntRange(1), default=1, show_default=True)
+@click.option("--mutant", type=click.Choice(list(DIRECTED_MUTANTS)), help="Inject this bug, which the run must detect.")
 @click.option(
-    "--mutant", type=click.Choice(list(DIRECTED_MUTANTS)), help="Build this bug into the nodes: it has to be found."
-)
-@click.option(
-    "--dir", "directory", type=click.Path(path_type=Path), help="Of the cluster. A new one is made if not given."
+    "--dir", "directory", type=click.Path(path_type=Path), help="Directory for the cluster.  [default: a temporary one]"
 )
 def main(times: int, mutant: str | None, directory: Path | None) -> NoReturn:
-    """Bring figure 8 about, and check that nobody is shown what is not committed.
+    """Reproduce figure 8 of the Raft paper, and check that no read returns an uncommitted write.
 
     Exit code 0 if the run passed, 1 if it failed, 5 if it was vacuous. The directory is deleted after a pass.
     """

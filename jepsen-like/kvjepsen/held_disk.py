@@ -7,7 +7,7 @@ node that skips an fsync loses acknowledged writes.
 
 Data, file sizes, truncations and file names are buffered. A new file has a hidden name until its directory is synced,
 and the next process removes leftover hidden files. Creating a directory is not buffered. Unsynced data is always lost
-entirely; for partial loss, see `nemesis/torn_tail.py` and the simulator's disk.
+entirely; for partial loss, see `TornTail` in `nemesis/disks.py` and the simulator's disk.
 
 Install a mutant after this layer, so that a mutant which skips an fsync skips this layer's sync.
 """

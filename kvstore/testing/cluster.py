@@ -165,7 +165,7 @@ class SimCluster:
         self.starts = dict.fromkeys(self.names, 0)
         self.monitors: dict[str, NodeMonitor] = {}
         self.watches = self.monitors  # the name in earlier releases
-        # Observers of permanently lost disks: the entries they acknowledged were durable at the time.
+        # Monitors of permanently lost disks: the entries they acknowledged were durable at the time.
         self.lost_disks: list[NodeMonitor] = []
         self.wiped: set[str] = set()
         self._disk_bytes = disk_bytes
@@ -517,7 +517,7 @@ class SimCluster:
             if not future.done():
                 future.set_exception(ConnectionLost(f"{process.name} ended"))
 
-    # -- data directories: they are lost, copied, put back, and moved
+    # -- data directories: losing, copying, restoring and moving them
 
     def wipe(self, name: str) -> None:
         """Power off and replace the disk with an empty one. Remove and add the member before it starts."""
@@ -625,7 +625,7 @@ class SimCluster:
         process.loop.call_soon(begin)
         return response
 
-    # -- looking at it
+    # -- inspection
 
     def node(self, name: str) -> SimNode | None:
         """The running node `name`, once it has booted."""

@@ -281,7 +281,7 @@ class SimDisk:
     def free_bytes(self, directory: str) -> int:
         return max(self.capacity_bytes - sum(len(inode.data) for inode in self._inodes(self._root)), 0)
 
-    # -- what can happen to it
+    # -- faults and inspection
 
     def after_crash(self, fate: Fate) -> "SimDisk":
         """A new disk with the state after a power loss. This one is unchanged, so that other fates can be tried."""
@@ -315,7 +315,7 @@ class SimDisk:
         """The visible content of a file."""
         return bytes(self._inode(path).data)
 
-    # -- for the files
+    # -- called by SimFile
 
     def take_step(self, operation: str) -> None:
         """Count an operation, and inject the error or power loss that is scheduled for it."""

@@ -303,9 +303,9 @@ class Invariants:
 
 
 class NodeMonitor:
-    """Observer of the process `name`, which runs the member `member_name` on the disk `identity`.
+    """Monitor of the process `name`, which runs the member `member_name` on the disk `identity`.
 
-    `disks` returns the observers of all disks, lost ones and this one included, each as its last process left it.
+    `disks` returns the monitors of all disks, lost ones and this one included, each as its last process left it.
     """
 
     def __init__(

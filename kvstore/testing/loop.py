@@ -182,7 +182,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         if self.after is not None:
             self.after()
 
-    # -- being a process
+    # -- process control
 
     def pause(self) -> None:
         """Stop as by SIGSTOP; a dead loop stays dead."""

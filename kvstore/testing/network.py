@@ -243,7 +243,7 @@ class SimNetwork:
         self.hosts[host] = loop
         loop.network = self
 
-    # -- what loops ask
+    # -- called by SimLoop
 
     def listen(self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, port: int) -> _Server:
         """Accept connections to `host`."""
@@ -274,7 +274,7 @@ class SimNetwork:
             far.protocol = accept()
             far.protocol.connection_made(far)
 
-    # -- bytes on their way
+    # -- data in flight
 
     def delay(self) -> float:
         """How long the next piece takes, in seconds."""

@@ -74,7 +74,7 @@ def _check_elements(
 ) -> None:
     if len(set(order)) < len(order):
         duplicate = next(value for at, value in enumerate(order) if value in order[:at])
-        findings.add("duplicated", "an element is there twice", by_value.get(duplicate), longest)
+        findings.add("duplicated", "an element appears twice", by_value.get(duplicate), longest)
     unexpected = {value for value in order if value not in by_value or by_value[value].outcome == "fail"}
     for value in unexpected:
         findings.add(
@@ -95,7 +95,7 @@ def _check_real_time_order(order: Sequence[Any], by_value: dict[Any, Operation],
         if op is None:
             continue
         if latest is not None and op.ended < latest.i:
-            findings.add("order", "an append stands behind one that began after it had ended", op, latest)
+            findings.add("order", "an append is ordered after one that was invoked after it completed", op, latest)
         if latest is None or op.i > latest.i:
             latest = op
 
@@ -119,5 +119,8 @@ def _check_reads(
         if len(read.shown or []) < min_length and witness is not None:
             kind = "lost" if witness.f == "append" else "stale"
             findings.add(
-                kind, f"a read shows {len(read.shown or [])} elements, {min_length} were there before it", witness, read
+                kind,
+                f"a read shows {len(read.shown or [])} elements, {min_length} existed before it was invoked",
+                witness,
+                read,
             )

@@ -67,13 +67,13 @@ def _check_read(creation: Operation, read: Operation, findings: Findings) -> Non
     if not shown:
         known = creation.outcome == "ok" and creation.ended < read.i
         if known and (read.linearizable or read.client == FINAL):
-            findings.add("missing", "a read shows no account, and they had been created", creation, read)
+            findings.add("missing", "a read shows no accounts, although they had been created", creation, read)
         return
     if shown.keys() != accounts.keys():
         problem = f"a read shows the accounts {sorted(shown)}; there are {sorted(accounts)}"
         findings.add("accounts", problem, creation, read)
     elif sum(shown.values()) != sum(accounts.values()):
-        problem = f"a read ({read.value}) shows {sum(shown.values())} in all; there is {sum(accounts.values())}"
+        problem = f"a read ({read.value}) shows {sum(shown.values())} in total, instead of {sum(accounts.values())}"
         findings.add("wrong total", problem, read)
     for account, balance in shown.items():
         if balance < 0:

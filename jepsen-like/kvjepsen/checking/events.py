@@ -109,9 +109,9 @@ def _check_drained(
     acknowledged = {each for op in operations if op.f == "acknowledge" and op.outcome != "fail" for each in op.value}
     for op in confirmed:
         if op.value not in seen:
-            findings.add("never given", f"event {op.value} was published, and no consumer was given it", op)
+            findings.add("never given", f"event {op.value} was published, but never delivered to a consumer", op)
         elif op.shown not in acknowledged:
-            findings.add("forgotten", f"event {op.value} was never acknowledged, and is no longer given", op)
+            findings.add("forgotten", f"event {op.value} was never acknowledged, and is no longer redelivered", op)
 
 
 def _check_received(
@@ -127,12 +127,12 @@ def _check_received(
         if ids.setdefault(number, event_id) != event_id:
             findings.add("another id", f"event {number} was sent as {event_id}, and is {ids[number]}", publish, receipt)
         if number not in received and _parse_id(event_id) < last:
-            findings.add("disorder", f"event {number} was sent behind a later one", publish, receipt)
+            findings.add("disorder", f"event {number} was delivered after a later one", publish, receipt)
         last = max(last, _parse_id(event_id))
         received.add(number)
     for op in confirmed:
         if op.value not in received:
-            findings.add("never sent", f"event {op.value} was published, and never came to the receiver", op, receipt)
+            findings.add("never sent", f"event {op.value} was published, but never reached the receiver", op, receipt)
 
 
 def _check_order(id_ranges: Iterable[tuple[Operation, tuple[int, ...], tuple[int, ...]]], findings: Findings) -> None:
@@ -154,7 +154,7 @@ def _check_order(id_ranges: Iterable[tuple[Operation, tuple[int, ...], tuple[int
             if last is None or highest > last[0]:
                 last = highest, before
         if last is not None and last[0] >= lowest:
-            findings.add("order", "what came first has a later place", last[1], op)
+            findings.add("order", "an earlier event has a later id", last[1], op)
 
 
 def _check_acknowledged(takes: Iterable[Operation], acknowledgements: Iterable[Operation], findings: Findings) -> None:
@@ -166,5 +166,5 @@ def _check_acknowledged(takes: Iterable[Operation], acknowledgements: Iterable[O
             acknowledgement = acknowledged.get(event_id)
             if acknowledgement is not None and acknowledgement.ended < take.i:
                 findings.add(
-                    "given again", f"event {number} was acknowledged, and is given again", acknowledgement, take
+                    "given again", f"event {number} was redelivered after its acknowledgement", acknowledgement, take
                 )

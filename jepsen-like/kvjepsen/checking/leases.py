@@ -100,15 +100,15 @@ def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]
             renewal = _covering_renewal(renewals, probe)
             checked += renewal is not None
             if renewal is not None and _shows_expiry(probe):
-                findings.add("too early", "a key is gone before its time to live is over", renewal, probe)
+                findings.add("too early", "a key expired before its time to live had passed", renewal, probe)
         attempts = [op for op in operations if op.f in ("attach", "keep")]
         shown = [probe for probe in probes if probe.f == "read" and probe.shown is not None and probe.client != FINAL]
         if shown and is_late(attempts, shown[-1].t_ns or 0):
-            findings.add("too late", "a key is there long after its time to live", attempts[-1], shown[-1])
+            findings.add("too late", "a key still exists long after its time to live", attempts[-1], shown[-1])
         expired += any(_shows_expiry(probe) for probe in probes)
         for read in operations:
             if read.f == "read" and read.client == FINAL and read.outcome == "ok" and read.shown is not None:
-                findings.add("stayed", f"a key is there at {read.level}, long after its lease was given up", read)
+                findings.add("stayed", f"a key that must have expired is still read at {read.level}", read)
     return Leases(
         verdict=findings.verdict(checked),
         broken=len(findings),

@@ -227,7 +227,7 @@ class _KeyChecker:
         for op in self._refused:
             if _written_value(op) == value:
                 return _Violation(f"{shown}, a write that was refused ({op.error})", op, read)
-        return _Violation(f"{shown}; nobody can have written it there", read)
+        return _Violation(f"{shown}; no write can have produced it", read)
 
     def check_preconditions(self) -> None:
         """Check each mutation's precondition and version against the previous revision."""
@@ -356,7 +356,7 @@ def _check_across_keys(operations: Sequence[Operation], findings: Findings) -> N
         if op.f == "read":
             missed_write = revision_index.staleness_witness(op, floor) if op.linearizable else None
             if missed_write is not None:
-                problem = f"a read hides revision {missed_write.revision}, although {floor} was known before it began"
+                problem = f"a read misses revision {missed_write.revision}, although {floor} was known before it began"
                 findings.add("stale read", problem, missed_write, known, op)
         elif op.f in MUTATIONS and op.revision is not None and op.revision <= floor:
             problem = f"revision {op.revision} was given to a write that began when {floor} was known"

@@ -41,7 +41,7 @@ _UNOBSERVED: Final = object()
 class SearchResult(NamedTuple):
     """The result of a search.
 
-    If VALID, `linearization` is a linearization. If INVALID, no linearization extends past `reached`, the completion of
+    If VALID, `linearization` is a legal order of the calls. If INVALID, no linearization extends past `reached`, the completion of
     a call.
     """
 

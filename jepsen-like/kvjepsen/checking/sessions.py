@@ -97,6 +97,6 @@ def _check_read(
     for kind, floor in floors:
         missed_write = revision_index.staleness_witness(op, floor.revision)
         if missed_write is not None:
-            problem = f"{kind}: a read hides revision {missed_write.revision}, the session knew {floor.revision}"
+            problem = f"{kind}: a read misses revision {missed_write.revision}, the session knew {floor.revision}"
             findings.add(kind, problem, floor.op, missed_write, op)
     return op.linearizable or op.asked_revision is not None

@@ -66,7 +66,10 @@ def check(history: History) -> SetFull:
             recovered += add.outcome == "info"
             if element.stale_read is not None:
                 findings.add(
-                    "stale", f"{add.value!r} was known when a read began that misses it", add, element.stale_read
+                    "stale",
+                    f"{add.value!r} is missing from a read that was invoked after it was known",
+                    add,
+                    element.stale_read,
                 )
         elif missed is not None and element.known_at < missed.i:
             findings.add("lost", f"{add.value!r} was known, and is gone", add, shown, missed)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvjepsen.checking.verdict import Findings, Result, first_findings
 from kvjepsen.records import History, Operation, comparable
 
-GUARANTEE: Final = "a read at ONE shows a value that a client sent, and nothing that was refused"
+GUARANTEE: Final = "a read at ONE returns only values that a client wrote, and no refused write"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -17,7 +17,7 @@ from kvstore.state import operations, streams
 
 @contextmanager
 def given_and_forgotten() -> Iterator[None]:
-    """E2 off: what a consumer was given counts as acknowledged, whether its answer arrives or not."""
+    """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
     give = streams._CONSUME[CONSUME_NEW]
 
     def deliver_and_acknowledge(*arguments: Any) -> OpResult:
@@ -29,7 +29,7 @@ def given_and_forgotten() -> Iterator[None]:
 
 @contextmanager
 def events_appended_twice() -> Iterator[None]:
-    """An event is appended as often as it arrives, whatever its name."""
+    """A retried append adds its event again, despite its idempotency key."""
     once = operations._apply_exactly_once
 
     def apply_without_deduplication(contents: Any, entry: Any, op: Any, name: Any) -> OpResult:
@@ -43,7 +43,7 @@ def events_appended_twice() -> Iterator[None]:
 
 @contextmanager
 def sent_once() -> Iterator[None]:
-    """A webhook's event counts as taken once it was sent, whatever the receiver says."""
+    """A webhook's event counts as delivered after one attempt, even if the receiver rejects it."""
 
     async def post(self: WebhookSender, event: Any) -> None:
         with suppress(DeliveryFailed):

@@ -25,21 +25,21 @@ def _scaled_deadlines(factor: float) -> Iterator[None]:
 
 @contextmanager
 def early_deadlines() -> Iterator[None]:
-    """D2 off: a deadline comes after nine tenths of the time to live."""
+    """A key expires after nine tenths of its time to live."""
     with _scaled_deadlines(0.9):
         yield
 
 
 @contextmanager
 def late_deadlines() -> Iterator[None]:
-    """D2 off: a deadline comes after three times the time to live."""
+    """A key expires after three times its time to live."""
     with _scaled_deadlines(3.0):
         yield
 
 
 @contextmanager
 def downtime_for_all_keys() -> Iterator[None]:
-    """D5 off: a downtime also counts against deadlines that were set after it."""
+    """A downtime is also subtracted from deadlines that were set after it."""
     ms = Deadlines._ms
 
     def credited(self: Deadlines, deadline: int) -> int:

@@ -42,7 +42,7 @@ def one_before_fsync() -> Iterator[None]:
 
 @contextmanager
 def never_superseded() -> Iterator[None]:
-    """A write at level ONE wins, however late it comes."""
+    """A write at level ONE overwrites newer writes, however late it reaches the log."""
 
     def stamp_of(_contents: Contents, _key: bytes, _record: Any) -> RawStamp:
         return (0, 0, "", 0)
@@ -53,7 +53,7 @@ def never_superseded() -> Iterator[None]:
 
 @contextmanager
 def intents_applied_twice() -> Iterator[None]:
-    """O2 off: a batch that comes again is applied again."""
+    """A retransmitted batch of hints is applied again."""
     admit = AppliedHints.admit
 
     def admit_again(self: AppliedHints, origin: Any, settings: Any) -> Any:
@@ -73,7 +73,7 @@ def intents_applied_twice() -> Iterator[None]:
 
 @contextmanager
 def pruned_when_sent() -> Iterator[None]:
-    """A hint is dropped as soon as the leader has it, not once it is applied here."""
+    """A node drops a hint as soon as the leader has received it, before it is applied."""
     original = Forwarder._serve
 
     async def handle_quietly(self: Forwarder, peer: str, body: list[Any]) -> None:
@@ -113,14 +113,14 @@ def no_drain() -> Iterator[None]:
 
 @contextmanager
 def no_overlay() -> Iterator[None]:
-    """A read at level ONE does not show what its node has pending."""
+    """A read at level ONE omits the pending writes of its own node."""
     with mock.patch.object(Overlay, "visible_entry", return_value=None):
         yield
 
 
 @contextmanager
 def delay_is_free() -> Iterator[None]:
-    """A message is taken for as fresh as the moment at which it arrives."""
+    """A follower ignores message delay when it computes the staleness of its state."""
 
     def note_freshness(self: Follower, message: Append) -> None:
         self.staleness.record(message.commit_index, self._context.now_s - message.majority_age_us / 1e6)
@@ -131,14 +131,14 @@ def delay_is_free() -> Iterator[None]:
 
 @contextmanager
 def clock_not_merged() -> Iterator[None]:
-    """A node's clock takes no notice of what it applies."""
+    """A node's hybrid clock does not advance to the stamps of the entries that it applies."""
     with mock.patch.object(HybridClock, "resume", return_value=None):
         yield
 
 
 @contextmanager
 def sessions_without_answers() -> Iterator[None]:
-    """S4 off: a repetition in a session is executed again."""
+    """A write that is retried in a session is executed again."""
     answer = Sessions.answer
 
     def forget_answer(self: Sessions, number: int, sequence: int, *others: Any) -> Any:
@@ -153,21 +153,21 @@ def sessions_without_answers() -> Iterator[None]:
 
 @contextmanager
 def keys_without_answers() -> Iterator[None]:
-    """I2 off: a repetition under an idempotency key is executed again."""
+    """A write that is retried under an idempotency key is executed again."""
     with mock.patch.object(IdempotencyKeys, "answer", return_value=None):
         yield
 
 
 @contextmanager
 def all_at_a_majority() -> Iterator[None]:
-    """Level ALL is acknowledged once the write is committed."""
+    """A write at level ALL is acknowledged as soon as a majority has it."""
     with mock.patch.object(Leadership, "behind", return_value=[]):
         yield
 
 
 @contextmanager
 def quorum_read_here() -> Iterator[None]:
-    """A QUORUM read is answered from what its node has applied, without asking anybody."""
+    """A QUORUM read is served from the node's local state, without a read index."""
 
     def request(self: QuorumReads, done: ReadDone) -> bool:
         done(self._context.engine.applied_index, None)

@@ -24,7 +24,7 @@ _LEADER_WAIT_S: Final = 1.0
 
 @contextmanager
 def half_quorum() -> Iterator[None]:
-    """A write at QUORUM that was refused is acknowledged if half of the voters are there."""
+    """A rejected write at QUORUM is acknowledged if exactly half of the voters are alive."""
     original = Writes.decide
 
     async def decide(self: Writes, ops: Sequence[Op], level: Level, *how: Any) -> list[Written | KvError]:

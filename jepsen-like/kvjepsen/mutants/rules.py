@@ -1,5 +1,7 @@
 """Mutants that each disable one rule. The simulator must detect every one.
 
+"Fact N" refers to the table of the published engine's faults in jepsen-like/README.md.
+
 Each mutant is a context manager that restores, in this process, what the unmodified engine (or a naive store) would do.
 Some bugs need a trigger that our own code never produces, such as a peer that sends a message twice. Those mutants
 include the trigger. `TRIGGERS` has each trigger alone, with all rules enabled, and must not cause a violation.
@@ -29,7 +31,10 @@ Mutant = Callable[[], AbstractContextManager[None]]
 
 @contextmanager
 def truncate_without_conflict() -> Iterator[None]:
-    """R1 off (fact 3): all behind prevLogIndex is dropped, and each acknowledgement moves the next index back."""
+    """A follower truncates its log after prevLogIndex, even without a conflict.
+
+    Each acknowledgement also moves the leader's next index back. This is fact 3 of jepsen-like/README.md.
+    """
     normalise, reply = rules.normalise_append, Leadership.append_reply
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
@@ -53,7 +58,7 @@ def truncate_without_conflict() -> Iterator[None]:
 
 @contextmanager
 def commit_beyond_match() -> Iterator[None]:
-    """R2 off: a follower commits up to the end of its log, whatever this leader has sent of it."""
+    """A follower commits entries that are not known to match the leader's log."""
     normalise = rules.normalise_append
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
@@ -68,7 +73,7 @@ def commit_beyond_match() -> Iterator[None]:
 
 @contextmanager
 def termless_replies() -> Iterator[None]:
-    """R4 off (fact 4): an answer counts for whoever leads now, whatever it was an answer to."""
+    """A leader counts append replies from earlier terms (fact 4)."""
     receive = RaftNode._receive_reply
 
     def handle_message(self: RaftNode, peer: str, message: Any) -> None:
@@ -84,14 +89,14 @@ def termless_replies() -> Iterator[None]:
 
 @contextmanager
 def no_fsync() -> Iterator[None]:
-    """Fact 1: nothing is ever synced."""
+    """No file is ever synced (fact 1)."""
     with mock.patch.object(SimFile, "sync", return_value=None):
         yield
 
 
 @contextmanager
 def counted_before_fsync() -> Iterator[None]:
-    """A leader counts its own copy while its disk is still at work, as the engine does by itself."""
+    """A leader counts its own copy of an entry before it is synced, as the published engine does."""
     committed = rules.committed
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
@@ -103,7 +108,7 @@ def counted_before_fsync() -> Iterator[None]:
 
 @contextmanager
 def in_place_rewrite() -> Iterator[None]:
-    """Fact 2: compaction writes the journal's file anew, in its place."""
+    """Compaction rewrites the journal file in place (fact 2)."""
     compact = Journal.compact
 
     def compact_in_place(self: Journal, index: int, keep_bytes: int) -> None:
@@ -133,7 +138,7 @@ def vote_forgotten() -> Iterator[None]:
 
 @contextmanager
 def repeated_votes() -> Iterator[None]:
-    """An occasion: every vote is received twice."""
+    """A trigger, not a bug: every vote is received twice."""
     original = Elections.vote_reply
 
     def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
@@ -146,7 +151,7 @@ def repeated_votes() -> Iterator[None]:
 
 @contextmanager
 def counted_votes() -> Iterator[None]:
-    """R5 off (fact 5): answers are counted, not those who gave them."""
+    """A candidate counts vote replies instead of distinct voters (fact 5)."""
     original = Elections.vote_reply
 
     def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
@@ -159,7 +164,7 @@ def counted_votes() -> Iterator[None]:
 
 @contextmanager
 def cleared_log() -> Iterator[None]:
-    """Fact 10: a node that finds a snapshot when it starts forgets the log behind it."""
+    """A node that starts with a snapshot discards the log entries after it (fact 10)."""
     original = directory._continue_log_from
 
     def continue_from_snapshot(log: Journal, info: Any) -> None:
@@ -174,7 +179,7 @@ def cleared_log() -> Iterator[None]:
 
 @contextmanager
 def repeated_snapshots() -> Iterator[None]:
-    """An occasion: the last piece of a snapshot is sent once more when it has been taken, behind a few entries."""
+    """A trigger, not a bug: an installed snapshot is sent again, after a few entries."""
     reply = Leadership.snapshot_reply
 
     def handle_reply(self: Leadership, peer: str, message: SnapshotReply) -> None:
@@ -196,7 +201,7 @@ def repeated_snapshots() -> Iterator[None]:
 
 @contextmanager
 def late_snapshot() -> Iterator[None]:
-    """Fact 11: a snapshot is installed although all that it holds is committed here already."""
+    """A follower installs a snapshot that is older than its commit index (fact 11)."""
     receive = Follower.snapshot_chunk
 
     def handle_message(self: Follower, peer: str, message: SnapshotChunk) -> None:
@@ -211,7 +216,7 @@ def late_snapshot() -> Iterator[None]:
 
 @contextmanager
 def no_pre_vote() -> Iterator[None]:
-    """R7 and R8 off (fact 5): who hears nothing campaigns at once, and everybody listens. Safe, but terms rise."""
+    """Nodes campaign without a pre-vote, and vote despite a live leader (fact 5). Safe, but terms rise."""
     with (
         mock.patch.object(Elections, "run_pre_vote_if_due", return_value=None),
         mock.patch.object(rules, "considers_vote_request", return_value=True),
@@ -221,7 +226,7 @@ def no_pre_vote() -> Iterator[None]:
 
 @contextmanager
 def losses_unnoticed() -> Iterator[None]:
-    """R12 off: what this node has committed is taken to be in the log of every leader."""
+    """A follower does not check that a new leader's log has the entries that it has committed."""
     with mock.patch.object(Follower, "_check_divergence", return_value=None):
         yield
 

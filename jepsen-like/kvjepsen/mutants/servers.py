@@ -53,7 +53,7 @@ from kvstore.util.slices import Budget
 
 @contextmanager
 def watch_ignored() -> Iterator[None]:
-    """EXEC does not look at what was watched."""
+    """EXEC ignores WATCH."""
 
     async def commit(self: Changes, calls: Sequence[Call], level: Level, watched: Mapping[bytes, int]) -> list[Reply]:
         return await original(self, calls, level, {})
@@ -65,7 +65,7 @@ def watch_ignored() -> Iterator[None]:
 
 @contextmanager
 def nothing_compared() -> Iterator[None]:
-    """What a command has computed from what it read is written, whoever has written in between: INCRs are lost."""
+    """Read-modify-write commands ignore concurrent writes, so INCRs are lost."""
 
     def operation(writes: Any, compared: Any, *others: Any) -> Any:
         return original(writes, {}, *others)
@@ -77,7 +77,7 @@ def nothing_compared() -> Iterator[None]:
 
 @contextmanager
 def lost_job() -> Iterator[None]:
-    """Of many pushes one is acknowledged, and not made."""
+    """One push in forty is acknowledged but not applied."""
 
     def push(self: List, elements: Sequence[bytes], *, left: bool) -> None:
         original(self, [element for element in elements if zlib.crc32(element) % _LOST_ONE_IN], left=left)
@@ -89,14 +89,14 @@ def lost_job() -> Iterator[None]:
 
 @contextmanager
 def never_released() -> Iterator[None]:
-    """A popped job returns to its queue although its worker has it."""
+    """A popped job returns to its queue although its worker has received it."""
     with mock.patch.object(Handouts, "settle"), mock.patch.object(limits, "HANDOUT_HOLD_MS", 1_000):
         yield
 
 
 @contextmanager
 def gets_unasked() -> Iterator[None]:
-    """A GET at QUORUM is answered from here and now, without asking whether it is the latest."""
+    """A GET at QUORUM is served from the node's local state, without a read index."""
 
     def fresh(self: Batcher, level: Level, done: Any) -> None:
         done(None)
@@ -136,7 +136,7 @@ class MutantSpec(NamedTuple):
 
 @contextmanager
 def stale_read() -> Iterator[None]:
-    """A leader answers reads without asking whether it leads still."""
+    """A leader serves reads without confirming that it is still the leader."""
 
     def read_index(self: RaftNode, done: Any) -> None:
         if self.leadership is None:
@@ -151,7 +151,7 @@ def stale_read() -> Iterator[None]:
 
 @contextmanager
 def lost_write() -> Iterator[None]:
-    """Of many writes one is acknowledged, and not made."""
+    """One write in forty is acknowledged but not applied."""
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
         version = original(contents, revision, key, value, old, *others)
@@ -166,7 +166,7 @@ def lost_write() -> Iterator[None]:
 
 @contextmanager
 def lost_tail() -> Iterator[None]:
-    """A node that starts forgets the last entries of its log."""
+    """A node drops the last entries of its log when it starts."""
 
     def open_and_truncate(*arguments: Any, **keywords: Any) -> Journal:
         journal = original(*arguments, **keywords)
@@ -183,7 +183,7 @@ def lost_tail() -> Iterator[None]:
 
 @contextmanager
 def commit_alone() -> Iterator[None]:
-    """A leader takes every follower to have what it has itself: two leaders acknowledge side by side."""
+    """A leader commits without waiting for its followers, so two leaders can acknowledge writes at once."""
 
     def committed(log: Any, commit: int, term: int, held: list[int]) -> int:
         return original(log, commit, term, [held[0]] * len(held))
@@ -195,7 +195,7 @@ def commit_alone() -> Iterator[None]:
 
 @contextmanager
 def dirty_read() -> Iterator[None]:
-    """A write whose condition does not hold is refused, and made."""
+    """A write whose condition fails is rejected, but still applied."""
 
     def put(contents: Contents, entry: operations.Entry, bound: str, key: bytes, value: bytes, *others: Any) -> Any:
         result = original(contents, entry, bound, key, value, *others)
@@ -211,14 +211,14 @@ def dirty_read() -> Iterator[None]:
 
 @contextmanager
 def condition_ignored() -> Iterator[None]:
-    """A compare and set does not compare."""
+    """A compare-and-set ignores its condition."""
     with mock.patch.object(operations, "_holds", return_value=True):
         yield
 
 
 @contextmanager
 def half_a_transaction() -> Iterator[None]:
-    """A transaction changes the first key that it writes and was there before, and says that it changed all."""
+    """A transaction updates only the first of its existing keys, but reports success for all."""
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
         if old is not None and contents.revision == revision:
@@ -231,7 +231,7 @@ def half_a_transaction() -> Iterator[None]:
 
 @contextmanager
 def drifting_pages() -> Iterator[None]:
-    """Each page of a range is of its own present: the cursor does not keep the revision of the first."""
+    """Each page of a range is read at the latest revision, instead of at that of the first page."""
 
     def cursor(options: Any, page: Any) -> Any:
         at = original(options, page)
@@ -257,7 +257,7 @@ def forgetful_watches() -> Iterator[None]:
 
 @contextmanager
 def unsliced() -> Iterator[None]:
-    """Long work is not sliced, and an event is encoded anew for each watcher: heartbeats wait for all of it."""
+    """Long work is not sliced, and each event is encoded once per watcher, which delays heartbeats."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
         mock.patch.object(Event, "encoded", lambda event, encode: encode(event)),
@@ -267,7 +267,7 @@ def unsliced() -> Iterator[None]:
 
 @contextmanager
 def guard_ignored() -> Iterator[None]:
-    """A transaction does not look at create_revision: who has lost a lock writes all the same."""
+    """A transaction ignores comparisons of create_revision, so a former lock holder can still write."""
 
     def holds(record: Any, comparison: Any) -> bool:
         return comparison[0] == TARGET_CREATE_REVISION or original(record, comparison)
@@ -279,7 +279,7 @@ def guard_ignored() -> Iterator[None]:
 
 @contextmanager
 def short_leases() -> Iterator[None]:
-    """A leader lets leases end when half of their time is over."""
+    """Leases expire after half of their time to live."""
 
     def renew(self: Any, lease: int, seconds: float) -> None:
         original(self, lease, seconds / 2)
@@ -291,7 +291,7 @@ def short_leases() -> Iterator[None]:
 
 @contextmanager
 def delete_undone() -> Iterator[None]:
-    """What was deleted is there again after some more writes."""
+    """A deleted key reappears after five more writes."""
 
     def remember_and_bury(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
         if old is not None:
@@ -315,7 +315,7 @@ def delete_undone() -> Iterator[None]:
 
 @contextmanager
 def keys_swapped() -> Iterator[None]:
-    """Of many writes one gets the value of the write before it, to another key."""
+    """One write in forty stores the value of the previous write, which was to another key."""
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, *others: Any) -> Any:
         affected = before and _is_affected(key, value, _SWAPPED_ONE_IN)
@@ -330,7 +330,7 @@ def keys_swapped() -> Iterator[None]:
 
 @contextmanager
 def all_but_one() -> Iterator[None]:
-    """Level ALL is acknowledged when one voter is missing."""
+    """A write at level ALL is acknowledged while one voter still lacks it."""
 
     def behind(self: Leadership, index: int) -> list[str]:
         return original(self, index)[1:]
@@ -342,14 +342,14 @@ def all_but_one() -> Iterator[None]:
 
 @contextmanager
 def no_fsync() -> Iterator[None]:
-    """Everything is acknowledged before it is on the disk."""
+    """Nothing is synced, so writes are acknowledged before they are durable."""
     with mock.patch.object(OsFile, "sync", return_value=None):
         yield
 
 
 @contextmanager
 def seldom_fsync() -> Iterator[None]:
-    """A node that has started well syncs only every tenth time: the tail of what it acknowledged is in memory alone."""
+    """After start-up, a node skips nine syncs in ten, so its latest acknowledged writes are not durable."""
 
     def sync(file: OsFile) -> None:
         syncs[0] += 1
@@ -364,7 +364,7 @@ def seldom_fsync() -> Iterator[None]:
 
 @contextmanager
 def forgetful_session() -> Iterator[None]:
-    """Every other QUORUM read is answered from here and now: a client sees what is older than what it saw."""
+    """Every second QUORUM read is served from local state, which violates monotonic reads."""
 
     def request(self: QuorumReads, done: ReadDone) -> bool:
         reads[0] += 1
@@ -381,14 +381,14 @@ def forgetful_session() -> Iterator[None]:
 
 @contextmanager
 def diverging_replica() -> Iterator[None]:
-    """One node, the second, loses some writes."""
+    """Node n2 loses some writes, so its state diverges."""
     with lost_write() if "n2" in sys.argv else nullcontext():
         yield
 
 
 @contextmanager
 def older_term_commit() -> Iterator[None]:
-    """A leader commits what a majority has, also of an older term (figure 8 of the Raft paper)."""
+    """A leader commits an entry of an older term by counting replicas (figure 8 of the Raft paper)."""
 
     def committed(_log: Any, commit: int, _term: int, held: list[int]) -> int:
         return max(commit, sorted(held)[(len(held) - 1) // 2])
@@ -399,7 +399,7 @@ def older_term_commit() -> Iterator[None]:
 
 @contextmanager
 def stock() -> Iterator[None]:
-    """Not this store with a bug, but the published engine with its default settings behind the same API."""
+    """The published PySyncObj with its default settings, behind this store's HTTP API."""
     yield
 
 

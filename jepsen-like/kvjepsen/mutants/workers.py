@@ -25,7 +25,7 @@ def worker_reads_early() -> Iterator[None]:
 
 @contextmanager
 def worker_keeps_role() -> Iterator[None]:
-    """A worker keeps the rights of a role that has been revoked."""
+    """A worker keeps the permissions of a role that has been revoked."""
 
     def rights(self: Authenticator, caller: Caller) -> Rights:
         present = original(self, caller)

@@ -28,7 +28,7 @@ class DiskFull(Fault):
     """Makes allocation fail, then writes until a journal segment fills up and the node needs more space."""
 
     name = "disk-full"
-    title = "the disks of some nodes, or of all, have no room"
+    title = "the disks of some or all nodes are full"
     needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
     effect_scope = EffectScope.NODES
     nodes_min = 1
@@ -36,7 +36,7 @@ class DiskFull(Fault):
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
-        injection = Injection(targets, effects=[f"no room at {', '.join(targets)}"])
+        injection = Injection(targets, effects=[f"disk full at {', '.join(targets)}"])
         try:
             await context.send_command(targets, full=True)
             yield injection
@@ -109,7 +109,7 @@ class BitFlip(Fault):
     """Corrupts one node only, so that an intact majority remains."""
 
     name = "bit-flip"
-    title = "a bit changes on a node's disk: it refuses to start, and is replaced"
+    title = "a bit flips on a node's disk: the node refuses to start, and is replaced"
     needs = frozenset({Requirement.PROCESSES})
     nodes_min = 3
     destroys_disk = True
@@ -131,7 +131,7 @@ class BitFlip(Fault):
         await members.remove_member(context, target, force=True)
         await members.wipe_member(context, target)
         await members.add_member(context, target)
-        injection.effects.append(f"{target} removed, added anew, and votes")
+        injection.effects.append(f"{target} was replaced, and is a voter again")
 
     async def _expect_start_failure(self, context: FaultContext, target: str) -> str:
         try:
@@ -139,11 +139,11 @@ class BitFlip(Fault):
             await context.in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
         except NodeCorrupt as error:
             return str(error)
-        except NotReady as otherwise:
+        except NotReady:
             raise CorruptionNotDetected(
-                f"{target} did not end as a node with a damaged disk must: {otherwise}"
-            ) from otherwise
-        raise CorruptionNotDetected(f"{target} runs, although a bit of what it had made durable is another")
+                f"{target} did not exit with a corruption error: {error}"
+            ) from error
+        raise CorruptionNotDetected(f"{target} started although a bit of its durable data was flipped")
 
 
 def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> tuple[Path, int]:
@@ -240,7 +240,7 @@ class TornTail(Fault):
     """Tears the journal of a minority, or of all nodes at once."""
 
     name = "torn-tail"
-    title = "nodes die in the middle of a write to the journal, of which a part is on the disk"
+    title = "nodes die during a journal write, which reaches the disk only in part"
     needs = frozenset({Requirement.PROCESSES})
     nodes_min = 1
 

@@ -4,8 +4,8 @@ It injects every kind once before repeating any. A fault counts only if it had a
 process id, connection resets, delayed bytes, rejected writes, or an effect that the fault reports itself.
 
 A name like `kill+delay` is a pair: one fault on nodes and one on the network. An election then counts for neither; each
-needs an effect that only it can cause. If both faults pick a minority (`FaultContext.minority`), they hit at most a
-minority together. A fault that hits a majority or all nodes does so in a pair too.
+needs an effect that only it can cause. If both faults pick a minority (`FaultContext.random_minority`), they hit at
+most a minority together. A fault that hits a majority or all nodes does so in a pair too.
 """
 
 import asyncio
@@ -184,9 +184,7 @@ def pairing_error(name: str) -> str:
         scope: ", ".join(fault.name for fault in FAULTS.values() if fault.effect_scope is scope)
         for scope in EffectScope
     }
-    return (
-        f"two at once are one of {names_by_scope[EffectScope.NODES]}, then one of {names_by_scope[EffectScope.LINKS]}"
-    )
+    return f"a pair is one of {names_by_scope[EffectScope.NODES]}, then one of {names_by_scope[EffectScope.LINKS]}"
 
 
 def _observed_effects(before: _ClusterState, after: _ClusterState, scope: EffectScope = EffectScope.ANY) -> list[str]:
@@ -195,14 +193,14 @@ def _observed_effects(before: _ClusterState, after: _ClusterState, scope: Effect
     if scope is EffectScope.ANY and after.term > before.term:
         effects.append(f"election: term {before.term} to {after.term}")
     if scope is EffectScope.ANY and after.leader != before.leader and after.leader is not None:
-        effects.append(f"{after.leader} leads instead of {before.leader or 'nobody'}")
+        effects.append(f"{after.leader} leads instead of {before.leader or 'no leader'}")
     restarted = [name for name, pid in after.pids.items() if pid != before.pids.get(name)]
     if scope is not EffectScope.LINKS and restarted:
-        effects.append(f"another process: {', '.join(restarted)}")
+        effects.append(f"restarted: {', '.join(restarted)}")
     if scope is not EffectScope.NODES and after.resets > before.resets:
         effects.append(f"{after.resets - before.resets:,} connections reset")
     if scope is not EffectScope.NODES and after.held_bytes > before.held_bytes:
-        effects.append(f"{after.held_bytes - before.held_bytes:,} bytes held up")
+        effects.append(f"{after.held_bytes - before.held_bytes:,} bytes delayed")
     if scope is EffectScope.ANY and after.failed_operations > before.failed_operations:
         effects.append(f"{after.failed_operations - before.failed_operations:,} operations refused or unanswered")
     return effects

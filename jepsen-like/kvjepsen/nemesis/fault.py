@@ -38,7 +38,10 @@ FILLER_KEY: Final = b"nemesis/filler"
 
 
 class EffectScope(Enum):
-    """Which effects identify a fault that is injected in a pair. Faults with ANY are never paired."""
+    """Whether a fault's effects show on nodes or on links, so that each fault of a pair is credited with its own.
+
+    Faults with ANY are never paired.
+    """
 
     ANY = "any"
     NODES = "nodes"
@@ -48,7 +51,7 @@ class EffectScope(Enum):
 class FaultContext:
     """The cluster as faults see it: its nodes, its leader, and a seeded random number generator.
 
-    - `affected_nodes`: nodes already hit by the other fault of a pair.
+    - `affected_nodes`: nodes already targeted by the other fault of a pair.
     - `held_disks`: nodes lose unsynced data whenever they exit (kvjepsen.held_disk).
     - `can_drop_packets`: this machine can drop packets. `loss`: the active packet loss, if any.
     - `vault`: the keys that decrypt the nodes' files.
@@ -88,21 +91,21 @@ class FaultContext:
         return await self.in_thread(self.cluster.leader)
 
     async def leader_or_random_node(self) -> str:
-        """Return the current leader if it may be hit, or else a random node."""
+        """Return the current leader if it is eligible as a target, or else a random eligible node."""
         leader = await self.leader()
         return leader if leader in self._eligible_nodes() else self.random_node()
 
     def random_node(self) -> str:
-        """Return a random node that may be hit."""
+        """Return a random node that is eligible as a target."""
         return self.rng.choice(self._eligible_nodes())
 
     def random_minority(self) -> list[str]:
-        """Return at least one random node, such that these and the nodes already hit are a minority."""
+        """Return at least one random node, such that these and `affected_nodes` together are a minority."""
         some = max(1, self.rng.randint(1, max(1, (len(self.names) - 1) // 2)) - len(self.affected_nodes))
         return self.rng.sample(self._eligible_nodes(), some)
 
     def _eligible_nodes(self) -> list[str]:
-        """Return the nodes that may be hit: all, or only those already hit once they are the largest minority."""
+        """Return the possible targets: all nodes, or only `affected_nodes` if one more would exceed a minority."""
         return (
             self.names
             if len(self.affected_nodes) < (len(self.names) - 1) // 2 or not self.affected_nodes
@@ -124,7 +127,7 @@ class FaultContext:
             await self.in_thread(fault_agent.send_command, self.cluster, name, **what)
 
     async def metric(self, name: str, sample: str) -> float:
-        """A sample of a node's metrics. Retried while the node is busy; 0 if it cannot be had."""
+        """Return the value of a node's metric, retrying while the node is busy; 0 if it never responds."""
         for _ in range(_METRICS_TRIES):
             found = await self.in_thread(probe.metric, self.cluster.topology.node(name), sample)
             if found is not None:
@@ -135,9 +138,9 @@ class FaultContext:
 
 @dataclass
 class Injection:
-    """The target of a fault: its nodes, a short description, and the `effects` that the fault observed itself.
+    """One injection of a fault: its target nodes, a short description, and the `effects` that the fault observed.
 
-    `duration_s` is the fault's duration, or None for the default of its kind.
+    `duration_s` overrides the default duration of its kind.
     """
 
     nodes: list[str]
@@ -147,7 +150,9 @@ class Injection:
 
 
 class Fault(ABC):
-    """One kind of fault. Every kind needs Need.PROCESSES, because the nemesis inspects the processes for effects."""
+    """One kind of fault. Every kind needs Requirement.PROCESSES, because the nemesis inspects the processes for
+    effects.
+    """
 
     name: ClassVar[str]
     title: ClassVar[str]

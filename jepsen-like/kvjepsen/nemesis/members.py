@@ -128,7 +128,7 @@ class Lag(Fault):
     """Logs are compacted in whole segments, so this writes several segments while the victim is down."""
 
     name = "lag"
-    title = "a follower is dead until the others have cut the log that it needs: it gets a snapshot"
+    title = "a follower stays down until the log is compacted, and then needs a snapshot"
     needs = frozenset({Requirement.PROCESSES})
     nodes_min = 3
 

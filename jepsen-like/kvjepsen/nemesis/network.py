@@ -129,7 +129,7 @@ class Stall(_LinkFault):
     """Stalls a random half of the directed links."""
 
     name = "stall"
-    title = "links stand still without breaking, and release everything late"
+    title = "links stall without breaking, then deliver their data late"
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
         return context.names
@@ -149,7 +149,7 @@ class CutClients(ToggleFault):
     """Clients reach the nodes through proxies of this process, for the whole of the run."""
 
     name = "cut-clients"
-    title = "connections of clients are cut again and again, in the middle of requests and answers"
+    title = "client connections are cut repeatedly, in the middle of requests and responses"
     effect_scope = EffectScope.LINKS
     nodes_min = 1
 
@@ -278,7 +278,7 @@ class Ring(_Partition):
     """Jepsen's majorities ring: every node reaches a majority, but no two nodes reach the same one."""
 
     name = "ring"
-    title = "every node reaches a majority, and each another one"
+    title = "every node reaches a different majority"
     nodes_min = 4
 
     async def choose_targets(self, context: FaultContext) -> list[str]:

@@ -48,11 +48,11 @@ class PowerLoss(Fault):
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
         targets = context.names if context.rng.random() < _ALL_NODES_PROBABILITY else context.random_minority()
-        injection = Injection(targets, "disks that hold back" if context.held_disks else "", duration_s=0.0)
+        injection = Injection(targets, "simulated disks" if context.held_disks else "", duration_s=0.0)
         yield injection
         await asyncio.gather(*(context.in_thread(context.cluster.pause, name) for name in targets))
         lost = await asyncio.gather(*(self._power_controls[name].cut_power() for name in targets))
-        injection.effects.append(f"{sum(lost)} nodes started on what had been synced")
+        injection.effects.append(f"{sum(lost)} nodes restarted on their synced data")
 
 
 class _HeldDiskPower:

@@ -91,7 +91,7 @@ class WebhookFault(Fault):
                 self._receiver = self._start_receiver()
 
     async def _receiver_responds(self) -> bool:
-        """Whether the receiver answers anything at all."""
+        """Whether the receiver responds to a request at all."""
         try:
             async with asyncio.timeout(_RESPONSE_S_MAX):
                 reader, writer = await asyncio.open_connection(HOST, self._link.port)

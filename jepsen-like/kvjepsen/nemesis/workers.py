@@ -14,7 +14,7 @@ _UNTIL_REPLACED_PROBABILITY: Final = 0.2
 
 
 async def _wait_workers_ready(context: FaultContext, name: str) -> bool:
-    """Waits until all workers of `name` take connections. False if they do not in time."""
+    """Wait until all workers of node `name` accept connections. Return False on a timeout."""
     until = time.monotonic() + READY_S_MAX
     while not 0 < await context.metric(name, "kv_workers_ready") == await context.metric(name, "kv_workers"):
         if time.monotonic() > until:

@@ -214,7 +214,7 @@ class Probe(NamedTuple):
 
 
 class OverTimeRecord(NamedTuple):
-    """The record of a run with failures over time. `violations` has one line per violation."""
+    """The record of a run with failures over time. `violations` has one line each."""
 
     failure_model: FailureModel
     probe_settings: ProbeSettings
@@ -386,7 +386,9 @@ def _level_violations(level: str, result: dict[str, Any]) -> list[str]:
     if result["served_while_down"]:
         lines.append(f"{level}: {result['served_while_down']} writes were acknowledged while too few nodes were alive")
     if result["longest_loss_s"] > FAILOVER_LOSS_S_MAX:
-        lines.append(f"{level}: not served for {result['longest_loss_s']:.1f} s on end, though enough nodes were alive")
+        lines.append(
+            f"{level}: not served for {result['longest_loss_s']:.1f} s in a row, although enough nodes were alive"
+        )
     return lines
 
 

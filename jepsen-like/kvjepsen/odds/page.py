@@ -161,7 +161,7 @@ def render_page(document: dict[str, Any]) -> str:
 def _body(document: dict[str, Any]) -> Iterator[Html]:
     yield from _verdict_section(document)
     if document["cells"]:
-        yield tag("h2", "Served, over the chance that a node is down")
+        yield tag("h2", "Availability against the probability that a node is down")
         yield tag("p", *_legend_entries())
         yield tag("div", *_panels(document["cells"]), class_="panels")
         yield tag("h2", "The same in figures")
@@ -170,7 +170,7 @@ def _body(document: dict[str, Any]) -> Iterator[Html]:
                        "wider one that is corrected for the number of cells (ci_family in odds.json).")  # fmt: skip
         yield markup.table(COLUMNS, _highlight_refuted(table_rows(document["cells"])))
     if document.get("over_time"):
-        yield tag("h2", "Nodes that fail and come back by themselves")
+        yield tag("h2", "Random failures and repairs over time")
         yield tag("p", "What happened, and in brackets what the formulas for the steady state expect. Down, outages "
                        "and their mean length are those of the nodes: too few were alive.")  # fmt: skip
         yield tag("p", "Not served is the share of writes, begun at fixed times, that were not acknowledged; failover "
@@ -200,7 +200,7 @@ def _verdict_section(document: dict[str, Any]) -> Iterator[Html]:
         yield tag("ul", *(tag("li", note) for note in document["notes"]))
     if (failover := document["failover_s"]) is not None:
         median, p99, worst = (f"{failover[name]:.2f} s" for name in ("median", "p99", "worst"))
-        yield tag("p", "Failover, measured apart: after SIGKILL of the leader nobody could write for "
+        yield tag("p", "Failover, measured separately: after SIGKILL of the leader writes were unavailable for "
                        f"{median} (median of {failover['rounds']}), p99 {p99}, worst {worst}.")  # fmt: skip
     if document["unreached"]:
         count = len(document["unreached"])
@@ -215,7 +215,7 @@ def _legend_entries() -> Iterator[Child]:
         line = tag("line", x1=0.0, x2=24.0, y1=5.0, y2=5.0, class_=kind)
         yield from (tag("svg", line, class_="key", viewBox="0 0 24 10"), f" {text}")
     yield "Points: observed, with 95 % intervals where trials were drawn; without one it is the sum over all subsets, "
-    yield "each weighed with its chance."
+    yield "each weighted by its probability."
 
 
 def _panels(cells: Sequence[dict[str, Any]]) -> Iterator[Html]:

@@ -70,7 +70,7 @@ def parse_observation(line: dict[str, Any]) -> Observation:
     trial = Trial(int(line["n"]), tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]))
     outcomes = {level: line["outcomes"][level] for level in LEVELS}
     if trial.id != line["id"] or not set(outcomes.values()) <= {"acknowledged", "refused", "unknown"}:
-        raise ValueError(f"{line['id']} does not say what its line says")
+        raise ValueError(f"{line['id']} does not match the fields of its line")
     return Observation(trial, str(line["leader"]), outcomes, list(line["wrong"]), float(line["seconds"]))
 
 
@@ -165,10 +165,10 @@ class Results:
             raise BadFolder(f"{path} is not a file of this build: {error!r}") from error
 
 
-# Runs a plan of trials on several benches in parallel, within a time budget, resuming where the last run stopped.
+# Runs a plan of trials on several clusters in parallel, within a time budget, resuming where the last run stopped.
 #
-# A bench is a real or simulated cluster that trials run on. Each worker keeps its bench while there are trials for that
-# cluster size. If a trial cannot be run, it is reported but not counted, and its bench is discarded. Trials still
+# A runner is a real or simulated cluster that trials run on. Each worker keeps its runner while there are trials for
+# that cluster size. If a trial cannot be run, it is reported but not counted, and its runner is discarded. Trials still
 # running when the budget expires are abandoned and listed as not reached.
 
 
@@ -184,13 +184,13 @@ PROBLEMS_MAX: Final = 5
 
 
 class TrialFailed(LocalError):
-    """A trial could not be carried out."""
+    """A trial could not be run."""
 
     exit_code = 1
 
 
 RunnerFactory = Callable[[int], AbstractAsyncContextManager[TrialRunner]]
-"""Opens a bench with the given number of nodes, and cleans it up on exit."""
+"""Opens a runner with the given number of nodes, and cleans it up on exit."""
 
 
 async def run_trials(
@@ -234,7 +234,7 @@ class _TrialQueue:
         left = {n: trials for n, trials in self._waiting.items() if trials}
         if not left:
             return None
-        # Trials with more nodes take longer, and a size with few trials left is not worth another bench.
+        # Trials with more nodes take longer, and a size with few trials left is not worth another cluster.
         chosen = max(left, key=lambda n: n * len(left[n]) / (1 + self._workers[n]))
         self._workers[chosen] += 1
         return chosen

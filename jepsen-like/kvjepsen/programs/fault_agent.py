@@ -1,7 +1,7 @@
 """`kv` with faults that cannot be injected from outside: `python -m kvjepsen.programs.fault_agent serve ...`.
 
-The node behaves normally until it receives an order (a command): a file `send_command.json` in its working directory,
-followed by SIGUSR1. It confirms by writing the order's number to `done.json`.
+The node behaves normally until it receives a command: a file `command.json` in its working directory,
+followed by SIGUSR1. It confirms by writing the command's number to `done.json`.
 
     {"number": 1, "slow_sync_ms": [50, 200]}    add a random delay in this range to every fdatasync; [0, 0] ends it
     {"number": 2, "alter": "key"}               flip one bit of this key's value in memory
@@ -16,7 +16,7 @@ followed by SIGUSR1. It confirms by writing the order's number to `done.json`.
 The wall clock is patched in the module `time`, because under libfaketime 0.9.10 `time.sleep` of Python 3.11 fails with
 EINVAL. `set_boot_clocks` sets both clocks of a stopped node for its next start.
 
-`send_command` sends an order to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node
+`send_command` sends a command to a node of a cluster started with `program=PROGRAM`. If KV_HELD_DISK is set, the node
 loses its unsynced data when it exits (kvjepsen.held_disk).
 """
 
@@ -44,7 +44,7 @@ from kvstore.workers.pool import Pool, Worker
 
 PROGRAM: Final = "kvjepsen.programs.fault_agent"
 
-_COMMAND_FILE: Final = "order.json"
+_COMMAND_FILE: Final = "command.json"
 _CONFIRMATION_FILE: Final = "done.json"
 _BOOT_CLOCKS: Final = "boot-clocks.json"
 _CONFIRMATION_S_MAX: Final = 10.0
@@ -53,7 +53,7 @@ _REAL_SEND_ENTRIES: Final = Leadership._send_entries
 
 
 def send_command(cluster: Cluster, name: str, **command: Any) -> None:
-    """Send an order to node `name`, and wait for its confirmation. Raises NotReady."""
+    """Send a command to node `name`, and wait for its confirmation. Raises NotReady."""
     home = cluster.topology.home(name)
     number = time.monotonic_ns()
     write_atomically(home / _COMMAND_FILE, json.dumps({"number": number, **command}))
@@ -63,7 +63,7 @@ def send_command(cluster: Cluster, name: str, **command: Any) -> None:
     deadline = time.monotonic() + _CONFIRMATION_S_MAX
     while not (home / _CONFIRMATION_FILE).exists() or json.loads((home / _CONFIRMATION_FILE).read_text()) != number:
         if time.monotonic() >= deadline:
-            raise NotReady(f"{name} did not obey: {command}. Its log ends:\n{cluster.log_tail(name)}")
+            raise NotReady(f"{name} did not confirm the command {command}. Its log ends:\n{cluster.log_tail(name)}")
         time.sleep(_POLL_S)
 
 
@@ -143,7 +143,7 @@ class _ActiveFaults:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def send_entries(self, leadership: Leadership, peer: str, progress: Any, due: bool) -> bool:
-        """Replaces Leadership._send_entries: send one message with the entries that the current order allows."""
+        """Replaces Leadership._send_entries: send one message with the entries that the current command allows."""
         if self.entries is None:
             return _REAL_SEND_ENTRIES(leadership, peer, progress, due)
         names, upto = self.entries

@@ -1,6 +1,6 @@
 """`kv` with the mutant that KV_MUTANT names: `python -m kvjepsen.programs.mutant_server serve ...`.
 
-It also accepts the orders of kvjepsen.programs.fault_agent.
+It also accepts the commands of kvjepsen.programs.fault_agent.
 """
 
 import os

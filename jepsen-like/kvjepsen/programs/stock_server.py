@@ -228,7 +228,7 @@ class HttpApi:
         if reason in _NOT_APPLIED_REASONS:
             raise NoLeader(f"the engine refuses: {reason}", read=read)
         if reason != FAIL_REASON.SUCCESS:
-            raise DeadlineExceeded(f"the engine gave it up: {reason}", read=read)
+            raise DeadlineExceeded(f"the engine abandoned the command: {reason}", read=read)
         return result
 
 

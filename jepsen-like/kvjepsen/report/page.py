@@ -55,24 +55,24 @@ def _headline(results: Results) -> str:
         return f"Passed: {len(decided):,} of {markup.count(len(results.checks), 'check')}"
     if results.verdict == "failed":
         broken = sum(check.verdict == "invalid" for check in results.checks)
-        return f"Failed: {markup.count(broken, 'promise was', 'promises were')} broken" if broken else "Failed"
+        return f"Failed: {markup.count(broken, 'check')} found violations" if broken else "Failed"
     if results.verdict == "vacuous":
-        return "Vacuous: too little happened for this run to mean anything"
-    return "Unknown: it cannot be said whether the promises held"
+        return "Vacuous: the run exercised too little to prove anything"
+    return "Unknown: the search could not decide every key"
 
 
 def _reasons(run: Run) -> Iterator[Html]:
     results = run.results
     if results.problem is not None:
-        yield tag("p", tag("strong", "The run could not go on: "), results.problem, class_="reason")
+        yield tag("p", tag("strong", "The run was aborted: "), results.problem, class_="reason")
     for number, (check, finding) in enumerate(findings_to_show(results), 1):
         where = tag("a", f"see finding {number}", href=f"#finding-{number}")
         yield tag("p", tag("strong", f"{check.name}: "), finding.problem, " (", where, ")", class_="reason")
     for reason in results.vacuous[: limits.REPORT_WINDOWS_MAX]:
-        yield tag("p", tag("strong", "Too little: "), reason, class_="reason")
+        yield tag("p", tag("strong", "Vacuous: "), reason, class_="reason")
     undecided = [check.name for check in results.checks if check.verdict == "unknown"]
     if undecided:
-        message = f"{markup.names(undecided)}. There was nothing to judge, or judging it took too long."
+        message = f"{markup.names(undecided)}. There was nothing to check, or the check exceeded its bounds."
         yield tag("p", tag("strong", "Not decided: "), message, class_="reason")
     if untested := [*(each.fault for each in results.skipped), *results.not_reached]:
         yield tag("p", tag("strong", "Never injected: "), markup.names(untested), class_="reason")
@@ -88,7 +88,7 @@ def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, what: str)
     if verdict != expected:
         yield tag("p", tag("strong", "Not as expected: "), f"this {what} should have {expected}.", class_="reason")
     elif verdict != "passed":
-        yield tag("p", tag("strong", "As expected: "), f"this {what} is there to be {expected}.", class_="reason")
+        yield tag("p", tag("strong", "As expected: "), f"this {what} should end as {expected}.", class_="reason")
 
 
 def _summary_sentence(results: Results) -> str:
@@ -104,7 +104,7 @@ def _summary_sentence(results: Results) -> str:
     return (
         f"A real cluster of {markup.count(len(results.nodes), 'node')} was given {markup.count(done, 'operation')} by "
         f"concurrent clients in {results.seconds:,.0f} seconds, {faults}. Every request and every "
-        "response was recorded, and then checked against what the store promises."
+        "response was recorded, and then checked against the store's guarantees."
     )
 
 
@@ -128,7 +128,7 @@ def _key_figures(results: Results) -> Html:
 # The checks: one row each, with the checked property, the verdict and the checker's counts.
 
 _CHECK_LABELS: Final[dict[CheckVerdict, tuple[str, str]]] = {
-    "invalid": ("✗", "broken"),
+    "invalid": ("✗", "violated"),
     "unknown": ("?", "not decided"),
     "valid": ("✓", "held"),
 }
@@ -147,7 +147,7 @@ def draw_checks(run: Run) -> Html:
         for check in shown
     ]
     return join(
-        markup.table(["verdict", "workload", "promise", "looked at"], rows, "checks"),
+        markup.table(["verdict", "workload", "guarantee", "checked"], rows, "checks"),
         markup.truncation_note(len(shown), len(checks), "checks"),
     )
 
@@ -181,7 +181,7 @@ def draw_faults(run: Run) -> Html:
 def _phases(run: Run) -> Html | None:
     phases = run.results.phases[: limits.REPORT_ROWS_MAX]
     labels = [f"{phase.name} ({(run.end_of(phase) - phase.from_ns) / 1e9:.1f} s)" for phase in phases]
-    return markup.paragraph(f"Parts of the run: {', '.join(labels)}.") if labels else None
+    return markup.paragraph(f"Phases of the run: {', '.join(labels)}.") if labels else None
 
 
 def _fault_table(run: Run) -> Html:
@@ -191,7 +191,7 @@ def _fault_table(run: Run) -> Html:
     kinds = Counter(fault.fault for fault in faults)
     summary = markup.names(f"{kind} ({times:,})" for kind, times in kinds.most_common())
     shown = faults[: limits.REPORT_ROWS_MAX]
-    head = ["fault", "nodes", "from", "to", "what was seen of it"]
+    head = ["fault", "nodes", "from", "to", "observed effects"]
     table = markup.table(head, [_fault_row(run, fault) for fault in shown], "faults")
     return join(
         markup.paragraph(f"Faults by kind: {summary}."),
@@ -202,10 +202,10 @@ def _fault_table(run: Run) -> Html:
 
 def _fault_row(run: Run, fault: FaultRecord) -> list[Html | str]:
     title = join(fault.title or fault.fault, tag("span", _fault_label(fault), class_="quiet name"))
-    until = "not taken back" if fault.to_ns is None else markup.seconds(run.end_of(fault) - run.start_ns)
+    until = "never healed" if fault.to_ns is None else markup.seconds(run.end_of(fault) - run.start_ns)
     effects: Html | str = "; ".join(fault.effects)
     if not fault.effects:
-        effects = tag("span", "nothing was seen of it", class_="pill unknown")
+        effects = tag("span", "no observed effect", class_="pill unknown")
     return [title, markup.names(fault.nodes) or "-", markup.seconds(fault.from_ns - run.start_ns), until, effects]
 
 
@@ -234,8 +234,8 @@ def _capabilities(run: Run) -> Html | None:
         return None
     rows = [[each.name, "yes" if each.available else "no", each.why or "-"] for each in probed]
     missing = sum(not each.available for each in probed)
-    summary = f"What this machine offers for faults: {len(probed) - missing} of {len(probed)}"
-    return tag("details", tag("summary", summary), markup.table(["needed for faults", "there", "why not"], rows))
+    summary = f"Capabilities of this machine: {len(probed) - missing} of {len(probed)}"
+    return tag("details", tag("summary", summary), markup.table(["capability", "available", "why not"], rows))
 
 
 # Response statistics: operations by workload and outcome, and latency by phase.
@@ -268,7 +268,7 @@ def _phase_table(run: Run) -> Html | None:
         started = [op for op in run.history.operations if op.t_ns is not None and phase.from_ns <= op.t_ns < until]
         succeeded = run.results.operations.ok_by_phase.get(phase.name)
         rows.append([phase.name, markup.statistic(succeeded), *_latencies(started)])
-    head = ["part of the run", "succeeded", "median answer", "99 of 100 within", "slowest"]
+    head = ["phase", "succeeded", "median latency", "99th percentile", "slowest"]
     return markup.table(head, rows, "figures") if rows else None
 
 
@@ -289,7 +289,7 @@ _COUNT_LABELS: Final = {
     "stale": "of them older than the newest acknowledged write",
     "bounded": "of them with a requested bound (max_staleness_ms)",
     "median_ms": "median age, ms",
-    "p99_ms": "99 of 100 are at most this old, ms",
+    "p99_ms": "99th percentile of age, ms",
     "worst_ms": "oldest, ms",
     "one_after_all": "reads at ONE after a write at ALL",
     "all_after_one": "reads at ALL after a write at ONE",
@@ -297,10 +297,10 @@ _COUNT_LABELS: Final = {
 
 _ONE_OUTCOME_LABELS: Final = {
     "committed": "committed: their receipt has a revision",
-    "superseded": "superseded: a later write of the same key was there first, and the receipt says so",
+    "superseded": "superseded: their receipt reports a later write of the same key",
     "refused": "refused at once: nothing was acknowledged",
-    "open": "acknowledged, but the history does not tell what became of them",
-    "silent": "never answered: nobody knows",
+    "open": "acknowledged, but their outcome is not in the history",
+    "silent": "no response: their outcome is unknown",
 }
 
 
@@ -317,8 +317,8 @@ def draw_level_one(run: Run) -> Html:
     )
     return join(
         markup.paragraph(
-            "A write at ONE is acknowledged by one disk and handed on later; a read at ONE is answered by one node, "
-            "from what it has. A write that a later one supersedes, or a read that is a little old, breaks no promise."
+            "A write at ONE is acknowledged by one disk and replicated later; a read at ONE is served from one node's "
+            "local state. A superseded write or a slightly stale read violates no guarantee."
         ),
         written if outcomes else None,
         *(_counts_table(check) for check in checks),
@@ -340,7 +340,7 @@ def _one_outcome(op: Operation) -> str:
 def _counts_table(check: Check) -> Html:
     counts = list(check.counts.items())[: limits.REPORT_ROWS_MAX]
     rows = [[_COUNT_LABELS.get(name, markup.humanize(name)), markup.statistic(number)] for name, number in counts]
-    rows.append(["promises broken", f"{check.broken:,}"])
+    rows.append(["violations", f"{check.broken:,}"])
     return join(tag("h3", check.name), markup.table(["what", "figure"], rows, "figures"))
 
 
@@ -379,15 +379,15 @@ def _sections(run: Run) -> list[Html]:
     broken = findings_to_show(run.results)
     sections = [
         _section("timeline", "Timeline of the nodes and the faults", timeline.draw_tracks(run)),
-        _section("promised", "What was promised", draw_checks(run)),
-        _section("done", "What was done to the cluster", draw_faults(run)),
+        _section("promised", "Checks", draw_checks(run)),
+        _section("done", "Faults", draw_faults(run)),
         _section(
             "observed",
-            "What was observed",
+            "Outcomes, latency and throughput",
             draw_outcomes(run),
-            tag("h3", "How long answers took"),
+            tag("h3", "Latency"),
             plots.draw_latency(run),
-            tag("h3", "Answers per second"),
+            tag("h3", "Responses per second"),
             plots.draw_throughput(run),
         ),
         _section("one", "Level ONE: late, superseded, stale", draw_level_one(run)),
@@ -399,7 +399,7 @@ def _sections(run: Run) -> list[Html]:
         ]
         total = sum(max(check.broken, len(check.findings)) for check in run.results.checks)
         sections.insert(
-            0, _section("broken", "What broke", *shown, markup.truncation_note(len(shown), total, "findings"))
+            0, _section("broken", "Violations", *shown, markup.truncation_note(len(shown), total, "findings"))
         )
     return sections
 
@@ -412,14 +412,14 @@ def _replay_section(run: Run) -> list[Html]:
     command = printable(run.results.command, limits.REPORT_COMMAND_CHARS_MAX) or "not recorded"
     return [
         markup.paragraph(
-            "The seed decides which faults are injected when, and what clients ask. Real processes and disks decide "
-            "the rest, so a second run is alike but not the same."
+            "The seed decides the faults and the clients' operations. Real processes and disks decide "
+            "the rest, so a second run is similar but not identical."
         ),
         tag("pre", tag("code", _untruncated(command)), class_="command"),
         markup.paragraph(
             "Everything on this page comes from ", tag("code", "results.json"), " and ", tag("code", "history.jsonl"),
-            " beside it. ", tag("code", "kv chaos report DIR"), " makes it again; ",
-            tag("code", "kv chaos check DIR/history.jsonl"), " judges linearizability again.",
+            " in its directory. ", tag("code", "kv chaos report DIR"), " rebuilds it; ",
+            tag("code", "kv chaos check DIR/history.jsonl"), " repeats the linearizability check.",
         ),
     ]  # fmt: skip
 

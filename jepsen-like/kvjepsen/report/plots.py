@@ -144,7 +144,7 @@ def draw_fault_strip(
         drawn.append(_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
     bottom = top + LANE_HEIGHT * len(lanes)
     if hidden:
-        text = f"and {markup.count(hidden, 'fault')} more for which there is no room here; the table has them"
+        text = f"and {markup.count(hidden, 'fault')} more; see the table of faults"
         drawn.append(tag("text", text, x=RIGHT, y=bottom + 12, class_="label end quiet"))
         bottom += LANE_HEIGHT
     return join(*drawn), bottom
@@ -183,7 +183,7 @@ def _label(fault: FaultRecord) -> str:
 
 def _bar(fault: FaultRecord, label: str, extent: tuple[float, float], y: float, placement: str) -> Html:
     left, right = extent
-    seen = "; ".join(fault.effects) or "nothing was seen of it"
+    seen = "; ".join(fault.effects) or "no observed effect"
     at = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[placement]
     return tag(
         "g",
@@ -298,7 +298,7 @@ def _marks(outcome: Outcome, points: Sequence[Point]) -> Html:
 
 def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> Html:
     operations_text = markup.count(answered, "answered operation") + (
-        f" ({last:,} of them the last look at every key)" if last else ""
+        f" ({last:,} of them final reads)" if last else ""
     )
     drawn = (
         f"All {operations_text} are drawn."
@@ -342,7 +342,7 @@ def draw_throughput(run: Run) -> Html:
         timed=axis,
     )
     mean = "" if width_s == 1 else f" Each step is the mean of {width_s} s."
-    return join(svg, markup.note(f"Counted when the answer came, by how it ended.{mean}"))
+    return join(svg, markup.note(f"Counted at the time of the response, by outcome.{mean}"))
 
 
 def _bucket_s(whole_s: float) -> int:

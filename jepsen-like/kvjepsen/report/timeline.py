@@ -155,7 +155,7 @@ def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -
     if seen.observations:
         parts.append(_observations(run, seen))
     if not seen.operations and not seen.observations:
-        parts.append(markup.note("The history has no operation that shows it by itself."))
+        parts.append(markup.note("No single operation in the history is a witness."))
     return tag("section", *parts, class_="finding", id=f"finding-{number}")
 
 
@@ -260,9 +260,9 @@ def _caption(window: Window) -> Html:
         f" {markup.count(window.hidden, 'more operation')} on it in this time are not drawn." if window.hidden else ""
     )
     return markup.note(
-        "Strong: the operations that show it. Pale: others on the same key around them.", hidden,
-        " Left to right is time, from request to answer: order and overlap are exact, quiet stretches are shortened, "
-        "the seconds below are those of the run. A dashed line: nobody knows when it took effect, if ever.",
+        "Strong: the operations of the witness. Pale: others on the same key around them.", hidden,
+        " Left to right is time, from request to response: order and overlap are exact, quiet stretches are shortened, "
+        "the seconds below are those of the run. A dashed line: the outcome is unknown.",
     )  # fmt: skip
 
 
@@ -283,7 +283,7 @@ def _observations(run: Run, window: Window) -> Html:
         [str(each.i), each.node, _precise_time(run, each.t_ns), ", ".join(f"{k} {v}" for k, v in each.view.items())]
         for each in window.observations
     ]
-    return markup.table(["line", "node", "at", "said of itself"], rows)
+    return markup.table(["line", "node", "at", "reported state"], rows)
 
 
 def _client_name(client: int | str) -> str:
@@ -325,7 +325,7 @@ def draw_tracks(run: Run) -> Html:
     """One lane each for the leader and the term, then one for each node."""
     observations = run.history.observations
     if not observations:
-        return markup.note("Nobody watched the nodes in this run, so there is nothing to draw here.")
+        return markup.note("The nodes were not observed in this run.")
     axis = TimeAxis.for_run(run)
     by_node = _segments_by_node(run, observations)
     drawn = [

@@ -40,7 +40,7 @@ def probe(cluster: Cluster | None, *, has_fault_agent: bool = True) -> list[Capa
     """
     external = "the cluster was not started by this run" if cluster is None else ""
     no_links = external or ("" if cluster is not None and cluster.topology.links else "a cluster of one has no links")
-    no_agent = external or ("" if has_fault_agent else "another program than kv takes no orders")
+    no_agent = external or ("" if has_fault_agent else "the nodes run without the fault agent")
     mounts = why_no_mounts()
     reasons = {
         Requirement.PROCESSES: external,
@@ -54,7 +54,7 @@ def probe(cluster: Cluster | None, *, has_fault_agent: bool = True) -> list[Capa
 
 
 def _with_fallback_note(why: str) -> str:
-    return why and f"{why}; power is lost by nodes that hold back what is not synced"
+    return why and f"{why}; power loss is simulated by buffering unsynced writes instead"
 
 
 def why_no_mounts() -> str:

@@ -42,16 +42,16 @@ def run_checks(history: History, workloads: Sequence[type[Workload]]) -> list[tu
     names = tuple(f"{workload.name}/" for workload in workloads if workload.single_key_operations)
     plain = history.select(lambda op: (op.key or "").startswith(names))
     cluster_wide = (
-        ("durability", "what was acknowledged is there in the end", durability.check(plain)),
-        ("replicas", "in the end all nodes show the same", replicas.check(history)),
+        ("durability", "every acknowledged write appears in the final reads", durability.check(plain)),
+        ("replicas", "all replicas converge to the same state", replicas.check(history)),
         (
             "sessions",
-            "a client sees what it has written, and never something older than before",
+            "a client reads its own writes, and its reads are monotonic",
             sessions.check(plain),
         ),
     )
     results += [(None, make_check(name, promise, result, history)) for name, promise, result in cluster_wide]
-    promise = "one leader a term, and equal digests at an equal index"
+    promise = "at most one leader per term, and equal digests at equal log indexes"
     results.append((None, Check("agreement", promise, agreement.check(history.observations), {})))
     if stability.has_overload(history):
         promise = "no election, lost lease or exit of a node without an injected fault"
@@ -79,12 +79,10 @@ def vacuity_reasons(
     reasons = []
     for phase, count in ok_by_phase(history, phases).items():
         if count < OK_PER_PHASE_MIN:
-            reasons.append(
-                f"only {count} operations succeeded in the phase '{phase}'; {OK_PER_PHASE_MIN} are the least"
-            )
+            reasons.append(f"only {count} operations succeeded in the phase '{phase}'; {OK_PER_PHASE_MIN} are required")
     if faults_wanted and not faults:
         reasons.append("no fault was injected")
-    reasons += [f"{fault.fault} of {fault.detail} had no effect that was seen" for fault in faults if not fault.effects]
+    reasons += [f"{fault.fault} of {fault.detail} had no observable effect" for fault in faults if not fault.effects]
     if not last_write:
         reasons.append("no write succeeded after everything was healed")
     return reasons

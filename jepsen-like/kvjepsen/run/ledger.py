@@ -121,7 +121,7 @@ class Ledger:
         """Check `record` as the current state of `key`. Return the violation, or None."""
         entry = self._entries.get(key)
         if entry is None:
-            return None if record is None else Finding("invented", key, where, "nobody ever wrote this key")
+            return None if record is None else Finding("invented", key, where, "this key was never written")
         seen = digest(record.value) if record is not None else ABSENT
         known = entry.acknowledged
         unresolved_values = [attempt.sha256 for attempt in entry.unresolved]

@@ -373,7 +373,7 @@ def _skip_reason(fault: Fault, plan: Plan, available: list[Capability], nodes: i
         return f"it needs {fault.nodes_min} nodes"
     ones = [name for name in plan.workloads if WORKLOADS[name].writes_at_one]
     if fault.destroys_disk and ones:
-        return f"it takes a disk away, and what {', '.join(ones)} has written at level ONE may be there alone"
+        return f"it destroys a disk that may hold the only copy of writes of {', '.join(ones)} at level ONE"
     if conflicts := [name for name in plan.workloads if name in fault.conflicts]:
         return f"it cannot run with the workload {conflicts[0]}"
     if missing := capabilities.why_unavailable(available, fault.needs):
@@ -381,7 +381,7 @@ def _skip_reason(fault: Fault, plan: Plan, available: list[Capability], nodes: i
     if fault.needs_workers and not plan.workers:
         return "it needs --workers"
     if fault.workload and (fault.workload not in plan.workloads or plan.sealed):
-        return f"it is about the workload {fault.workload}, on nodes that are not sealed"
+        return f"it needs the workload {fault.workload}, on nodes that are not sealed"
     return ""
 
 

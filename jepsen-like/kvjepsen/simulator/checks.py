@@ -122,7 +122,7 @@ class LevelOneWrites:
                 return "and it is no pending write"
             value = None if record is None else record.value
             if not any(_value_after(write) == value for write in self._writes_sent_to(read, key)):
-                return "and nobody wrote that here"
+                return "and no client wrote it at this node"
             if record is not None and record.stamp < machine.stamp_of(key):
                 return "and it would be superseded"
         for write in own_writes:
@@ -138,7 +138,7 @@ class LevelOneWrites:
         return None
 
     def _writes_sent_to(self, read: "RecordedOperation", key: bytes) -> "list[RecordedOperation]":
-        """Every write at level ONE that was sent to the node of `record_read`, acknowledged or not."""
+        """Every write at level ONE that was sent to the node of `read`, acknowledged or not."""
         return [each for each in self.attempts if each.key == key and read.node in dict(each.sent)]
 
     def _missed_pending_write(self) -> str | None:
@@ -152,7 +152,7 @@ class LevelOneWrites:
         return None
 
     def _deleted_since(self, read: "RecordedOperation", write: "RecordedOperation") -> bool:
-        """Whether a delete newer than `write` may have been pending at the node of `record_read`.
+        """Whether a delete newer than `write` may have been pending at the node of `read`.
 
         A delete does not count if any copy of it was already decided in the state that the read saw.
         """
@@ -176,7 +176,7 @@ class LevelOneWrites:
         """The first violation of the rules above, or None.
 
         Acknowledged writes must be in the log, superseded only by unseen writes, visible to later reads at level ALL,
-        and consistent with their receipts. `on_log_loss` selects writes that may have been lost with a disk.
+        and consistent with their receipts. `lost` selects writes that may have been lost with a disk.
         `renaming`: a disk was restored from a copy, so any node may have given its writes other receipts.
         """
         if self._violation is not None:
@@ -438,7 +438,7 @@ class History:
                 raise Violation(f"a stale read: {operation}")
             self._observe_revision(revision, now_s)
         elif revision < operation.floor_all:
-            raise Violation(f"a read at one node that hides a write acknowledged at level all: {operation}")
+            raise Violation(f"a read at level one that misses a write acknowledged at level all: {operation}")
         before = self._last_read_revision.get((operation.node, incarnation), 0)
         if operation.level == "one" and revision < before:
             raise Violation(f"this node had shown revision {before} before: {operation}")

@@ -141,7 +141,7 @@ class StreamWorkload:
             if call.losses == self._losses:
                 self._first_deliveries[value] += 1
                 if self._first_deliveries[value] > 1:
-                    raise Violation(f"an event was given as new again: {value!r}, {call}")
+                    raise Violation(f"an event was delivered as new twice: {value!r}, {call}")
         if operation.condition is None:  # otherwise this consumer never acknowledges them
             await self._acknowledge(operation.node, events, operation.timeout_s)
 
@@ -239,9 +239,9 @@ class StreamWorkload:
         values = list(ids_by_value)
         for call, shown in self._reads:
             if shown != values[: len(shown)]:
-                raise Violation(f"a read of a stream that never was: {call}")
+                raise Violation(f"a read of a state that the stream never had: {call}")
         if self._drained and (missing := ids_by_value.keys() - self._seen):
-            raise Violation(f"events that no consumer was given: {sorted(missing)[:5]}")
+            raise Violation(f"events that were never delivered: {sorted(missing)[:5]}")
         if self._drained and stream_state is not None and any(group.pending for group in stream_state.groups.values()):
             raise Violation("events are pending that were acknowledged")
 

@@ -138,10 +138,10 @@ class SimNemesis:
         for name in fault.nodes:
             self.cluster.jump_clock(name, fault.amount)
 
-    # -- data directories that go back, or run twice
+    # -- data directories that are restored from a copy, or run twice
 
     def _durable_vote(self, name: str) -> tuple[int, str | None] | None:
-        """Term and vote that the disk of `name` remembers, once it has a log."""
+        """The term and vote on the disk of `name`; None until it has a log."""
         monitor = self.cluster.monitors.get(name)
         if monitor is None or monitor.durable()[2] < 2:
             return None
@@ -262,7 +262,7 @@ class SimNemesis:
 
 
 def _is_later_vote(vote: tuple[int, str | None] | None, than: tuple[int, str | None] | None) -> bool:
-    """Whether that term and vote are later than `than`. There are no two votes in one term."""
+    """Whether the (term, vote) pair `vote` is later than `than`. A node casts at most one vote per term."""
     return vote is not None and (than is None or (vote[0], vote[1] or "") > (than[0], than[1] or ""))
 
 

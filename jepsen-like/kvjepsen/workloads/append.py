@@ -53,7 +53,7 @@ class Append(Workload):
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        promise = "what was appended is there once, in one order for everybody, and stays"
+        promise = "appended elements persist, appear once, and have the same order in every read"
         return [make_check("append", promise, appends.check(history), history)]
 
 

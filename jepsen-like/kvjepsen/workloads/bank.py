@@ -108,7 +108,7 @@ class Bank(Workload):
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        promise = "every read shows the same total, and in the end each account has what its transfers make"
+        promise = "every read shows the same total, and the final balances match the transfers"
         return [make_check("bank", promise, bank.check(history), history)]
 
 

@@ -35,7 +35,7 @@ class Counters(Workload):
     """Six clients on two counters at a time per protocol; over HTTP each in a session of its own."""
 
     name = "counter"
-    title = "increments that are sent again after every failure count once; by Redis INCR, which is not sent again"
+    title = "retried increments count once; over Redis, INCR without retries"
     workers = 6
     supported_protocols = (HTTP, REDIS)
 

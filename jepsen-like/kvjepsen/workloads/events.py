@@ -51,7 +51,7 @@ class Streams(Workload):
     """Eight clients on two streams at a time, plus one stream that is delivered by webhook."""
 
     name = "events"
-    title = "publish events, share them in a group until they are acknowledged, and have them sent"
+    title = "publish events, consume them in a group, and deliver them by webhook"
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)
@@ -180,7 +180,7 @@ class Streams(Workload):
 
     @staticmethod
     def checks(history: History) -> list[Check]:
-        promise = "what was published stays in its order, and is given to consumers until it is acknowledged"
+        promise = "published events persist in order, and are redelivered until they are acknowledged"
         return [make_check("events", promise, events.check(history), history)]
 
 

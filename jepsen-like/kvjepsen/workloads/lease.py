@@ -42,7 +42,7 @@ class LeasedKeys(Workload):
     """Eight clients, each with one key at a time."""
 
     name = "lease"
-    title = "keys stay while their leases are kept alive, and go when they are abandoned"
+    title = "keys persist while their leases are kept alive, and expire afterwards"
 
     def __init__(self, context: WorkloadContext, rate_hz: float) -> None:
         super().__init__(context, rate_hz)

@@ -102,8 +102,6 @@ class Levels(Workload):
     def checks(history: History) -> list[Check]:
         return [
             check_linearizability(history),
-            make_check(
-                "levels", "what one level has written, the opposite level shows", levels.check(history), history
-            ),
+            make_check("levels", "writes at ALL are visible at ONE, and the reverse", levels.check(history), history),
             make_check("staleness", "a read at ONE is no older than its bound", staleness.check(history), history),
         ]

@@ -29,7 +29,7 @@ class Locks(Workload):
     """Eight clients, two locks and their counters."""
 
     name = "lock"
-    title = "who holds a lock counts; who has lost it is refused"
+    title = "lock holders increment a counter; former holders are fenced off"
     supported_protocols = (HTTP, ETCD)
 
     def keys(self) -> Iterable[str]:

@@ -321,7 +321,7 @@ class Workload(ABC):
                     self.context.counts[f"receipts {found.state} {found.reason or ''}".strip()] += 1
 
     async def run_final_reads(self) -> None:
-        """Read all keys as client `run_final_reads`: once at QUORUM, and at ONE on every node.
+        """Read all keys as client `final`: once at QUORUM, and at ONE on every node.
 
         The QUORUM reads go to the first node over HTTP and, if the workload uses Redis, also to the last node over
         Redis.
@@ -431,7 +431,7 @@ def make_check(name: str, promise: str, result: Result, history: History) -> Che
 # Linearizability as a check of a run: adapts the result of `kvjepsen.checker` to the common Result type.
 
 LINEARIZABILITY_GUARANTEE = (
-    "reads and writes at QUORUM and ALL took effect one after the other, each between its request and its answer"
+    "each read and write at QUORUM or ALL takes effect at one point between its request and its response"
 )
 
 
@@ -450,7 +450,7 @@ def check_linearizability(history: History) -> Check:
     found = checker.check(checked)
     findings: tuple[Finding, ...] = ()
     if found.witness is not None:
-        problem = f"no order explains what was answered for key {found.witness.key}"
+        problem = f"the operations on key {found.witness.key} have no linearization"
         findings = (Finding("not linearizable", problem, found.witness.ops),)
     result = LinearizabilityResult(
         verdict=found.verdict if found.verdict is not Verdict.VALID or _has_required_call(checked) else Verdict.UNKNOWN,

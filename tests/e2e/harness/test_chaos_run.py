@@ -69,7 +69,7 @@ def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -
 
     history = read_history(result.directory / HISTORY, "jsonl")
     assert any(op.f == "increment" and isinstance(op.shown, dict) for op in history.operations)
-    # In the end registers are read through both protocols; only HTTP tells revisions.
+    # The final reads of registers use both protocols; only HTTP returns revisions.
     finals = [op for op in history.final_reads() if (op.key or "").startswith("register/") and op.shown is not None]
     assert {op.revision is None for op in finals} == {True, False}
     assert {fault.f for fault in history.faults} >= {injury["fault"] for injury in document["faults"]}
@@ -109,7 +109,7 @@ def test_a_power_loss_of_all_nodes_loses_nothing(tmp_path: Path) -> None:
     plan = Plan(nodes=3, workloads=("register", "levels"), faults=("power",), seconds=12, seed=2)
     result = run(plan, tmp_path / "out", log=print)
     assert (result.verdict, result.document["vacuous"], result.document["problem"]) == ("passed", [], None)
-    assert "3 nodes started on what had been synced" in result.document["faults"][0]["effects"]
+    assert "3 nodes restarted on their synced data" in result.document["faults"][0]["effects"]
 
 
 @pytest.mark.long

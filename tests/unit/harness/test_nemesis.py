@@ -109,9 +109,9 @@ def cluster_state(**changed: Any) -> _ClusterState:
     [
         ({"term": 4}, "election: term 3 to 4"),
         ({"leader": "n2"}, "n2 leads instead of n1"),
-        ({"pids": {"n1": 10, "n2": 12}}, "another process: n2"),
+        ({"pids": {"n1": 10, "n2": 12}}, "restarted: n2"),
         ({"resets": 8}, "3 connections reset"),
-        ({"held_bytes": 1_300}, "1,200 bytes held up"),
+        ({"held_bytes": 1_300}, "1,200 bytes delayed"),
         ({"failed_operations": 9}, "2 operations refused or unanswered"),
     ],
 )
@@ -176,11 +176,11 @@ def test_two_faults_at_once_hit_no_more_than_a_minority(nodes: int, seed: int) -
 def test_only_a_node_fault_and_a_network_fault_overlap() -> None:
     assert [pairing_error(name) for name in ("kill", "kill+delay", "pause-leader+halves")] == ["", "", ""]
     for name in ("delay+kill", "kill+pause", "delay+stall", "power+delay", "kill+delay+pause", "kill+transfer"):
-        assert "two at once are one of kill" in pairing_error(name)
+        assert "a pair is one of kill" in pairing_error(name)
 
 
 def test_overlapping_faults_are_detected_by_their_own_signs() -> None:
     after = cluster_state(term=5, leader="n2", pids={"n1": 10, "n2": 12}, resets=8, held_bytes=150, failed_operations=9)
-    assert _observed_effects(cluster_state(), after, EffectScope.NODES) == ["another process: n2"]
-    assert _observed_effects(cluster_state(), after, EffectScope.LINKS) == ["3 connections reset", "50 bytes held up"]
+    assert _observed_effects(cluster_state(), after, EffectScope.NODES) == ["restarted: n2"]
+    assert _observed_effects(cluster_state(), after, EffectScope.LINKS) == ["3 connections reset", "50 bytes delayed"]
     assert len(_observed_effects(cluster_state(), after)) == 6

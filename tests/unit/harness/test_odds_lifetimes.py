@@ -106,7 +106,7 @@ class TestWhatItSays:
         count = int(FAILOVER_LOSS_S_MAX) + 1
         assert evaluate_over_time(lived([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"] == []
         assert (
-            "not served for 11.0 s on end"
+            "not served for 11.0 s in a row"
             in evaluate_over_time(lived([probe(40 + x, False) for x in range(count)]))["wrong"][0]
         )
 
