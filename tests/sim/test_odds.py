@@ -9,10 +9,10 @@ from click.testing import CliRunner
 
 from kvcli.main import cli
 from kvjepsen.mutants.odds import MUTANTS
-from kvjepsen.odds.clusters import evaluate_over_time
+from kvjepsen.odds.over_time import evaluate_over_time
 from kvjepsen.odds.plan import FAULTS, FailureModel, Fault, Trial, exhaustive_trials, plan_trials
+from kvjepsen.odds.results import Observation
 from kvjepsen.odds.simulated import simulate, simulate_all, simulate_over_time
-from kvjepsen.odds.trials import Observation
 from kvjepsen.odds.verdict import evaluate
 
 

@@ -16,8 +16,9 @@ from kvjepsen.mutants.events import EVENT_MUTANTS
 from kvjepsen.mutants.levels import LEVEL_MUTANTS
 from kvjepsen.mutants.rules import MUTANTS, TRIGGERS
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import Fault, make_schedule, shrink
+from kvjepsen.simulator.plan import Fault, make_schedule
 from kvjepsen.simulator.run import Result, Run, campaign, run, simulate, write_report
+from kvjepsen.simulator.shrink import shrink
 from kvstore.errors import MembersUnreachable
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft.node import RaftNode

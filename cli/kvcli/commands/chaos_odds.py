@@ -22,7 +22,7 @@ from kvjepsen import limits
 
 if TYPE_CHECKING:
     from kvjepsen.odds.plan import FailureModel, Fault, Trial
-    from kvjepsen.odds.trials import Results
+    from kvjepsen.odds.results import Results
 
 REFUTED: Final = 1
 _FAILOVER_NODES_MIN: Final = 3
@@ -106,7 +106,7 @@ def odds(
     Exit code 0 if the exact formulas are confirmed, 1 if refuted, 5 if the time limit left trials undone.
     """
     from kvjepsen.odds.plan import FailureModel, plan_trials
-    from kvjepsen.odds.trials import Results, lock_folder
+    from kvjepsen.odds.results import Results, lock_folder
 
     if over_time and fault != "kill":
         raise click.UsageError("--over-time supports only --fault kill.")
@@ -161,8 +161,8 @@ async def _run_real(
 
 def _run_over_time(results: "Results", wanted: "list[FailureModel]", simulated: bool) -> None:
     """Run one cluster after another, skipping those already in `results`."""
-    from kvjepsen.odds import clusters
     from kvjepsen.odds.clusters import run_over_time_on_real_cluster
+    from kvjepsen.odds.over_time import evaluate_over_time
     from kvjepsen.odds.plan import FailureModel
     from kvjepsen.odds.simulated import simulate_over_time
 
@@ -176,7 +176,7 @@ def _run_over_time(results: "Results", wanted: "list[FailureModel]", simulated: 
         if isinstance(record, str):
             results.add_problem(record)
         else:
-            results.add_over_time(clusters.evaluate_over_time(record))
+            results.add_over_time(evaluate_over_time(record))
 
 
 def _command(results: "Results") -> str:

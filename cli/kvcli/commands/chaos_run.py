@@ -350,13 +350,13 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
 
     Exit code 0 if every run ended as its scenario expects, otherwise 1.
     """
-    from kvjepsen.run import runner
+    from kvjepsen.run import suite
     from kvjepsen.run.plan import scenario_names
 
     for name in scenarios:
         check_scenario(name)
     wanted = list(
-        runner.suite_plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds})
+        suite.suite_plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds})
     )
     refuse_to_attach("kv chaos suite")
     out.mkdir(parents=True, exist_ok=True)
@@ -374,7 +374,7 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
             output.message(f"  {reason}")
 
     line = StatusLine()
-    summary = runner.run_suite(out, wanted, each=each, on_status=line.show)
+    summary = suite.run_suite(out, wanted, each=each, on_status=line.show)
     line.end()
     counted = summary.to_json()
     if output_mode() in (Mode.JSON, Mode.RAW):

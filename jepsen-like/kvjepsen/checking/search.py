@@ -41,8 +41,8 @@ _UNOBSERVED: Final = object()
 class SearchResult(NamedTuple):
     """The result of a search.
 
-    If VALID, `linearization` is a legal order of the calls. If INVALID, no linearization extends past `reached`, the completion of
-    a call.
+    If VALID, `linearization` is a legal order of the calls. If INVALID, no linearization extends past `reached`, the
+    completion of a call.
     """
 
     verdict: Verdict

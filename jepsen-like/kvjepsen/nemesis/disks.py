@@ -139,10 +139,8 @@ class BitFlip(Fault):
             await context.in_thread(context.cluster.wait_ready, [target], READY_S_MAX)
         except NodeCorrupt as error:
             return str(error)
-        except NotReady:
-            raise CorruptionNotDetected(
-                f"{target} did not exit with a corruption error: {error}"
-            ) from error
+        except NotReady as error:
+            raise CorruptionNotDetected(f"{target} did not exit with a corruption error: {error}") from error
         raise CorruptionNotDetected(f"{target} started although a bit of its durable data was flipped")
 
 

@@ -17,7 +17,7 @@ from kvjepsen.nemesis.fault import (
     ToggleFault,
 )
 from kvjepsen.run.capabilities import Requirement
-from kvjepsen.run.observer import Connection
+from kvjepsen.run.connection import Connection
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import NO_ENV, PROGRAM, Cluster
@@ -18,25 +18,19 @@ from kvjepsen.failover import Failover
 from kvjepsen.nemesis.fault import FaultContext, Injection, ToggleFault
 from kvjepsen.nemesis.network import Isolate
 from kvjepsen.nemesis.processes import Kill, Pause
-from kvjepsen.odds.plan import LEVELS, FailureModel, Fault, NodeChange, Outage, Trial, draw_schedule, find_outages
+from kvjepsen.odds.over_time import REAL_PROBES, OverTimeRecord, ProbeSettings, run_over_time
+from kvjepsen.odds.plan import FailureModel, Fault, Trial
+from kvjepsen.odds.results import Observation, Results
 from kvjepsen.odds.trials import (
-    CONNECTION_REFUSED,
     HEALTHY_S_MAX,
-    Attempt,
     Health,
     NoResponse,
-    Observation,
-    Results,
-    TrialCluster,
-    WriteOutcome,
     assess_health,
     run_trial,
-    verify_writes,
-    wait_healthy,
-    write_with_retries,
 )
-from kvjepsen.run.observer import Connection, HttpResponse, in_thread
-from kvstore import availability
+from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt
+from kvjepsen.run.connection import Connection, HttpResponse
+from kvjepsen.run.observer import in_thread
 from kvstore.availability import nearest_rank_percentile
 from kvstore.client.results import parse_cluster
 from kvstore.config import SETTINGS
@@ -158,256 +152,6 @@ def _to_attempt(response: HttpResponse) -> Attempt:
         return Attempt("refused" if refused else "unknown", str(problem["code"]))
     except (ValueError, KeyError, TypeError):
         return Attempt("unknown", f"status {response.status}")
-
-
-# Nodes fail and recover over time in one cluster, while clients write continuously at every level.
-#
-# A level is available at a given time if a write that starts then, and tries one node after another, is acknowledged
-# before its deadline. These writes, the probes, start at fixed times, regardless of earlier ones. A probe is one of:
-#
-#     down     too few nodes were alive for its whole duration: it must not be acknowledged
-#     up       enough nodes were alive throughout: if it is not acknowledged, that is failover loss, caused by an
-#              election, a booting node or reconnection
-#     between  the number of live nodes crossed the level's threshold during the probe: it proves nothing
-#
-# A node counts as down from when it is known to be dead until it is started. At the end, all nodes are started, and
-# reads verify that acknowledged writes are present and rejected writes are absent.
-
-FAULT: Final[Fault] = "kill"
-FAILOVER_LOSS_S_MAX: Final = 10.0
-_VERIFIED_AT_A_TIME: Final = 8
-
-
-class ProbeSettings(NamedTuple):
-    """The interval between probes at each level, their deadline, and the wait before the next node is tried too."""
-
-    every_s: float
-    deadline_s: float
-    next_node_after_s: float
-
-
-# A late response counts as lost, so delays on a busy machine count as failover loss, even at level ONE, which has no
-# failover. Virtual time has no such delays.
-REAL_PROBES: Final = ProbeSettings(0.2, 0.25, 0.05)
-SIMULATED_PROBES: Final = ProbeSettings(1.0, 0.1, 0.02)
-
-
-class RestartableCluster(TrialCluster, Protocol):
-    """A cluster whose nodes can be restarted individually."""
-
-    async def restart(self, name: str) -> None:
-        """Start `name`, without waiting until it serves."""
-        ...
-
-
-class Probe(NamedTuple):
-    """One write, with its start and end in seconds since the start of the run."""
-
-    since_s: float
-    until_s: float
-    written: WriteOutcome
-
-    @property
-    def served(self) -> bool:
-        """Whether it was acknowledged."""
-        return self.written.outcome == "acknowledged"
-
-
-class OverTimeRecord(NamedTuple):
-    """The record of a run with failures over time. `violations` has one line each."""
-
-    failure_model: FailureModel
-    probe_settings: ProbeSettings
-    changes: list[NodeChange]
-    probes: dict[str, list[Probe]]
-    violations: list[str]
-
-
-async def run_over_time(
-    cluster: RestartableCluster, failure_model: FailureModel, probe_settings: ProbeSettings
-) -> OverTimeRecord:
-    """Fail and repair nodes as `failure_model` specifies while probing every level, then verify the writes.
-
-    Raises LocalError if the cluster is unhealthy at the start or does not recover at the end.
-    """
-    await wait_healthy(cluster)
-    loop = asyncio.get_running_loop()
-    begun = loop.time()
-    changes: list[NodeChange] = []
-    probes: dict[str, list[Probe]] = {level: [] for level in LEVELS}
-    tasks = [loop.create_task(_apply_changes(cluster, draw_schedule(failure_model), changes, begun))]
-    for position, level in enumerate(LEVELS):
-        # Stagger the levels within the interval, so that their probes do not queue behind each other.
-        first = position / len(LEVELS)
-        start_times = [
-            probe_settings.every_s * (number + first)
-            for number in range(int(failure_model.seconds / probe_settings.every_s))
-        ]
-        tasks.append(loop.create_task(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun)))
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    for name in sorted({change.node for change in changes if _is_down(change.node, changes)}):
-        await cluster.restart(name)
-    await wait_healthy(cluster)
-    return OverTimeRecord(failure_model, probe_settings, changes, probes, await _verify_probes(cluster, probes))
-
-
-async def _apply_changes(
-    cluster: RestartableCluster, schedule: Sequence[NodeChange], done: list[NodeChange], begun: float
-) -> None:
-    loop = asyncio.get_running_loop()
-    for change in schedule:
-        await asyncio.sleep(begun + change.at_s - loop.time())
-        if change.up:
-            done.append(change._replace(at_s=loop.time() - begun))
-            await cluster.restart(change.node)
-        else:
-            await cluster.fail([change.node], FAULT)
-            done.append(change._replace(at_s=loop.time() - begun))
-
-
-def _is_down(name: str, changes: Sequence[NodeChange]) -> bool:
-    return not [change.up for change in changes if change.node == name][-1]
-
-
-async def _probe_level(
-    cluster: RestartableCluster,
-    level: str,
-    start_times: Sequence[float],
-    probe_settings: ProbeSettings,
-    probes: list[Probe],
-    begun: float,
-) -> None:
-    loop = asyncio.get_running_loop()
-    every, n = list(cluster.names), len(cluster.names)
-
-    async def send_probe(number: int) -> None:
-        order = every[number % n :] + every[: number % n]
-        since = loop.time()
-        written = await write_with_retries(
-            cluster.attempt,
-            order,
-            level,
-            f"lives/{number}",
-            probe_settings.deadline_s,
-            probe_settings.next_node_after_s,
-        )
-        probes.append(Probe(since - begun, loop.time() - begun, written))
-
-    async with asyncio.TaskGroup() as tasks:
-        for number, at_s in enumerate(start_times):
-            await asyncio.sleep(begun + at_s - loop.time())
-            tasks.create_task(send_probe(number))
-    probes.sort()
-
-
-async def _verify_probes(cluster: RestartableCluster, probes: dict[str, list[Probe]]) -> list[str]:
-    # Receipts are not queried: they are kept for a bounded number of writes only.
-    waiting = [{level: each.written._replace(receipt=None)} for level in LEVELS for each in probes[level]]
-    violations: list[str] = []
-
-    async def verify_next() -> None:
-        while waiting:
-            violations.extend(await verify_writes(cluster, waiting.pop()))
-
-    await asyncio.gather(*(verify_next() for _ in range(_VERIFIED_AT_A_TIME)))
-    return sorted(violations)
-
-
-# --- Results ---
-
-
-def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
-    """Return one element of `over_time` in odds.json. Shares are shares of time, as sampled by the probes.
-
-    A level that never had enough nodes is `untried`: the run was too short to test it.
-    """
-    failure_model = record.failure_model
-    levels = {level: _evaluate_level(record, level) for level in LEVELS}
-    untried = [level for level, result in levels.items() if not result["up"]]
-    violations = [
-        *record.violations,
-        *(line for level, result in levels.items() for line in _level_violations(level, result)),
-    ]
-    return {
-        "n": failure_model.n,
-        "mttf_s": failure_model.mttf_s,
-        "mttr_s": failure_model.mttr_s,
-        "p": failure_model.p,
-        "seconds": failure_model.seconds,
-        "seed": failure_model.seed,
-        "probe_s": record.probe_settings.every_s,
-        "deadline_s": record.probe_settings.deadline_s,
-        "failures": sum(not change.up for change in record.changes),
-        "levels": levels,
-        "wrong": violations,
-        "untried": untried,
-        "verdict": "refuted" if violations else "incomplete" if untried else "confirmed",
-    }
-
-
-def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
-    failure_model, probes = record.failure_model, record.probes[level]
-    expected = availability.outages(level, failure_model.n, failure_model.mttf_s, failure_model.mttr_s)
-    down = find_outages(record.changes, level, failure_model.n, failure_model.seconds)
-    down_s = sum(each.until_s - each.since_s for each in down)
-    began = sum(each.since_s > 0 for each in down)
-    up = [probe for probe in probes if not any(_overlaps(probe, each) for each in down)]
-    inside = [probe for probe in probes if any(_is_within(probe, each) for each in down)]
-    return {
-        "formula": {
-            "unavailability": expected.unavailability,
-            "outages": expected.per_second * failure_model.seconds,
-            "mean_s": expected.mean_s,
-        },
-        "structural": {
-            "unavailability": down_s / failure_model.seconds,
-            "outages": began,
-            # Downtime per outage that began during the run, so that frequency times duration is the downtime.
-            "mean_s": down_s / began if began else None,
-        },
-        "probes": len(probes),
-        "not_served": sum(not probe.served for probe in probes) / max(len(probes), 1),
-        "up": len(up),
-        "down": len(inside),
-        "between": len(probes) - len(up) - len(inside),
-        "served_while_down": sum(probe.served for probe in inside),
-        "failover_loss": sum(not probe.served for probe in up) / max(len(probes), 1),
-        "longest_loss_s": _longest_loss_s(up, probes, record.probe_settings.every_s),
-    }  # fmt: skip
-
-
-def _level_violations(level: str, result: dict[str, Any]) -> list[str]:
-    lines = []
-    if result["served_while_down"]:
-        lines.append(f"{level}: {result['served_while_down']} writes were acknowledged while too few nodes were alive")
-    if result["longest_loss_s"] > FAILOVER_LOSS_S_MAX:
-        lines.append(
-            f"{level}: not served for {result['longest_loss_s']:.1f} s in a row, although enough nodes were alive"
-        )
-    return lines
-
-
-def _overlaps(probe: Probe, down: Outage) -> bool:
-    return probe.since_s < down.until_s and down.since_s < probe.until_s
-
-
-def _is_within(probe: Probe, down: Outage) -> bool:
-    return down.since_s <= probe.since_s and probe.until_s <= down.until_s
-
-
-def _longest_loss_s(up: Sequence[Probe], probes: Sequence[Probe], probe_s: float) -> float:
-    """Return the duration of the longest streak of probes that failed although enough nodes were alive."""
-    lost = {probe.since_s for probe in up if not probe.served}
-    longest = run = 0
-    for probe in probes:
-        run = run + 1 if probe.since_s in lost else 0
-        longest = max(longest, run)
-    return longest * probe_s
 
 
 # Real clusters in temporary directories. Each is stopped and deleted afterwards, or kept with its logs if it failed.

@@ -13,19 +13,11 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from kvjepsen.odds.clusters import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
+from kvjepsen.odds.over_time import SIMULATED_PROBES, OverTimeRecord, ProbeSettings, run_over_time
 from kvjepsen.odds.plan import FailureModel, Fault, Trial, node_names
-from kvjepsen.odds.trials import (
-    CONNECTION_REFUSED,
-    Attempt,
-    Health,
-    NoResponse,
-    Observation,
-    Results,
-    assess_health,
-    remaining_trials,
-    run_trial,
-)
+from kvjepsen.odds.results import Observation, Results
+from kvjepsen.odds.trials import Health, NoResponse, assess_health, remaining_trials, run_trial
+from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt
 from kvjepsen.simulator.run import deferred_gc, end_with_parent
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, LocalError, NotFound
 from kvstore.model.commands import IdempotencyToken

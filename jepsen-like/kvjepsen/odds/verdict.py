@@ -7,7 +7,7 @@ from importlib.metadata import version
 from typing import Any, Final, Literal, NamedTuple
 
 from kvjepsen.odds.plan import LEVELS, Fault, Trial, is_available_as_documented
-from kvjepsen.odds.trials import Observation
+from kvjepsen.odds.results import Observation
 from kvstore.availability import (
     Interval,
     binomial_p_value,
@@ -59,7 +59,7 @@ def evaluate(
     """Evaluate `observations` for each p in `ps` and each p that a random trial used.
 
     `unreached` are planned trials that were not run, and `problems` the errors of all runs. For `over_time`, see
-    `kvjepsen.odds.clusters`.
+    `kvjepsen.odds.over_time`.
     """
     nodes = sorted({each.trial.n for each in observations})
     ps = sorted({*ps, *(each.trial.p for each in observations if each.trial.p is not None)})

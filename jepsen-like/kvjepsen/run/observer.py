@@ -1,7 +1,6 @@
 """Polls nodes for their state, for the leader, and for convergence."""
 
 import asyncio
-import json
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -11,7 +10,6 @@ from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 from kvcluster import probe
 from kvcluster.probe import own_member
 from kvcluster.supervisor import Cluster
-from kvcluster.topology import HOST
 from kvjepsen.records import Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
 from kvstore.client import AsyncClient
@@ -151,63 +149,6 @@ async def wait_for_leader(client: AsyncClient, among: Iterable[str]) -> str:
         if time.monotonic() >= deadline:
             raise NoNewLeader(f"none of {', '.join(sorted(names))} leads after {ELECTION_S_MAX:g} s")
         await asyncio.sleep(_LEADER_POLL_S)
-
-
-# Plain HTTP/1.1 over one connection, with no hidden retries. For measurements and race tests.
-
-_NO_HEADERS: Mapping[str, str] = {}
-
-
-class HttpResponse(NamedTuple):
-    """An HTTP response. Header names are in lower case."""
-
-    status: int
-    headers: dict[str, str]
-    body: bytes
-
-    def json(self) -> Any:
-        """The body as JSON."""
-        return json.loads(self.body)
-
-
-class Connection:
-    """An HTTP connection to one node, for one request at a time."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
-
-    @classmethod
-    async def open(cls, port: int) -> "Connection":
-        """Connect to a local port. Raises OSError."""
-        return cls(*await asyncio.open_connection(HOST, port))
-
-    async def request(
-        self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] = _NO_HEADERS
-    ) -> HttpResponse:
-        """Send a request and return its response. Raises OSError or EOFError if the connection closes first."""
-        self.send(method, target, body, headers)
-        return await self.read_response()
-
-    def send(self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] = _NO_HEADERS) -> None:
-        """Send a request."""
-        lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-        head = f"{method} {target} HTTP/1.1\r\nHost: {HOST}\r\n{lines}Content-Length: {len(body)}\r\n\r\n"
-        self._writer.write(head.encode() + body)
-
-    async def read_response(self) -> HttpResponse:
-        """Read the next response."""
-        head = (await self._reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-        headers = {}
-        for line in head[1:-2]:
-            name, _, value = line.partition(":")
-            headers[name.lower()] = value.strip()
-        body = await self._reader.readexactly(int(headers.get("content-length", "0")))
-        return HttpResponse(int(head[0].split()[1]), headers, body)
-
-    def close(self) -> None:
-        """Close the connection."""
-        self._writer.close()
 
 
 # Blocking calls in a thread that never outlive their caller.

@@ -1,25 +1,23 @@
-"""Executes runs against real processes: a single run or a suite, on a new cluster or an existing one."""
+"""Executes one run against real processes, on a new cluster or an existing one."""
 
 import asyncio
 import importlib.util
 import json
 import platform
 import random
-import shutil
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, BinaryIO, ClassVar, Final, Literal, NamedTuple
+from typing import Any, BinaryIO, Final, Literal, NamedTuple
 
 import msgspec
 
 from kvcluster import lifecycle
 from kvcluster.supervisor import Cluster
-from kvjepsen import held_disk, limits, report
+from kvjepsen import held_disk, report
 from kvjepsen.checking.stability import OVERLOAD
 from kvjepsen.formats import read_history
 from kvjepsen.mutants.servers import MUTANTS
@@ -30,78 +28,15 @@ from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
 from kvjepsen.run import capabilities, evaluation
 from kvjepsen.run.access import NO_CREDENTIALS, Access, EncryptionKeyFile, secure_cluster
+from kvjepsen.run.attach import LAST_KEY, attach_notice, probe_endpoints
 from kvjepsen.run.capabilities import Capability, Requirement
 from kvjepsen.run.evaluation import Phase
 from kvjepsen.run.observer import NotConverged, Observer, wait_converged
-from kvjepsen.run.plan import BadPlan, Plan, read_scenario
+from kvjepsen.run.plan import BadPlan, Plan
 from kvjepsen.workloads import ETCD, REDIS, WORKLOADS, Workload, WorkloadContext
 from kvstore import __version__
 from kvstore.encryption.envelope import NO_KEYS, Vault
-from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
-
-# Before a run against an existing cluster: check that it responds, and announce which keys will be written.
-#
-# This writes nothing. Without it, a run against dead endpoints would last its full duration and prove nothing.
-
-LAST_KEY: Final = "chaos/last"
-
-
-class NoEndpointResponds(LocalError):
-    """None of the endpoints answers. Nothing was written."""
-
-    exit_code: ClassVar[int] = 3
-
-
-class UnreachableEndpoint(NamedTuple):
-    """An endpoint that does not answer, and why."""
-
-    url: str
-    why: str
-
-
-async def probe_endpoints(nodes: Mapping[str, str], access: Access) -> list[UnreachableEndpoint]:
-    """Probe every node (URLs by name), and return those that do not respond within CHAOS_ATTACH_S_MAX seconds.
-
-    Raises NoEndpointResponds if none responds, and Unauthenticated or Forbidden if one rejects the credentials.
-    """
-
-    async def probe(url: str) -> UnreachableEndpoint | None:
-        try:
-            async with access.client([url], timeout_s=limits.CHAOS_ATTACH_S_MAX, sessions=False) as client:
-                await client.cluster_document()
-        except (Unauthenticated, Forbidden):
-            raise
-        except (KvError, LocalError) as error:
-            return UnreachableEndpoint(url, error.detail if isinstance(error, KvError) else str(error))
-        return None
-
-    probes = await asyncio.gather(*map(probe, nodes.values()), return_exceptions=True)
-    for each in probes:
-        if isinstance(each, BaseException):
-            raise each
-    unreachable = [each for each in probes if isinstance(each, UnreachableEndpoint)]
-    if len(unreachable) == len(nodes):
-        raise NoEndpointResponds(_no_response_message(unreachable))
-    return unreachable
-
-
-def attach_notice(plan: Plan, nodes: Mapping[str, str], unreachable: Sequence[UnreachableEndpoint]) -> list[str]:
-    """Return the lines to print before the load starts."""
-    prefixes = ", ".join(f"{name}/" for name in plan.workloads)
-    available = f"a cluster that runs already, at {len(nodes)} endpoint{'' if len(nodes) == 1 else 's'}"
-    lines = [f"{available}: keys that begin with {prefixes} are written to it, and {LAST_KEY}; they stay there"]
-    return lines + [f"{each.url} does not answer: {each.why}" for each in unreachable]
-
-
-def _no_response_message(unreachable: Sequence[UnreachableEndpoint]) -> str:
-    many = len(unreachable) > 1
-    who = f"none of the {len(unreachable)} endpoints answers" if many else "the endpoint does not answer"
-    why = "; ".join(dict.fromkeys(each.why for each in unreachable))
-    return (
-        f"{who} ({why}). Nothing was written, and no run was made. "
-        "Without --endpoints a run starts a cluster of its own."
-    )
-
+from kvstore.errors import KvError, LocalError
 
 # One run: load, faults, healing, final reads and checks. It writes:
 #
@@ -193,7 +128,7 @@ def run(
     """
     if set(plan.protocols) & {REDIS, ETCD} and endpoints:
         raise BadPlan("the Redis and etcd protocols need a cluster that the run starts itself")
-    if missing := _missing_package(plan):
+    if missing := missing_package(plan):
         raise BadPlan(missing)
     if plan.sealed and endpoints:
         raise BadPlan("only a cluster that the run starts itself can be sealed by it")
@@ -259,7 +194,7 @@ def run(
     return result
 
 
-def _missing_package(plan: Plan) -> str | None:
+def missing_package(plan: Plan) -> str | None:
     """Return an error message if the plan needs a package that is not installed."""
     if ETCD in plan.protocols and importlib.util.find_spec("grpc") is None:
         return "--protocol etcd needs grpcio, which is optional: pip install grpcio"
@@ -547,104 +482,3 @@ class _PhaseRunner:
             self._on_status(status)
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._finished.wait(), _STATUS_S)
-
-
-# A suite: every scenario for a number of rounds, each round with different seeds. It writes:
-#
-#     OUT/NAME-SEED/      one run, as above
-#     OUT/summary.json    totals over all runs
-#
-# A run that already has a results.json is skipped, so an interrupted suite resumes where it stopped.
-
-SUMMARY: Final = "summary.json"
-POWER_LOSSES: Final = ("power",)
-
-_SEEDS_PER_ROUND: Final = 1_000
-
-
-@dataclass
-class Summary:
-    """Counts over all runs. `unexpected`: folders of runs that did not end as their scenario expects."""
-
-    runs: int = 0
-    seconds: float = 0.0
-    operations: Counter[str] = field(default_factory=Counter)
-    keys: int = 0
-    undecided: int = 0
-    verdicts: Counter[str] = field(default_factory=Counter)
-    faults: Counter[str] = field(default_factory=Counter)
-    nodes: Counter[str] = field(default_factory=Counter)
-    skipped: Counter[str] = field(default_factory=Counter)
-    unexpected: list[str] = field(default_factory=list)
-
-    def add(self, name: str, document: dict[str, Any]) -> None:
-        """Add a run, given its results.json."""
-        self.runs += 1
-        self.seconds += document["seconds"]
-        for outcome in ("ok", "fail", "info"):
-            self.operations[outcome] += document["operations"][outcome]
-        for check in document["checks"]:
-            if check["check"] == "linearizable":
-                self.keys += check["counts"]["keys"]
-                self.undecided += check["counts"]["undecided"]
-        self.verdicts[document["verdict"]] += 1
-        self.faults.update(fault["fault"] for fault in document["faults"])
-        self.nodes[str(len(document["nodes"]))] += 1
-        self.skipped.update(skipped["fault"] for skipped in document["skipped"])
-        if document["verdict"] != document["expected"]:
-            self.unexpected.append(name)
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the contents of summary.json."""
-        return {
-            "runs": self.runs,
-            "seconds": round(self.seconds),
-            "operations_checked": self.operations.total(),
-            "operations": dict(self.operations),
-            "keys": self.keys,
-            "keys_unknown": self.undecided,
-            "keys_unknown_share": round(self.undecided / self.keys, 6) if self.keys else 0.0,
-            "verdicts": dict(self.verdicts),
-            "injections": self.faults.total(),
-            "kinds": len(self.faults),
-            "power_losses": sum(self.faults[name] for name in POWER_LOSSES),
-            "faults": dict(sorted(self.faults.items())),
-            "nodes": dict(sorted(self.nodes.items())),
-            "skipped": dict(sorted(self.skipped.items())),
-            "unexpected": self.unexpected,
-        }
-
-
-def suite_plans(names: Sequence[str], rounds: int, overrides: dict[str, Any]) -> Iterator[tuple[str, Plan]]:
-    """Yield (folder name, plan) for every run, with different seeds in each round. Raises BadPlan."""
-    for round_number in range(rounds):
-        for name in names:
-            plan = read_scenario(name, overrides)
-            seed = plan.seed + round_number * _SEEDS_PER_ROUND
-            yield f"{Path(name).stem}-{seed}", msgspec.structs.replace(plan, seed=seed)
-
-
-def run_suite(
-    out: Path,
-    wanted: Sequence[tuple[str, Plan]],
-    *,
-    each: Callable[[str, dict[str, Any]], None] = lambda name, document: None,
-    on_status: Callable[[Status], None] = lambda status: None,
-    log: Callable[[str], None] = lambda line: None,
-) -> Summary:
-    """Execute the missing runs in order. `each` is called for every run, including those that already existed."""
-    summary = Summary()
-    for name, plan in wanted:
-        folder = out / name
-        if (folder / RESULTS).exists():
-            document = json.loads((folder / RESULTS).read_text())
-        elif missing := _missing_package(plan):
-            log(f"{name} is left out: {missing}")
-            continue
-        else:
-            shutil.rmtree(folder, ignore_errors=True)  # left over from an interrupted run
-            document = run(plan, folder, on_status=on_status, log=log).document
-        summary.add(name, document)
-        each(name, document)
-        (out / SUMMARY).write_text(json.dumps(summary.to_json(), indent=1) + "\n")
-    return summary

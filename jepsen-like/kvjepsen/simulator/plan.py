@@ -1,8 +1,7 @@
-"""The plan of a simulated run: generated from a seed as plain data, and shrunk when it fails."""
+"""The plan of a simulated run, generated from a seed as plain data."""
 
 import random
-from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 # A plan lists the faults and client operations of one run.
 #
@@ -348,74 +347,3 @@ def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, b
         again,
         staleness_s,
     )
-
-
-# Shrinking: shortens a failing plan while it keeps failing in the same way.
-#
-# Removing a part may change everything after it, so this is a heuristic search. It drops ever smaller pieces of the
-# fault list, then whole clients, then pieces of each client's operations, and keeps a candidate if it violates the same
-# rule.
-
-_T = TypeVar("_T")
-
-# Runs a plan and returns its `Result.problem`, or None if it passes.
-PlanRunner = Callable[[Schedule], str | None]
-
-
-def problem_kind(problem: str | None) -> str | None:
-    """The first words of a problem, which identify the violated rule but not the node or entry."""
-    return None if problem is None else " ".join(problem.split()[:3])
-
-
-def shrink(schedule: Schedule, run_plan: PlanRunner, runs_max: int = 200) -> Schedule:
-    """The smallest plan found in `runs_max` runs that fails in the same way as `schedule`."""
-    wanted = problem_kind(run_plan(schedule))
-    if wanted is None:
-        return schedule
-    left = runs_max
-
-    def fails(candidate: Schedule) -> bool:
-        nonlocal left
-        left -= 1
-        return left >= 0 and problem_kind(run_plan(candidate)) == wanted
-
-    before = None
-    while before != schedule and left > 0:
-        before = schedule
-        schedule = _shrink_faults(schedule, fails)
-        for position in range(len(schedule.clients)):
-            schedule = _shrink_operations(schedule, position, fails)
-    return schedule
-
-
-def _shrink_faults(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
-    def with_faults(kept: Sequence[Fault]) -> Schedule:
-        return schedule._replace(faults=tuple(kept))
-
-    return with_faults(_delta_debug(schedule.faults, lambda kept: fails(with_faults(kept))))
-
-
-def _shrink_operations(schedule: Schedule, position: int, fails: Callable[[Schedule], bool]) -> Schedule:
-    def with_operations(kept: Sequence[Operation]) -> Schedule:
-        clients = list(schedule.clients)
-        clients[position] = tuple(kept)
-        return schedule._replace(clients=tuple(clients))
-
-    return with_operations(_delta_debug(schedule.clients[position], lambda kept: fails(with_operations(kept))))
-
-
-def _delta_debug(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
-    """As few of `items` as still fail: drops halves, quarters, and so on (delta debugging)."""
-    if not items or fails(()):
-        return ()
-    size = (len(items) + 1) // 2
-    while size:
-        position = 0
-        while position < len(items):
-            kept = (*items[:position], *items[position + size :])
-            if len(kept) < len(items) and fails(kept):
-                items = kept
-            else:
-                position += size
-        size = 0 if size == 1 else (size + 1) // 2
-    return items

@@ -25,8 +25,9 @@ from kvjepsen.simulator.clocks import JUMP_ACCEPTED_S
 from kvjepsen.simulator.events import StreamCall
 from kvjepsen.simulator.expiry import CREDIT_DELAY_MS, LONG_LEASE_MS, ExpiryWorkload
 from kvjepsen.simulator.faults import SimNemesis
-from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule, shrink
+from kvjepsen.simulator.plan import PUT, SET_CLOCK, SLOW_LINK, Operation, Schedule, make_schedule
 from kvjepsen.simulator.queues import QueueCall
+from kvjepsen.simulator.shrink import shrink
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.node.alarms import DIVERGENCE

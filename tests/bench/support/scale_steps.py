@@ -12,7 +12,7 @@ import numpy
 
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, NodeSpec, free_ports
-from kvjepsen.run.observer import Connection
+from kvjepsen.run.connection import Connection
 from kvstore.client import AsyncClient
 from tests.bench.generators import native
 from tests.bench.support import nodes

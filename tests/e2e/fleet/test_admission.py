@@ -19,8 +19,9 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import NodeSpec
 from kvjepsen.programs.fault_agent import PROGRAM, send_command
+from kvjepsen.run.connection import Connection, HttpResponse
 from kvjepsen.run.ledger import Ledger, audit
-from kvjepsen.run.observer import Connection, HttpResponse, wait_converged
+from kvjepsen.run.observer import wait_converged
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError

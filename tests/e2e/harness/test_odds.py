@@ -11,7 +11,8 @@ from click.testing import CliRunner, Result
 from kvcli.main import cli
 from kvjepsen.odds.clusters import real_cluster_factory
 from kvjepsen.odds.plan import LEVELS, Trial, exhaustive_trials
-from kvjepsen.odds.trials import Results, run_trials
+from kvjepsen.odds.results import Results
+from kvjepsen.odds.trials import run_trials
 from kvjepsen.programs.mutant_server import ENV_VARIABLE, PROGRAM
 
 MARK = "KVJEPSEN_ODDS_TEST"

@@ -18,7 +18,8 @@ from kvcluster.faults import delay, heal
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvjepsen.programs.fault_agent import PROGRAM, send_command
-from kvjepsen.run.observer import Connection, wait_converged, wait_for_leader
+from kvjepsen.run.connection import Connection
+from kvjepsen.run.observer import wait_converged, wait_for_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import Divergence
 from tests.support.steady import put_everywhere

@@ -19,8 +19,9 @@ import pytest
 from kvcluster.faults import heal, partition
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
+from kvjepsen.run.connection import Connection
 from kvjepsen.run.ledger import Ledger
-from kvjepsen.run.observer import ELECTION_S_MAX, Connection, wait_converged, wait_for_leader
+from kvjepsen.run.observer import ELECTION_S_MAX, wait_converged, wait_for_leader
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 from tests.support.cluster.load import load

@@ -5,7 +5,7 @@ import asyncio
 from kvcluster import probe
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvjepsen.run.observer import Connection
+from kvjepsen.run.connection import Connection
 from kvstore.client import AsyncClient
 
 

@@ -11,8 +11,8 @@ from aiohttp import web
 from kvcli import main
 from kvjepsen import limits
 from kvjepsen.run.access import NO_CREDENTIALS
+from kvjepsen.run.attach import NoEndpointResponds, attach_notice, probe_endpoints
 from kvjepsen.run.plan import Plan
-from kvjepsen.run.runner import NoEndpointResponds, attach_notice, probe_endpoints
 from kvstore.errors import Unauthenticated
 
 

@@ -15,7 +15,8 @@ from kvjepsen.mutants.servers import MUTANTS as SERVER_MUTANTS
 from kvjepsen.nemesis import FAULTS, split_pair
 from kvjepsen.run.capabilities import probe
 from kvjepsen.run.plan import BadPlan, Plan, read_scenario, scenario_names
-from kvjepsen.run.runner import Status, _select_faults, run, suite_plans
+from kvjepsen.run.runner import Status, _select_faults, run
+from kvjepsen.run.suite import suite_plans
 from kvjepsen.workloads import WORKLOADS
 
 
@@ -41,7 +42,7 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
         ({"faults": ("kil",)}, "there is no fault 'kil'"),
         ({"faults": ("kill", "kill")}, "named twice"),
         ({"faults": ("kill+isolatte",)}, "there is no fault 'isolatte'"),
-        ({"faults": ("isolate+kill",)}, "two at once are one of kill"),
+        ({"faults": ("isolate+kill",)}, "a pair is one of kill"),
         ({"workloads": ("roles",)}, "roles: needs auth"),
         ({"workers": -1}, "-1 workers"),
         ({"workloads": ()}, "at least one workload"),

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvjepsen.odds.clusters import (
+from kvjepsen.odds.over_time import (
     FAILOVER_LOSS_S_MAX,
     SIMULATED_PROBES,
     OverTimeRecord,
@@ -25,8 +25,9 @@ from kvjepsen.odds.plan import (
     find_outages,
     is_available,
 )
-from kvjepsen.odds.trials import CONNECTION_REFUSED, Attempt, Health, WriteOutcome
+from kvjepsen.odds.trials import Health
 from kvjepsen.odds.verdict import OVER_TIME_COLUMNS, evaluate, over_time_rows
+from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, WriteOutcome
 from kvstore import availability
 from kvstore.errors import LocalError
 from kvstore.testing.loop import SimLoop, VirtualTime

@@ -20,20 +20,10 @@ from kvjepsen.odds.plan import (
     plan_trials,
     random_trial,
 )
-from kvjepsen.odds.trials import (
-    CONNECTION_REFUSED,
-    TRIALS_FILE,
-    Attempt,
-    BadFolder,
-    Observation,
-    Outcome,
-    Results,
-    lock_folder,
-    remaining_trials,
-    run_trials,
-    write_with_retries,
-)
+from kvjepsen.odds.results import TRIALS_FILE, BadFolder, Observation, Outcome, Results, lock_folder
+from kvjepsen.odds.trials import remaining_trials, run_trials
 from kvjepsen.odds.verdict import Evaluation, build_document, evaluate, stratified_estimate, summary_lines, table_rows
+from kvjepsen.odds.write import CONNECTION_REFUSED, Attempt, write_with_retries
 from kvstore.availability import documented_survival, level_availability
 from kvstore.errors import LocalError
 

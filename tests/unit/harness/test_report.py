@@ -74,8 +74,8 @@ def stale(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ("kind", "says"),
     [
         ("passing", "Passed: 4 of 4 checks"),
-        ("stale", "Failed: 1 promise was broken"),
-        ("vacuous", "Vacuous: too little happened for this run to mean anything"),
+        ("stale", "Failed: 1 check found violations"),
+        ("vacuous", "Vacuous: the run exercised too little to prove anything"),
     ],
 )
 def test_the_verdict_comes_first(tmp_path: Path, kind: str, says: str) -> None:
@@ -84,13 +84,13 @@ def test_the_verdict_comes_first(tmp_path: Path, kind: str, says: str) -> None:
     assert first[0] in "✓✗∅"
     assert first[1].lstrip().startswith(says)
     titles = re.findall(r"<h2>([^<]+)", text)
-    broke = ["What broke"] if kind == "stale" else []
+    broke = ["Violations"] if kind == "stale" else []
     assert titles[:-2] == [
         *broke,
         "Timeline of the nodes and the faults",
-        "What was promised",
-        "What was done to the cluster",
-        "What was observed",
+        "Checks",
+        "Faults",
+        "Outcomes, latency and throughput",
     ]
     assert f"--seed {7}" in page.text
 
@@ -110,7 +110,7 @@ def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
 
 def test_fault_without_effect_is_marked(tmp_path: Path) -> None:
     _, page = made(tmp_path, "vacuous")
-    assert page.text.count("19.0 s nothing was seen of it") == 1
+    assert page.text.count("19.0 s no observed effect") == 1
     assert "0 operations succeeded while faults were active" in page.text
 
 
@@ -119,7 +119,7 @@ def test_witness_operations_appear_in_picture_and_table(stale: Path) -> None:
     (found,) = results["checks"][0]["findings"]
     by_line = {op.i: op for op in read_history(stale / "history.jsonl").operations}
     text = report.write(stale).read_text(encoding="utf-8")
-    finding = text[text.index('id="finding-1"') : text.index("What was promised")]
+    finding = text[text.index('id="finding-1"') : text.index("<h2>Checks")]
     for i in found["ops"]:
         op = by_line[i]
         assert f"<td>{i}</td><td>{op.client}</td><td>{op.node}</td>" in finding
@@ -231,7 +231,7 @@ def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
     answered = [op for op in read_run(tmp_path).history.operations if op.answered_ns is not None]
     last = sum(op.client == FINAL for op in answered)
     assert last > 0
-    assert f"{len(answered):,} answered operations ({last:,} of them the last look at every key)" in page.text
+    assert f"{len(answered):,} answered operations ({last:,} of them final reads)" in page.text
 
 
 class TestWindow:
@@ -270,8 +270,8 @@ def test_results_without_a_history_have_a_page_too(tmp_path: Path, history: byte
         (tmp_path / "history.jsonl").write_bytes(history)
     change(tmp_path, verdict="unknown", problem="n3 did not start within 30 s")
     page = Page(report.write(tmp_path).read_text(encoding="utf-8"))
-    assert "Unknown: it cannot be said whether the promises held" in page.text
-    assert "The run could not go on: n3 did not start within 30 s" in page.text
+    assert "Unknown: the search could not decide every key" in page.text
+    assert "The run was aborted: n3 did not start within 30 s" in page.text
     assert "Without history:" in page.text
 
 

@@ -37,7 +37,7 @@ def test_a_sound_key() -> None:
         ([op("read", 2, (2, 3), revision=5)], "revision 5 shows 2, not what was written at it", (0, 2)),
         ([op("read", 1, (2, 3), revision=5, version=2)], "revision 5 has two versions", (0, 2)),
         ([op("read", 1, (2, 3), revision=6)], "a read shows 1 at revision 6; it was written at 5", (0, 2)),
-        ([op("read", 9, (2, 3), revision=6)], "nobody can have written it there", (2,)),
+        ([op("read", 9, (2, 3), revision=6)], "no write can have produced it", (2,)),
         (
             [op("write", 9, (2, 3), fail="no_quorum"), op("read", 9, (4, 5), revision=6)],
             "a write that was refused (no_quorum)",

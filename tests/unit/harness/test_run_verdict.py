@@ -55,7 +55,7 @@ def test_final_reads_are_not_counted_as_client_operations() -> None:
     [
         (lambda: too_little(history([*range(50), *range(200, 250)]), [injury("election")]), "in the phase 'faults'"),
         (lambda: too_little(enough(), []), "no fault was injected"),
-        (lambda: too_little(enough(), [injury()]), "kill of n1 had no effect"),
+        (lambda: too_little(enough(), [injury()]), "kill of n1 had no observable effect"),
         (lambda: too_little(enough(), [injury("election")], last_write=False), "no write succeeded"),
     ],
 )

@@ -1,0 +1,159 @@
+"""The result of one trial, and the folder that accumulates the results of many runs.
+
+    DIR/trials.jsonl    a header, then one line per trial in order of completion. Other lines: {"problem"} for a
+                        trial that could not be run, {"failover_s", "n"} for a killed leader, {"over_time"} for
+                        random failures over time, and {"run_s"} for the duration of a run
+
+Each line is written whole and flushed. If a run is killed mid-line, the next run truncates the partial line.
+"""
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from kvjepsen.odds.plan import LEVELS, Trial, is_available
+from kvstore.errors import LocalError
+
+# unknown: the write may have taken effect, now or later. It counts as not served.
+Outcome = Literal["acknowledged", "refused", "unknown"]
+
+TRIALS_FILE: Final = "trials.jsonl"
+_VERSION: Final = 1
+_NON_TRIAL_KEYS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
+
+
+class BadFolder(LocalError):
+    """The folder is in use, or holds results for other parameters or in another format."""
+
+    exit_code = 2
+
+
+@dataclass(slots=True)
+class Observation:
+    """A trial's result: `outcomes` by level, other violations (`wrong`), and the `leader` when the nodes failed."""
+
+    trial: Trial
+    leader: str
+    outcomes: dict[str, Outcome]
+    wrong: list[str] = field(default_factory=list)
+    seconds: float = 0.0
+
+    def served(self, level: str) -> bool:
+        """Whether the write was acknowledged within its deadline."""
+        return self.outcomes[level] == "acknowledged"
+
+    def mismatch(self, level: str) -> bool:
+        """Whether the outcome at `level` differs from the prediction for this number of live nodes."""
+        return self.served(level) != is_available(level, self.trial.n, len(self.trial.failed))
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the observation's line in trials.jsonl."""
+        trial = self.trial
+        mismatches = [level for level in LEVELS if self.mismatch(level)]
+        rest = {name: value for name, value in asdict(self).items() if name != "trial"}
+        return {"id": trial.id, **trial._asdict(), **rest, "mismatches": mismatches}
+
+
+def parse_observation(line: dict[str, Any]) -> Observation:
+    """The reverse of `to_json`. Raises KeyError, TypeError or ValueError for anything else."""
+    trial = Trial(int(line["n"]), tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]))
+    outcomes = {level: line["outcomes"][level] for level in LEVELS}
+    if trial.id != line["id"] or not set(outcomes.values()) <= {"acknowledged", "refused", "unknown"}:
+        raise ValueError(f"{line['id']} does not match the fields of its line")
+    return Observation(trial, str(line["leader"]), outcomes, list(line["wrong"]), float(line["seconds"]))
+
+
+@contextmanager
+def lock_folder(folder: Path | None) -> Iterator[None]:
+    """Lock the folder, because concurrent runs would repeat trials and count them twice. Raises BadFolder."""
+    if folder is None:
+        yield
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BadFolder(f"another run writes to {folder}; wait for it, or give another folder") from None
+        yield
+    finally:
+        os.close(fd)
+
+
+class Results:
+    """All observations with one seed and one fault. In memory alone if there is no folder."""
+
+    def __init__(self, folder: Path | None, *, seed: int, fault: str, simulated: bool) -> None:
+        """Load the results already in `folder`. Raises BadFolder."""
+        self.observations: list[Observation] = []
+        self.problems: list[str] = []
+        self.failovers_s: list[float] = []
+        self.over_time: list[dict[str, Any]] = []
+        self.runs_s: list[float] = []
+        self._header = {"odds": _VERSION, "seed": seed, "fault": fault, "simulated": simulated}
+        self._path = None if folder is None else folder / TRIALS_FILE
+        if self._path is not None:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            self._resume(self._path)
+
+    @property
+    def done(self) -> set[str]:
+        """The ids of the completed trials."""
+        return {each.trial.id for each in self.observations}
+
+    def add(self, each: Observation) -> None:
+        """Store an observation."""
+        self.observations.append(each)
+        self._append(each.to_json())
+
+    def add_problem(self, problem: str) -> None:
+        """Store why a trial could not be run. The problem is kept even if the trial is repeated."""
+        self.problems.append(problem)
+        self._append({"problem": problem})
+
+    def add_failover(self, n: int, seconds: float) -> None:
+        """Store how long writes were unavailable after the leader of n nodes was killed."""
+        self.failovers_s.append(seconds)
+        self._append({"n": n, "failover_s": round(seconds, 4)})
+
+    def add_over_time(self, found: dict[str, Any]) -> None:
+        """Store the result of a run with failures over time."""
+        self.over_time.append(found)
+        self._append({"over_time": found})
+
+    def add_run(self, seconds: float) -> None:
+        """Store the duration of a run that produced results."""
+        self.runs_s.append(seconds)
+        self._append({"run_s": round(seconds, 1)})
+
+    def _append(self, line: dict[str, Any]) -> None:
+        if self._path is not None:
+            with self._path.open("a") as file:
+                file.write(json.dumps(line) + "\n")
+
+    def _resume(self, path: Path) -> None:
+        data = path.read_bytes() if path.exists() else b""
+        complete = data[: data.rfind(b"\n") + 1]
+        if not complete:
+            path.write_text(json.dumps(self._header) + "\n")
+            return
+        if len(complete) < len(data):
+            with path.open("r+b") as file:
+                file.truncate(len(complete))
+        try:
+            header, *lines = (json.loads(line) for line in complete.splitlines())
+            if header != self._header:
+                raise BadFolder(f"{path} holds results of {header}, not of {self._header}; give another folder")
+            self.problems = [str(line["problem"]) for line in lines if "problem" in line]
+            self.failovers_s = [float(line["failover_s"]) for line in lines if "failover_s" in line]
+            self.runs_s = [float(line["run_s"]) for line in lines if "run_s" in line]
+            self.over_time = [dict(line["over_time"]) for line in lines if "over_time" in line]
+            self.observations = [parse_observation(line) for line in lines if not line.keys() & _NON_TRIAL_KEYS]
+        except (KeyError, TypeError, ValueError) as error:
+            raise BadFolder(f"{path} is not a file of this build: {error!r}") from error

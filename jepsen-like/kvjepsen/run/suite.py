@@ -1,0 +1,114 @@
+"""A suite: every scenario for a number of rounds, each round with different seeds. It writes:
+
+    OUT/NAME-SEED/      one run, as above
+    OUT/summary.json    totals over all runs
+
+A run that already has a results.json is skipped, so an interrupted suite resumes where it stopped.
+"""
+
+import json
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from kvjepsen.report.results import RESULTS
+from kvjepsen.run import runner
+from kvjepsen.run.plan import Plan, read_scenario
+
+SUMMARY: Final = "summary.json"
+POWER_LOSSES: Final = ("power",)
+
+_SEEDS_PER_ROUND: Final = 1_000
+
+
+@dataclass
+class Summary:
+    """Counts over all runs. `unexpected`: folders of runs that did not end as their scenario expects."""
+
+    runs: int = 0
+    seconds: float = 0.0
+    operations: Counter[str] = field(default_factory=Counter)
+    keys: int = 0
+    undecided: int = 0
+    verdicts: Counter[str] = field(default_factory=Counter)
+    faults: Counter[str] = field(default_factory=Counter)
+    nodes: Counter[str] = field(default_factory=Counter)
+    skipped: Counter[str] = field(default_factory=Counter)
+    unexpected: list[str] = field(default_factory=list)
+
+    def add(self, name: str, document: dict[str, Any]) -> None:
+        """Add a run, given its results.json."""
+        self.runs += 1
+        self.seconds += document["seconds"]
+        for outcome in ("ok", "fail", "info"):
+            self.operations[outcome] += document["operations"][outcome]
+        for check in document["checks"]:
+            if check["check"] == "linearizable":
+                self.keys += check["counts"]["keys"]
+                self.undecided += check["counts"]["undecided"]
+        self.verdicts[document["verdict"]] += 1
+        self.faults.update(fault["fault"] for fault in document["faults"])
+        self.nodes[str(len(document["nodes"]))] += 1
+        self.skipped.update(skipped["fault"] for skipped in document["skipped"])
+        if document["verdict"] != document["expected"]:
+            self.unexpected.append(name)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the contents of summary.json."""
+        return {
+            "runs": self.runs,
+            "seconds": round(self.seconds),
+            "operations_checked": self.operations.total(),
+            "operations": dict(self.operations),
+            "keys": self.keys,
+            "keys_unknown": self.undecided,
+            "keys_unknown_share": round(self.undecided / self.keys, 6) if self.keys else 0.0,
+            "verdicts": dict(self.verdicts),
+            "injections": self.faults.total(),
+            "kinds": len(self.faults),
+            "power_losses": sum(self.faults[name] for name in POWER_LOSSES),
+            "faults": dict(sorted(self.faults.items())),
+            "nodes": dict(sorted(self.nodes.items())),
+            "skipped": dict(sorted(self.skipped.items())),
+            "unexpected": self.unexpected,
+        }
+
+
+def suite_plans(names: Sequence[str], rounds: int, overrides: dict[str, Any]) -> Iterator[tuple[str, Plan]]:
+    """Yield (folder name, plan) for every run, with different seeds in each round. Raises BadPlan."""
+    for round_number in range(rounds):
+        for name in names:
+            plan = read_scenario(name, overrides)
+            seed = plan.seed + round_number * _SEEDS_PER_ROUND
+            yield f"{Path(name).stem}-{seed}", msgspec.structs.replace(plan, seed=seed)
+
+
+def run_suite(
+    out: Path,
+    wanted: Sequence[tuple[str, Plan]],
+    *,
+    each: Callable[[str, dict[str, Any]], None] = lambda name, document: None,
+    on_status: Callable[[runner.Status], None] = lambda status: None,
+    log: Callable[[str], None] = lambda line: None,
+) -> Summary:
+    """Execute the missing runs in order. `each` is called for every run, including those that already existed."""
+    summary = Summary()
+    for name, plan in wanted:
+        folder = out / name
+        if (folder / RESULTS).exists():
+            document = json.loads((folder / RESULTS).read_text())
+        elif missing := runner.missing_package(plan):
+            log(f"{name} is left out: {missing}")
+            continue
+        else:
+            shutil.rmtree(folder, ignore_errors=True)  # left over from an interrupted run
+            document = runner.run(plan, folder, on_status=on_status, log=log).document
+        summary.add(name, document)
+        each(name, document)
+        (out / SUMMARY).write_text(json.dumps(summary.to_json(), indent=1) + "\n")
+    return summary

@@ -1,0 +1,243 @@
+"""Rules for writes at level ONE. (A hint is such a write while it is pending at the node that accepted it.)
+
+1. An acknowledged write is in the log exactly once, with its result, unless its node lost its disk. A node whose data
+   directory was restored from a copy may have given it another receipt, once it learned that its epoch is outdated.
+2. It is either applied or superseded, and only a write that its node had not applied at the acknowledgement may
+   supersede it. If several nodes hold it under one idempotency key, the first copy in the log decides, so the node
+   that had applied least counts.
+3. A read at level ONE returns a pending write of its own node (and process) if that write will win. It returns no
+   pending write that was acknowledged before the start of a write at level ALL that was acknowledged before the read
+   (if the node was a voter then). An absent key may be explained by a later pending delete sent to this node,
+   including a second copy of one that another node acknowledged and one that arrived during the read, unless its
+   idempotency key was already decided.
+4. A read at level ALL reflects every write at level ONE that was acknowledged before the read began.
+5. At the end, every receipt agrees with the log.
+6. The stamp of a key's record never decreases, except across a deletion or a step of log time.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from kvstore.model.commands import KIND_CLOCK, OP_DELETE, OP_PUT, Command
+from kvstore.model.primitives import Stamp
+from kvstore.model.results import APPLIED, DUPLICATE, GAP, SUPERSEDED, WRONG_EPOCH, OpResult, Receipt, Record
+from kvstore.state.machine import Machine
+
+if TYPE_CHECKING:
+    from kvjepsen.simulator.checks import RecordedOperation
+
+
+class _LogOutcome:
+    """The outcome of one hint according to the log.
+
+    `winner` is the key's revision when the hint was superseded, 0 if it has none. `decided` is the index of the first
+    copy under its idempotency key, from any node; from that index on, this copy has no effect.
+    """
+
+    __slots__ = ("decided", "index", "key", "result", "stamp", "value", "winner")
+
+    def __init__(
+        self, key: bytes, value: bytes | None, stamp: Stamp, result: OpResult, index: int, winner: int, decided: int
+    ) -> None:
+        self.key, self.value, self.stamp = key, value, stamp
+        self.result, self.index, self.winner, self.decided = result, index, winner, decided
+
+
+class LevelOneWrites:
+    """The acknowledged writes at level ONE, in order of acknowledgement. `attempts` holds all that were sent."""
+
+    def __init__(self) -> None:
+        self._acknowledged: list[RecordedOperation] = []
+        self._by_receipt: dict[str, RecordedOperation] = {}
+        self._outcomes: dict[str, _LogOutcome] = {}
+        self._reported: list[tuple[RecordedOperation, Receipt]] = []
+        self._violation: str | None = None
+        self._reads_missing_write: list[tuple[RecordedOperation, RecordedOperation, Stamp]] = []
+        self._stamps: dict[bytes, Stamp] = {}
+        self._stepped_at = 0  # the revision of the last step of log time
+        self._decided: dict[bytes, int] = {}
+        self.attempts: list[RecordedOperation] = []
+
+    def __len__(self) -> int:
+        return len(self._acknowledged)
+
+    def __iter__(self) -> "Iterator[RecordedOperation]":
+        return iter(self._acknowledged)
+
+    def record_acknowledgement(self, operation: "RecordedOperation") -> None:
+        """Record a write that was acknowledged with a receipt."""
+        assert operation.receipt is not None
+        self._acknowledged.append(operation)
+        self._by_receipt.setdefault(operation.receipt, operation)
+
+    def record_receipt(self, operation: "RecordedOperation", receipt: Receipt) -> None:
+        """Record the final state of a write's receipt."""
+        self._reported.append((operation, receipt))
+
+    def record_entry(self, command: Command, results: list[OpResult], index: int, machine: Machine) -> None:
+        """Record a log entry and the results of applying it."""
+        self._check_stamps(command, machine)
+        origin = command.origin
+        if origin is None:
+            return
+        for position, (op, result) in enumerate(zip(command.ops, results, strict=True)):
+            if result.status in (DUPLICATE, GAP, WRONG_EPOCH):
+                continue
+            receipt = f"{origin.node}.{origin.epoch:x}.{origin.first_sequence + position}"
+            if receipt in self._outcomes:
+                self._violation = f"the hint {receipt} was applied twice"
+            winner = machine.inspect(op[1])[0] if result.status == SUPERSEDED else 0
+            stamp = Stamp(op[-3], op[-2], origin.node, origin.first_sequence + position)
+            decided = index if op[-1] is None else self._decided.setdefault(op[-1], index)
+            value = op[2] if op[0] == OP_PUT else None
+            self._outcomes[receipt] = _LogOutcome(op[1], value, stamp, result, index, winner, decided)
+
+    def _check_stamps(self, command: Command, machine: Machine) -> None:
+        if command.kind == KIND_CLOCK:
+            self._stamps.clear()
+            self._stepped_at = machine.revision
+        for op in command.ops:
+            if op[0] > OP_DELETE:
+                continue
+            key, record = op[1], machine.get(op[1])
+            before = self._stamps.pop(key, None)
+            if record is not None and record.mod_revision > self._stepped_at:
+                self._stamps[key] = record.stamp
+                if before is not None and record.stamp < before:
+                    self._violation = f"{key!r} went back from stamp {before} to {record.stamp}"
+
+    def check_read(
+        self, read: "RecordedOperation", key: bytes, record: Record | None, expected: Record | None, machine: Machine
+    ) -> str | None:
+        """Check a read at level ONE that returned `record` where the log has `expected`; the violation, or None.
+
+        Only a winning pending write of the read's own node may explain a difference (rule 3). `machine` is the state at
+        the read's revision.
+        """
+        own_writes = [each for each in self._acknowledged if (each.node, each.key) == (read.node, key)]
+        if record != expected:
+            if record is not None and record.mod_revision:
+                return "and it is no pending write"
+            value = None if record is None else record.value
+            if not any(_value_after(write) == value for write in self._writes_sent_to(read, key)):
+                return "and no client wrote it at this node"
+            if record is not None and record.stamp < machine.stamp_of(key):
+                return "and it would be superseded"
+        for write in own_writes:
+            shown = (
+                record is not None and write.kind == "put" and record.value == write.value and not record.mod_revision
+            )
+            if shown and write.at_s < read.all_began_s:
+                return f"which is older than a write at level all: {write}"
+        earlier = [write for write in own_writes if write.incarnation == read.incarnation and write.at_s < read.began_s]
+        same = bool(earlier) and (None if record is None else record.value) == _value_after(earlier[-1])
+        if earlier and record == expected and not same:
+            self._reads_missing_write.append((read, earlier[-1], machine.stamp_of(key)))
+        return None
+
+    def _writes_sent_to(self, read: "RecordedOperation", key: bytes) -> "list[RecordedOperation]":
+        """Every write at level ONE that was sent to the node of `read`, acknowledged or not."""
+        return [each for each in self.attempts if each.key == key and read.node in dict(each.sent)]
+
+    def _missed_pending_write(self) -> str | None:
+        """Report a read that missed a newer pending write, acknowledged earlier by the same node and process."""
+        for read, write, shown_stamp in self._reads_missing_write:
+            outcome = self._outcomes.get(write.receipt or "")
+            if outcome is None or outcome.decided <= read.applied_index or outcome.stamp <= shown_stamp:
+                continue
+            if not (read.shown[write.key] is None and self._deleted_since(read, write)):
+                return f"a read at level one without a write of its own node: {read} / {write}"
+        return None
+
+    def _deleted_since(self, read: "RecordedOperation", write: "RecordedOperation") -> bool:
+        """Whether a delete newer than `write` may have been pending at the node of `read`.
+
+        A delete does not count if any copy of it was already decided in the state that the read saw.
+        """
+        for each in self._writes_sent_to(read, write.key):
+            if each is write or each.kind != "delete":
+                continue
+            outcome = self._outcomes.get(each.receipt or "")
+            decided = outcome is not None and outcome.decided <= read.applied_index
+            sent = any(node == read.node and write.began_s <= at_s <= read.at_s for node, at_s in each.sent)
+            if sent and not decided:
+                return True
+        return False
+
+    def first_violation(
+        self,
+        written: dict[int, tuple[bytes, bytes | None]],
+        operations: "list[RecordedOperation]",
+        lost: "Callable[[RecordedOperation], bool]",
+        renaming: bool = False,
+    ) -> str | None:
+        """The first violation of the rules above, or None.
+
+        Acknowledged writes must be in the log, superseded only by unseen writes, visible to later reads at level ALL,
+        and consistent with their receipts. `lost` selects writes that may have been lost with a disk.
+        `renaming`: a disk was restored from a copy, so any node may have given its writes other receipts.
+        """
+        if self._violation is not None:
+            return self._violation
+        if renaming:
+            self._find_renamed()
+
+        def may_be_lost(write: "RecordedOperation") -> bool:
+            # Deletes carry no unique value, so a renamed one cannot be matched to its original.
+            return lost(write) or (renaming and write.kind == "delete" and write.receipt not in self._outcomes)
+
+        for write in self._acknowledged:
+            if may_be_lost(write):
+                continue
+            violations = self._check_outcome(write, written, renaming)
+            if violations is not None:
+                return f"{violations}: {write}"
+        for read in operations:
+            if read.level == "all" and read.kind == "get" and read.outcome == "ok":
+                for write in self._acknowledged[: read.level_one_count]:
+                    outcome = self._outcomes.get(write.receipt or "")
+                    if not may_be_lost(write) and (outcome is None or outcome.index > read.applied_index):
+                        return f"a read at level all without an earlier write at level one: {read} / {write}"
+        return self._missed_pending_write() or self._check_receipts()
+
+    def _find_renamed(self) -> None:
+        """Match acknowledged puts, by value, to log entries whose receipts no client received."""
+        unreported = {
+            (receipt.partition(".")[0], outcome.key, outcome.value): outcome
+            for receipt, outcome in self._outcomes.items()
+            if receipt not in self._by_receipt and outcome.value is not None
+        }
+        for write in self._acknowledged:
+            outcome = unreported.get((write.node, write.key, write.value)) if write.kind == "put" else None
+            if outcome is not None:
+                self._outcomes.setdefault(write.receipt or "", outcome)
+
+    def _check_outcome(
+        self, write: "RecordedOperation", written: dict[int, tuple[bytes, bytes | None]], renaming: bool
+    ) -> str | None:
+        outcome = self._outcomes.get(write.receipt or "")
+        if outcome is None:
+            return "an acknowledged write at level one was lost"
+        value = _value_after(write)
+        if (outcome.key, outcome.value) != (write.key, value):
+            return "a receipt names another write"
+        if outcome.result.status == APPLIED and written.get(outcome.result.revision) != (write.key, value):
+            return "a write at level one is not where its result says"
+        # After a disk was restored, a node may have applied revisions of the lost log.
+        if outcome.result.status == SUPERSEDED and 0 < outcome.winner <= write.node_revision and not renaming:
+            return f"superseded by revision {outcome.winner}, which its node had applied"
+        return None
+
+    def _check_receipts(self) -> str | None:
+        for write, receipt in self._reported:
+            outcome = self._outcomes.get(write.receipt or "")
+            state = {APPLIED: "committed", SUPERSEDED: "superseded"}.get(outcome.result.status if outcome else -1)
+            revision = outcome.result.revision if outcome is not None and state == "committed" else None
+            if state is not None and (receipt.state, receipt.revision) != (state, revision):
+                return f"the receipt says {receipt}, the log {state} at {revision}: {write}"
+        return None
+
+
+def _value_after(write: "RecordedOperation") -> bytes | None:
+    """The key's value after the write; None for a delete."""
+    return write.value if write.kind == "put" else None
