@@ -153,7 +153,7 @@ def table() -> str:
         f"| {failure.error.status} `{failure.error.code}` | `{failure.outcome}` | {failure.what} | {failure.why} |"
         for failure in FAILURES
     ]
-    return "\n".join(["| answer | outcome | what happened | why no more can be said |", "|---|---|---|---|", *rows])
+    return "\n".join(["| response | outcome | what happened | reason for this outcome |", "|---|---|---|---|", *rows])
 
 
 if __name__ == "__main__":
