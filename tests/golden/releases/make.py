@@ -53,7 +53,7 @@ def key_line(number: int) -> str:
     return f"{number} {b64(hashlib.sha256(b'key %d of tests' % number).digest())}\n"
 
 
-def until(holds, what: str):
+def wait_until(holds, what: str):
     """What `holds` gives, once that is something."""
     deadline = time.monotonic() + PATIENCE_S
     while not (found := holds()):
@@ -63,7 +63,7 @@ def until(holds, what: str):
     return found
 
 
-class Door:
+class HttpClient:
     """The HTTP API of one node."""
 
     def __init__(self, url: str) -> None:
@@ -79,20 +79,20 @@ class Door:
         except urllib.error.HTTPError as refused:
             return refused
 
-    def ask(self, method: str, path: str, body=None, headers=None):
+    def request(self, method: str, path: str, body=None, headers=None):
         """Status and JSON of the answer. A body that is not bytes goes as JSON."""
         if body is not None and not isinstance(body, bytes):
             body, headers = json.dumps(body).encode(), {"Content-Type": "application/json", **(headers or {})}
-        with self.open(method, path, body, headers) as answer:
-            data = answer.read()
-            return answer.status, json.loads(data) if data else None
+        with self.open(method, path, body, headers) as response:
+            data = response.read()
+            return response.status, json.loads(data) if data else None
 
     def __call__(self, method: str, path: str, body=None, headers=None):
         """The answer to a request that must succeed."""
-        status, answer = self.ask(method, path, body, headers)
+        status, response = self.request(method, path, body, headers)
         if status >= 300:
-            raise RuntimeError(f"{method} {path}: {status} {answer}")
-        return answer
+            raise RuntimeError(f"{method} {path}: {status} {response}")
+        return response
 
     def log_in(self) -> None:
         """Come as root from now on, by its password."""
@@ -101,8 +101,8 @@ class Door:
     def ready(self) -> bool:
         """Whether the node serves."""
         try:
-            with self.open("GET", "/readyz") as answer:
-                return answer.status == 200
+            with self.open("GET", "/readyz") as response:
+                return response.status == 200
         except OSError:
             return False
 
@@ -169,27 +169,27 @@ def write_times_to_live(port: int, part: str) -> list:
     return ["SELECT 0", f"PTTL string-{part}", "SELECT 2", *(f"PTTL {name}" for name in (f"string-{part}", *names))]
 
 
-def short(answer):
-    """The same, with a digest in place of each long text."""
-    if isinstance(answer, dict):
-        return {name: short(value) for name, value in answer.items()}
-    if isinstance(answer, list):
-        return [short(value) for value in answer]
-    if isinstance(answer, str) and len(answer) > SHOWN_CHARS_MAX:
-        return f"{len(answer)} characters, sha256 {hashlib.sha256(answer.encode()).hexdigest()}"
-    return answer
+def abbreviate(response):
+    """`response` with a digest in place of each long string."""
+    if isinstance(response, dict):
+        return {name: abbreviate(value) for name, value in response.items()}
+    if isinstance(response, list):
+        return [abbreviate(value) for value in response]
+    if isinstance(response, str) and len(response) > SHOWN_CHARS_MAX:
+        return f"{len(response)} characters, sha256 {hashlib.sha256(response.encode()).hexdigest()}"
+    return response
 
 
-def lasting(answer: dict) -> dict:
-    """What must be the same in the answer to a repetition: not who has it by then, nor words for people."""
+def stable_fields(response: dict) -> dict:
+    """The fields that must be equal in the response to a retry: not the replication status, nor messages for people."""
     changing = ("acked", "missing", "leader", "request_id", "title", "detail")
-    return {name: value for name, value in answer.items() if name not in changing}
+    return {name: value for name, value in response.items() if name not in changing}
 
 
-def changes(door: Door, after: int, upto: int) -> list:
+def changes(client: HttpClient, after: int, upto: int) -> list:
     """The history: every change of the revisions behind `after`, with the record before it."""
     found = []
-    with door.open("GET", f"/v1/watch?prefix=&from={after + 1}&previous=true") as stream:
+    with client.open("GET", f"/v1/watch?prefix=&from={after + 1}&previous=true") as stream:
         event: dict = {}
         for line in stream:
             name, _, value = line.decode().rstrip("\n").partition(": ")
@@ -208,47 +208,51 @@ def changes(door: Door, after: int, upto: int) -> list:
     raise RuntimeError("the watch ended")
 
 
-def contents(door: Door, compacted: int, revision: int, *, history: bool = True, receipts=()) -> dict:
+def contents(client: HttpClient, compacted: int, revision: int, *, history: bool = True, receipts=()) -> dict:
     """All that the API tells of the store at `revision`, and of its history since `compacted`."""
     page = "/v1/kv?prefix=&limit=10000"
-    leases = [door("GET", f"/v1/leases/{lease}") for lease in door("GET", "/v1/leases")["leases"]]
+    leases = [client("GET", f"/v1/leases/{lease}") for lease in client("GET", "/v1/leases")["leases"]]
     for lease in leases:
         del lease["remaining_seconds"]  # runs again from the start of the node
-    users = [door("GET", f"/v1/auth/users/{quote(user['name'])}") for user in door("GET", "/v1/auth/users")["users"]]
-    roles = [door("GET", f"/v1/auth/roles/{quote(role['name'])}") for role in door("GET", "/v1/auth/roles")["roles"]]
-    told = {
-        "records": door("GET", f"{page}&revision={revision}" if history else page)["records"],
+    users = [
+        client("GET", f"/v1/auth/users/{quote(user['name'])}") for user in client("GET", "/v1/auth/users")["users"]
+    ]
+    roles = [
+        client("GET", f"/v1/auth/roles/{quote(role['name'])}") for role in client("GET", "/v1/auth/roles")["roles"]
+    ]
+    expected = {
+        "records": client("GET", f"{page}&revision={revision}" if history else page)["records"],
         "leases": leases,
-        "settings": {name: row["value"] for name, row in door("GET", "/v1/settings")["settings"].items()},
-        "streams": [stream(door, each["stream"]) for each in door("GET", "/v1/streams?prefix=")["streams"]],
-        "auth_enabled": door("GET", "/v1/auth")["enabled"],
+        "settings": {name: row["value"] for name, row in client("GET", "/v1/settings")["settings"].items()},
+        "streams": [stream(client, each["stream"]) for each in client("GET", "/v1/streams?prefix=")["streams"]],
+        "auth_enabled": client("GET", "/v1/auth")["enabled"],
         "users": users,
         "roles": roles,
-        "receipts": [door("GET", f"/v1/receipts/{receipt}") for receipt in receipts],
+        "receipts": [client("GET", f"/v1/receipts/{receipt}") for receipt in receipts],
     }
     if history:
         older = (compacted, (compacted + revision) // 2)
-        told["older"] = [[at, door("GET", f"{page}&revision={at}")["records"]] for at in older]
-        told["changes"] = changes(door, compacted, revision)
-        told["forgotten"] = door.ask("GET", f"{page}&revision={compacted - 1}")[0]
-    return short(told)
+        expected["older"] = [[at, client("GET", f"{page}&revision={at}")["records"]] for at in older]
+        expected["changes"] = changes(client, compacted, revision)
+        expected["forgotten"] = client.request("GET", f"{page}&revision={compacted - 1}")[0]
+    return abbreviate(expected)
 
 
-def stream(door: Door, name: str) -> list:
+def stream(client: HttpClient, name: str) -> list:
     """What is known of a stream, and its events."""
     at = f"/v1/streams/{quote(name, safe='')}"
-    about = door("GET", f"{at}/info")
+    about = client("GET", f"{at}/info")
     for group in about["groups"]:
         for consumer in group["consumers"]:
             del consumer["idle_seconds"]
-    return [about, door("GET", f"{at}?limit=1000")]
+    return [about, client("GET", f"{at}?limit=1000")]
 
 
 class Node:
     """A process of the release."""
 
     def __init__(self, kv: str, home: Path, name: str, ports: dict, settings: list) -> None:
-        self.door = Door(f"http://127.0.0.1:{ports[name][0]}")
+        self.client = HttpClient(f"http://127.0.0.1:{ports[name][0]}")
         self.home, self.name = home, name
         peers = [f"--peer={other}=127.0.0.1:{peer}" for other, (_, peer) in ports.items() if other != name]
         listen = [f"--listen=127.0.0.1:{ports[name][0]}", f"--listen-peer=127.0.0.1:{ports[name][1]}"]
@@ -280,15 +284,15 @@ def free_ports(names: list) -> dict:
 class Writer:
     """Writes a bit of everything, and keeps what must be answered the same when it is sent again."""
 
-    def __init__(self, door: Door) -> None:
-        self.door = door
-        self.session = door("POST", "/v1/sessions")["session"]
+    def __init__(self, client: HttpClient) -> None:
+        self.client = client
+        self.session = client("POST", "/v1/sessions")["session"]
         self.sequence = 0
         self.repeats: list = []
         self.receipts: list = []
 
-    def named(self, method: str, path: str, body=None, *, session: bool = False, **headers: str) -> None:
-        """A write with a name of its own."""
+    def idempotent_write(self, method: str, path: str, body=None, *, session: bool = False, **headers: str) -> None:
+        """Send a write with a session sequence or an idempotency key, and record its response."""
         if session:
             self.sequence += 1
             headers["KV-Session"] = f"{self.session}/{self.sequence}/1"
@@ -296,23 +300,23 @@ class Writer:
             headers["Idempotency-Key"] = f"order {len(self.repeats)}"
         if isinstance(body, dict):
             body, headers["Content-Type"] = json.dumps(body).encode(), "application/json"
-        status, answer = self.door.ask(method, path, body, headers)
-        self.repeats.append([method, path, b64(body or b""), headers, status, lasting(answer)])
+        status, response = self.client.request(method, path, body, headers)
+        self.repeats.append([method, path, b64(body or b""), headers, status, stable_fields(response)])
 
-    def at_one(self, method: str, path: str, body: bytes | None = None, **headers: str) -> None:
+    def write_at_level_one(self, method: str, path: str, body: bytes | None = None, **headers: str) -> None:
         """A write at level ONE."""
-        self.receipts.append(self.door(method, f"{path}?level=one", body, headers)["receipt"])
+        self.receipts.append(self.client(method, f"{path}?level=one", body, headers)["receipt"])
 
     def settle(self) -> None:
         """Wait until the cluster has what was written at level ONE."""
         for receipt in self.receipts:
-            until(lambda at=receipt: self.door("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
+            wait_until(lambda at=receipt: self.client("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
 
     def write(self, part: str) -> None:
         """Everything there is; the second time also over what the first has left."""
-        door, at = self.door, f"/v1/kv/{part}"
+        client, at = self.client, f"/v1/kv/{part}"
         every = bytes(range(256))
-        door("PUT", "/v1/kv/shared", part.encode())
+        client("PUT", "/v1/kv/shared", part.encode())
         for path, value in (
             (f"{at}/text", "grün".encode()),
             (f"{at}/binary", every),
@@ -322,16 +326,16 @@ class Writer:
             (f"{at}/gone", b"deleted below"),
             (f"{at}/back", b"deleted and written again"),
         ):
-            door("PUT", path, value)
-        door("DELETE", f"{at}/gone")
-        door("DELETE", f"{at}/back")
-        door("PUT", f"{at}/back", b"second life")
-        lease, ended = (door("POST", "/v1/leases", {"ttl_seconds": LONG_S + more})["id"] for more in (0, 0.5))
-        door("PUT", f"{at}/leased?lease={lease}", b"goes with its lease")
-        soon = door("POST", "/v1/leases", {"ttl_seconds": 1})["id"]
-        door("PUT", f"{at}/expired?lease={soon}", b"gone in a second")
-        door("PUT", f"{at}/ended?lease={ended}", b"went with its lease")
-        door("DELETE", f"/v1/leases/{ended}")
+            client("PUT", path, value)
+        client("DELETE", f"{at}/gone")
+        client("DELETE", f"{at}/back")
+        client("PUT", f"{at}/back", b"second life")
+        lease, ended = (client("POST", "/v1/leases", {"ttl_seconds": LONG_S + more})["id"] for more in (0, 0.5))
+        client("PUT", f"{at}/leased?lease={lease}", b"goes with its lease")
+        soon = client("POST", "/v1/leases", {"ttl_seconds": 1})["id"]
+        client("PUT", f"{at}/expired?lease={soon}", b"gone in a second")
+        client("PUT", f"{at}/ended?lease={ended}", b"went with its lease")
+        client("DELETE", f"/v1/leases/{ended}")
         swap = {
             "compare": [{"key": "shared", "target": "value", "to": part}],
             "then": [
@@ -343,44 +347,44 @@ class Writer:
             "else": [{"op": "put", "key": f"{part}/txn", "value": "else"}],
         }
         for session in (True, False):
-            self.named("PUT", f"{at}/once", b"by a name", session=session)
-            self.named("PUT", f"{at}/once", b"refused", session=session, **{"If-None-Match": "*"})
-            self.named("POST", "/v1/txn", swap, session=session)
-            self.named("DELETE", f"/v1/kv?prefix={part}/back", session=session)
-            self.named("POST", "/v1/leases", {"ttl_seconds": LONG_S}, session=session)
-        door("DELETE", f"/v1/sessions/{door('POST', '/v1/sessions')['session']}")
+            self.idempotent_write("PUT", f"{at}/once", b"by a name", session=session)
+            self.idempotent_write("PUT", f"{at}/once", b"refused", session=session, **{"If-None-Match": "*"})
+            self.idempotent_write("POST", "/v1/txn", swap, session=session)
+            self.idempotent_write("DELETE", f"/v1/kv?prefix={part}/back", session=session)
+            self.idempotent_write("POST", "/v1/leases", {"ttl_seconds": LONG_S}, session=session)
+        client("DELETE", f"/v1/sessions/{client('POST', '/v1/sessions')['session']}")
         for name, verb in (("reader", "read"), ("writer", "write")):
-            door("POST", "/v1/auth/roles", {"name": f"{name}-{part}"})
-            door("POST", f"/v1/auth/roles/{name}-{part}/grant", {"verbs": [verb, "watch"], "prefix": part})
-        door("POST", f"/v1/auth/roles/reader-{part}/grant", {"verbs": ["read"], "start": "a", "end": "b"})
-        door("POST", f"/v1/auth/roles/reader-{part}/revoke", {"verbs": ["watch"], "prefix": part})
-        door("POST", "/v1/auth/users", {"name": f"user-{part}", "password": PASSWORD})
-        door("POST", f"/v1/auth/users/user-{part}/grant", {"role": f"reader-{part}"})
-        door("PUT", "/v1/settings/history_revisions_max", {"value": 40_000 + len(self.repeats)})
+            client("POST", "/v1/auth/roles", {"name": f"{name}-{part}"})
+            client("POST", f"/v1/auth/roles/{name}-{part}/grant", {"verbs": [verb, "watch"], "prefix": part})
+        client("POST", f"/v1/auth/roles/reader-{part}/grant", {"verbs": ["read"], "start": "a", "end": "b"})
+        client("POST", f"/v1/auth/roles/reader-{part}/revoke", {"verbs": ["watch"], "prefix": part})
+        client("POST", "/v1/auth/users", {"name": f"user-{part}", "password": PASSWORD})
+        client("POST", f"/v1/auth/users/user-{part}/grant", {"role": f"reader-{part}"})
+        client("PUT", "/v1/settings/history_revisions_max", {"value": 40_000 + len(self.repeats)})
         events = f"/v1/streams/orders-{part}"
         for number in range(4):
-            door("POST", events, {"fields": {"order": str(number), "part": part}})
-        self.named("POST", events, {"fields": {"order": "by a name"}})
-        door("PUT", f"{events}/bounds", {"events": 100, "seconds": LONG_S})
-        door("POST", f"{events}/groups", {"group": "billing", "after": "0"})
-        given = door("POST", f"{events}/consume", {"group": "billing", "consumer": "b1", "limit": 3})["events"]
-        door("POST", f"{events}/acknowledge", {"group": "billing", "ids": [given[0]["id"]]})
-        self.at_one("PUT", f"{at}/one", b"at level one")
-        self.at_one("PUT", f"{at}/one-once", b"by a name", **{"Idempotency-Key": f"one {part}"})
-        self.at_one("DELETE", f"{at}/text")
+            client("POST", events, {"fields": {"order": str(number), "part": part}})
+        self.idempotent_write("POST", events, {"fields": {"order": "by a name"}})
+        client("PUT", f"{events}/bounds", {"events": 100, "seconds": LONG_S})
+        client("POST", f"{events}/groups", {"group": "billing", "after": "0"})
+        given = client("POST", f"{events}/consume", {"group": "billing", "consumer": "b1", "limit": 3})["events"]
+        client("POST", f"{events}/acknowledge", {"group": "billing", "ids": [given[0]["id"]]})
+        self.write_at_level_one("PUT", f"{at}/one", b"at level one")
+        self.write_at_level_one("PUT", f"{at}/one-once", b"by a name", **{"Idempotency-Key": f"one {part}"})
+        self.write_at_level_one("DELETE", f"{at}/text")
         self.settle()
-        until(lambda: door.ask("GET", f"/v1/leases/{soon}")[0] == 404, "a lease does not end")
+        wait_until(lambda: client.request("GET", f"/v1/leases/{soon}")[0] == 404, "a lease does not end")
 
-    def told(self, compacted: int) -> dict:
+    def expectations(self, compacted: int) -> dict:
         """What the store holds now, and what has to be answered as before."""
-        revision = self.door("PUT", "/v1/kv/last", b"of all")["revision"]
+        revision = self.client("PUT", "/v1/kv/last", b"of all")["revision"]
         return {
             "now_ms": time.time_ns() // 1_000_000,
             "compacted": compacted,
             "revision": revision,
             "receipts": self.receipts,
             "repeats": self.repeats,
-            "contents": contents(self.door, compacted, revision, receipts=self.receipts),
+            "contents": contents(self.client, compacted, revision, receipts=self.receipts),
             "pending": [],
         }
 
@@ -391,7 +395,7 @@ class Maker:
     def __init__(self, kv: str, folder: Path, scratch: Path) -> None:
         self.kv, self.folder, self.scratch = kv, folder, scratch
 
-    def keep(self, name: str, told: dict) -> None:
+    def keep(self, name: str, expected: dict) -> None:
         """The directories of `name`, as they are, and what is in them."""
         home = self.scratch / name
         nodes = sorted(path.name for path in home.iterdir() if path.is_dir())
@@ -401,22 +405,22 @@ class Maker:
             # Nodes reserve room for their logs: with holes there, nobody has to write it out again.
             subprocess.run(["cp", "-a", "--sparse=always", *(home / node for node in nodes), kept], check=True)
             subprocess.run(["tar", *options, "-C", kept, "-cJf", archive, *nodes], check=True)
-        self.write(f"{name}.json", told)
-        print(f"{name}: {len(nodes)} nodes, revision {told['revision']}, {archive.stat().st_size:,} bytes")
+        self.write(f"{name}.json", expected)
+        print(f"{name}: {len(nodes)} nodes, revision {expected['revision']}, {archive.stat().st_size:,} bytes")
 
-    def write(self, name: str, told) -> None:
+    def write(self, name: str, document) -> None:
         """One line for each member."""
-        lines = [f"{json.dumps(member)}: {json.dumps(value)}" for member, value in told.items()]
+        lines = [f"{json.dumps(member)}: {json.dumps(value)}" for member, value in document.items()]
         (self.folder / name).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
-    def backup(self, name: str, door: Door, told: dict, settings: list) -> None:
+    def backup(self, name: str, client: HttpClient, expected: dict, settings: list) -> None:
         """By the command, as people make them."""
         file = str(self.folder / f"{name}.kvsnap")
-        kv = [self.kv, "--endpoints", door.url, "-o", "json", "snapshot"]
+        kv = [self.kv, "--endpoints", client.url, "-o", "json", "snapshot"]
         subprocess.run([*kv, "save", file], check=True, stdout=subprocess.DEVNULL)
         verified = subprocess.run([*kv, "verify", file, *settings], check=True, stdout=subprocess.PIPE)
-        told["verified"] = {name: value for name, value in json.loads(verified.stdout).items() if name != "file"}
-        self.write(f"{name}.kvsnap.json", told)
+        expected["verified"] = {name: value for name, value in json.loads(verified.stdout).items() if name != "file"}
+        self.write(f"{name}.kvsnap.json", expected)
 
     def nodes(self, held: ExitStack, name: str, count: int, settings: list) -> list:
         """New nodes, all ready."""
@@ -433,51 +437,51 @@ class Maker:
             node.start()
             held.callback(node.stop, signal.SIGKILL)
         for node in nodes:
-            until(node.door.ready, f"{node.name} is not ready: {node.home}")
+            wait_until(node.client.ready, f"{node.name} is not ready: {node.home}")
 
     def journal(self, prefix: str, settings: list) -> None:
         """One node whose log begins at the beginning: no snapshot."""
         with ExitStack() as held:
             (node,) = self.nodes(held, f"{prefix}journal", 1, settings)
-            writer = Writer(node.door)
+            writer = Writer(node.client)
             writer.write("1")
-            compacted = node.door("PUT", "/v1/kv/shared", b"last before")["revision"]
-            node.door("POST", "/v1/compact", {"revision": compacted})
+            compacted = node.client("PUT", "/v1/kv/shared", b"last before")["revision"]
+            node.client("POST", "/v1/compact", {"revision": compacted})
             writer.write("2")
-            told = writer.told(compacted)
+            expected = writer.expectations(compacted)
             node.stop()
-            self.keep(f"{prefix}journal", told)
+            self.keep(f"{prefix}journal", expected)
 
     def snapshot(self, prefix: str, settings: list, keys: Path | None) -> None:
         """One node with a snapshot, log behind it, and auth enabled; a backup; and with another key, if it has some."""
         name = f"{prefix}snapshot"
         with ExitStack() as held:
             (node,) = self.nodes(held, name, 1, settings)
-            door = node.door
-            writer = Writer(door)
+            client = node.client
+            writer = Writer(client)
             writer.write("1")
-            compacted = door("PUT", "/v1/kv/shared", b"last before")["revision"]
-            door("POST", "/v1/compact", {"revision": compacted})
-            self.backup(name, door, writer.told(compacted), settings)
+            compacted = client("PUT", "/v1/kv/shared", b"last before")["revision"]
+            client("POST", "/v1/compact", {"revision": compacted})
+            self.backup(name, client, writer.expectations(compacted), settings)
             writer.write("2")
-            door("POST", "/v1/auth/enable", {"password": PASSWORD})
-            door.log_in()
-            told = writer.told(compacted) | {"token": door.token}
+            client("POST", "/v1/auth/enable", {"password": PASSWORD})
+            client.log_in()
+            expected = writer.expectations(compacted) | {"token": client.token}
             node.stop()
-            self.keep(name, told)
+            self.keep(name, expected)
             if keys is None:
                 return
             self.start(held, [node])
-            give_keys(keys, 2, 1)
+            write_key_file(keys, 2, 1)
             node.process.send_signal(signal.SIGHUP)
-            until(lambda: files_by_key(door).get("2"), "no file by the new key")
-            told = writer.told(compacted) | {"token": door.token}
-            if len(files_by_key(door)) != 2:
+            wait_until(lambda: files_by_key(client).get("2"), "no file by the new key")
+            expected = writer.expectations(compacted) | {"token": client.token}
+            if len(files_by_key(client)) != 2:
                 raise RuntimeError("the files by the old key are gone already")
             node.stop(signal.SIGKILL)
             (self.scratch / name).rename(self.scratch / f"{prefix}rotated")
-            self.keep(f"{prefix}rotated", told)
-            give_keys(keys, 1)
+            self.keep(f"{prefix}rotated", expected)
+            write_key_file(keys, 1)
 
     def collections(self) -> None:
         """One node at feature level 7. Its snapshot and the log after it each have collections, a large transaction and
@@ -487,69 +491,69 @@ class Maker:
         listen = [f"--listen-redis=127.0.0.1:{redis_port}", f"--listen-etcd=127.0.0.1:{etcd_port}"]
         with ExitStack() as held:
             (node,) = self.nodes(held, "collections", 1, listen)
-            door, etcd, reads = node.door, Door(f"http://127.0.0.1:{etcd_port}"), []
-            writer = Writer(door)
-            compacted = [door("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
-            door("POST", "/v1/compact", {"revision": compacted})
+            client, etcd, reads = node.client, HttpClient(f"http://127.0.0.1:{etcd_port}"), []
+            writer = Writer(client)
+            compacted = [client("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
+            client("POST", "/v1/compact", {"revision": compacted})
             for part in "12":
-                writer.named("PUT", f"/v1/kv/{part}/once", b"before a step")
+                writer.idempotent_write("PUT", f"/v1/kv/{part}/once", b"before a step")
                 reads += write_collections(redis_port, part)
                 large = {"key": b64(f"{part}/large".encode()), "value": b64(bytes(1_200_000))}
                 etcd("POST", "/v3/kv/txn", {"success": [{"request_put": large}]})
                 node.stop()
                 time.sleep(STEP_S)
                 self.start(held, [node])
-                door("PUT", f"/v1/kv/{part}/later", b"after a step")
+                client("PUT", f"/v1/kv/{part}/later", b"after a step")
                 if part == "1":
-                    with door.open("GET", "/v1/snapshot") as backup:
+                    with client.open("GET", "/v1/snapshot") as backup:
                         backup.read()
             if (node.home / "n1.log").read_text().count("log_time_stepped") != 2:
                 raise RuntimeError("log time has not stepped twice")
-            told = writer.told(compacted) | {"redis": redis(redis_port, reads)}
+            expected = writer.expectations(compacted) | {"redis": redis(redis_port, reads)}
             node.stop()
-            self.keep("collections", told)
+            self.keep("collections", expected)
 
     def expiring(self) -> None:
         """One node whose snapshot, and the log after it, have running times to live and a restart; and its backup."""
         (redis_port, _) = free_ports(["n1"])["n1"]
         with ExitStack() as held:
             (node,) = self.nodes(held, "expiring", 1, [f"--listen-redis=127.0.0.1:{redis_port}"])
-            door, reads = node.door, []
-            writer = Writer(door)
-            compacted = [door("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
-            door("POST", "/v1/compact", {"revision": compacted})
+            client, reads = node.client, []
+            writer = Writer(client)
+            compacted = [client("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
+            client("POST", "/v1/compact", {"revision": compacted})
             for part in "12":
                 reads += write_times_to_live(redis_port, part)
-                lease = door("POST", "/v1/leases", {"ttl_seconds": LONG_S})["id"]
-                door("PUT", f"/v1/kv/{part}/leased?lease={lease}", b"goes with its lease")
-                door("POST", "/v1/leases/keepalive", {"ids": [lease]})
-                door("PUT", f"/v1/kv/{part}/own?ttl_seconds={LONG_S}", b"has a lease of its own")
+                lease = client("POST", "/v1/leases", {"ttl_seconds": LONG_S})["id"]
+                client("PUT", f"/v1/kv/{part}/leased?lease={lease}", b"goes with its lease")
+                client("POST", "/v1/leases/keepalive", {"ids": [lease]})
+                client("PUT", f"/v1/kv/{part}/own?ttl_seconds={LONG_S}", b"has a lease of its own")
                 redis(redis_port, [f"SET expired-{part} v PX 1000"])
                 node.stop()
                 self.start(held, [node])
                 time.sleep(AGE_S)
-                told = writer.told(compacted) | {"pttls": redis(redis_port, reads)}
+                expected = writer.expectations(compacted) | {"pttls": redis(redis_port, reads)}
                 if part == "1":
-                    self.backup("expiring", door, told, [])
+                    self.backup("expiring", client, expected, [])
             node.stop()
-            self.keep("expiring", told)
+            self.keep("expiring", expected)
 
     def cluster(self, prefix: str, settings: list) -> None:
         """Three nodes that were stopped; and the same with writes at level ONE that only one of them has."""
         with ExitStack() as held:
             nodes = self.nodes(held, f"{prefix}cluster", 3, settings)
-            door = nodes[0].door
-            writer = Writer(door)
+            client = nodes[0].client
+            writer = Writer(client)
             writer.write("1")
-            compacted = door("PUT", "/v1/kv/shared", b"last before")["revision"]
-            door("POST", "/v1/compact", {"revision": compacted})
-            with door.open("GET", "/v1/snapshot") as backup:  # leaves a snapshot on the node that is asked
+            compacted = client("PUT", "/v1/kv/shared", b"last before")["revision"]
+            client("POST", "/v1/compact", {"revision": compacted})
+            with client.open("GET", "/v1/snapshot") as backup:  # leaves a snapshot on the node that is asked
                 backup.read()
             writer.write("2")
-            told = writer.told(compacted)
+            expected = writer.expectations(compacted)
             for node in nodes:
                 node.stop()
-            self.keep(f"{prefix}cluster", told)
+            self.keep(f"{prefix}cluster", expected)
 
             self.start(held, nodes)
             for node in nodes[1:]:
@@ -563,16 +567,16 @@ class Maker:
             ):
                 headers = {} if name is None else {"Idempotency-Key": name}
                 method = "DELETE" if value is None else "PUT"
-                answer = door(method, f"/v1/kv/{quote(key)}?level=one", value, headers)
-                if door("GET", f"/v1/receipts/{answer['receipt']}")["state"] != "pending":
+                response = client(method, f"/v1/kv/{quote(key)}?level=one", value, headers)
+                if client("GET", f"/v1/receipts/{response['receipt']}")["state"] != "pending":
                     raise RuntimeError("a leader had it already")
-                told["pending"].append([key, None if value is None else b64(value), answer["receipt"]])
+                expected["pending"].append([key, None if value is None else b64(value), response["receipt"]])
             nodes[0].stop(signal.SIGKILL)
             (self.scratch / f"{prefix}cluster").rename(self.scratch / f"{prefix}hinted")
-            self.keep(f"{prefix}hinted", told | {"now_ms": time.time_ns() // 1_000_000})
+            self.keep(f"{prefix}hinted", expected | {"now_ms": time.time_ns() // 1_000_000})
 
 
-def give_keys(path: Path, *numbers: int) -> None:
+def write_key_file(path: Path, *numbers: int) -> None:
     """Put a new key file in the place of the old one."""
     new = path.with_suffix(".new")
     new.write_text("".join(map(key_line, numbers)))
@@ -580,10 +584,10 @@ def give_keys(path: Path, *numbers: int) -> None:
     new.rename(path)
 
 
-def files_by_key(door: Door) -> dict:
+def files_by_key(client: HttpClient) -> dict:
     """Number of a key -> how many files need it, of those that are needed."""
-    with door.open("GET", "/metrics") as answer:
-        lines = answer.read().decode().splitlines()
+    with client.open("GET", "/metrics") as response:
+        lines = response.read().decode().splitlines()
     found = [line.split('key="')[1].split('"} ') for line in lines if line.startswith("kv_encryption_files{")]
     return {key: float(files) for key, files in found if float(files)}
 
@@ -599,7 +603,7 @@ def main(kv: str, folder: Path) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         maker = Maker(kv, folder, Path(scratch))
         keys = Path(scratch) / "keys"
-        give_keys(keys, 1)
+        write_key_file(keys, 1)
         for prefix, settings in (("", []), ("encrypted-", [f"--encryption-key-file={keys}"])):
             maker.journal(prefix, settings)
             maker.snapshot(prefix, settings, keys if prefix else None)

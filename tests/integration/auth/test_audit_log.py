@@ -26,7 +26,7 @@ from tests.support.servers.accounts import ROOT_PASSWORD, ROOT_PASSWORD_RECORD, 
 from tests.support.servers.http_server import AuthHttpFixture, json_body
 
 
-class Audited(AuthHttpFixture):
+class AuditFixture(AuthHttpFixture):
     """Adds an audit log that records everything, and a Redis server."""
 
     def __init__(self, path: Path, kinds: tuple[str, ...]) -> None:
@@ -45,8 +45,8 @@ class Audited(AuthHttpFixture):
 
 
 @pytest.fixture
-async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Audited]:
-    node = Audited(tmp_path / "audit.log", getattr(request, "param", AUDIT_KINDS))
+async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[AuditFixture]:
+    node = AuditFixture(tmp_path / "audit.log", getattr(request, "param", AUDIT_KINDS))
     await node.server.start()
     await node.redis.start()
     yield node
@@ -58,7 +58,7 @@ async def node(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
     node.gate.close()
 
 
-async def test_entry_records_user_operation_target_and_outcome(node: Audited) -> None:
+async def test_entry_records_user_operation_target_and_outcome(node: AuditFixture) -> None:
     assert (await node.request_as("r-write", "PUT", "/v1/kv/a/9", "X-Request-Id: mine", body=b"MARKER")).status == 200
     assert (await node.request_as("r-write", "PUT", "/v1/kv/b%2F9?level=one", body=b"MARKER")).status == 403
     (allowed, refused) = await node.entries()
@@ -85,7 +85,7 @@ async def test_entry_records_user_operation_target_and_outcome(node: Audited) ->
     assert (refused["keys"], refused["revision"]) == (["b/9"], None)
 
 
-async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged(node: Audited) -> None:
+async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged(node: AuditFixture) -> None:
     ops = [{"op": "put", "key": "a/5", "value": "MARKER"}, {"op": "delete", "key": "b/1"}]
     await node.request_as("r-write", "POST", "/v1/batch", body=json_body(ops=ops))
     steps = [{"op": "put", "key": "a/6", "value": "MARKER"}, {"op": "delete_range", "prefix": "a/7"}]
@@ -97,16 +97,16 @@ async def test_batches_transactions_ranges_logins_and_unknown_callers_are_logged
     entries = await node.entries()
     assert "MARKER" not in node.path.read_text()
     assert ROOT_PASSWORD not in node.path.read_text()
-    batch, txn, range_, login, token, wrong, refused_token, unknown = entries
+    batch, txn, range_, login, token, failed_login, refused_token, unknown = entries
     assert (batch["keys"], batch["refused"]) == (["a/5", "b/1"], 1)
     assert (txn["keys"], txn["revision"]) == (["a/6", "a/7"], 4)
     assert (range_["prefix"], range_["kind"]) == ("a/7", "delete")
     assert (login["user"], login["what"], login["code"], token["status"]) == ("root", "login", None, 200)
-    assert (wrong["user"], wrong["code"], refused_token["status"]) == ("root", "unauthenticated", 401)
+    assert (failed_login["user"], failed_login["code"], refused_token["status"]) == ("root", "unauthenticated", 401)
     assert (unknown["user"], unknown["code"], unknown["what"]) == (None, "unauthenticated", "GET /v1/kv/{key}")
 
 
-async def test_redis_commands_are_logged(node: Audited) -> None:
+async def test_redis_commands_are_logged(node: AuditFixture) -> None:
     reader, writer = await asyncio.open_connection(*node.redis.address)
     requests = [
         ("GET", "a/1"),
@@ -134,7 +134,7 @@ async def test_redis_commands_are_logged(node: Audited) -> None:
 
 
 @pytest.mark.parametrize("node", [AUDIT_DEFAULT, ()], indirect=True, ids=["default", "nothing"])
-async def test_only_configured_kinds_are_logged(node: Audited) -> None:
+async def test_only_configured_kinds_are_logged(node: AuditFixture) -> None:
     await node.request_as("root", "GET", "/v1/kv/a/1")
     await node.request_as("root", "PUT", "/v1/kv/a/1", body=b"x")
     await node.request_as("root", "GET", "/v1/auth/users")
@@ -147,7 +147,7 @@ async def test_only_configured_kinds_are_logged(node: Audited) -> None:
 
 
 async def test_without_auth_entries_have_no_user(tmp_path: Path) -> None:
-    node = Audited(tmp_path / "audit.log", AUDIT_DEFAULT)
+    node = AuditFixture(tmp_path / "audit.log", AUDIT_DEFAULT)
     await node.server.start()
     await node.request_as("root", "POST", "/v1/auth/disable")
     await node.request("PUT", "/v1/kv/a/1", body=b"x")
@@ -159,8 +159,8 @@ async def test_without_auth_entries_have_no_user(tmp_path: Path) -> None:
 
 
 def test_every_route_has_an_audit_kind_or_is_exempt() -> None:
-    plain = {route.path for route in ROUTES if kind_of(route) is None}
-    assert plain == {
+    exempt = {route.path for route in ROUTES if kind_of(route) is None}
+    assert exempt == {
         "/v1/receipts/{id}",
         "/v1/sessions",
         "/v1/sessions/{session}",
@@ -196,9 +196,9 @@ def test_files_are_rotated_and_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     last = json.loads(path.read_text().splitlines()[-1])
     assert (last["number"], log.written_total, log.lost_total) == (39, 40, 0)
     assert [len(key) for key in last["keys"]] == [limits.AUDIT_KEY_BYTES_MAX + 3, 4]
-    again = AuditLog(str(path), AUDIT_KINDS, "n1")
-    again.note(number=40)
-    again.close()
+    reopened = AuditLog(str(path), AUDIT_KINDS, "n1")
+    reopened.note(number=40)
+    reopened.close()
     assert len(path.read_text().splitlines()) >= 1
 
 
@@ -209,8 +209,8 @@ def test_overflowing_entries_are_counted_without_blocking(tmp_path: Path, monkey
     log = AuditLog(str(tmp_path / "audit.log"), AUDIT_KINDS, "n1")
     log._file.close()  # makes the next write fail, once
     log.note(number=0)
-    until = time.monotonic() + 5.0
-    while not log.lost_total and time.monotonic() < until:
+    deadline = time.monotonic() + 5.0
+    while not log.lost_total and time.monotonic() < deadline:
         time.sleep(0.001)  # the thread sends no notification
     log.note(number=1)
     log.close()

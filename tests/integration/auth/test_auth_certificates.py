@@ -15,11 +15,11 @@ from tests.support.security.pki import Pki
 from tests.support.servers.memory_store import MemoryStore
 
 
-async def failed(client: AsyncClient, key: bytes) -> type[Exception] | None:
+async def refusal_of_get(client: AsyncClient, key: bytes) -> type[Exception] | None:
     try:
         await client.get(key)
-    except (Forbidden, Unauthenticated) as refused:
-        return type(refused)
+    except (Forbidden, Unauthenticated) as error:
+        return type(error)
     return None
 
 
@@ -47,7 +47,7 @@ async def test_common_name_identifies_the_user(tmp_path: Path) -> None:
     found = {}
     for name in ("alice", "mallory", None):
         async with AsyncClient([url], tls=pki.tls(name), sessions=False) as client:
-            found[name] = (await failed(client, b"a"), await failed(client, b"b"))
+            found[name] = (await refusal_of_get(client, b"a"), await refusal_of_get(client, b"b"))
         context = pki.context(None if name is None else pki.client(name))
         reader, writer = await asyncio.open_connection(*redis.address, ssl=context)
         writer.write(b"GET a\r\nGET b\r\n")

@@ -122,8 +122,8 @@ async def test_password_is_not_verified_after_the_deadline(
     ]
     await eventually(lambda: len(checked) == len(attempts))
     late = json_body(user="root", password="too late")
-    answer = await node.request("POST", "/v1/auth/token?timeout_ms=50", body=late)
-    assert (answer.status, answer.json["code"]) == (429, "overloaded")
+    response = await node.request("POST", "/v1/auth/token?timeout_ms=50", body=late)
+    assert (response.status, response.json["code"]) == (429, "overloaded")
     busy.set()
     await asyncio.gather(*attempts)
     assert "too late" not in checked
@@ -131,16 +131,16 @@ async def test_password_is_not_verified_after_the_deadline(
 
 async def test_password_guessing_is_throttled(node: AuthHttpFixture) -> None:
     wrong_password = json_body(user="root", password="wrong wrong")
-    answers = [await node.request("POST", "/v1/auth/token", body=wrong_password) for _ in range(6)]
-    assert [each.status for each in answers] == [401] * 5 + [429]
-    assert answers[-1].json["code"] == "too_many_tries"
-    assert int(answers[-1].headers["Retry-After"]) >= 1
+    responses = [await node.request("POST", "/v1/auth/token", body=wrong_password) for _ in range(6)]
+    assert [each.status for each in responses] == [401] * 5 + [429]
+    assert responses[-1].json["code"] == "too_many_tries"
+    assert int(responses[-1].headers["Retry-After"]) >= 1
 
 
 async def test_user_may_change_only_their_own_password(node: AuthHttpFixture) -> None:
-    async def change(user: str, of: str, password: str | None) -> int:
+    async def change(user: str, owner: str, password: str | None) -> int:
         return (
-            await node.request_as(user, "PUT", f"/v1/auth/users/{of}/password", body=json_body(password=password))
+            await node.request_as(user, "PUT", f"/v1/auth/users/{owner}/password", body=json_body(password=password))
         ).status
 
     # A user known only by certificate or external token may not set a password: it would outlive those credentials.
@@ -199,12 +199,12 @@ async def test_refusal_does_not_reveal_writes_of_other_users(node: AuthHttpFixtu
         ("GET", "/v1/kv?prefix=", None),
         ("POST", "/v1/txn", json_body(then=[{"op": "delete", "key": "b/1"}])),
     ):
-        for got in (
+        for response in (
             await node.request_as("r-read", method, target, body=data),
             await node.request(method, target, body=data),
         ):
-            assert got.status in (401, 403)
-            assert not {"KV-Stamp", "KV-Revision", "KV-Applied-Index", "ETag"} & set(got.headers), target
+            assert response.status in (401, 403)
+            assert not {"KV-Stamp", "KV-Revision", "KV-Applied-Index", "ETag"} & set(response.headers), target
     for target in ("/v1/kv/b/1?level=none", "/v1/settings", "/v1/auth"):
         assert "KV-Stamp" not in (await node.request_as("nobody", "GET", target)).headers, target
         assert "KV-Stamp" in (await node.request_as("r-read", "GET", target)).headers, target
@@ -213,8 +213,8 @@ async def test_refusal_does_not_reveal_writes_of_other_users(node: AuthHttpFixtu
 async def put_once(
     node: AuthHttpFixture, user: str, value: bytes, *lines: str, target: str = "/v1/kv/a/9"
 ) -> tuple[int, Any]:
-    got = await node.request_as(user, "PUT", target, *lines, body=value)
-    return got.status, got.json.get("revision") or got.json.get("receipt") or got.json["code"]
+    response = await node.request_as(user, "PUT", target, *lines, body=value)
+    return response.status, response.json.get("revision") or response.json.get("receipt") or response.json["code"]
 
 
 async def test_idempotency_keys_are_scoped_to_their_user(node: AuthHttpFixture) -> None:
@@ -234,7 +234,7 @@ async def test_idempotency_keys_are_scoped_to_their_user(node: AuthHttpFixture) 
     assert [status for status, _ in responses] == [202, 202]
     assert responses[0][1] != responses[1][1]
     node.change(ROLE_GRANT, "write", DELETE | LEASE, b"a/", prefix_end(b"a/"))
-    for target, method, datas in (
+    for target, method, bodies in (
         (
             "/v1/batch",
             "POST",
@@ -244,7 +244,7 @@ async def test_idempotency_keys_are_scoped_to_their_user(node: AuthHttpFixture) 
         ("/v1/leases", "POST", [json_body(ttl_seconds=number) for number in (30, 40)]),
     ):
         lines = [] if target == "/v1/batch" else [f"Idempotency-Key: {target}"]
-        for user, data in zip(("r-write", "nobody"), datas, strict=True):
+        for user, data in zip(("r-write", "nobody"), bodies, strict=True):
             responses = [await node.request_as(user, method, target, *lines, body=data) for _ in range(2)]
             assert responses[0].status in (200, 201), (target, responses)
             assert responses[0].body == responses[1].body
@@ -263,10 +263,10 @@ async def test_backup_stream_is_closed_when_permission_is_lost(node: AuthHttpFix
 
 
 async def test_failure_during_session_owner_lookup_returns_500(node: AuthHttpFixture, monkeypatch: Any) -> None:
-    async def broken(*_: Any, **__: Any) -> str:
+    async def fail(*_: Any, **__: Any) -> str:
         raise ZeroDivisionError("a fault")
 
-    monkeypatch.setattr(node.store, "view", broken)
+    monkeypatch.setattr(node.store, "view", fail)
     async with asyncio.timeout(5):
         assert await put_once(node, "r-write", b"v", "KV-Session: 77/1/1") == (500, "internal")
 
@@ -293,14 +293,14 @@ async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
 ) -> None:
     """Keys that were used while shared, or before auth was enabled, are still recognized afterwards."""
     older = {"older": True}
-    judged = node.store.apply_submitted
+    apply = node.store.apply_submitted
 
-    def refusing(op: Any) -> Any:
+    def refuse_if_older(op: Any) -> Any:
         if older["older"] and required_level(op) >= OF_USERS:
             raise UpgradeIncomplete("n2 must be upgraded")
-        return judged(op)
+        return apply(op)
 
-    monkeypatch.setattr(node.store, "apply_submitted", refusing)
+    monkeypatch.setattr(node.store, "apply_submitted", refuse_if_older)
     named, batch = (
         "Idempotency-Key: before",
         json_body(ops=[{"op": "put", "key": "a/8", "value": "x", "idempotency_key": "b"}]),
@@ -373,11 +373,11 @@ async def test_watch_ends_when_its_token_signing_key_is_discarded(node: AuthHttp
 
 
 @pytest.mark.parametrize(
-    ("change", "told"),
+    ("change", "expected_code"),
     [((USER_REVOKE, "r-lease", "lease"), b'"forbidden"'), ((KEY_ADD, bytes(range(32)), 1), b'"unauthenticated"')],
 )
 async def test_idle_keepalive_stream_ends_immediately_when_access_is_lost(
-    node: AuthHttpFixture, change: tuple[Any, ...], told: bytes
+    node: AuthHttpFixture, change: tuple[Any, ...], expected_code: bytes
 ) -> None:
     conn = await node.connect()
     head = f"Authorization: Bearer {node.token('r-lease')}\r\nContent-Type: application/x-ndjson\r\n"
@@ -390,7 +390,7 @@ async def test_idle_keepalive_stream_ends_immediately_when_access_is_lost(
     await conn.send(b'b\r\n{"ids":[2]}\r\n1\r\n\n\r\n')
     await conn.reader.readuntil(b'"gone":[2]}')
     node.change(*change)
-    assert told in await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
+    assert expected_code in await asyncio.wait_for(conn.reader.readuntil(b"0\r\n\r\n"), 3)
 
 
 async def test_keepalive_stream_ends_when_its_token_expires(
@@ -449,8 +449,8 @@ async def test_write_authorized_before_a_revocation_is_checked_again(node: AuthH
     await node.store.entered.wait()
     node.change(USER_REVOKE, "r-write", "write")
     node.store.gate.set()
-    got = await writing
-    assert (got.status, got.json["outcome"]) == (403, "not_applied")
+    response = await writing
+    assert (response.status, response.json["outcome"]) == (403, "not_applied")
     assert b"a/late" not in node.store.records
 
 
@@ -481,8 +481,8 @@ async def test_anonymous_write_racing_auth_enable_is_not_applied() -> None:
     await node.store.entered.wait()
     assert node.store.apply(commands.auth(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)).status == 0
     node.store.gate.set()
-    got = await writing
-    assert (got.status, got.json["code"], got.json["retry_safe"]) == (503, "auth_changed", True)
+    response = await writing
+    assert (response.status, response.json["code"], response.json["retry_safe"]) == (503, "auth_changed", True)
     assert not node.store.records
     for conn in node.connections:
         conn.writer.close()
@@ -508,10 +508,10 @@ async def test_anonymous_read_racing_auth_enable_returns_no_data() -> None:
         await node.store.entered.wait()
         assert node.store.apply(commands.auth(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)).status == 0
         node.store.gate.set()
-        got = await reading
-        assert (got.status, got.json["code"]) == (503, "auth_changed"), target
-        assert got.json["outcome"] == (None if method == "GET" else "unknown")
-        assert b"MARKER" not in got.body
+        response = await reading
+        assert (response.status, response.json["code"]) == (503, "auth_changed"), target
+        assert response.json["outcome"] == (None if method == "GET" else "unknown")
+        assert b"MARKER" not in response.body
         assert not [backup for backup in node.store.backups if backup.open]
         for conn in node.connections:
             conn.writer.close()

@@ -26,8 +26,8 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
     async def start(name: str, **settings: object) -> Server:
         required = {"auth_required": True, "root_password_file": str(tmp_path / "password"), "initial_users": "Metrics"}
-        own = {"name": name, "data_dir": str(tmp_path / name), "listen": "127.0.0.1:0"}
-        servers.append(Server(load(required | own | settings, STEADY)))
+        node_settings = {"name": name, "data_dir": str(tmp_path / name), "listen": "127.0.0.1:0"}
+        servers.append(Server(load(required | node_settings | settings, STEADY)))
         await servers[-1].start()
         return servers[-1]
 

@@ -31,7 +31,7 @@ from tests.support.servers.etcd_server import FakeConsensus
 from tests.support.servers.http_server import HttpConnection
 
 ALLOWED, FORBIDDEN, UNAUTHENTICATED = "allowed", "forbidden", "unauthenticated"
-LOCAL: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0}
+SERVER_OPTIONS: dict[str, Any] = {"listen": ("127.0.0.1", 0), "shutdown_s": 2.0}
 ETCD_METHODS = {method.short: method for method in METHODS.values()}
 GATEWAY_PATHS = {method.short: path for path, method in gateway.ROUTES.items()}
 
@@ -71,7 +71,7 @@ async def first_response(
 
 
 @asynccontextmanager
-async def by_http(accounts: Accounts) -> AsyncIterator[Send]:
+async def http_sender(accounts: Accounts) -> AsyncIterator[Send]:
     async def send(request: Http, token: str | None) -> str:
         status, head, body = await first_response(
             await connect(), request.method, request.target, token, request.body or b""
@@ -83,12 +83,12 @@ async def by_http(accounts: Accounts) -> AsyncIterator[Send]:
         assert ("WWW-Authenticate: Bearer\r\n" in head) == (status == 401) == (problem["code"] == UNAUTHENTICATED)
         return str(problem["code"])
 
-    async with running(HttpServer(accounts.store, Metrics(), gate=accounts.gate, **LOCAL)) as connect:
+    async with running(HttpServer(accounts.store, Metrics(), gate=accounts.gate, **SERVER_OPTIONS)) as connect:
         yield send
 
 
 @asynccontextmanager
-async def by_redis(accounts: Accounts) -> AsyncIterator[Send]:
+async def redis_sender(accounts: Accounts) -> AsyncIterator[Send]:
     async def send(request: Redis, token: str | None) -> str:
         conn = await connect()
         if token is not None:
@@ -98,13 +98,15 @@ async def by_redis(accounts: Accounts) -> AsyncIterator[Send]:
         word = (await conn.reader.readline()).split()[0]
         return {b"-NOPERM": FORBIDDEN, b"-NOAUTH": UNAUTHENTICATED}.get(word, ALLOWED)
 
-    async with running(RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **LOCAL)) as connect:
+    async with running(
+        RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **SERVER_OPTIONS)
+    ) as connect:
         yield send
 
 
 def etcd_server(accounts: Accounts) -> EtcdServer:
     members = Members(FakeConsensus(), "the cluster", lambda: 4096)
-    return EtcdServer(accounts.store, Metrics(), members=members, gate=accounts.gate, drain_s=0.05, **LOCAL)
+    return EtcdServer(accounts.store, Metrics(), members=members, gate=accounts.gate, drain_s=0.05, **SERVER_OPTIONS)
 
 
 def etcd_verdict(text: str) -> str:
@@ -113,12 +115,12 @@ def etcd_verdict(text: str) -> str:
 
 
 @asynccontextmanager
-async def by_grpc(accounts: Accounts) -> AsyncIterator[Send]:
+async def grpc_sender(accounts: Accounts) -> AsyncIterator[Send]:
     async def send(request: Etcd, token: str | None) -> str:
         method = ETCD_METHODS[request.method]
         # On the wire, one message is also a stream of one.
-        make = connection.unary_stream if method.server_streams else connection.unary_unary
-        call = make(method.path, method.request.SerializeToString, method.response.FromString)(
+        make_call = connection.unary_stream if method.server_streams else connection.unary_unary
+        call = make_call(method.path, method.request.SerializeToString, method.response.FromString)(
             method.request(**request.fields), metadata=() if token is None else (("token", token),)
         )
         try:
@@ -134,7 +136,7 @@ async def by_grpc(accounts: Accounts) -> AsyncIterator[Send]:
 
 
 @asynccontextmanager
-async def by_gateway(accounts: Accounts) -> AsyncIterator[Send]:
+async def gateway_sender(accounts: Accounts) -> AsyncIterator[Send]:
     async def send(request: Etcd, token: str | None) -> str:
         method = ETCD_METHODS[request.method]
         body = MessageToJson(method.request(**request.fields), indent=None).encode()
@@ -146,13 +148,13 @@ async def by_gateway(accounts: Accounts) -> AsyncIterator[Send]:
         yield send
 
 
-def protocols(request: Http | Redis | Etcd) -> list[Any]:
+def senders_for(request: Http | Redis | Etcd) -> list[Any]:
     if isinstance(request, Etcd):
-        return [by_grpc, by_gateway] if request.method in GATEWAY_PATHS else [by_grpc]
-    return [by_http if isinstance(request, Http) else by_redis]
+        return [grpc_sender, gateway_sender] if request.method in GATEWAY_PATHS else [grpc_sender]
+    return [http_sender if isinstance(request, Http) else redis_sender]
 
 
-def roles(operation: Operation) -> Iterator[tuple[set[str], str]]:
+def grants_to_try(operation: Operation) -> Iterator[tuple[set[str], str]]:
     """(verbs, prefix) pairs: every kind of insufficient grant, and then an exactly sufficient one."""
     needed, prefix = set(operation.needs.split()), "a/" if operation.prefix is None else operation.prefix
     for verb in needed:
@@ -171,12 +173,12 @@ def roles(operation: Operation) -> Iterator[tuple[set[str], str]]:
         pytest.param(operation, request, protocol, id=f"{operation.name}-{protocol.__name__}-{request}")
         for operation in OPERATIONS
         for request in operation.requests
-        for protocol in protocols(request)
+        for protocol in senders_for(request)
     ],
 )
 async def test_a_request_needs_exactly_its_verbs_on_its_keys(operation: Operation, sent: Any, protocol: Any) -> None:
     accounts = Accounts()
-    *lacking, enough = users = {f"u{number}": role for number, role in enumerate(roles(operation))}
+    *lacking, enough = users = {f"u{number}": role for number, role in enumerate(grants_to_try(operation))}
     for user, (verbs, prefix) in users.items():
         accounts.add_user(user, user, verbs, prefix.encode())
     before = accounts.store.records, accounts.store.auth.revision

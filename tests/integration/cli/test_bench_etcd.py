@@ -1,7 +1,5 @@
 """`kv bench --protocol etcd` and its client: the calls that it sends, and their outcomes."""
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from kvcli.bench.plan import Plan
@@ -13,20 +11,12 @@ from kvstore.etcd.proto.rpc_pb2 import PutRequest, RangeRequest
 from tests.support.servers.etcd_server import EtcdFixture
 
 
-@pytest.fixture
-async def etcd() -> AsyncIterator[EtcdFixture]:
-    node = EtcdFixture()
-    await node.server.start()
-    yield node
-    await node.server.close()
-
-
-def door(etcd: EtcdFixture) -> str:
+def address_of(etcd: EtcdFixture) -> str:
     return "{}:{}".format(*etcd.server.address)
 
 
 async def test_operations_map_to_etcd_calls(etcd: EtcdFixture) -> None:
-    plan = Plan("put", (), protocol="etcd", etcd_endpoints=(door(etcd),), clients=2, timeout_s=0.5)
+    plan = Plan("put", (), protocol="etcd", etcd_endpoints=(address_of(etcd),), clients=2, timeout_s=0.5)
     async with open_callers(plan) as (first, second):
         await first.put(b"a", b"1")
         await second.get(b"a")
@@ -38,19 +28,19 @@ async def test_operations_map_to_etcd_calls(etcd: EtcdFixture) -> None:
 
 
 async def test_errors_say_whether_the_call_took_effect(etcd: EtcdFixture) -> None:
-    async def ask(client: EtcdClient, request: PutRequest) -> tuple[type[Exception], str | None]:
+    async def failure_of(client: EtcdClient, request: PutRequest) -> tuple[type[Exception], str | None]:
         with pytest.raises((KvError, LocalError)) as raised:
             await client.call("Put", request, timeout_s=1)
         return raised.type, getattr(raised.value, "outcome", None)
 
-    async with EtcdClient(door(etcd)) as client:
-        assert await ask(client, PutRequest()) == (BadRequest, "not_applied")
-        assert await ask(client, PutRequest(key=b"k" * 5_000)) == (TooLarge, "not_applied")
-        etcd.store.fail = DeadlineExceeded("nobody answered")
-        assert await ask(client, PutRequest(key=b"a")) == (DeadlineExceeded, "unknown")
+    async with EtcdClient(address_of(etcd)) as client:
+        assert await failure_of(client, PutRequest()) == (BadRequest, "not_applied")
+        assert await failure_of(client, PutRequest(key=b"k" * 5_000)) == (TooLarge, "not_applied")
+        etcd.store.fail = DeadlineExceeded("no response in time")
+        assert await failure_of(client, PutRequest(key=b"a")) == (DeadlineExceeded, "unknown")
         with pytest.raises(DeadlineExceeded) as raised:
             await client.call("Range", RangeRequest(key=b"a"), timeout_s=1, read=True)
         assert raised.value.outcome is None
     (dead_port,) = free_ports(1)
     async with EtcdClient(f"{HOST}:{dead_port}") as client:
-        assert await ask(client, PutRequest(key=b"a")) == (CannotConnect, None)
+        assert await failure_of(client, PutRequest(key=b"a")) == (CannotConnect, None)

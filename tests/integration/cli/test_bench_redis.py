@@ -18,7 +18,7 @@ def plan(*addresses: str, level: str = "quorum", clients: int = 1) -> Plan:
     return Plan("put", (), protocol="redis", redis_endpoints=addresses, level=level, clients=clients, timeout_s=0.5)
 
 
-async def use(caller: Caller) -> None:
+async def send_batch(caller: Caller) -> None:
     await caller.put(b"k", b"v")
     await caller.get(b"k")
     await caller.batch([("put", b"a"), ("get", b"b")], b"v")
@@ -28,14 +28,17 @@ async def use(caller: Caller) -> None:
 async def test_every_connection_chooses_its_level_and_keeps_it(level: str) -> None:
     server = ScriptedRedisServer(OK, OK, VALUE, OK, VALUE)
     async with server.listening() as address, open_callers(plan(address, level=level)) as (caller,):
-        await use(caller)
+        await send_batch(caller)
     assert server.commands == [f"KV.LEVEL {level}".encode(), b"SET k v", b"GET k", b"SET a v", b"GET b"]
 
 
 async def test_every_connection_logs_in_when_credentials_are_given() -> None:
     server = ScriptedRedisServer(OK, OK, OK)
-    known = replace(plan("127.0.0.1:1"), credentials=Credentials("a-token"))
-    async with server.listening() as address, open_callers(replace(known, redis_endpoints=(address,))) as (caller,):
+    with_credentials = replace(plan("127.0.0.1:1"), credentials=Credentials("a-token"))
+    async with (
+        server.listening() as address,
+        open_callers(replace(with_credentials, redis_endpoints=(address,))) as (caller,),
+    ):
         await caller.put(b"k", b"v")
     assert server.commands == [b"AUTH a-token", b"KV.LEVEL quorum", b"SET k v"]
 

@@ -17,7 +17,7 @@ from kvstore.errors import Unauthenticated
 
 
 @pytest.fixture
-def dead() -> str:
+def dead_endpoint() -> str:
     """An endpoint where nothing listens."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
@@ -25,13 +25,13 @@ def dead() -> str:
 
 
 @pytest.fixture
-def mute() -> Iterator[str]:
+def silent_endpoint() -> Iterator[str]:
     """An endpoint that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield f"http://127.0.0.1:{listening.getsockname()[1]}"
 
 
-class Door:
+class FakeNode:
     """A server that responds to GET /v1/cluster as a node does."""
 
     def __init__(self, status: int, body: dict[str, str]) -> None:
@@ -39,51 +39,53 @@ class Door:
 
     async def __aenter__(self) -> str:
         app = web.Application()
-        app.router.add_get("/v1/cluster", self._answer)
+        app.router.add_get("/v1/cluster", self._respond)
         self._runner = web.AppRunner(app)
         await self._runner.setup()
         site = web.TCPSite(self._runner, "127.0.0.1", 0)
         await site.start()
         return f"http://127.0.0.1:{self._runner.addresses[0][1]}"
 
-    async def __aexit__(self, *ended: object) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self._runner.cleanup()
 
-    async def _answer(self, request: web.Request) -> web.Response:
+    async def _respond(self, request: web.Request) -> web.Response:
         kind = "application/json" if self._status == 200 else "application/problem+json"
         return web.json_response(self._body, status=self._status, content_type=kind)
 
 
 def test_run_against_dead_endpoints_fails_before_it_starts(
-    dead: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    dead_endpoint: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     started = time.monotonic()
-    assert main.run(["chaos", "run", "--endpoints", dead, "--out", str(tmp_path / "out")]) == 3
+    assert main.run(["chaos", "run", "--endpoints", dead_endpoint, "--out", str(tmp_path / "out")]) == 3
     assert time.monotonic() - started < 2 * limits.CHAOS_ATTACH_S_MAX
     stderr = capsys.readouterr().err
-    assert f"the endpoint does not answer ({dead}: connection refused). Nothing was written" in stderr
+    assert f"the endpoint does not answer ({dead_endpoint}: connection refused). Nothing was written" in stderr
     assert not (tmp_path / "out").exists()
 
 
-async def test_silent_endpoint_times_out_quickly(dead: str, mute: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_endpoint_times_out_quickly(
+    dead_endpoint: str, silent_endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "CHAOS_ATTACH_S_MAX", 0.2)
     with pytest.raises(NoEndpointResponds, match="none of the 2 endpoints answers"):
-        await probe_endpoints({"a": dead, "b": mute}, NO_CREDENTIALS)
+        await probe_endpoints({"a": dead_endpoint, "b": silent_endpoint}, NO_CREDENTIALS)
 
 
-async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead: str) -> None:
-    async with Door(200, {}) as endpoint:
-        nodes = {"a": dead, "b": endpoint}
+async def test_one_responding_endpoint_suffices_and_the_others_are_named(dead_endpoint: str) -> None:
+    async with FakeNode(200, {}) as endpoint:
+        nodes = {"a": dead_endpoint, "b": endpoint}
         silent = await probe_endpoints(nodes, NO_CREDENTIALS)
-    assert [each.url for each in silent] == [dead]
+    assert [each.url for each in silent] == [dead_endpoint]
     first, *others = attach_notice(Plan(workloads=("register", "set")), nodes, silent)
     assert "keys that begin with register/, set/ are written to it, and chaos/last; they stay there" in first
     assert [line.partition(":")[2].startswith("//127.0.0.1") for line in others] == [True]
-    assert f"{dead} does not answer: " in others[0]
+    assert f"{dead_endpoint} does not answer: " in others[0]
 
 
-async def test_authentication_failure_is_raised_with_its_reason(dead: str) -> None:
+async def test_authentication_failure_is_raised_with_its_reason(dead_endpoint: str) -> None:
     problem = {"type": "urn:kvstore:error:unauthenticated", "code": "unauthenticated", "detail": "who are you?"}
-    async with Door(401, problem) as endpoint:
+    async with FakeNode(401, problem) as endpoint:
         with pytest.raises(Unauthenticated, match="who are you"):
-            await probe_endpoints({"a": dead, "b": endpoint}, NO_CREDENTIALS)
+            await probe_endpoints({"a": dead_endpoint, "b": endpoint}, NO_CREDENTIALS)

@@ -20,7 +20,7 @@ PATIENCE_S = 30.0
 
 
 @pytest.fixture(autouse=True)
-def signals_as_on_a_terminal() -> Iterator[None]:
+def default_signal_handlers() -> Iterator[None]:
     """A process started in the background by a script ignores these two signals, and the children here would too."""
     before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGQUIT, signal.SIGTSTP)}
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
@@ -34,7 +34,7 @@ async def run(*command: str, held: FakeHeldLock | None = None, **environment: st
     return await asyncio.wait_for(run_while_held(command, environment, held or FakeHeldLock(), "the lock"), PATIENCE_S)
 
 
-def state(pid: Path) -> str:
+def process_state(pid: Path) -> str:
     """The state of the process whose pid is in the file; empty if there is no such process."""
     try:
         return Path(f"/proc/{pid.read_text().strip()}/stat").read_text().rpartition(")")[2].split()[0]
@@ -42,22 +42,22 @@ def state(pid: Path) -> str:
         return ""
 
 
-def ended(pid: Path) -> bool:
+def has_ended(pid: Path) -> bool:
     """Whether the process is gone or a zombie."""
-    return state(pid) in ("", "Z")
+    return process_state(pid) in ("", "Z")
 
 
 async def test_command_started_during_shutdown_does_not_outlive_the_parent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    begin = subprocess.Popen
+    popen = subprocess.Popen
 
-    def late(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
-        child = begin(*arguments, **options)
+    def popen_then_terminate(*arguments: Any, **options: Any) -> "subprocess.Popen[bytes]":
+        child = popen(*arguments, **options)
         os.kill(os.getpid(), signal.SIGTERM)  # the child runs, but the parent has no handle on it yet
         return child
 
-    monkeypatch.setattr(subprocess, "Popen", late)
+    monkeypatch.setattr(subprocess, "Popen", popen_then_terminate)
     before = signal.getsignal(signal.SIGTERM)
     assert await run("sleep", "600") == 128 + signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) is before  # so the release can be interrupted as usual
@@ -74,7 +74,7 @@ async def test_signal_reaches_the_command_and_its_descendants(name: str, tmp_pat
     # A shell's background processes ignore SIGINT and SIGQUIT.
     script = f"sleep 600 & echo $! > {pid}; kill -{name} $PPID; wait; exec sleep 600"
     assert await run("sh", "-c", script) == 128 + signal.Signals[f"SIG{name}"]
-    assert ended(pid)
+    assert has_ended(pid)
 
 
 async def test_command_may_handle_signals_itself() -> None:
@@ -91,7 +91,7 @@ async def test_stopped_command_receives_forwarded_signals(
     pid = tmp_path / "pid"
     running = asyncio.create_task(run("sh", "-c", f"echo $$ > {pid}; kill -STOP $$; exit 3"))
     async with asyncio.timeout(PATIENCE_S):
-        while not (pid.exists() and pid.read_text() and state(pid) == "T"):
+        while not (pid.exists() and pid.read_text() and process_state(pid) == "T"):
             await asyncio.sleep(0.01)
     os.kill(os.getpid(), number)
     assert await running == code
@@ -120,7 +120,7 @@ async def test_losing_the_lock_ends_the_command_and_its_descendants(
     pid, held = tmp_path / "pid", FakeHeldLock(0.0)
     script = f"trap '' TERM; sleep 600 & echo $! > {pid}; wait"  # both processes ignore SIGTERM
     assert await run("sh", "-c", script, held=held) == 5
-    assert ended(pid)
+    assert has_ended(pid)
     assert "the lock is lost; terminating sh" in capfd.readouterr().err
 
 
@@ -130,14 +130,14 @@ async def test_command_ends_before_the_lease_can_expire() -> None:
     assert held.remaining_seconds == pytest.approx(2.0)
 
 
-RUN = """
+RUNNER_PROGRAM = """
 import asyncio, sys
 from kvcli.process.child import run_while_held
 from tests.support.fakes.held_lock import Held
 held = Held(float(sys.argv[1]), passing=sys.argv[1] != "60")
 sys.exit(asyncio.run(run_while_held(sys.argv[2:], {}, held, "the lock")))
 """
-READER = """
+READER_PROGRAM = """
 import os, signal
 signal.signal(signal.SIGINT, signal.SIG_DFL)  # input() may miss one that comes just before it waits
 for line in iter(input, "end"):
@@ -145,21 +145,21 @@ for line in iter(input, "end"):
 """
 
 
-def runner(*command: str, held_s: int = 60) -> Sequence[str]:
-    return sys.executable, "-c", RUN, str(held_s), *command
+def runner_command(*command: str, held_s: int = 60) -> Sequence[str]:
+    return sys.executable, "-c", RUNNER_PROGRAM, str(held_s), *command
 
 
 def test_command_is_signalled_when_the_parent_is_killed() -> None:
-    script = "trap 'echo told; exit' TERM; echo begun; while :; do sleep 0.01; done"
-    with subprocess.Popen(runner("sh", "-c", script), stdout=subprocess.PIPE, text=True) as running:
+    script = "trap 'echo terminated; exit' TERM; echo begun; while :; do sleep 0.01; done"
+    with subprocess.Popen(runner_command("sh", "-c", script), stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
         assert running.stdout.readline() == "begun\n"
         running.kill()
-        assert running.stdout.read() == "told\n"
+        assert running.stdout.read() == "terminated\n"
 
 
 def test_terminal_input_suspend_and_interrupt_reach_the_command() -> None:
-    with JobTerminal(*runner(sys.executable, "-c", READER)) as tty:
+    with JobTerminal(*runner_command(sys.executable, "-c", READER_PROGRAM)) as tty:
         tty.type("one\n")
         tty.expect("<got one, in the foreground>")
         for _ in range(2):
@@ -172,7 +172,7 @@ def test_terminal_input_suspend_and_interrupt_reach_the_command() -> None:
 
 
 def test_background_output_to_a_terminal_does_not_stop_the_parent() -> None:
-    with JobTerminal("sh", "-c", 'stty tostop; exec "$@"', "sh", *runner("sleep", "600", held_s=10)) as tty:
+    with JobTerminal("sh", "-c", 'stty tostop; exec "$@"', "sh", *runner_command("sleep", "600", held_s=10)) as tty:
         tty.expect("the lock is lost; terminating sleep")
         tty.expect("<ended 5")
         assert "<stopped" not in tty.shown
@@ -180,7 +180,7 @@ def test_background_output_to_a_terminal_does_not_stop_the_parent() -> None:
 
 def test_ctrl_c_also_reaches_the_calling_script() -> None:
     script = '"$@"; echo went on'
-    with JobTerminal("sh", "-c", script, "sh", *runner(sys.executable, "-c", READER)) as tty:
+    with JobTerminal("sh", "-c", script, "sh", *runner_command(sys.executable, "-c", READER_PROGRAM)) as tty:
         tty.type("one\n")
         tty.expect("<got one, in the foreground>")
         tty.type("\x03")
@@ -190,7 +190,9 @@ def test_ctrl_c_also_reaches_the_calling_script() -> None:
 
 def test_in_a_pipeline_the_terminal_stays_with_its_reader() -> None:
     script = '"$@" | (read line < /dev/tty; echo "<read $line>"; cat)'
-    with JobTerminal("sh", "-c", script, "sh", *runner("sh", "-c", "echo begun > /dev/tty; exec sleep 600")) as tty:
+    with JobTerminal(
+        "sh", "-c", script, "sh", *runner_command("sh", "-c", "echo begun > /dev/tty; exec sleep 600")
+    ) as tty:
         tty.expect("begun")
         tty.type("a page\n")
         tty.expect("<read a page>")

@@ -21,15 +21,14 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.state.machine import Machine
 from kvstore.telemetry.metrics import Metrics
+from tests.support.cli.golden_output import check_golden
 from tests.support.commands import environment
 from tests.support.servers.memory_store import MemoryStore
 
-ROOT = Path(__file__).parents[3]
-GOLDEN = ROOT / "tests" / "golden" / "cli"
 MODES = ("simple", "table", "json", "raw")
 
 
-class Done(NamedTuple):
+class CommandResult(NamedTuple):
     """How a command ended."""
 
     code: int
@@ -44,7 +43,7 @@ class Kv:
         self.env = {**environment(), "COLUMNS": "100", "KV_ENDPOINTS": endpoint, "KV_TIMEOUT": "2"}
         self.directory = directory
 
-    async def __call__(self, *arguments: str | bytes, stdin: bytes = b"") -> Done:
+    async def __call__(self, *arguments: str | bytes, stdin: bytes = b"") -> CommandResult:
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
@@ -59,7 +58,7 @@ class Kv:
         async with asyncio.timeout(60):
             out, err = await process.communicate(stdin)
         assert process.returncode is not None
-        return Done(process.returncode, out, err.decode())
+        return CommandResult(process.returncode, out, err.decode())
 
 
 @pytest.fixture
@@ -76,15 +75,7 @@ async def kv(store: MemoryStore, tmp_path: Path) -> AsyncIterator[Kv]:
     await server.close()
 
 
-def golden(name: str, text: str) -> None:
-    """Compares with tests/golden/cli/NAME.txt; KV_GOLDEN=write writes it instead."""
-    path = GOLDEN / f"{name}.txt"
-    if os.environ.get("KV_GOLDEN") == "write":
-        path.write_text(text, encoding="utf-8")
-    assert path.read_text(encoding="utf-8") == text
-
-
-def in_process(arguments: list[str]) -> tuple[int, bytes]:
+def run_in_process(arguments: list[str]) -> tuple[int, bytes]:
     """Runs `kv` in this process, which is much quicker than one process each."""
     stdout, sys.stdout = sys.stdout, io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
     try:
@@ -128,7 +119,7 @@ async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, m
     for command in in_each_mode([["receipt", "n1.e1.1"]]):
         transcripts.append(await transcript(command))
     transcripts.append(await transcript(["receipt", "n1.e1.99"], code=5))
-    golden("outputs", "".join(transcripts))
+    check_golden("outputs", "".join(transcripts))
 
 
 def in_each_mode(commands: list[list[str | bytes]]) -> list[list[str | bytes]]:
@@ -137,8 +128,8 @@ def in_each_mode(commands: list[list[str | bytes]]) -> list[list[str | bytes]]:
 
 async def transcript(command: list[str | bytes], code: int = 0) -> str:
     """The command, and what it wrote to standard output; it has to end with `code`."""
-    ended, out = await asyncio.to_thread(in_process, [os.fsdecode(word) for word in command])
-    assert ended == code, command
+    exit_code, out = await asyncio.to_thread(run_in_process, [os.fsdecode(word) for word in command])
+    assert exit_code == code, command
     words = " ".join(printable(os.fsencode(word)) or "''" for word in command)
     # The number of open files and its limit depend on the process, so they are masked.
     text = re.sub(r"n1 [\d,]+ of [\d,]+ *", "n1 some of many", out.decode("utf-8", "backslashreplace"))
@@ -183,10 +174,10 @@ async def test_refusal_and_unknown_outcome_are_distinguishable(kv: Kv, store: Me
 
 async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: Kv, store: MemoryStore) -> None:
     """The error message contains exactly what the user has to type."""
-    judged = store.apply_submitted
+    apply = store.apply_submitted
 
     def lost(op: Op) -> OpResult:
-        judged(op)
+        apply(op)
         raise DeadlineExceeded("the connection to the leader ended before its answer came")
 
     store.apply_submitted = lost  # type: ignore[method-assign]
@@ -194,7 +185,7 @@ async def test_unknown_outcome_is_resolved_with_the_printed_idempotency_key(kv: 
     key = re.search(r"--idempotency-key (\w+)", unknown.err)
     assert unknown.code == 5
     assert key is not None
-    store.apply_submitted = judged  # type: ignore[method-assign]
+    store.apply_submitted = apply  # type: ignore[method-assign]
     assert (await kv("get", "k")).out == b"v"
     again = await kv("put", "k", "v", "--if-absent", "--idempotency-key", key[1])
     assert (again.code, again.out) == (0, b"revision 1, level quorum, acknowledged by 1 (1 needed)\n")
@@ -291,8 +282,8 @@ async def test_a_watch_runs_a_command_on_each_change(kv: Kv, store: MemoryStore)
     await kv("put", "a", "1 ")
     await kv("put", "--", "-b", "2")
     await kv("delete", "a")
-    tell = ["sh", "-c", 'echo "$KV_WATCH_REVISION $KV_WATCH_EVENT $KV_WATCH_KEY [$(cat)]"']
-    done = await kv("watch", "--prefix", "", "--from", "1", "--limit", "3", "--", *tell)
+    print_event = ["sh", "-c", 'echo "$KV_WATCH_REVISION $KV_WATCH_EVENT $KV_WATCH_KEY [$(cat)]"']
+    done = await kv("watch", "--prefix", "", "--from", "1", "--limit", "3", "--", *print_event)
     assert (done.code, done.out.decode()) == (0, "1 put a [1 ]\n2 put -b [2]\n3 delete a []\n")
     # If no key precedes --, the argument after it is the key, as usual.
     assert (await kv("watch", "--from", "1", "--limit", "1", "--", "-b")).out == b"2\tput\t-b\t2\n"
@@ -320,11 +311,11 @@ async def test_every_export_format_imports_under_another_name(kv: Kv, store: Mem
     for key, value in values.items():
         await kv("put", b"app/" + key, "-", stdin=value)
     await kv("put", "other/x", "1")
-    for form in ("ndjson", "json", "env"):
-        assert (await kv("export", "--strip-prefix", "app/", "--format", form, form)).code == 0
-        assert (await kv("import", form, "--prefix", f"{form}/")).code == 0
-        found = {key: record.value for key, record in store.records.items() if key.startswith(form.encode())}
-        assert found == {f"{form}/".encode() + key: value for key, value in values.items()}
+    for file_format in ("ndjson", "json", "env"):
+        assert (await kv("export", "--strip-prefix", "app/", "--format", file_format, file_format)).code == 0
+        assert (await kv("import", file_format, "--prefix", f"{file_format}/")).code == 0
+        found = {key: record.value for key, record in store.records.items() if key.startswith(file_format.encode())}
+        assert found == {f"{file_format}/".encode() + key: value for key, value in values.items()}
     variables = await kv("export", "--format", "env", "all.env")
     assert (variables.code, (tmp_path / "all.env").exists()) == (7, False)
     assert "'app/HOST' cannot be written as NAME=VALUE" in variables.err
@@ -378,19 +369,22 @@ async def test_exit_code_gives_the_write_outcome_when_output_is_full(
 ) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", kv.env["KV_ENDPOINTS"])
 
-    async def into_full(*arguments: str) -> tuple[int, str]:
+    async def run_into_full_device(*arguments: str) -> tuple[int, str]:
         with open("/dev/full", "w") as full, monkeypatch.context() as patch:
             patch.setattr(sys, "stdout", full)
             code = await asyncio.to_thread(main.run, [*arguments, "-o", mode])
         return code, capsys.readouterr().err
 
     no_room = "kv: standard output: No space left on device"
-    assert await into_full("put", "k", "v") == (0, f"{no_room}. The operation succeeded, but its output is lost.\n")
+    assert await run_into_full_device("put", "k", "v") == (
+        0,
+        f"{no_room}. The operation succeeded, but its output is lost.\n",
+    )
     assert store.records[b"k"].value == b"v"
-    assert await into_full("get", "k") == (8, f"{no_room}\n")
-    assert await into_full("get", "", "--prefix") == (8, f"{no_room}\n")
-    assert (await into_full("delete", "k"))[0] == 0
-    code, stderr = await into_full("delete", "k")
+    assert await run_into_full_device("get", "k") == (8, f"{no_room}\n")
+    assert await run_into_full_device("get", "", "--prefix") == (8, f"{no_room}\n")
+    assert (await run_into_full_device("delete", "k"))[0] == 0
+    code, stderr = await run_into_full_device("delete", "k")
     assert (code, "does not exist" in stderr) == (1, True)
 
 
@@ -399,7 +393,7 @@ async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
 ) -> None:
     monkeypatch.setenv("KV_ENDPOINTS", kv.env["KV_ENDPOINTS"])
 
-    async def typed(answer: str, *arguments: str) -> tuple[int, str]:
+    async def run_with_input(answer: str, *arguments: str) -> tuple[int, str]:
         with monkeypatch.context() as patch:
             patch.setattr(sys, "stdin", io.StringIO(answer))
             patch.setattr(sys.stdin, "isatty", lambda: True)
@@ -410,24 +404,24 @@ async def test_deleting_all_keys_asks_for_confirmation_when_interactive(
         await kv("put", key, "v")
     everything = ("--prefix", "")
     for no in "n\n", "\n", "":
-        code, stderr = await typed(no, *everything)
+        code, stderr = await run_with_input(no, *everything)
         assert (code, "delete all 2 keys?" in stderr, len(store.records)) == (4, True, 2)
-    assert await typed("", *everything, "--dry-run") == (0, "")
-    assert await typed("", "--prefix", "a") == (0, "")
-    code, stderr = await typed("y\n", "--start", "")
+    assert await run_with_input("", *everything, "--dry-run") == (0, "")
+    assert await run_with_input("", "--prefix", "a") == (0, "")
+    code, stderr = await run_with_input("y\n", "--start", "")
     assert (code, "delete the only key?" in stderr, len(store.records)) == (0, True, 0)
     await kv("put", "a", "v")
-    assert await typed("", *everything, "--yes") == (0, "")
+    assert await run_with_input("", *everything, "--yes") == (0, "")
     assert not store.records
     await kv("put", "a", "v")
     assert (await kv("delete", *everything)).out == b"1 key removed, revision 8\n"
 
 
-BRIEFLY = ("--seconds", "0.3", "--warmup", "0.1", "--clients", "4", "--keys", "20", "-o", "json")
+SHORT_BENCH = ("--seconds", "0.3", "--warmup", "0.1", "--clients", "4", "--keys", "20", "-o", "json")
 
 
 async def test_bench_at_level_one_needs_no_majority(kv: Kv, store: MemoryStore) -> None:
-    done = await kv("bench", "put", "--level", "one", *BRIEFLY)
+    done = await kv("bench", "put", "--level", "one", *SHORT_BENCH)
     assert (done.code, done.err) == (0, "")
     assert json.loads(done.out)["operations"] > 0
     assert {call[2] for call in store.calls if call[0] not in ("cluster", "batch")} == {Level.ONE}
@@ -435,10 +429,10 @@ async def test_bench_at_level_one_needs_no_majority(kv: Kv, store: MemoryStore) 
     assert not store.records
 
 
-@pytest.mark.parametrize("door", ["http", "batch"])
+@pytest.mark.parametrize("protocol", ["http", "batch"])
 @pytest.mark.parametrize("operation", ["put", "get", "mixed"])
-async def test_bench_measures_and_cleans_up(kv: Kv, store: MemoryStore, operation: str, door: str) -> None:
-    done = await kv("bench", operation, "--protocol", door, *BRIEFLY)
+async def test_bench_measures_and_cleans_up(kv: Kv, store: MemoryStore, operation: str, protocol: str) -> None:
+    done = await kv("bench", operation, "--protocol", protocol, *SHORT_BENCH)
     result = json.loads(done.out)
     assert (done.code, done.err) == (0, "")
     assert result["operations"] > 0
@@ -450,7 +444,7 @@ async def test_bench_measures_and_cleans_up(kv: Kv, store: MemoryStore, operatio
 
 
 async def test_bench_counts_each_operation_of_a_batch_and_times_the_call(kv: Kv, store: MemoryStore) -> None:
-    done = await kv("bench", "batch", "--batch", "50", "--count", "6", "--keep", *BRIEFLY)
+    done = await kv("bench", "batch", "--batch", "50", "--count", "6", "--keep", *SHORT_BENCH)
     result = json.loads(done.out)
     assert (result["operations"], result["by_operation"]["batch"]["operations"]) == (300, 300)
     assert set(store.records) <= {f"{result['keys_left']}{number}".encode() for number in range(20)}
@@ -459,7 +453,7 @@ async def test_bench_counts_each_operation_of_a_batch_and_times_the_call(kv: Kv,
 
 
 async def test_bench_watch_counts_every_event_at_every_watch(kv: Kv, store: MemoryStore) -> None:
-    result = json.loads((await kv("bench", "watch", "--watches", "3", *BRIEFLY)).out)
+    result = json.loads((await kv("bench", "watch", "--watches", "3", *SHORT_BENCH)).out)
     assert result["errors"] == []
     assert result["operations"] == 3 * result["by_operation"]["put"]["operations"] > 0
     assert not store.records
@@ -467,7 +461,7 @@ async def test_bench_watch_counts_every_event_at_every_watch(kv: Kv, store: Memo
 
 async def test_bench_reports_errors_by_code_and_exits_with_the_last(kv: Kv, store: MemoryStore) -> None:
     store.fail = NoQuorum("1 of 3 voters is reachable")
-    done = await kv("bench", "put", "--protocol", "batch", *BRIEFLY)
+    done = await kv("bench", "put", "--protocol", "batch", *SHORT_BENCH)
     result = json.loads(done.out)
     assert (done.code, result["operations"], result["latency_ms"]["p50"]) == (4, 0, None)
     (error,) = result["errors"]

@@ -56,9 +56,9 @@ async def kv(store: MemoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     """Runs a command in a thread, checks its exit code, and returns its output and its messages."""
 
     async def kv(line: str, code: int = 0) -> tuple[str, str]:
-        returned = await asyncio.to_thread(main.run, shlex.split(line))
+        exit_code = await asyncio.to_thread(main.run, shlex.split(line))
         out, err = capfd.readouterr()
-        assert returned == code, (out, err)
+        assert exit_code == code, (out, err)
         return out, err
 
     async with serving(store) as client:
@@ -115,12 +115,12 @@ async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
     assert await kv("get '' --prefix --all-types --count-only") == ("7\n", "")
 
 
-@pytest.mark.parametrize("form", ["%016x", "%x"])
-async def test_an_export_has_everything_but_held_locks(kv, store: MemoryStore, form: str) -> None:
+@pytest.mark.parametrize("file_format", ["%016x", "%x"])
+async def test_an_export_has_everything_but_held_locks(kv, store: MemoryStore, file_format: str) -> None:
     apply(store, commands.put(b"leased", b"x", None, None, 0, 5 * HOUR_MS))
     expected = values(store)
     lease = apply(store, commands.grant(HOUR_MS)).revision
-    apply(store, commands.put(b"nightly/" + form.encode() % lease, b"", None, None, lease))
+    apply(store, commands.put(b"nightly/" + file_format.encode() % lease, b"", None, None, lease))
     assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file"))[1]
     await kv("import file --prefix copy/")
     assert values(store, b"copy/") == expected
@@ -130,9 +130,9 @@ async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> No
     records = [json.loads(line) for line in (await kv("export"))[0].splitlines()]
     assert {"key": "plain", "value": "1"} in records
     for record in records:
-        for form in () if record["key"] == "plain" else (None, "ndjson", "etcd", "consul"):
+        for file_format in () if record["key"] == "plain" else (None, "ndjson", "etcd", "consul"):
             with pytest.raises(ValueError, match=r"must be a string|not base64"):
-                data_files.decode_item(record, form)
+                data_files.decode_item(record, file_format)
 
 
 @pytest.mark.parametrize("option", ["--format env", "--strings-only"])
@@ -147,11 +147,11 @@ async def test_string_only_format_warns_and_fails_with_strict(kv, option: str) -
 
 
 async def test_an_export_of_an_older_cluster_has_its_strings_and_warns(kv, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def without_route(*_, **__):
+    async def route_not_found(*_, **__):
         raise RouteNotFound("no such path in this API", read=True)
         yield
 
-    monkeypatch.setattr(AsyncClient, "dump", without_route)
+    monkeypatch.setattr(AsyncClient, "dump", route_not_found)
     out, err = await kv("export")
     assert (len(out.splitlines()), "warning: the cluster is older than 0.11" in err) == (2, True)
     await kv("export --strict", code=7)
@@ -333,12 +333,12 @@ async def test_verification_finds_every_kind_of_difference(
 ) -> None:
     compare = verification.compare
 
-    async def after_changes(*arguments):
+    async def compare_after_changes(*arguments):
         await send(redis, "SET new 1, DEL plain, PERSIST session, LMOVE queue queue LEFT RIGHT, XACK events g 2-1")
         run(store, (steps.REMOVE, (b"__db1__:tags",), steps.SET, (b"x",)))
         return await compare(*arguments)
 
-    monkeypatch.setattr(verification, "compare", after_changes)
+    monkeypatch.setattr(verification, "compare", compare_after_changes)
     summary = json.loads((await kv(f"import redis://{redis}/1 -o json", code=7))[0])
     assert summary["verified"] == 3
     assert {each["where"]: each["reason"] for each in summary["different"]} == {
@@ -355,6 +355,6 @@ def test_redis_urls_are_parsed() -> None:
     assert parse_url("redis://ada:p%40ss@[::1]:7000?db=2", "other")[:3] == ("[::1]:7000", 2, (b"ada", b"p@ss"))
     assert parse_url("rediss://old?ssl_ca_certs=ca.pem", None).tls.cacert == "ca.pem"
     for url in ("redis://:secret@old/x", "redis://:sec/ret@old", "redis://secret@old", "redis://old?password=secret"):
-        with pytest.raises(ValueError, match=r"URL|redis://HOST") as refusal:
+        with pytest.raises(ValueError, match=r"URL|redis://HOST") as raised:
             parse_url(url, None)
-        assert "sec" not in str(refusal.value)
+        assert "sec" not in str(raised.value)

@@ -23,10 +23,10 @@ from kvstore.errors import (
 )
 from kvstore.http.server import HttpServer
 from kvstore.telemetry.metrics import Metrics
-from tests.support.fakes.faulty_servers import flaky_proxy, raw_server, read_request
+from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_server, read_request
 from tests.support.servers.memory_store import MemoryStore
 
-AWKWARD_KEYS = [b"a//b", b".", b"..", b"a/../b", b"/", b"%2F", b"a b+c", b"?x=1&y#z", b"\xff\xfe\x00", "Tür".encode()]
+UNUSUAL_KEYS = [b"a//b", b".", b"..", b"a/../b", b"/", b"%2F", b"a b+c", b"?x=1&y#z", b"\xff\xfe\x00", "Tür".encode()]
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def closed_endpoint() -> str:
         return f"http://127.0.0.1:{probe.getsockname()[1]}"
 
 
-@pytest.mark.parametrize("key", AWKWARD_KEYS)
+@pytest.mark.parametrize("key", UNUSUAL_KEYS)
 async def test_unusual_keys_arrive_unchanged(client: AsyncClient, store: MemoryStore, key: bytes) -> None:
     await client.put(key, b"here")
     assert list(store.records) == [key]
@@ -161,10 +161,10 @@ async def test_call_fails_when_no_endpoint_listens() -> None:
 async def test_write_interrupted_after_arrival_is_reported_and_never_resent() -> None:
     arrived: list[bytes] = []
 
-    async def cut(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def read_and_disconnect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         arrived.append(await read_request(reader))
 
-    async with raw_server(cut) as bad, AsyncClient([bad], sessions=False) as client:
+    async with raw_server(read_and_disconnect) as bad, AsyncClient([bad], sessions=False) as client:
         with pytest.raises(ConnectionLost):
             await client.put(b"k", b"v")
     assert len(arrived) == 1
@@ -174,14 +174,14 @@ async def test_write_on_a_closing_keepalive_connection_is_never_resent() -> None
     """HTTP libraries tend to resend a PUT here automatically; a condition would then fail against its own write."""
     arrived: list[bytes] = []
 
-    async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         body = b'{"revision":1,"version":1,"level":"quorum","required":1,"acked":1,"outcome":"committed"}'
         head = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(body)
         arrived.append(await read_request(reader))
         writer.write(head + body)
         arrived.append(await read_request(reader))
 
-    async with raw_server(answer_once) as bad, AsyncClient([bad], sessions=False) as client:
+    async with raw_server(respond_once) as bad, AsyncClient([bad], sessions=False) as client:
         await client.put(b"k", b"1")
         with pytest.raises(ConnectionLost):
             await client.put(b"k", b"2", if_revision=1)
@@ -189,21 +189,18 @@ async def test_write_on_a_closing_keepalive_connection_is_never_resent() -> None
 
 
 async def test_truncated_response_gives_a_write_an_unknown_outcome() -> None:
-    async def half(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def send_half_a_response(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await read_request(reader)
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 100\r\n\r\n{")
         await writer.drain()
 
-    async with raw_server(half) as bad, AsyncClient([bad], sessions=False) as client:
+    async with raw_server(send_half_a_response) as bad, AsyncClient([bad], sessions=False) as client:
         with pytest.raises(ConnectionLost, match="middle of the response"):
             await client.put(b"k", b"v")
 
 
 async def test_read_fails_over_from_a_silent_node(endpoint: str, store: MemoryStore) -> None:
-    async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await asyncio.Event().wait()
-
-    async with raw_server(silent) as paused, AsyncClient([endpoint]) as writer:
+    async with raw_server(never_respond) as paused, AsyncClient([endpoint]) as writer:
         await writer.put(b"k", b"v")
         async with AsyncClient([paused, endpoint]) as client:
             assert await client.get_value(b"k") == b"v"
@@ -214,18 +211,15 @@ async def test_read_fails_over_from_a_silent_node(endpoint: str, store: MemorySt
 
 
 async def test_write_to_a_silent_node_times_out_with_unknown_outcome(endpoint: str, store: MemoryStore) -> None:
-    async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await asyncio.Event().wait()
-
     async with (
-        raw_server(silent) as paused,
+        raw_server(never_respond) as paused,
         AsyncClient([paused, endpoint], timeout_s=0.3, sessions=False) as client,
     ):
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put(b"k", b"v")
     assert caught.value.outcome == "unknown"
     assert store.calls == []
-    async with raw_server(silent) as paused, AsyncClient([paused], timeout_s=0.3) as client:
+    async with raw_server(never_respond) as paused, AsyncClient([paused], timeout_s=0.3) as client:
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put(b"k", b"v", idempotency_key="mine")
         assert caught.value.outcome == "unknown"

@@ -32,7 +32,7 @@ from tests.support.servers.http_server import ThreadedHttpServer
 
 
 @pytest.fixture
-def silent() -> Iterator[str]:
+def silent_endpoint() -> Iterator[str]:
     """A server that accepts connections and never responds."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -44,7 +44,7 @@ def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "kvstore-client"]
 
 
-def shape(method: object) -> tuple[object, ...]:
+def signature_of(method: object) -> tuple[object, ...]:
     signature = inspect.signature(method)  # type: ignore[arg-type]
     returned = str(signature.return_annotation).replace("collections.abc.", "")
     # Each long-lived async object has a blocking counterpart: AsyncWatch and Watch, for example.
@@ -52,25 +52,27 @@ def shape(method: object) -> tuple[object, ...]:
     return tuple(map(str, signature.parameters.values())), returned
 
 
-def public(cls: type) -> dict[str, object]:
+def public_members(cls: type) -> dict[str, object]:
     """The public members of a class, including inherited ones."""
     return {name: inspect.getattr_static(cls, name) for name in dir(cls) if not name.startswith("_")}
 
 
 def test_client_has_every_async_client_method_with_the_same_types() -> None:
-    methods = {name: method for name, method in public(AsyncClient).items() if callable(method) and name != "close"}
-    assert len(methods) >= 24
-    assert {name: shape(getattr(Client, name)) for name in methods} == {
-        name: shape(method) for name, method in methods.items()
+    methods = {
+        name: method for name, method in public_members(AsyncClient).items() if callable(method) and name != "close"
     }
-    properties = {name for name, each in public(AsyncClient).items() if isinstance(each, property)}
-    assert properties == {name for name, each in public(Client).items() if isinstance(each, property)}
+    assert len(methods) >= 24
+    assert {name: signature_of(getattr(Client, name)) for name in methods} == {
+        name: signature_of(method) for name, method in methods.items()
+    }
+    properties = {name for name, each in public_members(AsyncClient).items() if isinstance(each, property)}
+    assert properties == {name for name, each in public_members(Client).items() if isinstance(each, property)}
     known = set(inspect.signature(AsyncClient.__init__).parameters)
     assert known - set(inspect.signature(Client.__init__).parameters) == {"pacing"}
 
 
 def test_methods_are_documented_and_synchronous() -> None:
-    for name, method in public(Client).items():
+    for name, method in public_members(Client).items():
         if callable(method):
             assert inspect.getdoc(method), name
             assert "See Async" not in inspect.getdoc(method), name
@@ -81,20 +83,20 @@ def test_methods_are_documented_and_synchronous() -> None:
 
 def test_watch_lease_lock_and_election_match_their_async_versions() -> None:
     for one, other in ((AsyncWatch, Watch), (AsyncLease, Lease), (AsyncLock, Lock), (AsyncElection, Election)):
-        methods = {name: method for name, method in public(one).items() if callable(method)}
-        assert {name: shape(getattr(other, name)) for name in methods} == {
-            name: shape(method) for name, method in methods.items()
+        methods = {name: method for name, method in public_members(one).items() if callable(method)}
+        assert {name: signature_of(getattr(other, name)) for name in methods} == {
+            name: signature_of(method) for name, method in methods.items()
         }
-        properties = {name for name, each in public(one).items() if isinstance(each, property)}
-        assert properties <= public(other).keys()
+        properties = {name for name, each in public_members(one).items() if isinstance(each, property)}
+        assert properties <= public_members(other).keys()
 
 
 def test_reads_writes_and_errors_match_the_async_client(http_server: ThreadedHttpServer) -> None:
     with Client([http_server.endpoint]) as client:
         first = client.put(b"k", b"1", if_absent=True)
-        with pytest.raises(PreconditionFailed) as refused:
+        with pytest.raises(PreconditionFailed) as raised:
             client.put(b"k", b"2", if_absent=True)
-        assert refused.value.outcome == "not_applied"
+        assert raised.value.outcome == "not_applied"
         record = client.get(b"k")
         assert record is not None
         assert (record.value, record.mod_revision) == (b"1", first.revision)
@@ -136,12 +138,12 @@ def test_threads_share_one_client(http_server: ThreadedHttpServer) -> None:
     assert http_server.store.revision == 8 * 21
 
 
-def test_deadline_holds_when_no_node_responds(silent: str) -> None:
-    with Client([silent], timeout_s=0.3, sessions=False) as client:
+def test_deadline_holds_when_no_node_responds(silent_endpoint: str) -> None:
+    with Client([silent_endpoint], timeout_s=0.3, sessions=False) as client:
         started = time.monotonic()
-        with pytest.raises(DeadlineExceeded) as late:
+        with pytest.raises(DeadlineExceeded) as raised:
             client.put(b"k", b"v")
-        assert late.value.outcome == "unknown"
+        assert raised.value.outcome == "unknown"
         with pytest.raises(DeadlineExceeded):
             client.get(b"k", timeout_s=0.2)
         assert time.monotonic() - started < 3
@@ -156,9 +158,9 @@ def test_call_fails_when_no_endpoint_listens() -> None:
 
 
 @pytest.mark.skipif(os.name != "posix", reason="sends itself a signal")
-def test_interrupt_is_not_delayed_by_a_silent_node(silent: str) -> None:
+def test_interrupt_is_not_delayed_by_a_silent_node(silent_endpoint: str) -> None:
     before = client_threads()
-    with Client([silent], timeout_s=60) as client:
+    with Client([silent_endpoint], timeout_s=60) as client:
         timer = threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGINT))
         timer.start()
         started = time.monotonic()
@@ -168,8 +170,8 @@ def test_interrupt_is_not_delayed_by_a_silent_node(silent: str) -> None:
     assert client_threads() == before
 
 
-def test_close_ends_calls_waiting_in_other_threads(silent: str) -> None:
-    client = Client([silent], timeout_s=60, sessions=False)
+def test_close_ends_calls_waiting_in_other_threads(silent_endpoint: str) -> None:
+    client = Client([silent_endpoint], timeout_s=60, sessions=False)
     with ThreadPoolExecutor(2) as pool:
         waiting = [pool.submit(client.put, b"k", b"v"), pool.submit(client.get, b"k")]
         while len(client._thread._open) < 2:
@@ -193,9 +195,9 @@ def test_garbage_collected_client_stops_its_thread(http_server: ThreadedHttpServ
 
 
 def test_client_does_not_need_the_callers_event_loop(http_server: ThreadedHttpServer) -> None:
-    async def inside() -> bytes | None:
+    async def use_blocking_client() -> bytes | None:
         with Client([http_server.endpoint]) as client:
             client.put(b"k", b"v")
             return client.get_value(b"k")
 
-    assert asyncio.run(inside()) == b"v"
+    assert asyncio.run(use_blocking_client()) == b"v"

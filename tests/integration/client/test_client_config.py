@@ -32,7 +32,7 @@ def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def of_kv() -> dict[str, object]:
+def settings_of_kv() -> dict[str, object]:
     @click.command()
     @global_options
     def command() -> dict[str, object]:
@@ -70,7 +70,7 @@ def test_from_env_reads_what_kv_reads(variables: dict, expected: dict, monkeypat
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     found = {"timeout_s": 5.0} | config.arguments(config.environment(), {})
-    assert found == of_kv()
+    assert found == settings_of_kv()
     assert {name: found.get(name) for name in {*expected, "user", "token"}} == {"user": None, "token": None} | expected
 
 
@@ -80,7 +80,7 @@ def test_password_of_another_user_is_never_sent(monkeypatch: pytest.MonkeyPatch)
         AsyncClient.from_env(user="bo")
     monkeypatch.setenv("KV_USER", "bo")
     with pytest.raises(click.UsageError, match="Missing password"):
-        of_kv()
+        settings_of_kv()
 
 
 def test_relative_paths_start_at_the_profile_or_else_the_working_directory(folder: Path) -> None:
@@ -108,34 +108,36 @@ def test_relative_paths_start_at_the_profile_or_else_the_working_directory(folde
     ],
 )
 def test_invalid_url_is_refused_without_repeating_its_secret(url: str) -> None:
-    with pytest.raises(InvalidConfig, match="The URL") as refused:
+    with pytest.raises(InvalidConfig, match="The URL") as raised:
         AsyncClient.from_url(url)
-    assert "s3cr" not in str(refused.value)
+    assert "s3cr" not in str(raised.value)
 
 
 @pytest.fixture(scope="module")
-def guarded() -> Iterator[InProcessStore]:
+def auth_store() -> Iterator[InProcessStore]:
     with InProcessStore() as store:
         store.client(timeout_s=60).enable_auth(SECRET)
         yield store
 
 
-def test_url_and_profile_carry_endpoints_and_credentials(guarded: InProcessStore, folder: Path) -> None:
-    with Client.from_url(guarded.endpoint.replace("http://", f"kv://root:{QUOTED}@"), timeout_s=60) as client:
+def test_url_and_profile_carry_endpoints_and_credentials(auth_store: InProcessStore, folder: Path) -> None:
+    with Client.from_url(auth_store.endpoint.replace("http://", f"kv://root:{QUOTED}@"), timeout_s=60) as client:
         token, _ = client.get_token("root", SECRET)
-    (folder / "own.toml").write_text(f'[client]\nendpoints = ["{guarded.endpoint}"]\ntoken = "{token}"\ntimeout = 60\n')
+    (folder / "own.toml").write_text(
+        f'[client]\nendpoints = ["{auth_store.endpoint}"]\ntoken = "{token}"\ntimeout = 60\n'
+    )
     with Client.from_profile(folder / "own.toml") as client:
         assert client.auth_status()["user"] == "root"
 
 
 def test_explicit_endpoints_or_a_certificate_keep_the_identity(
-    guarded: InProcessStore, monkeypatch: pytest.MonkeyPatch
+    auth_store: InProcessStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"KV_ENDPOINTS": guarded.endpoint, "KV_USER": "root", "KV_PASSWORD": SECRET}.items():
+    for name, value in {"KV_ENDPOINTS": auth_store.endpoint, "KV_USER": "root", "KV_PASSWORD": SECRET}.items():
         monkeypatch.setenv(name, value)
     with Client(timeout_s=60) as client:
         assert client.auth_status()["user"] == "root"
-    with Client(guarded.endpoint, timeout_s=60) as client, pytest.raises(Unauthenticated, match=r"from_env\(\)"):
+    with Client(auth_store.endpoint, timeout_s=60) as client, pytest.raises(Unauthenticated, match=r"from_env\(\)"):
         client.get("k")
     monkeypatch.setattr("kvstore.client.http_transport.ClientContext", lambda _tls: None)  # the files do not exist
     with Client(tls=Tls(cert="me.pem", key="me-key.pem"), timeout_s=60) as client, pytest.raises(Unauthenticated):

@@ -19,7 +19,7 @@ from kvstore.testing import InProcessStore
 from tests.support.steady import PATIENCE_S, eventually, wait_for
 
 
-class Recording(HttpTransport):
+class RecordingTransport(HttpTransport):
     def __init__(self) -> None:
         super().__init__()
         self.requests: list[Request] = []
@@ -42,7 +42,7 @@ async def test_long_polls_leave_connections_for_short_requests(
     kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CLIENT_CONNECTIONS_MAX", 2)
-    transport = Recording()
+    transport = RecordingTransport()
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
         await client.add_group("jobs", "workers")
         polls = [asyncio.create_task(client.consume("jobs", "workers", f"w{n}", wait_s=300)) for n in range(3)]
@@ -53,7 +53,7 @@ async def test_long_polls_leave_connections_for_short_requests(
 
 
 async def test_keepalives_bypass_a_full_pool_and_share_requests(kv_store: InProcessStore) -> None:
-    transport = Recording()
+    transport = RecordingTransport()
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
         ids = [await client.grant(600) for _ in range(5)]
         await client.revoke(ids[2])
@@ -66,7 +66,7 @@ async def test_keepalives_bypass_a_full_pool_and_share_requests(kv_store: InProc
 
 @pytest.mark.parametrize("tasks", [120, pytest.param(3_000, marks=pytest.mark.long)])
 async def test_waiters_are_served_in_turn_at_constant_cost(kv_store: InProcessStore, tasks: int) -> None:
-    transport, tokens = Recording(), []
+    transport, tokens = RecordingTransport(), []
     async with kv_store.async_client(timeout_s=PATIENCE_S, transport=transport) as client:
 
         async def take_turn() -> None:
@@ -86,18 +86,18 @@ async def test_waiters_are_ordered_by_arrival_not_by_key(client: AsyncClient, se
     ids = random.Random(seed).sample(range(1, 100), 12)
     for nested in ("l/0/other", "l/zz", "l/00000000000000040"):
         await client.put(nested, "")
-    places = []
+    positions = []
     for each in ids:
         key = contender_key(b"l", each)
-        places.append(Place(client, b"l", key, (await client.put(key, "")).revision, PATIENCE_S))
-    for place in places:
-        await place.locate()
-    for first, place in enumerate(places):
-        await place.wait_until_first(LocalContenders(), None)
-        for later in places[first + 1 :]:
+        positions.append(Place(client, b"l", key, (await client.put(key, "")).revision, PATIENCE_S))
+    for position in positions:
+        await position.locate()
+    for first, position in enumerate(positions):
+        await position.wait_until_first(LocalContenders(), None)
+        for later in positions[first + 1 :]:
             await later._read(None)
             assert later._ahead is not None
-        await client.delete(place._key)
+        await client.delete(position._key)
 
 
 async def test_waiter_whose_key_was_deleted_does_not_get_the_lock(client: AsyncClient) -> None:
@@ -133,9 +133,9 @@ def test_interrupted_blocking_caller_leaves_no_lock(
     kv_store: InProcessStore, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
     client, result = kv_store.client(timeout_s=PATIENCE_S), Future.result
-    loop_may_go_on = threading.Event()
+    resume_loop = threading.Event()
 
-    def interrupted(future: Future) -> None:
+    def interrupt(future: Future) -> None:
         monkeypatch.setattr(Future, "result", result)
         if moment == "after the acquisition":
             result(future)
@@ -144,14 +144,14 @@ def test_interrupted_blocking_caller_leaves_no_lock(
     def use_lock() -> None:
         lock = client.lock("l", 600)
         if moment == "after the acquisition":
-            monkeypatch.setattr(Future, "result", interrupted)
+            monkeypatch.setattr(Future, "result", interrupt)
         with lock:
-            client._thread._loop.call_soon_threadsafe(loop_may_go_on.wait)
-            monkeypatch.setattr(Future, "result", interrupted)
+            client._thread._loop.call_soon_threadsafe(resume_loop.wait)
+            monkeypatch.setattr(Future, "result", interrupt)
 
     with pytest.raises(KeyboardInterrupt):
         use_lock()
-    loop_may_go_on.set()
+    resume_loop.set()
     wait_for(lambda: client.leases() == [])
 
 

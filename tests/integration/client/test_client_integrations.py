@@ -30,12 +30,12 @@ def test_spans_are_children_of_the_caller_and_reach_the_node(
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)  # set_tracer_provider cannot be undone
 
-    class Recording(HttpTransport):
+    class RecordingTransport(HttpTransport):
         async def send(self, *arguments, **times):
             sent.append(current_context())
             return await super().send(*arguments, **times)
 
-    client = kv_store.client(timeout_s=PATIENCE_S, transport=Recording(), sessions=False)
+    client = kv_store.client(timeout_s=PATIENCE_S, transport=RecordingTransport(), sessions=False)
     with provider.get_tracer("app").start_as_current_span("view") as view, traced(request_id="order-7"):
         assert client.get("private") is None
         client.batch([Get("private")])

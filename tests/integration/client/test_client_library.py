@@ -40,15 +40,15 @@ async def test_text_and_json_round_trip_and_absent_key_gives_default(kv: AsyncCl
 async def test_a_failed_condition_names_the_key(node: HttpFixture, batching: bool) -> None:
     async with connect(node, batching=batching) as kv:
         revision = (await kv.put("greeting", "hello")).revision
-        for call, kind, fact in (
+        for call, kind, detail in (
             (kv.put("greeting", "x", if_absent=True), PreconditionFailed, f"already exists (revision {revision})"),
             (kv.put("greeting", "x", if_revision=99), PreconditionFailed, f"is at revision {revision}, not 99"),
             (kv.delete("greeting", if_revision=99), PreconditionFailed, f"is at revision {revision}, not 99"),
         ):
             with pytest.raises(kind) as raised:
                 await call
-            assert str(raised.value) == f"'greeting' {fact}. Nothing was changed."
-            assert raised.value.detail == f"'greeting' {fact}"
+            assert str(raised.value) == f"'greeting' {detail}. Nothing was changed."
+            assert raised.value.detail == f"'greeting' {detail}"
         with pytest.raises(PreconditionFailed, match=r"^'other' does not exist"):
             await kv.put("other", "x", if_exists=True)
         exists, absent = await kv.batch([Put("greeting", "x", if_absent=True), Delete("a\nb")])
@@ -81,7 +81,7 @@ async def test_the_steps_of_a_transaction_may_come_from_a_generator(kv: AsyncCli
 # -- counters
 
 
-class LosingResponses(HttpTransport):
+class LossyTransport(HttpTransport):
     """Loses every third response, after the request was executed."""
 
     count = 0
@@ -99,7 +99,7 @@ async def test_each_increment_counts_once_under_contention_and_lost_responses(
     node: HttpFixture, ttl: int | None
 ) -> None:
     async def count() -> list[int]:
-        async with connect(node, transport=LosingResponses()) as kv:
+        async with connect(node, transport=LossyTransport()) as kv:
             values = [
                 value for _ in range(2) for value in await asyncio.gather(*(kv.increment("n", ttl=ttl) for _ in "ab"))
             ]

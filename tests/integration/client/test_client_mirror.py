@@ -35,7 +35,7 @@ async def test_mirror_that_was_not_awaited_gives_a_clear_error(kv: AsyncClient) 
         kv.mirror("config/").get("a")
 
 
-class HeldWatches(HttpTransport):
+class DelayedWatchTransport(HttpTransport):
     """Connects a watch only once `released` is set."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class HeldWatches(HttpTransport):
 
 @pytest.mark.parametrize("compacted", [False, True])
 async def test_late_watch_neither_misses_changes_nor_regresses(node: HttpFixture, compacted: bool) -> None:
-    transport = HeldWatches()
+    transport = DelayedWatchTransport()
     async with connect(node, transport=transport) as kv:
         await kv.put("c/gone", "0")
         mirror = await kv.mirror("c/")

@@ -42,7 +42,7 @@ def build(project: Path, folder: Path) -> Path:
     return wheel
 
 
-def test_the_client_wheel_works_alone(http_server: ThreadedHttpServer, tmp_path: Path) -> None:
+def test_client_wheel_works_with_only_its_dependencies(http_server: ThreadedHttpServer, tmp_path: Path) -> None:
     wheel = build(ROOT / "client-wheel", tmp_path / "dist")
     site = tmp_path / "site"
     with zipfile.ZipFile(wheel) as archive:

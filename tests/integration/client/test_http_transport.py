@@ -13,32 +13,32 @@ from kvstore.client.transport import AttemptFailed, Broken, NotSent, Reply, Requ
 GET = Request("GET", "/v1/kv/a", "level=one", {"Accept": "*/*"}, None, write=False)
 
 
-class Server:
-    """Responds to each request with the next of `answers`; None closes the connection. Records the requests."""
+class ScriptedServer:
+    """Responds to each request with the next of `responses`; None closes the connection. Records the requests."""
 
-    def __init__(self, *answers: bytes | None) -> None:
-        self.answers = list(answers)
+    def __init__(self, *responses: bytes | None) -> None:
+        self.responses = list(responses)
         self.requests: list[bytes] = []
         self.connections = 0
         self.endpoint = ""
 
-    async def treat(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
         with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
-            while self.answers:
+            while self.responses:
                 self.requests.append(await reader.readuntil(b"\r\n\r\n"))
-                answer = self.answers.pop(0)
-                if answer is None:
+                response = self.responses.pop(0)
+                if response is None:
                     break
-                writer.write(answer)
+                writer.write(response)
                 await writer.drain()
         writer.close()
 
 
 @contextlib.asynccontextmanager
-async def serving(*answers: bytes | None) -> AsyncIterator[tuple[Server, HttpTransport]]:
-    server = Server(*answers)
-    listening = await asyncio.start_server(server.treat, "127.0.0.1", 0)
+async def serving(*responses: bytes | None) -> AsyncIterator[tuple[ScriptedServer, HttpTransport]]:
+    server = ScriptedServer(*responses)
+    listening = await asyncio.start_server(server.handle, "127.0.0.1", 0)
     server.endpoint = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
     transport = HttpTransport()
     try:
@@ -48,7 +48,7 @@ async def serving(*answers: bytes | None) -> AsyncIterator[tuple[Server, HttpTra
         listening.close()
 
 
-async def send(server: Server, transport: HttpTransport, request: Request = GET, idle_s: float = 5.0) -> Reply:
+async def send(server: ScriptedServer, transport: HttpTransport, request: Request = GET, idle_s: float = 5.0) -> Reply:
     return await transport.send(server.endpoint, request, total_s=5.0, idle_s=idle_s)
 
 
@@ -61,27 +61,27 @@ async def test_request_contains_only_what_was_given() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n4\r\ndefg\r\n0\r\n\r\n",
         b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nabcdefg",
     ],
 )
-async def test_connection_is_reused_after_a_complete_response(answer: bytes) -> None:
-    async with serving(answer, answer, answer) as (server, transport):
+async def test_connection_is_reused_after_a_complete_response(response: bytes) -> None:
+    async with serving(response, response, response) as (server, transport):
         assert [(await send(server, transport)).body for _ in range(3)] == [b"abcdefg"] * 3
     assert server.connections == 1
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok",
         b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok",
     ],
 )
-async def test_closing_connection_is_not_reused(answer: bytes) -> None:
-    async with serving(answer, answer) as (server, transport):
+async def test_closing_connection_is_not_reused(response: bytes) -> None:
+    async with serving(response, response) as (server, transport):
         assert [(await send(server, transport)).body for _ in range(2)] == [b"ok", b"ok"]
     assert server.connections == 2
 
@@ -92,7 +92,7 @@ async def test_body_may_be_delimited_by_connection_close() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "failure", "words"),
+    ("response", "failure", "words"),
     [
         (None, Broken, "the other side closed the connection"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf", Broken, "in the middle of the response"),
@@ -101,9 +101,9 @@ async def test_body_may_be_delimited_by_connection_close() -> None:
     ],
 )
 async def test_incomplete_or_malformed_response_is_reported(
-    answer: bytes | None, failure: type[AttemptFailed], words: str
+    response: bytes | None, failure: type[AttemptFailed], words: str
 ) -> None:
-    async with serving(answer) as (server, transport):
+    async with serving(response) as (server, transport):
         with pytest.raises(failure, match=words):
             await send(server, transport)
 
@@ -115,8 +115,8 @@ async def test_silent_server_times_out_the_attempt() -> None:
 
 
 async def test_trailing_bytes_are_not_parsed_as_the_next_response() -> None:
-    answer = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
-    async with serving(answer + b"ok" + answer + b"no", answer + b"ok") as (server, transport):
+    response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"
+    async with serving(response + b"ok" + response + b"no", response + b"ok") as (server, transport):
         assert (await send(server, transport)).body == b"ok"
         assert (await send(server, transport)).body == b"ok"
     assert server.connections == 2

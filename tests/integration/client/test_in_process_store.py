@@ -61,9 +61,9 @@ def test_next_write_fails_with_the_chosen_outcome(
     for number, write in enumerate([*writes, lambda key: client.txn([], txn.Put(key, ""))]):
         kv_store.fail_next_write(outcome, applied=applied)
         assert client.get("reads-pass") is None
-        with pytest.raises(error) as failure:
+        with pytest.raises(error) as raised:
             write(f"k{number}")
-        assert (failure.value.outcome, client.get(f"k{number}") is not None) == (outcome, exists)
+        assert (raised.value.outcome, client.get(f"k{number}") is not None) == (outcome, exists)
     assert client.put("later", "").version == 1
 
 
@@ -110,7 +110,7 @@ def test_clients_that_never_close_do_not_block_new_ones(kv_store: InProcessStore
 
 
 def test_mirror_at_level_one_starts_without_a_majority_and_is_stale(kv_store: InProcessStore, client: Client) -> None:
-    class Minority(HttpTransport):
+    class MinorityTransport(HttpTransport):
         cut_off = True
 
         async def send(self, endpoint, request, **times):
@@ -119,7 +119,7 @@ def test_mirror_at_level_one_starts_without_a_majority_and_is_stale(kv_store: In
             return await super().send(endpoint, request, **times)
 
     client.put("config/size", "1")
-    isolated = kv_store.client(timeout_s=PATIENCE_S, transport=(network := Minority()))
+    isolated = kv_store.client(timeout_s=PATIENCE_S, transport=(network := MinorityTransport()))
     with pytest.raises(NoQuorum):
         isolated.mirror("config/")
     mirror = isolated.mirror("config/", decode=int, level="one")

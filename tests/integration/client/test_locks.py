@@ -19,7 +19,7 @@ from tests.support.servers.memory_store import WALL_MS
 
 PATIENCE_S = 20.0
 
-Taking = Callable[..., object]
+Acquire = Callable[..., object]
 
 
 @pytest.fixture
@@ -34,63 +34,63 @@ async def client(endpoint: str) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-def lock(client: AsyncClient) -> tuple[AsyncLock, Taking]:
-    made = client.lock("l", value=b"me")
-    return made, made.acquire
+def lock(client: AsyncClient) -> tuple[AsyncLock, Acquire]:
+    contender = client.lock("l", value=b"me")
+    return contender, contender.acquire
 
 
-def election(client: AsyncClient) -> tuple[AsyncElection, Taking]:
-    made = client.elect("l", b"me")
-    return made, made.campaign
+def election(client: AsyncClient) -> tuple[AsyncElection, Acquire]:
+    contender = client.elect("l", b"me")
+    return contender, contender.campaign
 
 
-KINDS = pytest.mark.parametrize("kind", [lock, election])
+for_lock_and_election = pytest.mark.parametrize("kind", [lock, election])
 
 
-@KINDS
+@for_lock_and_election
 async def test_free_lock_is_acquired_immediately_and_held_lock_names_holder(
     client: AsyncClient, kind: Callable, node: HttpFixture
 ) -> None:
-    held, take = kind(client)
-    await take(wait_s=0)
-    other, take = kind(client)
-    with pytest.raises(TimeoutError) as late:
-        await take(wait_s=0)
-    assert isinstance(late.value, LockTimeout)
-    assert late.value.holder == Leader(b"me", held.key, held.token)
-    assert late.value.since == datetime.fromtimestamp(WALL_MS // 1000, UTC)
+    held, acquire = kind(client)
+    await acquire(wait_s=0)
+    other, acquire = kind(client)
+    with pytest.raises(TimeoutError) as raised:
+        await acquire(wait_s=0)
+    assert isinstance(raised.value, LockTimeout)
+    assert raised.value.holder == Leader(b"me", held.key, held.token)
+    assert raised.value.since == datetime.fromtimestamp(WALL_MS // 1000, UTC)
     assert f"is held by me (token {held.token}, key {held.key.decode()}, since 2023-11-14 22:13:20 UTC)" in str(
-        late.value
+        raised.value
     )
     assert len(await client.leases()) == 1  # the waiter that gave up has left the queue
     with pytest.raises(LockTimeout):
-        await take(wait_s=0.01)
+        await acquire(wait_s=0.01)
     await held.__aexit__(None, None, None)
-    await take(wait_s=0)
+    await acquire(wait_s=0)
     assert other.token > held.token
 
 
-@KINDS
+@for_lock_and_election
 async def test_lease_revoked_before_queueing_raises_lease_lost(
     client: AsyncClient, kind: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put = client.put
 
-    async def put_late(*what: object, lease: int, **how: Any) -> object:
+    async def put_late(*arguments: object, lease: int, **options: Any) -> object:
         await client.revoke(lease)
-        return await put(*what, lease=lease, **how)
+        return await put(*arguments, lease=lease, **options)
 
     monkeypatch.setattr(client, "put", put_late)
-    _, take = kind(client)
+    _, acquire = kind(client)
     with pytest.raises(LeaseLost, match="the lease does not exist"):
-        await take()
+        await acquire()
     monkeypatch.undo()
-    await take()
+    await acquire()
 
 
-@KINDS
+@for_lock_and_election
 async def test_lock_object_is_reusable_and_excludes_its_other_users(client: AsyncClient, kind: Callable) -> None:
-    shared, take = kind(client)
+    shared, acquire = kind(client)
     tokens = []
     for _ in range(2):
         async with shared:
@@ -100,9 +100,9 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
     async with shared:
         tokens.append(shared.token)
         with pytest.raises(LockTimeout, match="held by me"):
-            await take(wait_s=0.01)
-        second = asyncio.create_task(take())
-        third = asyncio.create_task(take())
+            await acquire(wait_s=0.01)
+        second = asyncio.create_task(acquire())
+        third = asyncio.create_task(acquire())
         # Neither waiter has affected the first holder.
         assert (await client.txn([shared.guard], [Put(b"k", b"v")])).succeeded
         third.cancel()
@@ -119,10 +119,10 @@ async def test_lock_object_is_reusable_and_excludes_its_other_users(client: Asyn
 async def test_threads_share_a_lock_like_a_threading_lock(node: HttpFixture, endpoint: str) -> None:
     def count() -> int:
         with Client([endpoint], timeout_s=PATIENCE_S) as client, ThreadPoolExecutor(4) as pool:
-            shared, together, counter = client.lock("l"), threading.Barrier(4), [0]
+            shared, barrier, counter = client.lock("l"), threading.Barrier(4), [0]
 
             def work() -> None:
-                together.wait()
+                barrier.wait()
                 for _ in range(3):
                     with shared:
                         seen = counter[0]
@@ -184,12 +184,12 @@ async def test_lease_is_lost_after_a_long_machine_suspend(endpoint: str) -> None
         assert lock.lost  # and it stays lost
 
 
-class Leases:
+class FakeLeaseClient:
     """A fake cluster that responds immediately."""
 
     def __init__(self, pacing: Pacing) -> None:
         self.pacing = pacing
-        self.kept: list[float] = []
+        self.keepalive_times: list[float] = []
 
     async def grant(self, ttl_seconds: float, *, timeout_s: float | None = None) -> int:
         return 7
@@ -198,7 +198,7 @@ class Leases:
         return 0
 
     async def keep_alive(self, lease_ids: list[int], *, timeout_s: float | None = None) -> KeptAlive:
-        self.kept.append(self.pacing.now())
+        self.keepalive_times.append(self.pacing.now())
         return KeptAlive({7: 30.0}, [])
 
 
@@ -212,9 +212,9 @@ async def test_keepalives_use_the_same_clock_as_expiry() -> None:
         await asyncio.sleep(0)
         now_s = max(now_s, before + seconds)
 
-    cluster = Leases(Pacing(lambda: now_s, sleep))
+    cluster = FakeLeaseClient(Pacing(lambda: now_s, sleep))
     async with AsyncLease(cluster, 30, 5, cluster.pacing) as lease:
         while now_s < 95:
             await asyncio.sleep(0)
         assert not lease.lost
-    assert cluster.kept == pytest.approx([10, 20, 30, 40, 50, 60, 70, 80, 90])
+    assert cluster.keepalive_times == pytest.approx([10, 20, 30, 40, 50, 60, 70, 80, 90])

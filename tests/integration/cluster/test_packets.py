@@ -9,8 +9,8 @@ from kvjepsen.run.capabilities import why_no_nftables
 
 
 def test_total_packet_loss_blocks_connections_silently() -> None:
-    if why := why_no_nftables():
-        pytest.skip(why)
+    if reason := why_no_nftables():
+        pytest.skip(reason)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = listening.getsockname()[:2]
         loss = Loss([address[1]], 100)

@@ -17,7 +17,7 @@ from kvcluster.supervisor import Cluster, NodeCorrupt, NodeEnded, NotReady, Port
 from kvcluster.topology import FILE_NAME, BadClusterDirectory, NodeSpec, Topology
 
 # Answers /readyz on its port with the status in the file `ready` (200 if there is none); `mode` spoils the start.
-STAND_IN = """
+FAKE_NODE_PROGRAM = """
 import http.server, pathlib, signal, socket, sys
 port, mode = int(sys.argv[1]), sys.argv[2]
 if mode.isdigit():
@@ -35,20 +35,20 @@ http.server.HTTPServer(("127.0.0.1", port), Handler).serve_forever()
 
 
 @pytest.fixture
-def modes(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+def failure_modes(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """The failure mode of each node's stand-in; empty for none."""
     chosen: dict[str, str] = {}
 
     def command(cluster: Cluster, name: str) -> list[str]:
         port = str(cluster.topology.node(name).http_port)
-        return [sys.executable, "-c", STAND_IN, port, chosen.get(name, "good")]
+        return [sys.executable, "-c", FAKE_NODE_PROGRAM, port, chosen.get(name, "good")]
 
     monkeypatch.setattr(Cluster, "_command", command)
     return chosen
 
 
 @pytest.fixture
-def directory(tmp_path: Path, modes: dict[str, str]) -> Iterator[Path]:
+def directory(tmp_path: Path, failure_modes: dict[str, str]) -> Iterator[Path]:
     path = tmp_path / "cluster"
     yield path
     if (path / FILE_NAME).exists():
@@ -175,19 +175,19 @@ def test_commands_for_a_dead_node_change_nothing(directory: Path) -> None:
 def test_a_reused_pid_is_left_alone(directory: Path) -> None:
     cluster = bring_up(directory, 1)
     cluster.kill("n1")
-    myself = processes.identify(os.getpid())
-    assert myself is not None
-    cluster.topology.pid_path("n1").write_text(json.dumps(myself._replace(started=myself.started + 1)))
+    own_process = processes.identify(os.getpid())
+    assert own_process is not None
+    cluster.topology.pid_path("n1").write_text(json.dumps(own_process._replace(started=own_process.started + 1)))
     assert cluster.state("n1") == "dead"
     assert not cluster.kill("n1")
     cluster.down()
 
 
 def test_node_that_ignores_termination_is_killed(
-    directory: Path, modes: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    directory: Path, failure_modes: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvcluster.supervisor.STOP_S_MAX", 0.2)
-    modes["n1"] = "stubborn"
+    failure_modes["n1"] = "stubborn"
     cluster = bring_up(directory, 1)
     cluster.down()
     assert states(cluster) == ["dead"]
@@ -203,34 +203,34 @@ def test_a_paused_node_is_stopped_too(directory: Path) -> None:
 def test_node_not_ready_in_time_is_reported_with_the_reason(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     (cluster.topology.home("n2") / "ready").write_text("503")
-    with pytest.raises(NotReady, match="n2 no leader is known") as refused:
+    with pytest.raises(NotReady, match="n2 no leader is known") as raised:
         cluster.up(timeout_s=0.1)
-    assert "n1" not in str(refused.value)
-    assert refused.value.exit_code == 4
+    assert "n1" not in str(raised.value)
+    assert raised.value.exit_code == 4
     assert states(cluster) == ["running", "running"]
 
 
-def test_node_exit_is_reported_immediately_with_its_log_tail(directory: Path, modes: dict[str, str]) -> None:
-    modes["n2"] = "1"
+def test_node_exit_is_reported_immediately_with_its_log_tail(directory: Path, failure_modes: dict[str, str]) -> None:
+    failure_modes["n2"] = "1"
     with pytest.raises(NodeEnded, match=r"(?s)n2 ended with status 1.*cannot trust this file"):
         bring_up(directory, 2, timeout_s=60)
 
 
-def test_a_node_with_corrupt_data_gives_exit_code_7(directory: Path, modes: dict[str, str]) -> None:
-    modes["n1"] = "7"
-    with pytest.raises(NodeCorrupt) as refused:
+def test_a_node_with_corrupt_data_gives_exit_code_7(directory: Path, failure_modes: dict[str, str]) -> None:
+    failure_modes["n1"] = "7"
+    with pytest.raises(NodeCorrupt) as raised:
         bring_up(directory, 1)
-    assert refused.value.exit_code == 7
+    assert raised.value.exit_code == 7
 
 
-def choose_once(monkeypatch: pytest.MonkeyPatch, stolen: int) -> None:
+def assign_port_once(monkeypatch: pytest.MonkeyPatch, stolen: int) -> None:
     """The first topology gives n2 the port `stolen`; later ones are chosen normally."""
     create = Topology.create
 
     def create_once(path: Path, count: int, **options: bool) -> Topology:
         monkeypatch.setattr(Topology, "create", create)
-        made = create(path, count, **options)
-        return Topology(path, made.token, (made.nodes[0], NodeSpec("n2", stolen, made.nodes[1].peer_port)))
+        topology = create(path, count, **options)
+        return Topology(path, topology.token, (topology.nodes[0], NodeSpec("n2", stolen, topology.nodes[1].peer_port)))
 
     monkeypatch.setattr(Topology, "create", create_once)
 
@@ -241,7 +241,7 @@ def test_port_conflict_at_first_start_selects_other_ports(directory: Path, monke
         thief.listen()
         stolen = thief.getsockname()[1]
 
-        choose_once(monkeypatch, stolen)
+        assign_port_once(monkeypatch, stolen)
         lines: list[str] = []
         cluster = bring_up(directory, 2, progress=lines.append)
     assert stolen not in [node.http_port for node in cluster.topology.nodes]
@@ -249,7 +249,7 @@ def test_port_conflict_at_first_start_selects_other_ports(directory: Path, monke
     assert states(cluster) == ["running", "running"]
 
 
-class OfAnotherCluster(http.server.BaseHTTPRequestHandler):
+class ForeignNodeHandler(http.server.BaseHTTPRequestHandler):
     """A ready node of another cluster, listening on a port that was meant for one of ours."""
 
     def do_GET(self) -> None:
@@ -264,12 +264,12 @@ class OfAnotherCluster(http.server.BaseHTTPRequestHandler):
 def test_foreign_node_on_a_stolen_port_is_not_mistaken_for_ours(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with http.server.ThreadingHTTPServer((topology.HOST, 0), OfAnotherCluster) as thief:
+    with http.server.ThreadingHTTPServer((topology.HOST, 0), ForeignNodeHandler) as thief:
         serving = threading.Thread(target=thief.serve_forever)
         serving.start()
         stolen = thief.server_address[1]
 
-        choose_once(monkeypatch, stolen)
+        assign_port_once(monkeypatch, stolen)
         # Its port was free when checked, but another process holds it by the time the node listens.
         monkeypatch.setattr(Cluster, "_wait_for_ports", lambda cluster, name: None)
         try:

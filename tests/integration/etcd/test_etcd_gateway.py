@@ -3,7 +3,6 @@
 import asyncio
 import json
 from base64 import b64decode
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -23,34 +22,24 @@ from tests.support.servers.http_server import HttpConnection, Reply
 from tests.support.steady import eventually
 from tests.support.store.machines import small_machine
 
-ALL = {"key": "AA==", "range_end": "AA=="}
-
-
-@pytest.fixture
-async def etcd() -> AsyncIterator[EtcdFixture]:
-    node = EtcdFixture()
-    await node.server.start()
-    yield node
-    for conn in node.connections:
-        conn.writer.close()
-    await node.server.close()
+ALL_KEYS = {"key": "AA==", "range_end": "AA=="}
 
 
 async def put(etcd: EtcdFixture, key: str, value: str = "v", **more: Any) -> Any:
     return await etcd.post("kv/put", key=b64(key), value=b64(value), **more)
 
 
-async def begun(etcd: EtcdFixture, **asked: Any) -> HttpConnection:
+async def open_watch(etcd: EtcdFixture, **fields: Any) -> HttpConnection:
     """Opens a connection and creates a watch on it."""
     conn = await etcd.connect()
-    body = json.dumps({"create_request": asked}).encode()
+    body = json.dumps({"create_request": fields}).encode()
     await conn.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
     assert (await conn.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200")
-    assert (await told(conn))["created"]
+    assert (await next_response(conn))["created"]
     return conn
 
 
-async def told(conn: HttpConnection) -> Any:
+async def next_response(conn: HttpConnection) -> Any:
     """The next response of a stream."""
     size = int(await conn.reader.readline(), 16)
     return json.loads((await conn.reader.readexactly(size + 2))[:-2])["result"]
@@ -127,7 +116,7 @@ async def test_internal_error_is_also_an_object(etcd: EtcdFixture) -> None:
     ("error", "status", "text"),
     [
         (NoQuorum("1 of 3"), 503, "etcdserver: no leader"),
-        (DeadlineExceeded("nobody answered"), 503, "etcdserver: request timed out"),
+        (DeadlineExceeded("no response in time"), 503, "etcdserver: request timed out"),
     ],
 )
 async def test_loss_of_quorum_sends_clients_to_the_next_node(
@@ -248,8 +237,8 @@ async def test_ranges_are_sorted_filtered_limited_and_counted(etcd: EtcdFixture)
     for key, value in (("c", "1"), ("a", "3"), ("b", "2"), ("a", "4")):
         await put(etcd, key, value)
 
-    async def keys(**asked: Any) -> tuple[str, bool, str]:
-        found = await etcd.post("kv/range", **ALL, **asked)
+    async def keys(**fields: Any) -> tuple[str, bool, str]:
+        found = await etcd.post("kv/range", **ALL_KEYS, **fields)
         names = "".join(b64decode(kv["key"]).decode() for kv in found.get("kvs", ()))
         return names, found.get("more", False), found["count"]
 
@@ -327,12 +316,12 @@ async def test_watch_reports_changes_from_a_revision_with_previous_values(etcd: 
     await put(etcd, "a", "1")
     await put(etcd, "b", "1")
     await put(etcd, "a", "2")
-    conn = await begun(etcd, key=b64("a"), start_revision="2", prev_kv=True)
-    first, second = (await told(conn))["events"]
+    conn = await open_watch(etcd, key=b64("a"), start_revision="2", prev_kv=True)
+    first, second = (await next_response(conn))["events"]
     assert (first["kv"]["mod_revision"], "prev_kv" in first) == ("2", False)
     assert (second["kv"]["mod_revision"], second["prev_kv"]["value"]) == ("4", b64("1"))
     await etcd.post("kv/deleterange", key=b64("a"))
-    response = await told(conn)
+    response = await next_response(conn)
     assert response["header"]["revision"] == "5"
     (deleted,) = response["events"]
     assert deleted["kv"] == {"key": b64("a"), "mod_revision": "5"}
@@ -340,7 +329,7 @@ async def test_watch_reports_changes_from_a_revision_with_previous_values(etcd: 
 
 
 async def test_range_watch_omits_keys_outside_the_range(etcd: EtcdFixture) -> None:
-    conn = await begun(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
+    conn = await open_watch(etcd, key=b64("ab"), range_end=b64("ad"), filters=["NODELETE"])
     for key in ("aa", "ab", "ad", "ac"):
         await put(etcd, key)
     await etcd.post("kv/deleterange", key=b64("ab"))
@@ -349,7 +338,7 @@ async def test_range_watch_omits_keys_outside_the_range(etcd: EtcdFixture) -> No
     while b64("end") not in keys:
         keys += [
             event["kv"]["key" if event["kv"]["value"] == b64("v") else "value"]
-            for event in (await told(conn))["events"]
+            for event in (await next_response(conn))["events"]
         ]
     assert keys == [b64("ab"), b64("ac"), b64("end")]
 
@@ -366,48 +355,48 @@ async def test_serializable_read_needs_no_majority(etcd: EtcdFixture) -> None:
 
 async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
-    conn = await begun(etcd, key=b64("a"))
+    conn = await open_watch(etcd, key=b64("a"))
     calls = [call[0] for call in etcd.store.calls]
     assert "freshen" not in calls
     assert ("watch", b"a", False, 2) in [call[:4] for call in etcd.store.calls]
     await put(etcd, "a", "2")
-    assert (await told(conn))["events"][0]["kv"]["value"] == b64("2")
+    assert (await next_response(conn))["events"][0]["kv"]["value"] == b64("2")
 
 
 async def test_watch_can_start_at_the_reported_compact_revision(etcd: EtcdFixture) -> None:
     for key in ("a", "b", "a", "b"):
         await put(etcd, key)
     await etcd.post("kv/compaction", revision=4)
-    conn = await begun(etcd, **ALL, start_revision=2)
-    ended = await told(conn)
+    conn = await open_watch(etcd, **ALL_KEYS, start_revision=2)
+    ended = await next_response(conn)
     assert (ended["canceled"], ended["compact_revision"]) == (True, "4")
-    conn = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
-    assert [event["kv"]["mod_revision"] for event in (await told(conn))["events"]] == ["4"]
-    assert [event["kv"]["mod_revision"] for event in (await told(conn))["events"]] == ["5"]
+    conn = await open_watch(etcd, **ALL_KEYS, start_revision=ended["compact_revision"])
+    assert [event["kv"]["mod_revision"] for event in (await next_response(conn))["events"]] == ["4"]
+    assert [event["kv"]["mod_revision"] for event in (await next_response(conn))["events"]] == ["5"]
 
 
 async def test_slow_watcher_receives_every_event(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
-    conn = await begun(etcd, **ALL)
+    conn = await open_watch(etcd, **ALL_KEYS)
     for number in range(20):  # without yielding to the reader, so its queue fills
         etcd.store.apply(commands.put(b"%d" % number, b""))
     seen: list[int] = []
     while len(seen) < 20:
-        seen += [int(event["kv"]["mod_revision"]) for event in (await told(conn))["events"]]
+        seen += [int(event["kv"]["mod_revision"]) for event in (await next_response(conn))["events"]]
     assert seen == list(range(2, 22))
 
 
 async def test_slow_watcher_misses_no_compacted_delete(etcd: EtcdFixture, monkeypatch: Any) -> None:
     monkeypatch.setattr("kvstore.limits.WATCH_QUEUE_CHANGES_MAX", 2)
     await put(etcd, "a")
-    conn = await begun(etcd, **ALL)
+    conn = await open_watch(etcd, **ALL_KEYS)
     for number in range(2):  # they fill the queue
         etcd.store.apply(commands.put(b"%d" % number, b""))
     deleted = etcd.store.revision + 1
     etcd.store.apply(commands.delete(b"a"))
     etcd.store.apply(commands.compact(deleted))
-    assert len((await told(conn))["events"]) == 2
-    events = (await told(conn))["events"]
+    assert len((await next_response(conn))["events"]) == 2
+    events = (await next_response(conn))["events"]
     assert [(event.get("type"), event["kv"]) for event in events] == [
         ("DELETE", {"key": b64("a"), "mod_revision": str(deleted + 1)})
     ]
@@ -427,38 +416,38 @@ async def test_watch_from_the_compacted_revision_reports_all_its_changes(
     revision = (await etcd.post("kv/txn", success=requests))["header"]["revision"]
     await put(etcd, "b", "again")
     await etcd.post("kv/compaction", revision=revision)
-    conn = await begun(etcd, key=b64("b"), range_end=b64("e"), start_revision=revision)
-    events = (await told(conn))["events"]
+    conn = await open_watch(etcd, key=b64("b"), range_end=b64("e"), start_revision=revision)
+    events = (await next_response(conn))["events"]
     assert [(event.get("type", "PUT"), b64decode(event["kv"]["key"])) for event in events] == [
         ("DELETE", b"b"),
         ("PUT", b"c"),
         ("DELETE", b"d"),
     ]
     assert {event["kv"]["mod_revision"] for event in events} == {revision}
-    assert [event["kv"]["value"] for event in (await told(conn))["events"]] == [b64("again")]
+    assert [event["kv"]["value"] for event in (await next_response(conn))["events"]] == [b64("again")]
 
 
 async def test_watch_is_cancelled_if_tombstones_of_its_start_are_lost(etcd: EtcdFixture) -> None:
     etcd.store.machine = small_machine(tombstones_max=1)
     for key in "ab":
         await put(etcd, key)
-    revision = int((await etcd.post("kv/deleterange", **ALL))["header"]["revision"])
-    conn = await begun(etcd, **ALL, start_revision=revision)
-    ended = await told(conn)
+    revision = int((await etcd.post("kv/deleterange", **ALL_KEYS))["header"]["revision"])
+    conn = await open_watch(etcd, **ALL_KEYS, start_revision=revision)
+    ended = await next_response(conn)
     assert (ended["canceled"], ended["compact_revision"]) == (True, str(revision + 1))
-    conn = await begun(etcd, **ALL, start_revision=ended["compact_revision"])
+    conn = await open_watch(etcd, **ALL_KEYS, start_revision=ended["compact_revision"])
     await put(etcd, "c")
-    assert (await told(conn))["events"][0]["kv"]["key"] == b64("c")
+    assert (await next_response(conn))["events"][0]["kv"]["key"] == b64("c")
 
 
 async def test_watch_ends_on_disconnect_and_fails_on_node_stop(etcd: EtcdFixture) -> None:
-    conn = await begun(etcd, key=b64("a"))
+    conn = await open_watch(etcd, key=b64("a"))
     watches = etcd.store.watches
     assert watches is not None
     assert len(watches) == 1
     conn.writer.close()
     await eventually(lambda: len(watches) == 0)
-    conn = await begun(etcd, key=b64("a"))
+    conn = await open_watch(etcd, key=b64("a"))
     await etcd.server.close()
     size = int(await conn.reader.readline(), 16)
     error = json.loads(await conn.reader.readexactly(size))["error"]

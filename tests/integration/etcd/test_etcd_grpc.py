@@ -24,17 +24,9 @@ from tests.support.steady import eventually
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdFixture]:
-    node = EtcdFixture()
-    await node.server.start()
-    yield node
-    await node.server.close()
-
-
-@pytest.fixture
 async def stub(etcd: EtcdFixture) -> AsyncIterator[Stub]:
-    async with channel("{}:{}".format(*etcd.server.address)) as to_door:
-        yield Stub(to_door)
+    async with channel("{}:{}".format(*etcd.server.address)) as grpc_channel:
+        yield Stub(grpc_channel)
 
 
 async def test_calls_get_responses(stub: Stub) -> None:
@@ -45,14 +37,14 @@ async def test_calls_get_responses(stub: Stub) -> None:
 
 
 async def test_errors_have_the_code_and_text_that_clients_expect(stub: Stub) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.range(key=b"")
-    assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert refused.value.details() == "etcdserver: key is not provided"
+    assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+    assert raised.value.details() == "etcdserver: key is not provided"
     nothing = stub.channel.unary_unary("/etcdserverpb.KV/Née%")
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await nothing(b"")
-    assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+    assert raised.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
 async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
@@ -73,19 +65,19 @@ async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub)
 
 
 async def test_single_key_calls_fail_like_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.put(b"a", lease=77)
-    assert refused.value.code() is grpc.StatusCode.NOT_FOUND
-    assert refused.value.details() == "etcdserver: requested lease not found"
+    assert raised.value.code() is grpc.StatusCode.NOT_FOUND
+    assert raised.value.details() == "etcdserver: requested lease not found"
     for value in (bytes(1_600_000), b"1"):
         etcd.store.fail = DeadlineExceeded("no majority in time") if len(value) == 1 else None
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stub.put(b"a", value)
         expected = "request timed out" if len(value) == 1 else "request is too large"
-        assert refused.value.details() == f"etcdserver: {expected}"
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        assert raised.value.details() == f"etcdserver: {expected}"
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.range(key=b"a")
-    assert refused.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_caller_is_authorized_by_its_roles(etcd: EtcdFixture, stub: Stub) -> None:
@@ -113,9 +105,9 @@ async def test_caller_is_authorized_by_its_roles(etcd: EtcdFixture, stub: Stub) 
             (rpc_pb2.PutRequest(key=key), (), grpc.StatusCode.INVALID_ARGUMENT, "user name is empty"),
         ):
             call = stub.Range if isinstance(message, rpc_pb2.RangeRequest) else stub.Put
-            with pytest.raises(grpc.aio.AioRpcError) as refused:
+            with pytest.raises(grpc.aio.AioRpcError) as raised:
                 await call(message, metadata=metadata)
-            assert (refused.value.code(), refused.value.details()) == (code, f"etcdserver: {details}")
+            assert (raised.value.code(), raised.value.details()) == (code, f"etcdserver: {details}")
 
 
 async def test_range_read_and_watch_need_grants_covering_the_whole_range(stub: Stub) -> None:
@@ -130,12 +122,12 @@ async def test_anonymous_read_racing_auth_enable_returns_no_data(etcd: EtcdFixtu
     await eventually(lambda: len(etcd.store.calls) > before)
     etcd.server.services.gate.enabled = True
     etcd.store.gate.set()
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await pending
-    assert refused.value.details() == "etcdserver: request timed out"
-    with pytest.raises(grpc.aio.AioRpcError) as refused:
+    assert raised.value.details() == "etcdserver: request timed out"
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.range(key=b"a")
-    assert refused.value.details() == "etcdserver: user name is empty"
+    assert raised.value.details() == "etcdserver: user name is empty"
 
 
 async def test_health_check_reflects_the_node(etcd: EtcdFixture, stub: Stub) -> None:
@@ -170,9 +162,9 @@ async def test_call_requiring_a_leader_waits_for_an_election(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Clients that watch this way (etcdctl, Kubernetes) stop at the first "no leader"."""
-    wanted = (("hasleader", "true"),)
+    require_leader = (("hasleader", "true"),)
     etcd.consensus.leader = None
-    watch = stub.Watch(metadata=wanted)
+    watch = stub.Watch(metadata=require_leader)
     await watch.write(watch_request(key=b"a"))
     next_response = asyncio.ensure_future(watch.read())
     await asyncio.wait([next_response], timeout=0.1)
@@ -182,7 +174,10 @@ async def test_call_requiring_a_leader_waits_for_an_election(
     watch.cancel()
     etcd.consensus.leader = None
     monkeypatch.setattr(limits, "ETCD_WITHOUT_LEADER_S_MAX", 0.05)
-    for refused in (stub.Watch(metadata=wanted).read(), stub.Range(rpc_pb2.RangeRequest(key=b"a"), metadata=wanted)):
+    for refused in (
+        stub.Watch(metadata=require_leader).read(),
+        stub.Range(rpc_pb2.RangeRequest(key=b"a"), metadata=require_leader),
+    ):
         with pytest.raises(grpc.aio.AioRpcError, match="no leader") as error:
             await refused
         assert error.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -191,18 +186,18 @@ async def test_call_requiring_a_leader_waits_for_an_election(
 async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixture, stub: Stub) -> None:
     etcd.store.fail, etcd.store.gate = NoLeader("an election"), asyncio.Event()
 
-    def times(kind: str) -> list[Any]:
+    def timeouts(kind: str) -> list[Any]:
         """The timeouts of the store calls of one kind; an abandoned call may still be retrying."""
         return [each[-1] for each in etcd.store.calls if each[0] == kind]
 
     for kind, call in (("put", stub.put(b"a")), ("get", stub.range(key=b"a"))):
         etcd.store.gate.clear()
         pending = asyncio.ensure_future(call)
-        await eventually(lambda kind=kind: bool(times(kind)))
+        await eventually(lambda kind=kind: bool(timeouts(kind)))
         await asyncio.sleep(0.05)
         etcd.store.gate.set()
-        await eventually(lambda kind=kind: len(times(kind)) > 1)
-        first, second = times(kind)[:2]
+        await eventually(lambda kind=kind: len(timeouts(kind)) > 1)
+        first, second = timeouts(kind)[:2]
         assert isinstance(first, float)
         assert isinstance(second, float)
         assert second <= first - 0.05
@@ -226,9 +221,9 @@ async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixt
 @pytest.mark.parametrize("name", ["Put", "Range"])
 async def test_incomplete_message_fails_only_its_own_call(etcd: EtcdFixture, name: str) -> None:
     client = FrameClient(server(etcd.server._grpc.serve, KeyCalls(etcd.server.services).begin))
-    asks = dict(REQUEST_HEADERS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
+    headers = dict(REQUEST_HEADERS) | {":path": f"/etcdserverpb.KV/{name}", "content-type": "application/grpc"}
     for stream, body in ((1, b""), (3, b"\0\0")):
-        client.send(client.headers(stream, pseudo_headers=asks.items()), data(stream, body, ends=True))
+        client.send(client.headers(stream, pseudo_headers=headers.items()), data(stream, body, ends=True))
         assert (await client.response(stream))[0]["grpc-status"] == "13"
 
 
@@ -296,10 +291,10 @@ async def test_oversized_response_is_refused_with_the_grpc_message(
     for key in (b"a", b"b", b"c", b"d"):
         await stub.put(key, bytes(1_000))
     for request, expected in (({}, "(3045 vs. 2500)"), ({"sort_target": "MOD"}, "(4050 vs. 2500)")):
-        with pytest.raises(grpc.aio.AioRpcError) as refused:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stub.range(**ALL_KEYS, **request)
-        assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-        assert refused.value.details() == f"grpc: trying to send message larger than max {expected}"
+        assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+        assert raised.value.details() == f"grpc: trying to send message larger than max {expected}"
     assert len((await stub.range(**ALL_KEYS, limit=2)).kvs) == 2
     shortened = await stub.range(**ALL_KEYS, limit=10)
     assert ([kv.key for kv in shortened.kvs], shortened.more, shortened.count) == ([b"a", b"b", b"c"], True, 4)
@@ -454,9 +449,9 @@ async def test_cancelled_lock_waiter_leaves_the_queue(etcd: EtcdFixture, stub: S
     while (await stub.range(**ALL_KEYS)).count < 2:
         await asyncio.sleep(0.01)
     if ends == "deadline":
-        with pytest.raises(grpc.aio.AioRpcError) as late:
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             await waiting
-        assert late.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert raised.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     else:
         if ends != "cancelled":
             etcd.store.fail = NoLeader("an election")
@@ -485,17 +480,17 @@ async def test_holder_keeps_the_lock_after_cancelling_a_repeated_request(etcd: E
 
 
 async def test_streams_end_with_an_error_that_makes_clients_fail_over(etcd: EtcdFixture, stub: Stub) -> None:
-    watch, keeping = stub.Watch(), stub.LeaseKeepAlive()
+    watch, keepalive = stub.Watch(), stub.LeaseKeepAlive()
     await watch.write(watch_request(key=b"a"))
     await watch.read()
-    await keeping.write(rpc_pb2.LeaseKeepAliveRequest(ID=1))
-    await keeping.read()
+    await keepalive.write(rpc_pb2.LeaseKeepAliveRequest(ID=1))
+    await keepalive.read()
     await etcd.server.close()
-    for stream in (watch, keeping):
-        with pytest.raises(grpc.aio.AioRpcError) as stopped:
+    for stream in (watch, keepalive):
+        with pytest.raises(grpc.aio.AioRpcError) as raised:
             await stream.read()
-        assert stopped.value.code() is grpc.StatusCode.UNAVAILABLE
-        assert stopped.value.details() == "etcdserver: server stopped"
+        assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+        assert raised.value.details() == "etcdserver: server stopped"
 
 
 async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> None:
@@ -503,11 +498,11 @@ async def test_cancelled_streams_are_freed(etcd: EtcdFixture, stub: Stub) -> Non
     for stream in streams:
         await stream.write(watch_request(key=b"a"))
         await stream.read()
-    grpc_door = etcd.server._grpc
-    assert len(grpc_door._lasting) == 20
+    grpc_server = etcd.server._grpc
+    assert len(grpc_server._lasting) == 20
     for stream in streams:
         stream.cancel()
-    await eventually(lambda: not grpc_door._lasting)
+    await eventually(lambda: not grpc_server._lasting)
 
 
 async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
@@ -525,8 +520,8 @@ async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
 async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixture) -> None:
     """An empty message has five bytes and gets no response."""
     client = FrameClient(server(etcd.server._grpc.serve))
-    asks = dict(REQUEST_HEADERS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
-    client.send(client.headers(1, pseudo_headers=asks.items()), data(1, bytes(15_000)))
+    headers = dict(REQUEST_HEADERS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
+    client.send(client.headers(1, pseudo_headers=headers.items()), data(1, bytes(15_000)))
     await run_until_idle()
     left = len(client.connection._streams[1].body)
     assert 15_000 - 5 * TURNS * limits.GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000

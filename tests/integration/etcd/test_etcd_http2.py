@@ -4,7 +4,6 @@ import asyncio
 import json
 import re
 import shutil
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -16,14 +15,6 @@ from tests.support.servers.etcd_server import EtcdFixture, b64
 needs_nghttp = pytest.mark.skipif(
     shutil.which("nghttp") is None, reason="nghttp is not here: cluster/install-extras.sh"
 )
-
-
-@pytest.fixture
-async def etcd() -> AsyncIterator[EtcdFixture]:
-    node = EtcdFixture()
-    await node.server.start()
-    yield node
-    await node.server.close()
 
 
 async def run(*command: str | Path) -> str:
@@ -38,14 +29,18 @@ async def run(*command: str | Path) -> str:
 
 
 async def test_curl_reaches_the_gateway_over_http2(etcd: EtcdFixture) -> None:
-    ask = ("curl", "-sS", "--http2-prior-knowledge", "-w", "\n%{http_version} %{http_code}")
-    put = await run(*ask, f"{etcd.server.url}/v3/kv/put", "-d", json.dumps({"key": b64("a"), "value": b64("1")}))
+    curl_command = ("curl", "-sS", "--http2-prior-knowledge", "-w", "\n%{http_version} %{http_code}")
+    put = await run(
+        *curl_command, f"{etcd.server.url}/v3/kv/put", "-d", json.dumps({"key": b64("a"), "value": b64("1")})
+    )
     assert (json.loads(put.splitlines()[0])["header"]["revision"], put.splitlines()[1]) == ("2", "2 200")
-    refused = await run(*ask, f"{etcd.server.url}/v3/kv/range", "-d", "{}")
+    refused = await run(*curl_command, f"{etcd.server.url}/v3/kv/range", "-d", "{}")
     assert json.loads(refused.splitlines()[0])["message"] == "etcdserver: key is not provided"
     assert refused.splitlines()[1] == "2 400"
-    assert (await run(*ask, f"{etcd.server.url}/nothing")).endswith("2 404")
-    page = await run(*ask, f"{etcd.server.url}/v3/kv/put", "-d", "{}", "-H", "Origin: http://elsewhere.example")
+    assert (await run(*curl_command, f"{etcd.server.url}/nothing")).endswith("2 404")
+    page = await run(
+        *curl_command, f"{etcd.server.url}/v3/kv/put", "-d", "{}", "-H", "Origin: http://elsewhere.example"
+    )
     assert page.endswith("2 403")
 
 

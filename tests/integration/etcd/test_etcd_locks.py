@@ -15,7 +15,7 @@ from tests.support.servers.etcd_server import EtcdFixture
 
 
 @pytest.fixture
-async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
+async def endpoints() -> AsyncIterator[tuple[AsyncClient, str]]:
     """An HTTP client and the etcd server's address, both for the same store."""
     node = EtcdFixture()
     http = HttpServer(node.store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0)
@@ -27,20 +27,20 @@ async def doors() -> AsyncIterator[tuple[AsyncClient, str]]:
     await node.server.close()
 
 
-async def taken(client: AsyncClient) -> bool:
+async def is_held_by_another(client: AsyncClient) -> bool:
     """Whether another client holds the lock."""
-    mine = client.lock("job")
+    lock = client.lock("job")
     try:
-        await mine.acquire(0)
-    except LockTimeout as refused:
-        return refused.holder is not None
-    await mine.release()
+        await lock.acquire(0)
+    except LockTimeout as error:
+        return error.holder is not None
+    await lock.release()
     return False
 
 
 @pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
-async def test_kv_lock_and_etcdctl_lock_exclude_each_other(doors: tuple[AsyncClient, str]) -> None:
-    client, etcd_address = doors
+async def test_kv_lock_and_etcdctl_lock_exclude_each_other(endpoints: tuple[AsyncClient, str]) -> None:
+    client, etcd_address = endpoints
     ctl = Ctl(etcd_address)
     async with client.lock("job"):
         waiting = asyncio.create_task(ctl("lock", "job", "echo", "mine"))
@@ -50,21 +50,21 @@ async def test_kv_lock_and_etcdctl_lock_exclude_each_other(doors: tuple[AsyncCli
     holder = await ctl.begin("lock", "job")
     assert holder.stdout is not None
     await holder.stdout.readline()
-    assert await taken(client)
+    assert await is_held_by_another(client)
     holder.terminate()
     await holder.wait()
-    assert not await taken(client)
+    assert not await is_held_by_another(client)
 
 
-async def test_kv_lock_and_the_lock_service_exclude_each_other(doors: tuple[AsyncClient, str]) -> None:
-    client, etcd_address = doors
-    async with channel(etcd_address) as to_door:
-        stub = Stub(to_door)
+async def test_kv_lock_and_the_lock_service_exclude_each_other(endpoints: tuple[AsyncClient, str]) -> None:
+    client, etcd_address = endpoints
+    async with channel(etcd_address) as grpc_channel:
+        stub = Stub(grpc_channel)
         async with client.lock("job"):
             waiting = asyncio.ensure_future(stub.Lock(lock_pb2.LockRequest(name=b"job")))
             await asyncio.wait([waiting], timeout=0.1)
             assert not waiting.done()
         held = await waiting
-        assert await taken(client)
+        assert await is_held_by_another(client)
         await stub.Unlock(lock_pb2.UnlockRequest(key=held.key))
-        assert not await taken(client)
+        assert not await is_held_by_another(client)

@@ -11,19 +11,10 @@ from kvstore.etcd import events
 from kvstore.etcd.proto.rpc_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest
 from kvstore.model import commands
 from tests.support.programs.etcd import Stub
-from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.steady import eventually
 from tests.support.turns import TurnMeter
 
 VALUE = bytes(256 << 10)
-
-
-@pytest.fixture
-async def etcd():
-    node = EtcdFixture()
-    await node.server.start()
-    yield node
-    await node.server.close()
 
 
 @pytest.fixture
@@ -34,7 +25,7 @@ async def stream(etcd):
         yield Stub(channel).Watch()
 
 
-async def create(stream, count=1, **fields):
+async def create_watches(stream, count=1, **fields):
     for _ in range(count):
         await stream.write(WatchRequest(create_request=WatchCreateRequest(**fields)))
     for _ in range(count):
@@ -51,7 +42,7 @@ async def write_while_unread(etcd):
 
 
 async def test_progress_follows_events_of_all_watches_sharing_one_encoding(etcd, stream):
-    await create(stream, 200, key=b"k")
+    await create_watches(stream, 200, key=b"k")
     with mock.patch.object(events, "response_of", wraps=events.response_of) as encode, TurnMeter() as meter:
         etcd.store.apply(commands.put(b"k", bytes(50_000)))
         await stream.write(WatchRequest(progress_request=WatchProgressRequest()))
@@ -65,7 +56,7 @@ async def test_progress_follows_events_of_all_watches_sharing_one_encoding(etcd,
 
 async def test_client_that_pauses_gets_everything(etcd, stream, monkeypatch):
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
-    await create(stream, key=b"k")
+    await create_watches(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))
     revisions, seen = await write_while_unread(etcd), []
     while len(seen) < len(revisions):
@@ -75,7 +66,7 @@ async def test_client_that_pauses_gets_everything(etcd, stream, monkeypatch):
 
 async def test_client_that_pauses_beyond_the_history_is_cancelled_as_compacted(etcd, stream, monkeypatch):
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
-    await create(stream, key=b"k")
+    await create_watches(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))
     revisions, seen = await write_while_unread(etcd), []
     etcd.store.apply(commands.compact(etcd.store.revision))

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -16,14 +15,6 @@ pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cl
 
 
 @pytest.fixture
-async def etcd() -> AsyncIterator[EtcdFixture]:
-    node = EtcdFixture()
-    await node.server.start()
-    yield node
-    await node.server.close()
-
-
-@pytest.fixture
 def ctl(etcd: EtcdFixture) -> Ctl:
     return Ctl("{}:{}".format(*etcd.server.address))
 
@@ -32,9 +23,9 @@ async def test_key_commands_work(ctl: Ctl) -> None:
     assert await ctl("put", "a", "1") == "OK\n"
     assert await ctl("put", "ab", "2", "--prev-kv") == "OK\n"
     assert await ctl("get", "a", "--prefix") == "a\n1\nab\n2\n"
-    shown = json.loads(await ctl("get", "a", "-w", "json"))
-    assert shown["header"]["revision"] == 3
-    assert shown["kvs"] == [{"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "MQ=="}]
+    document = json.loads(await ctl("get", "a", "-w", "json"))
+    assert document["header"]["revision"] == 3
+    assert document["kvs"] == [{"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "MQ=="}]
     assert await ctl("txn", stdin='value("a") = "1"\n\nput a 3\nget ab\n\nget ab\n\n') == "SUCCESS\n\nOK\n\nab\n2\n"
     assert await ctl("del", "a", "--prefix") == "2\n"
 
@@ -101,8 +92,8 @@ async def test_members_and_their_state_are_shown(ctl: Ctl) -> None:
         "http://n2:2379",
         "false",
     ]
-    (shown,) = json.loads(await ctl("endpoint", "status", "-w", "json"))
-    assert shown["Status"]["leader"] == shown["Status"]["header"]["member_id"]
+    (document,) = json.loads(await ctl("endpoint", "status", "-w", "json"))
+    assert document["Status"]["leader"] == document["Status"]["header"]["member_id"]
 
 
 async def test_etcdctl_connects_over_tls_with_a_certificate(tmp_path: Path) -> None:

@@ -29,21 +29,21 @@ from kvstore.http.server import HttpServer
 from kvstore.model.results import Record
 from kvstore.service.batch import execute_batch
 from kvstore.telemetry.metrics import Metrics
-from tests.support.fakes.faulty_servers import flaky_proxy, raw_server, read_request
+from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_server, read_request
 from tests.support.servers.http_server import HttpFixture, check_golden
 from tests.support.servers.memory_store import MemoryStore
 
 JSON, MSGPACK = "application/json", "application/msgpack"
 
 
-async def ask(node: HttpFixture, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
+async def post_batch(node: HttpFixture, ops: list[dict[str, Any]], target: str = "/v1/batch", **members: Any) -> Any:
     """The results of a batch in JSON."""
     reply = await node.request("POST", target, body=json.dumps({"ops": ops, **members}).encode())
     assert reply.status == 200, reply.json
     return reply.json["results"]
 
 
-class TestDoor:
+class TestRoute:
     async def test_batched_operation_gets_the_same_result_as_alone(self, node: HttpFixture) -> None:
         ops = [
             {"op": "put", "key": "a", "value": "1", "if_absent": True},
@@ -90,7 +90,7 @@ class TestDoor:
 
     async def test_query_level_is_the_default_for_operations(self, node: HttpFixture) -> None:
         ops = [{"op": "put", "key": "a", "value": ""}, {"op": "put", "key": "b", "value": "", "level": "all"}]
-        results = await ask(node, ops, "/v1/batch?level=one&timeout_ms=900")
+        results = await post_batch(node, ops, "/v1/batch?level=one&timeout_ms=900")
         assert [(each["level"], each["outcome"]) for each in results] == [("one", "pending"), ("all", "committed")]
         assert [0 < call[-1] <= 0.9 for call in node.store.calls] == [True, True]
 
@@ -101,15 +101,17 @@ class TestDoor:
             {"op": "put", "key": "s", "value": "2", "sequence": 2},
             {"op": "put", "key": "k", "value": "1", "idempotency_key": "mine"},
         ]
-        first = await ask(node, ops, session=session, floor=1)
-        assert await ask(node, ops, session=session, floor=1) == first
+        first = await post_batch(node, ops, session=session, floor=1)
+        assert await post_batch(node, ops, session=session, floor=1) == first
         assert node.store.revision == 3
         ops[2]["value"] = "other"
         ops[1]["sequence"] = 3
-        results = await ask(node, ops, session=session, floor=3)
+        results = await post_batch(node, ops, session=session, floor=3)
         # The first sequence is below the floor, which is refused as a bad request.
         assert [each.get("code") for each in results] == ["bad_request", None, "idempotency_conflict"]
-        late = await ask(node, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2)
+        late = await post_batch(
+            node, [{"op": "put", "key": "s", "value": "2", "sequence": 2}], session=session, floor=2
+        )
         assert (late[0]["code"], late[0]["outcome"]) == ("idempotency_expired", "unknown")
 
     async def test_invalid_operation_fails_alone(self, node: HttpFixture) -> None:
@@ -126,7 +128,7 @@ class TestDoor:
             {"op": "put", "key": "k", "value": "x", "idempotency_key": ""},
             {"op": "put", "key": "good", "value": "x"},
         ]
-        results = await ask(node, ops)
+        results = await post_batch(node, ops)
         assert [(each.get("status"), each.get("outcome")) for each in results] == [
             (400, "not_applied"),
             (400, None),
@@ -179,13 +181,13 @@ class TestDoor:
         assert [each["status"] for each in reply.json["results"]] == [400, 400, 400]
 
     async def test_batch_limits_are_enforced(self, node: HttpFixture) -> None:
-        most = limits.BATCH_OPS_MAX
-        assert len(await ask(node, [{"op": "get", "key": "k"}] * most)) == most
-        body = json.dumps({"ops": [{"op": "get", "key": "k"}] * (most + 1)}).encode()
+        ops_max = limits.BATCH_OPS_MAX
+        assert len(await post_batch(node, [{"op": "get", "key": "k"}] * ops_max)) == ops_max
+        body = json.dumps({"ops": [{"op": "get", "key": "k"}] * (ops_max + 1)}).encode()
         assert (await node.request("POST", "/v1/batch", body=body)).status == 400
         reply = await node.request("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
         assert (reply.status, reply.json["outcome"]) == (413, "not_applied")
-        assert await ask(node, []) == []
+        assert await post_batch(node, []) == []
 
 
 @pytest.fixture
@@ -203,19 +205,19 @@ async def endpoint(store: MemoryStore) -> AsyncIterator[str]:
 
 
 @pytest.fixture
-def sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def batch_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """How many operations each batch had that the server received."""
     seen: list[int] = []
 
-    def counted(store: Any, items: Any, **options: Any) -> Any:
+    def counting_execute(store: Any, items: Any, **options: Any) -> Any:
         seen.append(len(items))
         return execute_batch(store, items, **options)
 
-    monkeypatch.setattr("kvstore.http.batch.execute_batch", counted)
+    monkeypatch.setattr("kvstore.http.batch.execute_batch", counting_execute)
     return seen
 
 
-class TestBatch:
+class TestClientBatch:
     async def test_results_match_single_calls_in_operation_order(self, endpoint: str) -> None:
         async with AsyncClient([endpoint]) as client:
             first = await client.put(b"a", b"1")
@@ -261,7 +263,7 @@ class TestBatch:
             assert await client.batch([]) == []
 
     async def test_batch_larger_than_one_request_is_split(
-        self, endpoint: str, store: MemoryStore, sizes: list[int]
+        self, endpoint: str, store: MemoryStore, batch_sizes: list[int]
     ) -> None:
         keys = [b"k%05d" % number for number in range(12_000)]
         async with AsyncClient([endpoint], timeout_s=60) as client:
@@ -270,18 +272,18 @@ class TestBatch:
             found = await client.batch([Get(key) for key in keys])
             assert [each.value for each in found if isinstance(each, Record)] == keys
         assert store.revision == 12_000
-        assert max(sizes) <= limits.CLIENT_BATCH_OPS_MAX
+        assert max(batch_sizes) <= limits.CLIENT_BATCH_OPS_MAX
         assert store.machine.sessions_open == 0
 
     async def test_reads_that_overflow_the_batch_response_are_sent_individually(
         self, endpoint: str, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        async def narrow(_store: Any, ops: Any, *, timeout_s: float) -> list[Any]:
+        async def refuse_as_too_large(_store: Any, ops: Any, *, timeout_s: float) -> list[Any]:
             return [TooLarge("no room", read=True) for _ in ops]
 
         async with AsyncClient([endpoint]) as client:
             await client.put(b"k", b"v")
-            monkeypatch.setattr("kvstore.http.batch.execute_batch", narrow)
+            monkeypatch.setattr("kvstore.http.batch.execute_batch", refuse_as_too_large)
             record, absent = await client.batch([Get(b"k"), Get(b"absent")])
         assert isinstance(record, Record)
         assert (record.value, absent) == (b"v", None)
@@ -315,10 +317,7 @@ class TestBatch:
         assert results[0] is not results[1]
 
     async def test_deadline_covers_all_operations_and_reads_report_no_effect(self) -> None:
-        async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await asyncio.Event().wait()
-
-        async with raw_server(silent) as endpoint, AsyncClient([endpoint], sessions=False) as client:
+        async with raw_server(never_respond) as endpoint, AsyncClient([endpoint], sessions=False) as client:
             async with asyncio.timeout(5):
                 put, one, get = await client.batch(
                     [Put(b"a", b"1"), Put(b"a", b"1", level="one"), Get(b"a")], timeout_s=0.3
@@ -337,9 +336,9 @@ class TestBatch:
         assert [each.outcome for each in results if isinstance(each, KvError)] == ["not_applied", None]
 
 
-class TestAutomatic:
+class TestAutomaticBatching:
     async def test_calls_in_one_loop_iteration_are_batched(
-        self, endpoint: str, store: MemoryStore, sizes: list[int]
+        self, endpoint: str, store: MemoryStore, batch_sizes: list[int]
     ) -> None:
         async with AsyncClient([endpoint], batching=True) as client:
             written = await asyncio.gather(*(client.put(b"k%d" % number, b"v") for number in range(50)))
@@ -352,22 +351,22 @@ class TestAutomatic:
             with pytest.raises(PreconditionFailed):
                 await client.put(b"k0", b"w", if_absent=True)
         # Many reads are sent in two halves, so that the cluster always has a batch to work on.
-        assert sizes[:3] == [50, 25, 26]
+        assert batch_sizes[:3] == [50, 25, 26]
 
     async def test_batched_calls_keep_their_own_deadlines(self) -> None:
-        async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await asyncio.Event().wait()
-
-        async with raw_server(silent) as endpoint, AsyncClient([endpoint], batching=True, sessions=False) as client:
+        async with (
+            raw_server(never_respond) as endpoint,
+            AsyncClient([endpoint], batching=True, sessions=False) as client,
+        ):
             loop = asyncio.get_running_loop()
             started = loop.time()
 
-            async def took(timeout_s: float) -> float:
+            async def seconds_until_timeout(timeout_s: float) -> float:
                 with pytest.raises(DeadlineExceeded):
                     await client.put(b"k", b"v", timeout_s=timeout_s)
                 return loop.time() - started
 
-            short, long = await asyncio.gather(took(0.2), took(1.0))
+            short, long = await asyncio.gather(seconds_until_timeout(0.2), seconds_until_timeout(1.0))
         assert short < 0.9 <= long
 
     async def test_refused_call_does_not_affect_the_others(self, endpoint: str, store: MemoryStore) -> None:

@@ -71,12 +71,12 @@ async def test_body_budget_is_released_however_a_request_ends(
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
     partial = b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 600\r\n\r\nx"
-    stops, leaves = await node.connect(), await node.connect()
-    await stops.send(partial)
-    await leaves.send(partial)
+    stalling, disconnecting = await node.connect(), await node.connect()
+    await stalling.send(partial)
+    await disconnecting.send(partial)
     await eventually(lambda: node.server.budget.used == 1_200)
-    leaves.writer.transport.abort()
-    assert (await stops.reply()).status == 400
+    disconnecting.writer.transport.abort()
+    assert (await stalling.reply()).status == 400
     await eventually(lambda: node.server.budget.used == 0)
     node.store.fail = NoQuorum("lost")
     await node.request("PUT", "/v1/kv/a", body=b"x" * 300_000)
@@ -108,14 +108,14 @@ async def test_a_chunked_body_above_the_bound_is_refused(node: HttpFixture) -> N
 
 
 @pytest.mark.parametrize(
-    "begun", [CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"]
+    "partial_request", [CHUNKED + b"5\r\nab", b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nab"]
 )
 async def test_stalled_body_is_refused_after_a_timeout(
-    node: HttpFixture, monkeypatch: pytest.MonkeyPatch, begun: bytes
+    node: HttpFixture, monkeypatch: pytest.MonkeyPatch, partial_request: bytes
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_READ_S_MAX", 0.05)
     conn = await node.connect()
-    await conn.send(begun)
+    await conn.send(partial_request)
     reply = await conn.reply()
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (400, "bad_request", "not_applied")
     assert await conn.closed()

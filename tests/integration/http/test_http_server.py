@@ -16,39 +16,48 @@ from tests.support.servers.http_server import HttpFixture, check_golden
 
 async def test_responses_have_the_expected_shapes(node: HttpFixture) -> None:
     conn = await node.connect()
-    rid = "X-Request-Id: golden-1"
-    check_golden("put", await conn.request("PUT", "/v1/kv/caf%C3%A9?level=all", rid, body=b"au lait"))
-    check_golden("put_key_base64", await conn.request("PUT", "/v1/kv/%ff%00", rid, body=b"\xfe"))
-    check_golden("record", await conn.request("GET", "/v1/kv/caf%C3%A9", rid, "Accept: application/json"))
-    check_golden("record_key_base64", await conn.request("GET", "/v1/kv/%ff%00", rid, "Accept: application/json"))
-    check_golden("range", await conn.request("GET", "/v1/kv?limit=1", rid))
-    check_golden("range_keys_only", await conn.request("GET", "/v1/kv?keys_only=true", rid))
-    check_golden("range_count_only", await conn.request("GET", "/v1/kv?count_only=true", rid))
-    check_golden("delete", await conn.request("DELETE", "/v1/kv/caf%C3%A9", rid))
-    check_golden("cluster", await conn.request("GET", "/v1/cluster", rid))
-    check_golden("problem_read_absent", await conn.request("GET", "/v1/kv/caf%C3%A9", rid))
-    check_golden("problem_delete_absent", await conn.request("DELETE", "/v1/kv/caf%C3%A9", rid))
-    check_golden("problem_bad_level", await conn.request("PUT", "/v1/kv/a?level=QUORUM", rid, body=b"v"))
-    check_golden("put_one", await conn.request("PUT", "/v1/kv/new?level=one", rid, body=b"soon"))
-    check_golden("delete_one", await conn.request("DELETE", "/v1/kv/gone?level=one", rid))
-    check_golden("record_pending", await conn.request("GET", "/v1/kv/new?level=one", rid, "Accept: application/json"))
-    check_golden("receipt_pending", await conn.request("GET", "/v1/receipts/n1.e1.1", rid))
+    request_id_header = "X-Request-Id: golden-1"
+    check_golden("put", await conn.request("PUT", "/v1/kv/caf%C3%A9?level=all", request_id_header, body=b"au lait"))
+    check_golden("put_key_base64", await conn.request("PUT", "/v1/kv/%ff%00", request_id_header, body=b"\xfe"))
+    check_golden("record", await conn.request("GET", "/v1/kv/caf%C3%A9", request_id_header, "Accept: application/json"))
+    check_golden(
+        "record_key_base64", await conn.request("GET", "/v1/kv/%ff%00", request_id_header, "Accept: application/json")
+    )
+    check_golden("range", await conn.request("GET", "/v1/kv?limit=1", request_id_header))
+    check_golden("range_keys_only", await conn.request("GET", "/v1/kv?keys_only=true", request_id_header))
+    check_golden("range_count_only", await conn.request("GET", "/v1/kv?count_only=true", request_id_header))
+    check_golden("delete", await conn.request("DELETE", "/v1/kv/caf%C3%A9", request_id_header))
+    check_golden("cluster", await conn.request("GET", "/v1/cluster", request_id_header))
+    check_golden("problem_read_absent", await conn.request("GET", "/v1/kv/caf%C3%A9", request_id_header))
+    check_golden("problem_delete_absent", await conn.request("DELETE", "/v1/kv/caf%C3%A9", request_id_header))
+    check_golden("problem_bad_level", await conn.request("PUT", "/v1/kv/a?level=QUORUM", request_id_header, body=b"v"))
+    check_golden("put_one", await conn.request("PUT", "/v1/kv/new?level=one", request_id_header, body=b"soon"))
+    check_golden("delete_one", await conn.request("DELETE", "/v1/kv/gone?level=one", request_id_header))
+    check_golden(
+        "record_pending",
+        await conn.request("GET", "/v1/kv/new?level=one", request_id_header, "Accept: application/json"),
+    )
+    check_golden("receipt_pending", await conn.request("GET", "/v1/receipts/n1.e1.1", request_id_header))
     node.store.commit_pending()
-    check_golden("receipt_committed", await conn.request("GET", "/v1/receipts/n1.e1.1", rid))
-    check_golden("receipt_unknown", await conn.request("GET", "/v1/receipts/n1.e1.9", rid))
-    check_golden("session_opened", await conn.request("POST", "/v1/sessions", rid))
-    check_golden("session_closed", await conn.request("DELETE", "/v1/sessions/1", rid))
-    check_golden("problem_expired", await conn.request("PUT", "/v1/kv/a", rid, "KV-Session: 1/1/1", body=b"v"))
+    check_golden("receipt_committed", await conn.request("GET", "/v1/receipts/n1.e1.1", request_id_header))
+    check_golden("receipt_unknown", await conn.request("GET", "/v1/receipts/n1.e1.9", request_id_header))
+    check_golden("session_opened", await conn.request("POST", "/v1/sessions", request_id_header))
+    check_golden("session_closed", await conn.request("DELETE", "/v1/sessions/1", request_id_header))
+    check_golden(
+        "problem_expired", await conn.request("PUT", "/v1/kv/a", request_id_header, "KV-Session: 1/1/1", body=b"v")
+    )
     await conn.request("PUT", "/v1/kv/b", "Idempotency-Key: k1", body=b"v")
-    check_golden("problem_conflict", await conn.request("PUT", "/v1/kv/b", rid, "Idempotency-Key: k1", body=b"w"))
+    check_golden(
+        "problem_conflict", await conn.request("PUT", "/v1/kv/b", request_id_header, "Idempotency-Key: k1", body=b"w")
+    )
     node.store.fail = Divergence("n1 and n2 hold different content of this key", level="all", read=True)
-    check_golden("problem_divergence", await conn.request("GET", "/v1/kv/a?level=all", rid))
+    check_golden("problem_divergence", await conn.request("GET", "/v1/kv/a?level=all", request_id_header))
     node.store.fail = NoQuorum("1 of 3 voters can be reached", leader=None, retry_after_s=0.2)
-    check_golden("problem_no_quorum", await conn.request("PUT", "/v1/kv/a", rid, body=b"v"))
+    check_golden("problem_no_quorum", await conn.request("PUT", "/v1/kv/a", request_id_header, body=b"v"))
     node.store.fail = DeadlineExceeded(
         "n3 has not confirmed", outcome="committed", level="all", required=3, acked=2, missing=("n3",), leader="n1"
     )
-    check_golden("problem_level_not_met", await conn.request("PUT", "/v1/kv/a?level=all", rid, body=b"v"))
+    check_golden("problem_level_not_met", await conn.request("PUT", "/v1/kv/a?level=all", request_id_header, body=b"v"))
 
 
 async def test_value_round_trips_with_all_headers(node: HttpFixture) -> None:
@@ -90,7 +99,7 @@ async def test_value_round_trips_with_all_headers(node: HttpFixture) -> None:
         (b"http://x", b"http://x"),
     ],
 )
-async def test_keys_survive_the_wire(node: HttpFixture, raw: bytes, key: bytes) -> None:
+async def test_percent_encoded_keys_round_trip(node: HttpFixture, raw: bytes, key: bytes) -> None:
     assert (await node.request("PUT", b"/v1/kv/" + raw, body=b"v")).status == 200
     assert list(node.store.records) == [key]
     assert (await node.request("GET", b"http://anything:1/v1/kv/" + raw)).body == b"v"
@@ -418,12 +427,12 @@ async def test_internal_error_reports_its_request_id_and_no_secrets(node: HttpFi
 async def test_request_ids_are_echoed_or_generated(node: HttpFixture) -> None:
     conn = await node.connect()
     assert (await conn.request("GET", "/livez", "X-Request-Id: mine:1/2")).headers["X-Request-Id"] == "mine:1/2"
-    made = [
+    generated = [
         (await conn.request("GET", "/livez", *lines)).headers["X-Request-Id"]
         for lines in ((), (), ("X-Request-Id: has space",), ("X-Request-Id: " + "x" * 129,))
     ]
-    assert len(set(made)) == 4
-    assert all(re.fullmatch(r"[0-9a-f]{12}-[0-9a-f]+", text) for text in made)
+    assert len(set(generated)) == 4
+    assert all(re.fullmatch(r"[0-9a-f]{12}-[0-9a-f]+", text) for text in generated)
 
 
 async def test_health_and_readiness_are_reported(node: HttpFixture) -> None:
@@ -471,15 +480,15 @@ async def test_unknown_lease_is_reported_as_missing(node: HttpFixture, method: s
     assert (reply.status, reply.json["code"]) == (404, "lease_not_found")
 
 
-async def test_lease_lifecycle(node: HttpFixture) -> None:
+async def test_lease_is_granted_renewed_and_revoked(node: HttpFixture) -> None:
     granted = (await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')).json
     assert granted == {"id": 1, "ttl_seconds": 30.0}
     assert (await node.request("PUT", "/v1/kv/a?lease=1", body=b"v")).status == 200
     response = (await node.request("GET", "/v1/leases/1")).json
     assert (response["id"], response["ttl_seconds"], response["keys"]) == (1, 30.0, [{"key": "a"}])
     assert (await node.request("GET", "/v1/leases")).json == {"leases": [1]}
-    kept = await node.request("POST", "/v1/leases/keepalive", body=b'{"ids": [1, 9]}')
-    assert kept.json == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
+    keepalive = await node.request("POST", "/v1/leases/keepalive", body=b'{"ids": [1, 9]}')
+    assert keepalive.json == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
     assert (await node.request("POST", "/v1/leases/1/keepalive")).json == {"id": 1, "ttl_seconds": 30.0}
     assert (await node.request("DELETE", "/v1/leases/1")).json == {"id": 1, "deleted": 1}
     assert (await node.request("GET", "/v1/kv/a")).status == 404

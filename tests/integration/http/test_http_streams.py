@@ -15,7 +15,7 @@ from tests.support.servers.memory_store import MemoryBackup
 from tests.support.steady import eventually
 
 
-async def test_pages_follow_each_other_in_both_directions(node: HttpFixture) -> None:
+async def test_cursors_page_through_a_range_in_both_directions(node: HttpFixture) -> None:
     conn = await node.connect()
     for name in ("a", "b/1", "b/2", "b/3", "c"):
         await conn.request("PUT", f"/v1/kv/{name}", body=name.encode())
@@ -115,11 +115,11 @@ async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
     reply = await node.request("GET", "/v1/watch?key=k&from=2&previous=true")
     assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
     assert reply.headers["X-Accel-Buffering"] == "no"
-    begins, *blocks = [
+    first_block, *blocks = [
         dict(line.split(": ", 1) for line in block.splitlines()) for block in reply.body.decode().split("\n\n")[:-1]
     ]
     # A browser that reconnects sends the last id that it saw, even from a block that is not an event.
-    assert begins == {"": "from revision 2 on", "id": "1"}
+    assert first_block == {"": "from revision 2 on", "id": "1"}
     assert [(block.get("id"), block["event"]) for block in blocks] == [
         ("2", "put"),
         ("4", "delete"),
@@ -136,14 +136,14 @@ async def test_a_server_that_stops_ends_its_watches_at_once(node: HttpFixture) -
     await conn.send(b"GET /v1/watch?prefix= HTTP/1.1\r\nHost: x\r\n\r\n")
     await node.store.entered.wait()
     await node.request("PUT", "/v1/kv/k", body=b"v")
-    began = asyncio.get_running_loop().time()
+    started = asyncio.get_running_loop().time()
     await node.server.close()
     reply = await conn.reply()
     body = reply.body
     assert reply.headers["Connection"] == "close"  # or shutdown would wait for keep-alive clients
     assert b"event: put" in body
     assert body.endswith(b'id: 1\nevent: closed\ndata: {"revision":2}\n\n')
-    assert asyncio.get_running_loop().time() - began < limits.HTTP_SHUTDOWN_S_MAX
+    assert asyncio.get_running_loop().time() - started < limits.HTTP_SHUTDOWN_S_MAX
     assert len(node.store.watches or ()) == 0
 
 

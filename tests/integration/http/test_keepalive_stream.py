@@ -10,26 +10,26 @@ from kvstore import limits
 from kvstore.errors import NoLeader
 from tests.support.servers.http_server import HttpConnection, HttpFixture
 
-HEAD = (
+REQUEST_HEAD = (
     b"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\n"
     b"Content-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\n\r\n"
 )
 
 
-async def begun(node: HttpFixture) -> HttpConnection:
+async def open_stream(node: HttpFixture) -> HttpConnection:
     conn = await node.connect()
-    await conn.send(HEAD)
+    await conn.send(REQUEST_HEAD)
     head = await asyncio.wait_for(conn.reader.readuntil(b"\r\n\r\n"), 10)
     assert head.startswith(b"HTTP/1.1 200 ")
     assert b"application/x-ndjson" in head
     return conn
 
 
-async def say(conn: HttpConnection, data: bytes) -> None:
+async def send_chunk(conn: HttpConnection, data: bytes) -> None:
     await conn.send(b"%x\r\n%b\r\n" % (len(data), data))
 
 
-async def told(conn: HttpConnection) -> Any:
+async def next_line(conn: HttpConnection) -> Any:
     """The next line, None at the end."""
     size = int(await asyncio.wait_for(conn.reader.readline(), 10), 16)
     line = (await conn.reader.readexactly(size + 2))[:-2]
@@ -39,27 +39,27 @@ async def told(conn: HttpConnection) -> Any:
 async def test_each_line_is_answered_as_it_comes(node: HttpFixture) -> None:
     for _ in range(2):
         await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    conn = await begun(node)
-    await say(conn, b'{"ids": [1, 9]}\n')
-    assert await told(conn) == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
-    await say(conn, b'\n{"ids": [2]}\n{"id')  # a line and a half
-    assert await told(conn) == {"leases": [{"id": 2, "ttl_seconds": 30.0}], "gone": []}
-    await say(conn, b's": []}\n')
-    assert await told(conn) == {"leases": [], "gone": []}
+    conn = await open_stream(node)
+    await send_chunk(conn, b'{"ids": [1, 9]}\n')
+    assert await next_line(conn) == {"leases": [{"id": 1, "ttl_seconds": 30.0}], "gone": [9]}
+    await send_chunk(conn, b'\n{"ids": [2]}\n{"id')  # a line and a half
+    assert await next_line(conn) == {"leases": [{"id": 2, "ttl_seconds": 30.0}], "gone": []}
+    await send_chunk(conn, b's": []}\n')
+    assert await next_line(conn) == {"leases": [], "gone": []}
     await conn.send(b"0\r\n\r\n")
-    assert await told(conn) is None
+    assert await next_line(conn) is None
 
 
 async def test_line_after_a_failure_can_succeed(node: HttpFixture) -> None:
     await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    conn = await begun(node)
-    node.store.fail = NoLeader("nobody leads")
-    await say(conn, b'{"ids": [1]}\n')
-    problem = await told(conn)
+    conn = await open_stream(node)
+    node.store.fail = NoLeader("there is no leader")
+    await send_chunk(conn, b'{"ids": [1]}\n')
+    problem = await next_line(conn)
     assert (problem["code"], problem["outcome"]) == ("no_leader", "not_applied")
     node.store.fail = None
-    await say(conn, b'{"ids": [1]}\n')
-    assert (await told(conn))["gone"] == []
+    await send_chunk(conn, b'{"ids": [1]}\n')
+    assert (await next_line(conn))["gone"] == []
 
 
 @pytest.mark.parametrize(
@@ -67,43 +67,43 @@ async def test_line_after_a_failure_can_succeed(node: HttpFixture) -> None:
     [b"no json\n", b'{"ids": [0]}\n', b'{"ids": ["1"]}\n', b"\xff\n", b"[" * 100_000 + b"\n", b'{"other": []}\n'],
 )
 async def test_malformed_line_ends_the_stream_with_a_problem(node: HttpFixture, line: bytes) -> None:
-    conn = await begun(node)
-    await say(conn, line)
-    assert (await told(conn))["code"] == "bad_request"
-    assert await told(conn) is None
+    conn = await open_stream(node)
+    await send_chunk(conn, line)
+    assert (await next_line(conn))["code"] == "bad_request"
+    assert await next_line(conn) is None
 
 
 async def test_a_line_above_the_bound_ends_the_stream(node: HttpFixture) -> None:
-    conn = await begun(node)
+    conn = await open_stream(node)
     try:
         for _ in range(limits.LEASES_BODY_BYTES_MAX // (64 << 10) + 2):
-            await say(conn, b"1" * (64 << 10))
+            await send_chunk(conn, b"1" * (64 << 10))
     except ConnectionError:
         pass
-    assert "longer than" in (await told(conn))["detail"]
+    assert "longer than" in (await next_line(conn))["detail"]
     assert node.server.budget.used == 0
 
 
 async def test_silence_ends_the_stream(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KEEPALIVE_SILENCE_S_MAX", 0.05)
-    conn = await begun(node)
-    assert "no line arrived" in (await told(conn))["detail"]
-    assert await told(conn) is None
+    conn = await open_stream(node)
+    assert "no line arrived" in (await next_line(conn))["detail"]
+    assert await next_line(conn) is None
 
 
 async def test_a_server_that_stops_ends_the_stream_at_once(node: HttpFixture) -> None:
     await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
-    conn = await begun(node)
-    await say(conn, b'{"ids": [1]}\n')
-    assert await told(conn) is not None
+    conn = await open_stream(node)
+    await send_chunk(conn, b'{"ids": [1]}\n')
+    assert await next_line(conn) is not None
     closing = asyncio.create_task(node.server.close())
-    assert await told(conn) is None  # a clean end of the stream, not a dropped connection
+    assert await next_line(conn) is None  # a clean end of the stream, not a dropped connection
     await closing
 
 
 async def test_client_disconnect_leaves_nothing_open(node: HttpFixture) -> None:
-    conn = await begun(node)
-    await say(conn, b'{"ids": [')
+    conn = await open_stream(node)
+    await send_chunk(conn, b'{"ids": [')
     conn.writer.transport.abort()
     async with asyncio.timeout(10):
         while node.server.listener.connections or node.server.budget.used:

@@ -15,14 +15,14 @@ from kvstore.telemetry.metrics import Metrics
 from tests.support.openapi.fuzzing import fuzz
 from tests.support.servers.memory_store import MemoryStore
 
-KEYS = 20
-ENABLE = "/v1/auth/enable"
+KEY_COUNT = 20
+ENABLE_AUTH = "/v1/auth/enable"
 # No user has a password, there is no report directory, and few generated names match a stream and its group.
-OF_A_GROUP = tuple(f"/v1/streams/{{stream}}/{each}" for each in ("groups", "consume", "acknowledge"))
-NOTHING_THERE = ("/v1/auth/token", "/v1/reports/{path}", *OF_A_GROUP)
+GROUP_ROUTES = tuple(f"/v1/streams/{{stream}}/{each}" for each in ("groups", "consume", "acknowledge"))
+ROUTES_WITHOUT_SUCCESS = ("/v1/auth/token", "/v1/reports/{path}", *GROUP_ROUTES)
 
 
-class Served:
+class FuzzedServer:
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.metrics = Metrics()
@@ -33,7 +33,7 @@ class Served:
         host, port = self.server.address
         return f"http://{host}:{port}"
 
-    def answered(self) -> dict[tuple[str, str], set[int]]:
+    def returned_statuses(self) -> dict[tuple[str, str], set[int]]:
         """Maps method and path to the statuses that were returned."""
         found: dict[tuple[str, str], set[int]] = {}
         sample = r'^kv_http_requests_total\{method="(\w+)",route="([^"]+)",status="(\d+)"\}'
@@ -43,19 +43,19 @@ class Served:
 
 
 @pytest.fixture
-async def served() -> AsyncIterator[Served]:
-    served = Served()
+async def fuzzed() -> AsyncIterator[FuzzedServer]:
+    fuzzed = FuzzedServer()
     # Leases and keys with small ids and revisions, so that some generated requests hit them.
-    for number in range(KEYS):
-        served.store.apply(commands.grant(60_000, None))
-        served.store.apply(commands.put(b"%d" % number, b"v"))
-    await served.server.start()
-    yield served
-    await served.server.close()
+    for number in range(KEY_COUNT):
+        fuzzed.store.apply(commands.grant(60_000, None))
+        fuzzed.store.apply(commands.put(b"%d" % number, b"v"))
+    await fuzzed.server.start()
+    yield fuzzed
+    await fuzzed.server.close()
 
 
 @pytest.mark.long
-async def test_every_response_to_valid_and_invalid_requests_is_documented(served: Served, tmp_path: Path) -> None:
+async def test_every_response_to_valid_and_invalid_requests_is_documented(fuzzed: FuzzedServer, tmp_path: Path) -> None:
     # HEAD is GET without a body. Transactions account for most boundary cases, so here they get only random cases.
     # tests/e2e/security/test_openapi.py covers both in full.
     for options in (
@@ -69,28 +69,28 @@ async def test_every_response_to_valid_and_invalid_requests_is_documented(served
             "--exclude-path",
             "/v1/txn",
             "--exclude-path",
-            ENABLE,
+            ENABLE_AUTH,
         ),
         ("--phases", "fuzzing", "--max-examples", "50", "--include-path", "/v1/txn"),
         # After this, unauthenticated requests are refused (tests/integration/auth/test_auth_http.py).
-        ("--phases", "coverage,fuzzing", "--max-examples", "3", "--include-path", ENABLE),
+        ("--phases", "coverage,fuzzing", "--max-examples", "3", "--include-path", ENABLE_AUTH),
     ):
-        ran = await asyncio.to_thread(fuzz, served.endpoint, tmp_path, *options, seed=1, bound_s=300)
-        assert not ran.failures, ran.failures
-        assert ran.cases >= 20
-    answered = served.answered()
+        result = await asyncio.to_thread(fuzz, fuzzed.endpoint, tmp_path, *options, seed=1, bound_s=300)
+        assert not result.failures, result.failures
+        assert result.cases >= 20
+    returned = fuzzed.returned_statuses()
     for route in ROUTES:
-        statuses = answered[route.method, route.path]
+        statuses = returned[route.method, route.path]
         assert 500 not in statuses, route
-        assert min(statuses) < 300 or route.path in NOTHING_THERE, (
+        assert min(statuses) < 300 or route.path in ROUTES_WITHOUT_SUCCESS, (
             f"{route.method} {route.path} never did anything: {statuses}"
         )
-        takes = route.operation.query.parameters or route.operation.body
-        assert not takes or any(400 <= status < 500 for status in statuses), f"{route.path} refused nothing"
+        has_input = route.operation.query.parameters or route.operation.body
+        assert not has_input or any(400 <= status < 500 for status in statuses), f"{route.path} refused nothing"
 
 
-async def test_the_document_is_plain_json(served: Served) -> None:
-    reader, writer = await asyncio.open_connection(*served.server.address)
+async def test_the_document_is_plain_json(fuzzed: FuzzedServer) -> None:
+    reader, writer = await asyncio.open_connection(*fuzzed.server.address)
     writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     head, _, body = (await asyncio.wait_for(reader.read(), 10)).partition(b"\r\n\r\n")
     writer.close()

@@ -18,7 +18,7 @@ from kvstore.auth import Authenticator
 from kvstore.auth.tokens import KeyFile
 from kvstore.config.settings import AUDIT_KINDS
 from kvstore.http import HttpServer
-from kvstore.http import connection as connections_of
+from kvstore.http import connection as connection_module
 from kvstore.model.auth import AUTH_DISABLE, AUTH_ENABLE, KEY_ADD, USER_DELETE, USER_PASSWORD, USER_REVOKE
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.metrics import Metrics
@@ -26,46 +26,52 @@ from tests.support.security.tokens import FakeClock, key_set, make_token, oct_ke
 from tests.support.servers.accounts import ROOT_PASSWORD_RECORD, SIGNING_KEY
 from tests.support.servers.http_server import AuthHttpFixture, HttpFixture
 
-RID = b"X-Request-Id: r\r\n"
-PLAIN = [
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 3\r\n\r\nabc",
-    b"PUT /v1/kv/%b?level=all HTTP/1.1\r\nHost: x\r\n" + RID + b"content-length:  3 \r\nAccept: */*\r\n\r\nabc",
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"If-None-Match: *\r\nContent-Length: 1\r\n\r\nv",
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b'If-Match: "1"\r\nContent-Length: 1\r\n\r\nv',
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Idempotency-Key: k\xc3\xa9\xff\r\nContent-Length: 1\r\n\r\nv",
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"KV-Stamp: 1700000000005.3.n9.4\r\nContent-Length: 0\r\n\r\n",
-    b"PUT /v1/kv/%b?level=none HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Connection: Keep-Alive\r\n\r\n",
-    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Accept: application/json\r\n\r\n",
-    b"GET /v1/kv/%b?level=one&min_revision=1 HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"DELETE /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"POST /v1/batch HTTP/1.1\r\nHost: x\r\n" + RID + b'Content-Length: 33\r\n\r\n{"ops":[{"op":"get","key":"ab"}]}',
-    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"X-Unknown:  a  b \r\nAccept-Language: de\r\n\r\n",
-    b"POST /v1/kv/%b?a=b?c HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
+REQUEST_ID = b"X-Request-Id: r\r\n"
+PLAIN_REQUESTS = [
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Content-Length: 3\r\n\r\nabc",
+    b"PUT /v1/kv/%b?level=all HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"content-length:  3 \r\nAccept: */*\r\n\r\nabc",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"If-None-Match: *\r\nContent-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b'If-Match: "1"\r\nContent-Length: 1\r\n\r\nv',
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n"
+    + REQUEST_ID
+    + b"Idempotency-Key: k\xc3\xa9\xff\r\nContent-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n"
+    + REQUEST_ID
+    + b"KV-Stamp: 1700000000005.3.n9.4\r\nContent-Length: 0\r\n\r\n",
+    b"PUT /v1/kv/%b?level=none HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Content-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Connection: Keep-Alive\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Accept: application/json\r\n\r\n",
+    b"GET /v1/kv/%b?level=one&min_revision=1 HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"DELETE /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"POST /v1/batch HTTP/1.1\r\nHost: x\r\n"
+    + REQUEST_ID
+    + b'Content-Length: 33\r\n\r\n{"ops":[{"op":"get","key":"ab"}]}',
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"X-Unknown:  a  b \r\nAccept-Language: de\r\n\r\n",
+    b"POST /v1/kv/%b?a=b?c HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Content-Length: 1\r\n\r\nv",
 ]
-OTHERS = [
-    b"GET /livez HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"GET /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n" + RID + b"\r\n",
-    b"HEAD /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n" + RID + b"\r\n",
+NON_PLAIN_REQUESTS = [
+    b"GET /livez HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"GET /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n" + REQUEST_ID + b"\r\n",
+    b"HEAD /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n" + REQUEST_ID + b"\r\n",
     b"POST /v1/leases/keepalive HTTP/1.1\r\nHost: x\r\nContent-Type: application/x-ndjson\r\n"
-    + RID
+    + REQUEST_ID
     + b'Content-Length: 24\r\n\r\n{"ids":[1]}\n{"ids":[2]}\n',
-    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Expect: more\r\n\r\n",
-    b"GET /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"HEAD /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"GET http://x/v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"GET /v1/kv/%b#part HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"GET //v1/kv/%b?a=b?c HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"PATCH /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"\r\n",
-    b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + RID + b"Connection: keep-alive\r\n\r\n",
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
-    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Content-Length: 1\r\n\r\nv",
-    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"If-Match: *\r\nIf-Match: *\r\nContent-Length: 1\r\n\r\nv",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Expect: more\r\n\r\n",
+    b"GET /v1/kv?prefix= HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"HEAD /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"GET http://x/v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"GET /v1/kv/%b#part HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"GET //v1/kv/%b?a=b?c HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"PATCH /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
+    b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + REQUEST_ID + b"Connection: keep-alive\r\n\r\n",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Content-Length: 1\r\n\r\nv",
+    b"PUT /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"If-Match: *\r\nIf-Match: *\r\nContent-Length: 1\r\n\r\nv",
 ]
-LAST = [  # the connection closes after these
-    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + RID + b"Connection: close\r\n\r\n",
-    b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + RID + b"\r\n",
+CLOSING_REQUESTS = [  # the connection closes after these
+    b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\n" + REQUEST_ID + b"Connection: close\r\n\r\n",
+    b"GET /v1/kv/%b HTTP/1.0\r\nHost: x\r\n" + REQUEST_ID + b"\r\n",
     b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nvv",
     b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nBad Name: 1\r\n\r\n",
     b"GET /v1/kv/%b HTTP/1.1\r\nHost: x\r\nA: b\x00\r\n\r\n",
@@ -77,26 +83,26 @@ LAST = [  # the connection closes after these
 ]
 PUT = b"PUT /v1/kv/k HTTP/1.1\r\n"
 GET = b"GET /v1/kv/k HTTP/1.1\r\n"
-HOST = b"Host: x\r\n" + RID
-V = b"Content-Length: 1\r\n\r\nv"
+HOST = b"Host: x\r\n" + REQUEST_ID
+BODY = b"Content-Length: 1\r\n\r\nv"
 # Description, request and expected status; the key has revision 1.
-ODD = [
-    ("no host", GET + RID + b"\r\n", 400),
-    ("no host, as it may be then", b"GET /v1/kv/k HTTP/1.0\r\n" + RID + b"\r\n", 200),
-    ("an empty host", GET + b"Host:\r\n" + RID + b"\r\n", 200),
+UNUSUAL_REQUESTS = [
+    ("no host", GET + REQUEST_ID + b"\r\n", 400),
+    ("no host, as it may be then", b"GET /v1/kv/k HTTP/1.0\r\n" + REQUEST_ID + b"\r\n", 200),
+    ("an empty host", GET + b"Host:\r\n" + REQUEST_ID + b"\r\n", 200),
     ("two hosts", GET + HOST + b"Host: y\r\n\r\n", 400),
-    ("a blank before the colon", PUT + HOST + b'If-Match : "9"\r\n' + V, 400),
-    ("a tab before the colon", PUT + HOST + b'If-Match\t: "9"\r\n' + V, 400),
-    ("a blank before the name", PUT + HOST + b' If-Match: "9"\r\n' + V, 400),
-    ("a header of two lines", PUT + HOST + b'If-Match:\r\n "9"\r\n' + V, 400),
-    ("a header without a name", PUT + HOST + b": 1\r\n" + V, 400),
-    ("a line without a colon", PUT + HOST + b"If-Match\r\n" + V, 400),
+    ("a blank before the colon", PUT + HOST + b'If-Match : "9"\r\n' + BODY, 400),
+    ("a tab before the colon", PUT + HOST + b'If-Match\t: "9"\r\n' + BODY, 400),
+    ("a blank before the name", PUT + HOST + b' If-Match: "9"\r\n' + BODY, 400),
+    ("a header of two lines", PUT + HOST + b'If-Match:\r\n "9"\r\n' + BODY, 400),
+    ("a header without a name", PUT + HOST + b": 1\r\n" + BODY, 400),
+    ("a line without a colon", PUT + HOST + b"If-Match\r\n" + BODY, 400),
     ("line ends of another kind", PUT.replace(b"\r", b"") + b"Host: x\n\n", 400),
-    ("a body in chunks, and a length", PUT + HOST + b"Transfer-Encoding: chunked\r\n" + V, 400),
+    ("a body in chunks, and a length", PUT + HOST + b"Transfer-Encoding: chunked\r\n" + BODY, 400),
     ("chunks by a name with a blank", PUT + HOST + b"Transfer-Encoding : chunked\r\n\r\n1\r\nv\r\n0\r\n\r\n", 400),
-    ("a length with a sign", PUT + HOST + V.replace(b"1", b"+1"), 400),
-    ("two lengths that are the same", PUT + HOST + b"Content-Length: 1\r\n" + V, 400),
-    ("a part of a value", PUT + HOST + b"Content-Range: bytes 0-0/9\r\n" + V, 400),
+    ("a length with a sign", PUT + HOST + BODY.replace(b"1", b"+1"), 400),
+    ("two lengths that are the same", PUT + HOST + b"Content-Length: 1\r\n" + BODY, 400),
+    ("a part of a value", PUT + HOST + b"Content-Range: bytes 0-0/9\r\n" + BODY, 400),
     ("a raw byte in a path", GET.replace(b"/k", b"/\xc3\xa9") + HOST + b"\r\n", 400),
     ("a place elsewhere", GET.replace(b"/v1", b"http://y:1/v1") + HOST + b"\r\n", 200),
     ("no place", GET.replace(b"/v1", b"http:///v1") + HOST + b"\r\n", 400),
@@ -110,7 +116,7 @@ ODD = [
 KEYS = [b"a", b"a%2Fb", b"caf%C3%A9", b"%ff%00", b"a//../b", b"b", b"c" * 300]
 
 
-async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
+async def responses_to(batches: list[list[bytes]], *, aiohttp: bool) -> list[object]:
     """The response to each request, without the parts that vary. The requests of one list are sent together, and
     answered before the next list is sent.
     """
@@ -120,19 +126,19 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
     try:
         conn = await node.connect()
         if aiohttp:  # an incomplete request
-            await conn.send(said[0][0][:1])
+            await conn.send(batches[0][0][:1])
             connections = node.server._connections
             assert connections is not None
             async with asyncio.timeout(10):
                 while not connections._aiohttp.connections:
                     await asyncio.sleep(0)
-        for number, together in enumerate(said):
-            await conn.send(b"".join(together)[aiohttp and not number :])
-            for each in together:
+        for number, batch in enumerate(batches):
+            await conn.send(b"".join(batch)[aiohttp and not number :])
+            for each in batch:
                 status, headers, body = await conn.reply("HEAD" if each.startswith(b"HEAD") else "GET")
-                made = headers["X-Request-Id"] != "r"
+                generated = headers["X-Request-Id"] != "r"
                 headers = {name: value for name, value in headers.items() if name not in ("Date", "X-Request-Id")}
-                found.append((status, made, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
+                found.append((status, generated, headers, re.sub(rb'"request_id":"[0-9a-f]+-[0-9a-f]+"', b"", body)))
                 if headers.get("Connection") == "close":
                     break
             if headers.get("Connection") == "close":
@@ -145,12 +151,12 @@ async def answers(said: list[list[bytes]], *, aiohttp: bool) -> list[object]:
     return found
 
 
-def conversation(chance: random.Random) -> list[list[bytes]]:
-    kinds = PLAIN if chance.random() < 0.6 else PLAIN + OTHERS
+def random_requests(rng: random.Random) -> list[list[bytes]]:
+    kinds = PLAIN_REQUESTS if rng.random() < 0.6 else PLAIN_REQUESTS + NON_PLAIN_REQUESTS
     requests: list[list[bytes]] = []
-    for each in [chance.choice(kinds) for _ in range(chance.randint(0, 8))] + [chance.choice(LAST)]:
-        request = each.replace(b"%b", chance.choice(KEYS)).replace(RID, chance.choice([RID, b""]))
-        if requests and chance.random() < 0.4:
+    for each in [rng.choice(kinds) for _ in range(rng.randint(0, 8))] + [rng.choice(CLOSING_REQUESTS)]:
+        request = each.replace(b"%b", rng.choice(KEYS)).replace(REQUEST_ID, rng.choice([REQUEST_ID, b""]))
+        if requests and rng.random() < 0.4:
             requests[-1].append(request)
         else:
             requests.append([request])
@@ -159,27 +165,31 @@ def conversation(chance: random.Random) -> list[list[bytes]]:
 
 @pytest.fixture(autouse=True)
 def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(connections_of._CONNECTION_BOUNDS, "lingering_time", 0.05)
+    monkeypatch.setitem(connection_module._CONNECTION_BOUNDS, "lingering_time", 0.05)
 
 
 @pytest.mark.parametrize("seed", range(60))
 async def test_plain_and_aiohttp_paths_give_the_same_responses(seed: int) -> None:
-    requests = conversation(random.Random(seed))
-    assert await answers(requests, aiohttp=False) == await answers(requests, aiohttp=True)
+    requests = random_requests(random.Random(seed))
+    assert await responses_to(requests, aiohttp=False) == await responses_to(requests, aiohttp=True)
 
 
-@pytest.mark.parametrize("odd", OTHERS + LAST, ids=range(len(OTHERS) + len(LAST)))
-@pytest.mark.parametrize("first", PLAIN[::4], ids=range(len(PLAIN[::4])))
-async def test_plain_request_may_precede_an_unusual_one(first: bytes, odd: bytes) -> None:
-    requests = [[each.replace(b"%b", b"k")] for each in (first, odd, LAST[0])]
-    assert await answers(requests, aiohttp=False) == await answers(requests, aiohttp=True)
+@pytest.mark.parametrize(
+    "unusual", NON_PLAIN_REQUESTS + CLOSING_REQUESTS, ids=range(len(NON_PLAIN_REQUESTS) + len(CLOSING_REQUESTS))
+)
+@pytest.mark.parametrize("first", PLAIN_REQUESTS[::4], ids=range(len(PLAIN_REQUESTS[::4])))
+async def test_plain_request_may_precede_an_unusual_one(first: bytes, unusual: bytes) -> None:
+    requests = [[each.replace(b"%b", b"k")] for each in (first, unusual, CLOSING_REQUESTS[0])]
+    assert await responses_to(requests, aiohttp=False) == await responses_to(requests, aiohttp=True)
 
 
-@pytest.mark.parametrize(("odd", "status"), [each[1:] for each in ODD], ids=[each[0] for each in ODD])
-async def test_unusual_request_is_handled_the_same_on_both_paths(odd: bytes, status: int) -> None:
-    requests = [[PUT + HOST + V], [odd], [LAST[0].replace(b"%b", b"k")]]
-    plain = await answers(requests, aiohttp=False)
-    assert plain == await answers(requests, aiohttp=True)
+@pytest.mark.parametrize(
+    ("unusual", "status"), [each[1:] for each in UNUSUAL_REQUESTS], ids=[each[0] for each in UNUSUAL_REQUESTS]
+)
+async def test_unusual_request_is_handled_the_same_on_both_paths(unusual: bytes, status: int) -> None:
+    requests = [[PUT + HOST + BODY], [unusual], [CLOSING_REQUESTS[0].replace(b"%b", b"k")]]
+    plain = await responses_to(requests, aiohttp=False)
+    assert plain == await responses_to(requests, aiohttp=True)
     assert [each if each is True else each[0] for each in plain] == [
         200,
         status,
@@ -188,7 +198,7 @@ async def test_unusual_request_is_handled_the_same_on_both_paths(odd: bytes, sta
     ]
 
 
-class Known(AuthHttpFixture):
+class TokenFixture(AuthHttpFixture):
     """Adds external tokens, manual clocks and an audit log."""
 
     def __init__(self, folder: Path) -> None:
@@ -212,15 +222,15 @@ class Known(AuthHttpFixture):
         self.clocks.s += 1
 
 
-def enable_again(node: Known) -> None:
+def enable_again(node: TokenFixture) -> None:
     node.change(AUTH_DISABLE)
     node.change(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)
 
 
-PASSING = ("time", "request_id")
+VOLATILE_FIELDS = ("time", "request_id")
 # An event between two requests, and the statuses of the later requests with our token and with an external one.
 # The first of those requests has an invalid key.
-BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
+EVENTS_BETWEEN_REQUESTS: dict[str, tuple[Callable[[TokenFixture], Any], list[int], list[int]]] = {
     "nothing": (lambda node: None, [400, 200, 200], [400, 200, 200]),
     "it expires": (lambda node: setattr(node.clocks, "s", 1_070.0), [401, 401, 401], [400, 200, 200]),
     "a new password": (lambda node: node.change(USER_PASSWORD, "r-read", b"x"), [401, 401, 401], [400, 200, 200]),
@@ -234,22 +244,22 @@ BETWEEN: dict[str, tuple[Callable[[Known], Any], list[int], list[int]]] = {
 }
 
 
-@pytest.mark.parametrize("between", BETWEEN)
-async def test_formerly_valid_token_is_handled_the_same_on_both_paths(between: str, tmp_path: Path) -> None:
-    happens, *expected = BETWEEN[between]
+@pytest.mark.parametrize("event", EVENTS_BETWEEN_REQUESTS)
+async def test_formerly_valid_token_is_handled_the_same_on_both_paths(event: str, tmp_path: Path) -> None:
+    apply_event, *expected = EVENTS_BETWEEN_REQUESTS[event]
     found: list[object] = []
-    for way in ("plain", "aiohttp"):
-        node = Known(tmp_path / way)
+    for path in ("plain", "aiohttp"):
+        node = TokenFixture(tmp_path / path)
         await node.server.start()
         try:
             conns = [await node.connect(), await node.connect()]
-            if way == "aiohttp":
+            if path == "aiohttp":
                 for conn in conns:
                     await conn.request("GET", "/livez", "Expect: more")
             lines = [f"Authorization: Bearer {token}" for token in (node.token("r-read"), make_token(sub="r-read"))]
             for line in lines:
                 assert (await conns[0].request("GET", "/v1/kv/a/1", line)).status == 200
-            happens(node)
+            apply_event(node)
             for line, statuses in zip(lines, expected, strict=True):
                 requests = zip((*conns, conns[0]), ("%zz", "a/1", "a/1"), strict=True)
                 replies = [await conn.request("GET", f"/v1/kv/{key}", line) for conn, key in requests]
@@ -262,12 +272,12 @@ async def test_formerly_valid_token_is_handled_the_same_on_both_paths(between: s
             node.gate.close()
             await asyncio.to_thread(node.audit.close)
         entries = [json.loads(line) for line in node.log.read_text().splitlines()]
-        found.append([{name: value for name, value in each.items() if name not in PASSING} for each in entries])
+        found.append([{name: value for name, value in each.items() if name not in VOLATILE_FIELDS} for each in entries])
         found.append(node.gate.denied_total)
     assert found[: len(found) // 2] == found[len(found) // 2 :]
 
 
-def plain(node: HttpFixture) -> int:
+def plain_connection_count(node: HttpFixture) -> int:
     assert node.server._connections is not None
     return len(node.server._connections._plain)
 
@@ -277,14 +287,14 @@ async def test_non_plain_request_hands_the_connection_to_aiohttp_permanently(nod
     for _ in range(3):
         assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
         assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
-    assert plain(node) == 1
+    assert plain_connection_count(node) == 1
     assert (await conn.request("GET", "/livez")).status == 200
     assert (
         await conn.request("GET", "/v1/kv?prefix=", "Accept: application/x-ndjson")
     ).body == b'{"key":"a","value":"v"}\n'
-    assert plain(node) == 1
+    assert plain_connection_count(node) == 1
     assert (await conn.request("GET", "/livez", "Expect: more")).status == 200
-    assert plain(node) == 0
+    assert plain_connection_count(node) == 0
     assert (await conn.request("GET", "/v1/kv/a")).body == b"v"
     assert node.server.listener.connections == 1
 
@@ -292,14 +302,14 @@ async def test_non_plain_request_hands_the_connection_to_aiohttp_permanently(nod
 async def test_binary_cloud_event_is_accepted_in_a_plain_request(node: HttpFixture) -> None:
     attributes = ("ce-specversion: 1.0", "CE-Id: 1", "ce-source: shop", "ce-type: ordered")
     assert (await node.request("POST", "/v1/streams/orders", *attributes, body=b"data")).status == 201
-    assert plain(node) == 1
+    assert plain_connection_count(node) == 1
 
 
 async def test_fragmented_value_is_reassembled(node: HttpFixture) -> None:
     conn = await node.connect()
     await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nabc")
     async with asyncio.timeout(10):
-        while plain(node):
+        while plain_connection_count(node):
             await asyncio.sleep(0)
     await conn.send(b"def")
     assert (await conn.reply()).status == 200
@@ -337,7 +347,7 @@ async def test_client_that_does_not_read_responses_is_dropped(
     conn = await node.connect()
     await conn.send(b"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\n\r\n" * 40)
     async with asyncio.timeout(10):
-        while plain(node):
+        while plain_connection_count(node):
             await asyncio.sleep(0.01)
 
 

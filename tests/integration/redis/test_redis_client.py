@@ -34,13 +34,13 @@ async def test_error_takes_the_position_of_its_reply() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "timeout_s", "error"),
+    ("response", "timeout_s", "error"),
     [(None, 5.0, ConnectionLost), (b"", 0.2, DeadlineExceeded), (b"nonsense\r\n", 5.0, ConnectionLost)],
 )
 async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
-    said: bytes | None, timeout_s: float, error: type[KvError | LocalError]
+    response: bytes | None, timeout_s: float, error: type[KvError | LocalError]
 ) -> None:
-    server = ScriptedRedisServer(b"+OK\r\n", said, b"+OK\r\n", b"$1\r\nv\r\n")
+    server = ScriptedRedisServer(b"+OK\r\n", response, b"+OK\r\n", b"$1\r\nv\r\n")
     async with server.open() as client:
         done, *lost = await client.request(SET, (b"SET", b"k", b"2"), timeout_s=timeout_s)
         assert (done, [type(each) for each in lost]) == (b"OK", [error])
@@ -53,9 +53,9 @@ async def test_unanswered_command_has_unknown_outcome_and_is_not_resent(
 
 async def test_timed_out_read_has_no_outcome() -> None:
     async with ScriptedRedisServer(b"").open() as client:
-        with pytest.raises(DeadlineExceeded) as late:
+        with pytest.raises(DeadlineExceeded) as raised:
             await client.one(*GET, timeout_s=0.2)
-    assert late.value.outcome is None
+    assert raised.value.outcome is None
 
 
 async def test_nothing_is_sent_when_no_server_listens() -> None:

@@ -120,7 +120,7 @@ async def test_an_element_returns_if_the_client_closes_while_it_is_popped(server
 
 
 @pytest.mark.parametrize("change", ["HSET h f w", "EXPIRE h 100", "DEL h", "RENAME h other", "XADD s * f v", "DEL s"])
-async def test_watch_sees_every_type(server, redis, change):
+async def test_watch_detects_changes_to_every_type(server, redis, change):
     await redis("HSET h f v")
     await redis("XADD s * f v")
     await redis("WATCH h s")
@@ -319,7 +319,7 @@ async def test_queue_clients_get_errors_that_they_retry(server, redis, monkeypat
 
 # Scripts that need no interpreter.
 
-UNLOCKS = [
+UNLOCK_SCRIPTS = [
     'if redis.call("get",KEYS[1]) == ARGV[1] then return redis.call("del",KEYS[1]) else return 0 end',
     "\n\tif redis.call('GET', KEYS[1]) == ARGV[1] then -- ours\n\treturn redis.call('DEL', KEYS[1]);\nend return 0",
     'if (ARGV[1] == redis.pcall("get", KEYS[1])) then redis.call("unlink", KEYS[1]) return 1 else return 0 end',
@@ -327,8 +327,8 @@ UNLOCKS = [
 ]
 
 
-@pytest.mark.parametrize("script", UNLOCKS)
-async def test_a_lock_is_released_in_any_spelling(redis, script):
+@pytest.mark.parametrize("script", UNLOCK_SCRIPTS)
+async def test_equivalent_unlock_scripts_release_a_lock(redis, script):
     await redis("SET lock mine")
     assert await redis("EVAL", script, 1, "lock", "other") == 0
     assert await redis("EVALSHA", await redis("SCRIPT", "LOAD", script), 1, "lock", "mine") == 1
@@ -336,7 +336,7 @@ async def test_a_lock_is_released_in_any_spelling(redis, script):
 
 
 @before_and_after_upgrade
-async def test_a_lock_is_extended_in_any_spelling(redis):
+async def test_equivalent_extend_scripts_extend_a_lock(redis):
     script = """local value = redis.call("GET", KEYS[1])
         if value == ARGV[1] then return redis.call("PEXPIRE", KEYS[1], tonumber(ARGV[2]))
         elseif value == false then return -1 else return 0 end"""
@@ -347,7 +347,7 @@ async def test_a_lock_is_extended_in_any_spelling(redis):
 
 
 @before_and_after_upgrade
-async def test_the_counters_of_django_redis_lose_nothing(server, redis):
+async def test_django_redis_counter_scripts_lose_no_increment(server, redis):
     increment = "return redis.call('INCRBY', KEYS[1], ARGV[1])"
     existing = (
         f"local exists = redis.call('EXISTS', KEYS[1])\nif (exists == 1) then\n{increment}\nelse return false end"
@@ -370,11 +370,11 @@ async def test_lpos_indices_count_against_the_reply_limit(redis, monkeypatch):
 async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, command):
     store = server.store
 
-    def leased(key, ttl_ms):
+    def put_with_lease(key, ttl_ms):
         store.apply(commands.put(key, b"", lease=store.apply(commands.grant(ttl_ms)).revision))
 
-    leased(b"cached by 0.10.0", 3_600_000)
-    leased(b"old lock", 10_000)
+    put_with_lease(b"cached by 0.10.0", 3_600_000)
+    put_with_lease(b"old lock", 10_000)
     for line in (
         "SET page v EX 300",
         "SET __protected__/config/ 1",
@@ -383,7 +383,7 @@ async def test_flush_spares_held_locks_and_protected_prefixes(server, redis, com
         "SET x v",
     ):
         await redis(line)
-    leased(b"long lock", 3_600_000)
+    put_with_lease(b"long lock", 3_600_000)
     store.apply(commands.put(b"session", b"", ttl_ms=10_000))
     assert await redis(command) == "OK"
     assert await redis("KEYS *") == ["__protected__/config/", "config/flags", "fleet/x", "long lock", "old lock"]

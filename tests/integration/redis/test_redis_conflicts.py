@@ -29,20 +29,20 @@ async def redis(server):
 
 
 @pytest.fixture
-async def distant(server, redis, monkeypatch):
+async def remote_client(server, redis, monkeypatch):
     """A client of a second node. Before each of its writes arrives, `redis` sends INCR n, and has 50 ms for it."""
     other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await other.start()
-    runs, near = other._services.changes.atomic_batches, []
-    write = runs.write
+    batches, near = other._services.changes.atomic_batches, []
+    write = batches.write
 
-    async def delayed(*arguments, **options):
+    async def delayed_write(*arguments, **options):
         if not near or near[-1].done():
             near.append(asyncio.create_task(redis("INCR n")))
         await asyncio.wait(near, timeout=0.05)
         return await write(*arguments, **options)
 
-    monkeypatch.setattr(runs, "write", delayed)
+    monkeypatch.setattr(batches, "write", delayed_write)
     connection = TextRedisConnection(*await asyncio.open_connection(*other.address))
     connection.near = near
     yield connection
@@ -52,9 +52,9 @@ async def distant(server, redis, monkeypatch):
     await other.close()
 
 
-async def test_counter_increment_is_one_write_despite_other_nodes(distant):
-    await distant("INCRBY n 100")
-    assert len(distant.near) == 1
+async def test_counter_increment_is_one_write_despite_other_nodes(remote_client):
+    await remote_client("INCRBY n 100")
+    assert len(remote_client.near) == 1
 
 
 async def test_counters_keep_the_time_to_live_and_report_errors(redis):
@@ -64,13 +64,13 @@ async def test_counters_keep_the_time_to_live_and_report_errors(redis):
     assert errors == ["value", "Operation", "increment"]
 
 
-async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_afterwards(server, redis, distant):
+async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_afterwards(server, redis, remote_client):
     subscriber = await server.connect()
     await subscriber("PSUBSCRIBE *claims*")
-    assert int(await distant("INCRBYFLOAT n 1000")) > 1_000
+    assert int(await remote_client("INCRBYFLOAT n 1000")) > 1_000
     await eventually(lambda: not server.server._services.changes._claims)
-    await asyncio.gather(*distant.near)
-    assert await redis("GET n") == str(1_000 + len(distant.near))
+    await asyncio.gather(*remote_client.near)
+    assert await redis("GET n") == str(1_000 + len(remote_client.near))
     assert await subscriber("PING") == ["pong", ""]
 
 

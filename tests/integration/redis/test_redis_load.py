@@ -54,20 +54,20 @@ class EncodedElements:
     """Counts the strings that are encoded in each turn of the loop, whether or not their work was charged."""
 
     def __init__(self, monkeypatch):
-        self.most = self._count = 0
+        self.peak = self._count = 0
         for name in ("encode", "encode_small"):
             monkeypatch.setattr(large_replies, name, self._counting(getattr(replies, name)))
 
     def _counting(self, encode):
-        def counted(reply, protocol):
+        def counting_encode(reply, protocol):
             data = encode(reply, protocol)
             if not self._count:
                 asyncio.get_running_loop().call_soon(setattr, self, "_count", 0)
             self._count += (data or b"").count(b"$")
-            self.most = max(self.most, self._count)
+            self.peak = max(self.peak, self._count)
             return data
 
-        return counted
+        return counting_encode
 
 
 LARGE_READS = [
@@ -101,7 +101,7 @@ async def test_large_replies_encoded_in_slices_equal_unsliced_ones(server, redis
     for command, reply in zip(LARGE_READS, expected, strict=True):
         encoded = EncodedElements(monkeypatch)
         assert await asyncio.gather(*(client(command) for client in clients)) == [reply] * 3, command
-        assert 0 < encoded.most <= 4 * limits.TURN_ITEMS_MAX, command
+        assert 0 < encoded.peak <= 4 * limits.TURN_ITEMS_MAX, command
     assert await redis.transaction(*LARGE_READS[:12]) == expected[:12]
     assert await redis("SINTERCARD 2 set even LIMIT 299") == 299
     assert server.store.budget.used == 0
@@ -148,13 +148,13 @@ async def test_large_samples_are_drawn_in_slices(redis, small_slices):
 
 async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(server, redis, small_slices):
     with mock.patch.object(View, "run", autospec=True, side_effect=View.run) as run:
-        most, before = 0, 0
+        peak, before = 0, 0
         writing = asyncio.create_task(redis.transaction(*(f"SET {name} v" for name in NAMES)))
         while not writing.done():
-            most, before = max(most, run.call_count - before), run.call_count
+            peak, before = max(peak, run.call_count - before), run.call_count
             await asyncio.sleep(0)
     assert writing.result() == ["OK"] * COUNT
-    assert 0 < most <= limits.TURN_ITEMS_MAX
+    assert 0 < peak <= limits.TURN_ITEMS_MAX
     assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
 
 
@@ -186,7 +186,7 @@ async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redi
     workers = [await server.blocked("BLPOP jobs 0") for _ in range(30)]
     write, in_flight = server.store.write, []
 
-    async def bounded(op, **options):
+    async def tracking_write(op, **options):
         assert len(in_flight) <= 5  # and the release of hand-outs
         in_flight.append(op)
         try:
@@ -195,7 +195,7 @@ async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redi
         finally:
             in_flight.pop()
 
-    monkeypatch.setattr(server.store, "write", bounded)
+    monkeypatch.setattr(server.store, "write", tracking_write)
     await redis("RPUSH", "jobs", *NAMES[:30])
     assert [await worker.read() for worker in workers] == [["jobs", name] for name in NAMES[:30]]
 
@@ -250,11 +250,11 @@ def budget(server, monkeypatch):
     account_class = type(budget.account("requests"))
     add = account_class.add
 
-    def recording(account, size):
+    def recording_add(account, size):
         add(account, size)
         budget.peak = max(budget.peak, budget.used)
 
-    monkeypatch.setattr(account_class, "add", recording)
+    monkeypatch.setattr(account_class, "add", recording_add)
     return budget
 
 

@@ -38,7 +38,7 @@ async def test_async_redis_py_lock_works(node: RedisFixture) -> None:
         assert node.value(b"l") == b"theirs"
 
 
-def blocking(node: RedisFixture) -> None:
+def use_blocking_lock(node: RedisFixture) -> None:
     host, port = node.server.address
     with redis.Redis(host=host, port=port) as client, client.lock("l", timeout=30) as lock:
         assert lock.owned()
@@ -46,19 +46,19 @@ def blocking(node: RedisFixture) -> None:
 
 
 async def test_blocking_redis_py_lock_works(node: RedisFixture) -> None:
-    await asyncio.to_thread(blocking, node)
+    await asyncio.to_thread(use_blocking_lock, node)
     assert node.value(b"l") is None
 
 
 async def test_lock_lost_during_release_is_left_alone(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "l", "mine")
-    store, judged = node.store, node.store.apply_submitted
+    store, apply = node.store, node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
-        store.apply_submitted = judged  # type: ignore[method-assign]
-        judged(commands.put(b"l", b"theirs"))
-        return judged(op)
+        store.apply_submitted = apply  # type: ignore[method-assign]
+        apply(commands.put(b"l", b"theirs"))
+        return apply(op)
 
     store.apply_submitted = interfere  # type: ignore[method-assign]
     assert await conn.call("EVAL", Lock.LUA_RELEASE_SCRIPT, 1, "l", "mine") == 0
@@ -66,7 +66,7 @@ async def test_lock_lost_during_release_is_left_alone(node: RedisFixture) -> Non
 
 
 # The scripts of node-redlock 5 and 4.2 that acquire, extend and release locks.
-REDLOCK = [
+REDLOCK_SCRIPTS = [
     (
         "96da70f7716f27d278a5218544df37fd8b0a5e4c",
         "aed6f382e410db8ba7926d4e5e9aab410bf2a78a",
@@ -80,7 +80,7 @@ REDLOCK = [
 ]
 
 
-@pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK)
+@pytest.mark.parametrize(("acquire", "extend", "release"), REDLOCK_SCRIPTS)
 async def test_node_redlock_scripts_work(node: RedisFixture, acquire: str, extend: str, release: str) -> None:
     conn = await node.connect()
     before = node.store.revision
@@ -105,15 +105,15 @@ async def test_older_node_redlock_scripts_work(node: RedisFixture) -> None:
     assert await conn.call("EVALSHA", "a7aba3bc5d6e99b3003da8b9d80a63b9f4092ecf", 1, "a", "mine", 60_000) == 1
     assert await conn.call("TTL", "a") == 60
     release = "cf0e94b2e9ffc7e04395cf88f7583fc309985910"
-    assert [await conn.call("EVALSHA", release, 1, "a", whose) for whose in ("theirs", "mine")] == [0, 1]
+    assert [await conn.call("EVALSHA", release, 1, "a", token) for token in ("theirs", "mine")] == [0, 1]
 
 
 async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lua, "is_installed", lambda: False)
     conn = await node.connect()
-    mine = "return redis.call('flushall')"
-    assert "pip install lupa" in error_text(await conn.call("EVAL", mine, 0))
-    assert "pip install lupa" in error_text(await conn.call("SCRIPT", "LOAD", mine))
+    script = "return redis.call('flushall')"
+    assert "pip install lupa" in error_text(await conn.call("EVAL", script, 0))
+    assert "pip install lupa" in error_text(await conn.call("SCRIPT", "LOAD", script))
     assert error_text(await conn.call("EVALSHA", "0" * 40, 0)).startswith("NOSCRIPT ")
     release = await conn.call("SCRIPT", "LOAD", Lock.LUA_RELEASE_SCRIPT)
     assert await conn.call("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
@@ -123,7 +123,7 @@ async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeyp
         assert expected in error_text(await conn.call("EVALSHA", release, count, "k", "mine")), count
     await conn.call("MULTI")
     assert await conn.call("EVALSHA", release, 1, "k", "mine") == b"QUEUED"
-    assert await conn.call("EVAL", mine, 0) == b"QUEUED"
+    assert await conn.call("EVAL", script, 0) == b"QUEUED"
     assert "pip install lupa" in error_text((await conn.call("EXEC"))[1])
     await conn.call("KV.LEVEL", "one")
     assert error_text(await conn.call("EVALSHA", release, 1, "k", "mine")).startswith("LEVELONE ")

@@ -16,7 +16,7 @@ pytest.importorskip("lupa")
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch):
+def long_command_timeout(monkeypatch):
     """Only the bound on processor time is under test, and not the speed of this machine."""
     monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
@@ -86,12 +86,12 @@ async def test_a_loop_of_lookups_and_writes_needs_few_round_trips(redis, monkeyp
 async def test_script_stops_if_its_process_exits_between_calls(server, redis, monkeypatch):
     execute, lua = _ScriptCommands.execute, server.server._services.lua
 
-    async def after_the_end(commands, words):
+    async def execute_after_exit(commands, words):
         lua._process.kill()
         await lua._process.wait()
         return await execute(commands, words)
 
-    monkeypatch.setattr(_ScriptCommands, "execute", after_the_end)
+    monkeypatch.setattr(_ScriptCommands, "execute", execute_after_exit)
     assert "the script was stopped" in await redis("EVAL", "return redis.call('set', 'k', 1)", 0)
     assert [await redis("GET k"), await redis("EVAL", "return 1", 0)] == [None, 1]
 

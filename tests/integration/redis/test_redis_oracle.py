@@ -15,7 +15,7 @@ from tests.support.servers.memory_store import MemoryStore
 pytestmark = [pytest.mark.long, pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")]
 
 # Upper-case words stand for themselves, alternatives are separated by `|`, and `?` makes a part optional.
-WORDS = {
+PLACEHOLDERS = {
     "k": "a b c d",
     "e": "x y z 1 -7 0.5 9223372036854775807",
     "i": "0 0 1 1 2 3 -1 -1 -2 -5 100 x",
@@ -27,28 +27,28 @@ WORDS = {
     "t": "1000 2000 3000 0 -1",
     "side": "LEFT RIGHT LEFT RIGHT UP",
 }
-STRINGS = """
+STRING_COMMANDS = """
 SET k e ?NX|XX ?GET ?KEEPTTL; SET k e EX t; GET k; MGET k k; MSET k e k e; MSETNX k e k e; APPEND k e; INCR k; GETDEL k
 STRLEN k; GETSET k e; SETNX k e; GETEX k ?PERSIST; GETEX k EX t; INCRBYFLOAT f d
 """
-KEYS = """
+KEY_COMMANDS = """
 DEL k ?k; DEL k; EXISTS k k; TYPE k; RENAME k k; RENAMENX k k; EXPIRE k t ?NX|XX; PERSIST k; TTL k; PUBLISH k e
 """
-LISTS = """
+LIST_COMMANDS = """
 LPUSH k e ?e ?e; RPUSH k e e ?e; LPUSHX k e; RPUSHX k e; LPOP k ?n; RPOP k ?n; LLEN k; LINDEX k i; LRANGE k i i
 LRANGE k 0 -1; LREM k i e; LSET k n e; LINSERT k BEFORE|AFTER e e; LTRIM k i i; LMOVE k k side side; RPOPLPUSH k k
 LPOS k e; LPOS k e RANK i COUNT n; LPOS k e COUNT 0 MAXLEN n RANK i; LMPOP 2 k k side; LMPOP n k side COUNT n
 BLPOP k k 0.001; BRPOP k 0.001; BLMOVE k k side side 0.001; BRPOPLPUSH k k 0.001; BLMPOP 0.001 1 k side COUNT 2
 """
-HASHES = """
+HASH_COMMANDS = """
 HSET k e e e e; HSET k e e; HMSET k e e; HSETNX k e e; HDEL k e ?e; HINCRBY k e i; HINCRBY k e e
 HINCRBYFLOAT k F d; HGET k e; HMGET k e e; HGETALL k; HKEYS k; HVALS k; HLEN k; HEXISTS k e; HSTRLEN k e; HSCAN k 0
 """
-SETS = """
+SET_COMMANDS = """
 SADD k e ?e ?e; SREM k e ?e; SMOVE k k e; SMEMBERS k; SCARD k; SISMEMBER k e; SMISMEMBER k e e; SINTER k k; SUNION k k
 SDIFF k k; SINTERCARD 2 k k LIMIT n; SINTERSTORE k k k; SUNIONSTORE k k k; SDIFFSTORE k k k; SPOP k 100; SRANDMEMBER k 9
 """
-SORTED_SETS = """
+SORTED_SET_COMMANDS = """
 ZADD k s e s e; ZADD k s e; ZADD k ?NX|XX ?GT|LT ?CH ?INCR s e; ZINCRBY k s e; ZREM k e ?e; ZCARD k; ZSCORE k e
 ZMSCORE k e e; ZRANK k e; ZREVRANK k e; ZCOUNT k b b; ZRANGE k i i ?REV ?WITHSCORES; ZREVRANGE k i i ?WITHSCORES
 ZRANGE k b b BYSCORE ?REV LIMIT n n; ZRANGEBYSCORE k b b ?WITHSCORES; ZREVRANGEBYSCORE k b b LIMIT n n ?WITHSCORES
@@ -56,7 +56,7 @@ ZREMRANGEBYRANK k i i; ZREMRANGEBYSCORE k b b; ZPOPMIN k ?n; ZPOPMAX k ?n; BZPOP
 ZMPOP 2 k k MIN|MAX COUNT n; BZMPOP 0.001 1 k MIN; ZADD LEX 0 e 0 e; ZRANGEBYLEX LEX l l; ZREVRANGEBYLEX LEX l l
 ZLEXCOUNT LEX l l; ZREMRANGEBYLEX LEX l l
 """
-UNORDERED = {"SMEMBERS", "SINTER", "SUNION", "SDIFF", "SPOP", "SRANDMEMBER", "KEYS"}
+UNORDERED_REPLIES = {"SMEMBERS", "SINTER", "SUNION", "SDIFF", "SPOP", "SRANDMEMBER", "KEYS"}
 
 
 def random_command(rng, forms):
@@ -64,11 +64,11 @@ def random_command(rng, forms):
     for part in rng.choice(forms):
         if not part.startswith("?") or rng.random() < 0.5:
             word = rng.choice(part.removeprefix("?").split("|"))
-            words.append(rng.choice(WORDS.get(word, word).split()))
+            words.append(rng.choice(PLACEHOLDERS.get(word, word).split()))
     return words
 
 
-class Connection:
+class TypedConnection:
     """Keeps the type of every part of a reply."""
 
     def __init__(self, reader, writer):
@@ -93,7 +93,7 @@ class Connection:
 def comparable(words, reply):
     if words[0] == "TTL" and reply[0] == ":":
         return round(int(reply[1:]) / 1_000) or reply
-    return [reply[0], *sorted(reply[1:])] if words[0] in UNORDERED and isinstance(reply, list) else reply
+    return [reply[0], *sorted(reply[1:])] if words[0] in UNORDERED_REPLIES and isinstance(reply, list) else reply
 
 
 @pytest.fixture
@@ -107,8 +107,8 @@ async def servers(tmp_path_factory):
         async with asyncio.timeout(30):
             while not path.exists():
                 await asyncio.sleep(0.05)
-        both = [Connection(*await asyncio.open_unix_connection(path))]
-        both.append(Connection(*await asyncio.open_connection(*server.address)))
+        both = [TypedConnection(*await asyncio.open_unix_connection(path))]
+        both.append(TypedConnection(*await asyncio.open_connection(*server.address)))
         yield both
         for connection in both:
             connection.writer.close()
@@ -125,7 +125,13 @@ async def test_random_commands_get_the_replies_of_redis(servers, protocol, datab
         await connection.send("HELLO", protocol)
         await connection.send("SELECT", database)
     for _ in range(150):
-        groups = [KEYS, *rng.sample([STRINGS, LISTS, HASHES, SETS, SORTED_SETS], rng.choice((1, 1, 2)))]
+        groups = [
+            KEY_COMMANDS,
+            *rng.sample(
+                [STRING_COMMANDS, LIST_COMMANDS, HASH_COMMANDS, SET_COMMANDS, SORTED_SET_COMMANDS],
+                rng.choice((1, 1, 2)),
+            ),
+        ]
         forms = [form.split() for group in groups for form in group.replace("\n", ";").split(";") if form.strip()]
         rounds = [[random_command(rng, forms) for _ in range(rng.choice((1, 1, 1, 6)))] for _ in range(20)]
         for commands in [[["FLUSHDB"]], *rounds, [["KEYS", "*"]], [["DBSIZE"]]]:

@@ -136,7 +136,7 @@ async def test_readonly_reads_at_level_one_and_writes_as_before(node: RedisFixtu
     assert node.store.calls == [("freshen", Level.QUORUM)]
 
 
-async def test_level_all_asks_every_voter(node: RedisFixture) -> None:
+async def test_level_all_is_passed_to_the_store(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("KV.LEVEL", "all")
     await conn.call("SET", "k", 1)
@@ -151,7 +151,7 @@ async def test_level_all_asks_every_voter(node: RedisFixture) -> None:
 
 
 @pytest.mark.parametrize(
-    ("failed", "write", "read"),
+    ("error", "write", "read"),
     [
         (NoQuorum("n"), "NOQUORUM", "NOQUORUM"),
         (DeadlineExceeded("late"), "UNKNOWNOUTCOME", None),
@@ -163,10 +163,10 @@ async def test_level_all_asks_every_voter(node: RedisFixture) -> None:
     ],
 )
 async def test_store_errors_have_a_stable_prefix(
-    node: RedisFixture, failed: Exception, write: str | None, read: str | None
+    node: RedisFixture, error: Exception, write: str | None, read: str | None
 ) -> None:
     conn = await node.connect()
-    node.store.fail = failed
+    node.store.fail = error
     with capture_logs():
         if write is not None:
             for words in (("SET", "k", 1), ("MSET", "k", 1), ("DEL", "k")):

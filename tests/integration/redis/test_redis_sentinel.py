@@ -15,7 +15,7 @@ from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 
 
-class ClusterView:
+class FakeClusterView:
     """n1 is this node; n3 listens on every interface."""
 
     name, term, leader = "n1", 7, "n2"
@@ -30,7 +30,7 @@ class ClusterView:
 
 @pytest.fixture
 def view():
-    return ClusterView()
+    return FakeClusterView()
 
 
 @pytest.fixture

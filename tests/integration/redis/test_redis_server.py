@@ -28,7 +28,7 @@ async def test_consecutive_sets_are_applied_in_order(node: RedisFixture) -> None
     for number in range(1_000):
         conn.write("SET", f"k{number % 7}", number)
     assert [await conn.read() for _ in range(1_000)] == [b"OK"] * 1_000
-    assert {node.value(b"k%d" % place) for place in range(7)} == {b"%d" % number for number in range(993, 1_000)}
+    assert {node.value(b"k%d" % index) for index in range(7)} == {b"%d" % number for number in range(993, 1_000)}
 
 
 async def test_flooding_client_does_not_starve_others(node: RedisFixture) -> None:
@@ -121,10 +121,10 @@ async def test_commands_may_arrive_byte_by_byte_and_inline(node: RedisFixture) -
 
 async def test_value_that_looks_like_the_protocol_is_stored_intact(node: RedisFixture) -> None:
     conn = await node.connect()
-    strange = b"*1000000000\r\n>99999\r\n$5\r\n"
-    conn.write("SET", "k", strange)
+    value = b"*1000000000\r\n>99999\r\n$5\r\n"
+    conn.write("SET", "k", value)
     conn.write("GET", "k")
-    assert [await conn.read(), await conn.read()] == [b"OK", strange]
+    assert [await conn.read(), await conn.read()] == [b"OK", value]
 
 
 async def test_non_array_input_is_an_inline_command(node: RedisFixture) -> None:

@@ -17,12 +17,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hiredis import Reader, ReplyError
+from hiredis import ReplyError
 
 from kvstore.redis import RedisServer
 from kvstore.redis.commands.streams import COMMANDS
 from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
+from tests.support.servers.redis_server import RedisConnection
 from tests.support.store.machines import with_settings
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden/redis_streams.json"
@@ -62,31 +63,24 @@ XADD s 18446744073709551615-18446744073709551615 f v | XADD s * f v | XADD s 184
 """
 
 
-class Wire:
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
-        self._parser = Reader()
+class JsonConnection(RedisConnection):
+    """A connection whose replies are converted to JSON types."""
 
     @classmethod
-    async def to(cls, port: int) -> "Wire":
+    async def open(cls, port: int) -> "JsonConnection":
         return cls(*await asyncio.open_connection("127.0.0.1", port))
 
-    async def call(self, *words: str) -> Any:
-        self.writer.write(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w.encode()) for w in words))
-        while (found := self._parser.gets()) is False:
-            data = await asyncio.wait_for(self.reader.read(65_536), 10)
-            assert data
-            self._parser.feed(data)
-        return plain(found)
+    async def read(self) -> Any:
+        return to_json(await super().read())
 
 
-def plain(reply: Any) -> Any:
+def to_json(reply: Any) -> Any:
     """Converts a reply to JSON types."""
     if isinstance(reply, ReplyError):
         return f"error: {reply}"
     if isinstance(reply, bytes):
         return reply.decode()
-    return [plain(each) for each in reply] if isinstance(reply, list) else reply
+    return [to_json(each) for each in reply] if isinstance(reply, list) else reply
 
 
 def comparable(words: list[str], reply: Any) -> Any:
@@ -96,26 +90,26 @@ def comparable(words: list[str], reply: Any) -> Any:
     if words[0] == "XPENDING" and len(words) > 3:
         return [[event, consumer, times] for event, consumer, _, times in reply]
     if words[0] == "XINFO":
-        return without(reply)
+        return without_volatile_fields(reply)
     return reply
 
 
-TIMES = ("idle", "inactive", "seen-time", "active-time", "radix-tree-keys", "radix-tree-nodes")
+VOLATILE_FIELDS = ("idle", "inactive", "seen-time", "active-time", "radix-tree-keys", "radix-tree-nodes")
 
 
-def without(reply: Any) -> Any:
+def without_volatile_fields(reply: Any) -> Any:
     if not isinstance(reply, list):
         return reply
     found = []
-    places = iter(reply)
-    for each in places:
-        if isinstance(each, str) and each in TIMES:
-            next(places)
+    items = iter(reply)
+    for each in items:
+        if isinstance(each, str) and each in VOLATILE_FIELDS:
+            next(items)
         elif each in ("pel", "pending") and isinstance(reply, list):
-            rows = next(places)
+            rows = next(items)
             found += [each, [[row[0], row[-1]] for row in rows] if isinstance(rows, list) else rows]
         else:
-            found.append(without(each))
+            found.append(without_volatile_fields(each))
     return found
 
 
@@ -125,68 +119,68 @@ def store() -> MemoryStore:
 
 
 @pytest.fixture
-async def door(store: MemoryStore) -> AsyncIterator[Wire]:
+async def redis(store: MemoryStore) -> AsyncIterator[JsonConnection]:
     store.advance_log_time(time.time_ns() // 1_000_000)
     server = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), shutdown_s=1.0, drain_s=0.01)
     await server.start()
-    conn = await Wire.to(server.address[1])
+    conn = await JsonConnection.open(server.address[1])
     yield conn
     conn.writer.close()
     await server.close()
 
 
-async def test_events_are_appended_atomically_with_other_transaction_writes(door: Wire) -> None:
-    assert await door.call("MULTI") == "OK"
-    assert await door.call("SET", "order/7", "paid") == "QUEUED"
-    assert await door.call("XADD", "s", "*", "order", "7") == "QUEUED"
-    assert await door.call("INCR", "paid") == "QUEUED"
-    assert await door.call("XADD", "s", "MAXLEN", "2", "*", "order", "8") == "QUEUED"
-    assert await door.call("XADD", "t", "*", "order", "9") == "QUEUED"
-    _, first, paid, second, other = await door.call("EXEC")
+async def test_events_are_appended_atomically_with_other_transaction_writes(redis: JsonConnection) -> None:
+    assert await redis.call("MULTI") == "OK"
+    assert await redis.call("SET", "order/7", "paid") == "QUEUED"
+    assert await redis.call("XADD", "s", "*", "order", "7") == "QUEUED"
+    assert await redis.call("INCR", "paid") == "QUEUED"
+    assert await redis.call("XADD", "s", "MAXLEN", "2", "*", "order", "8") == "QUEUED"
+    assert await redis.call("XADD", "t", "*", "order", "9") == "QUEUED"
+    _, first, paid, second, other = await redis.call("EXEC")
     assert paid == 1
-    assert await door.call("XRANGE", "s", "-", "+") == [[first, ["order", "7"]], [second, ["order", "8"]]]
-    assert await door.call("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
+    assert await redis.call("XRANGE", "s", "-", "+") == [[first, ["order", "7"]], [second, ["order", "8"]]]
+    assert await redis.call("XRANGE", "t", "-", "+") == [[other, ["order", "9"]]]
 
 
 @pytest.mark.parametrize("words", ["XGROUP DESTROY s g", "XREAD STREAMS s 0", "XPENDING s g"])
-async def test_other_stream_commands_are_refused_in_a_transaction(door: Wire, words: str) -> None:
-    await door.call("MULTI")
-    reply = await door.call(*words.split())
+async def test_other_stream_commands_are_refused_in_a_transaction(redis: JsonConnection, words: str) -> None:
+    await redis.call("MULTI")
+    reply = await redis.call(*words.split())
     assert reply.startswith(f"error: ERR {words.split()[0]} ")
     assert "between MULTI and EXEC" in reply
-    assert (await door.call("EXEC")).startswith("error: EXECABORT")
+    assert (await redis.call("EXEC")).startswith("error: EXECABORT")
 
 
-async def test_events_are_acknowledged_atomically_with_other_transaction_writes(door: Wire) -> None:
-    ids = [await door.call("XADD", "s", "*", "n", str(number)) for number in range(3)]
-    await door.call("XGROUP", "CREATE", "s", "g", "0")
-    await door.call("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
-    await door.call("MULTI")
-    await door.call("SET", "invoice", "1")
-    await door.call("XACK", "s", "g", ids[0], ids[2], ids[0])
-    await door.call("XACK", "s", "g", ids[0], ids[1])
-    await door.call("XACK", "s", "h", ids[0])
-    await door.call("XADD", "s", "*", "n", "3")
-    *done, added = await door.call("EXEC")
+async def test_events_are_acknowledged_atomically_with_other_transaction_writes(redis: JsonConnection) -> None:
+    ids = [await redis.call("XADD", "s", "*", "n", str(number)) for number in range(3)]
+    await redis.call("XGROUP", "CREATE", "s", "g", "0")
+    await redis.call("XREADGROUP", "GROUP", "g", "c", "COUNT", "2", "STREAMS", "s", ">")
+    await redis.call("MULTI")
+    await redis.call("SET", "invoice", "1")
+    await redis.call("XACK", "s", "g", ids[0], ids[2], ids[0])
+    await redis.call("XACK", "s", "g", ids[0], ids[1])
+    await redis.call("XACK", "s", "h", ids[0])
+    await redis.call("XADD", "s", "*", "n", "3")
+    *done, added = await redis.call("EXEC")
     assert done == ["OK", 1, 1, 0]
     assert added > ids[2]
-    assert (await door.call("XPENDING", "s", "g"))[0] == 0
-    await door.call("MULTI")
-    await door.call("XACK", "s", "g", ids[0])
-    assert await door.call("EXEC") == [0]
+    assert (await redis.call("XPENDING", "s", "g"))[0] == 0
+    await redis.call("MULTI")
+    await redis.call("XACK", "s", "g", ids[0])
+    assert await redis.call("EXEC") == [0]
 
 
-async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, door: Wire) -> None:
+async def test_event_without_room_fails_the_whole_transaction(store: MemoryStore, redis: JsonConnection) -> None:
     store.machine = with_settings(store.machine, streams_bytes_max=1_000)
-    await door.call("MULTI")
-    await door.call("SET", "k", "v")
-    await door.call("XADD", "s", "*", "f", "v" * 1_000)
-    assert (await door.call("EXEC")).startswith("error: STREAMFULL ")
-    assert await door.call("GET", "k") is None
+    await redis.call("MULTI")
+    await redis.call("SET", "k", "v")
+    await redis.call("XADD", "s", "*", "f", "v" * 1_000)
+    assert (await redis.call("EXEC")).startswith("error: STREAMFULL ")
+    assert await redis.call("GET", "k") is None
 
 
 @asynccontextmanager
-async def redis_server(folder: Path) -> AsyncIterator[Wire]:
+async def redis_server(folder: Path) -> AsyncIterator[JsonConnection]:
     program = shutil.which("redis-server")
     if program is None:
         pytest.skip("redis-server is not installed (cluster/install-extras.sh --events DIR)")
@@ -197,7 +191,7 @@ async def redis_server(folder: Path) -> AsyncIterator[Wire]:
         async with asyncio.timeout(30):
             while True:
                 try:  # the path exists shortly before the server listens
-                    conn = Wire(*await asyncio.open_unix_connection(str(path)))
+                    conn = JsonConnection(*await asyncio.open_unix_connection(str(path)))
                 except OSError:
                     await asyncio.sleep(0.02)
                 else:
@@ -213,17 +207,17 @@ def script() -> list[list[str]]:
     return [command.split() for line in SCRIPT.strip().splitlines() for command in line.split("|")]
 
 
-async def answers(conn: Wire) -> list[Any]:
+async def script_replies(conn: JsonConnection) -> list[Any]:
     return [[" ".join(words), comparable(words, await conn.call(*words))] for words in script()]
 
 
-async def test_each_command_gets_the_reply_of_redis(door: Wire, tmp_path: Path) -> None:
+async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection, tmp_path: Path) -> None:
     if os.environ.get("KV_GOLDEN") == "write":
         async with redis_server(tmp_path) as real:
-            lines = [json.dumps(each) for each in await answers(real)]
+            lines = [json.dumps(each) for each in await script_replies(real)]
         GOLDEN.write_text("[\n" + ",\n".join(lines) + "\n]\n", encoding="utf-8")
     expected = json.loads(GOLDEN.read_text(encoding="utf-8"))
-    for (command, reply), actual in zip(expected, await answers(door), strict=True):
+    for (command, reply), actual in zip(expected, await script_replies(redis), strict=True):
         assert actual == [command, reply]
 
 
@@ -231,25 +225,41 @@ def random_command(rng: random.Random) -> list[str]:
     """Uses few ids, so that commands interact. Both servers must give the same reply to each."""
     name, group, consumer = rng.choice(["s", "s", "t"]), rng.choice(["g", "g", "h"]), rng.choice(["x", "y"])
     event, other = (f"{rng.randint(0, 30)}-{rng.randint(0, 2)}" for _ in range(2))
-    some = rng.choice([[], ["COUNT", str(rng.randint(1, 4))]])
+    count_option = rng.choice([[], ["COUNT", str(rng.randint(1, 4))]])
     return rng.choice(
         [
             ["XADD", name, event, "f", str(rng.randint(0, 9))],
             ["XADD", name, f"{rng.randint(0, 30)}-*", "f", "v", "g", ""],
             ["XADD", name, rng.choice(["MAXLEN", "MINID"]), str(rng.randint(0, 12)), event, "f", "v"],
-            ["XRANGE", name, rng.choice(["-", event, f"({event}"]), rng.choice(["+", other, f"({other}"]), *some],
-            ["XREVRANGE", name, rng.choice(["+", other]), rng.choice(["-", event]), *some],
+            [
+                "XRANGE",
+                name,
+                rng.choice(["-", event, f"({event}"]),
+                rng.choice(["+", other, f"({other}"]),
+                *count_option,
+            ],
+            ["XREVRANGE", name, rng.choice(["+", other]), rng.choice(["-", event]), *count_option],
             ["XDEL", name, event, other],
             ["XTRIM", name, rng.choice(["MAXLEN", "MINID"]), str(rng.randint(0, 12))],
             ["XLEN", name],
-            ["XREAD", *some, "STREAMS", "s", "t", event, other],
+            ["XREAD", *count_option, "STREAMS", "s", "t", event, other],
             ["XGROUP", "CREATE", name, group, rng.choice(["$", "0", event]), *rng.choice([[], ["MKSTREAM"]])],
             ["XGROUP", "SETID", name, group, rng.choice(["$", "0", event])],
             ["XGROUP", rng.choice(["CREATECONSUMER", "DELCONSUMER"]), name, group, consumer],
             ["XGROUP", "DESTROY", name, rng.choice(["h", "h", "g"])],
-            ["XREADGROUP", "GROUP", group, consumer, *some, *rng.choice([[], [], ["NOACK"]]), "STREAMS", name, ">"],
-            ["XREADGROUP", "GROUP", group, consumer, *some, "STREAMS", name, event],
-            ["XREADGROUP", "GROUP", group, consumer, *some, "STREAMS", "s", "t", ">", ">"],
+            [
+                "XREADGROUP",
+                "GROUP",
+                group,
+                consumer,
+                *count_option,
+                *rng.choice([[], [], ["NOACK"]]),
+                "STREAMS",
+                name,
+                ">",
+            ],
+            ["XREADGROUP", "GROUP", group, consumer, *count_option, "STREAMS", name, event],
+            ["XREADGROUP", "GROUP", group, consumer, *count_option, "STREAMS", "s", "t", ">", ">"],
             ["XACK", name, group, event, other],
             ["XPENDING", name, group],
             ["XPENDING", name, group, "-", "+", "9", *rng.choice([[], [consumer]])],
@@ -263,7 +273,7 @@ def random_command(rng: random.Random) -> list[str]:
                 *rng.choice([[], ["FORCE"], ["JUSTID"]]),
             ],
             ["XCLAIM", name, group, consumer, "0", event, other, "RETRYCOUNT", "3", "LASTID", event],
-            ["XAUTOCLAIM", name, group, consumer, "0", event, *some, *rng.choice([[], ["JUSTID"]])],
+            ["XAUTOCLAIM", name, group, consumer, "0", event, *count_option, *rng.choice([[], ["JUSTID"]])],
             ["XINFO", "STREAM", name, *rng.choice([[], ["FULL"]])],
             ["XINFO", "GROUPS", name],
             ["XINFO", "CONSUMERS", name, group],
@@ -273,19 +283,19 @@ def random_command(rng: random.Random) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
-async def test_any_command_sequence_gets_the_replies_of_redis(door: Wire, tmp_path: Path, seed: int) -> None:
+async def test_any_command_sequence_gets_the_replies_of_redis(redis: JsonConnection, tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     sent: list[str] = []
     async with redis_server(tmp_path) as real:
         for _ in range(2_000):
             words = random_command(rng)
             sent.append(" ".join(words))
-            expected, actual = [comparable(words, await conn.call(*words)) for conn in (real, door)]
+            expected, actual = [comparable(words, await conn.call(*words)) for conn in (real, redis)]
             assert actual == expected, sent[-30:]
 
 
 @pytest.mark.parametrize(
-    ("written", "needs"),
+    ("line", "needs"),
     [
         ("XADD s * maxlen 5", "write"),  # a field of that name
         ("XADD s NOMKSTREAM 7 minid 5", "write"),
@@ -293,10 +303,10 @@ async def test_any_command_sequence_gets_the_replies_of_redis(door: Wire, tmp_pa
         ("XADD s nomkstream minid 5 * f v", "write delete"),
     ],
 )
-def test_only_trimming_needs_delete_permission(written: str, needs: str) -> None:
+def test_only_trimming_needs_delete_permission(line: str, needs: str) -> None:
     (command,) = (each for each in COMMANDS if each.name == "XADD")
     assert command.needs_for is not None
-    assert command.needs_for(written.encode().split()) == needs
+    assert command.needs_for(line.encode().split()) == needs
 
 
 TRANSACTION = """
@@ -306,8 +316,8 @@ XRANGE s - + | XPENDING s g | MULTI | XACK s g x | EXEC | MULTI | XADD s * n | E
 """
 
 
-async def test_transaction_behaves_as_in_redis_server(door: Wire, tmp_path: Path) -> None:
-    async def told(conn: Wire) -> list[Any]:
+async def test_transaction_behaves_as_in_redis_server(redis: JsonConnection, tmp_path: Path) -> None:
+    async def transaction_replies(conn: JsonConnection) -> list[Any]:
         """The server's replies, with ids replaced by their ordinal numbers."""
         ids: list[str] = []
 
@@ -327,4 +337,4 @@ async def test_transaction_behaves_as_in_redis_server(door: Wire, tmp_path: Path
         return found
 
     async with redis_server(tmp_path) as theirs:
-        assert await told(door) == await told(theirs)
+        assert await transaction_replies(redis) == await transaction_replies(theirs)

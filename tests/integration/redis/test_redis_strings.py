@@ -72,10 +72,10 @@ async def test_numbers_behave_as_in_redis(node: RedisFixture) -> None:
     conn = await node.connect()
     assert [await conn.call("INCR", "n"), await conn.call("INCRBY", "n", 41)] == [1, 42]
     assert [await conn.call("DECR", "n"), await conn.call("DECRBY", "n", -9)] == [41, 50]
-    top = (1 << 63) - 1
-    await conn.call("SET", "n", top)
+    int64_max = (1 << 63) - 1
+    await conn.call("SET", "n", int64_max)
     assert error_text(await conn.call("INCR", "n")) == "ERR increment or decrement would overflow"
-    assert await conn.call("DECRBY", "n", top) == 0
+    assert await conn.call("DECRBY", "n", int64_max) == 0
     for written in ("", " 1", "1 ", "+1", "01", "1.0", str(1 << 63), "a"):
         await conn.call("SET", "n", written)
         assert error_text(await conn.call("INCR", "n")) == "ERR value is not an integer or out of range", written
@@ -100,23 +100,23 @@ async def test_concurrent_calls_on_one_key_are_written_together(node: RedisFixtu
 async def test_failed_comparison_is_retried_and_unknown_outcome_is_not(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "n", 1)
-    store, judged = node.store, node.store.apply_submitted
+    store, apply = node.store, node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
-        store.apply_submitted = judged  # type: ignore[method-assign]
-        judged(commands.put(b"n", b"10"))
-        return judged(op)
+        store.apply_submitted = apply  # type: ignore[method-assign]
+        apply(commands.put(b"n", b"10"))
+        return apply(op)
 
     store.apply_submitted = interfere  # type: ignore[method-assign]
     assert await conn.call("INCR", "n") == 11
 
-    def lose(op: commands.Op) -> Any:
-        judged(op)
-        raise DeadlineExceeded("nobody knows")
+    def lose_result(op: commands.Op) -> Any:
+        apply(op)
+        raise DeadlineExceeded("the outcome is unknown")
 
-    store.apply_submitted = lose  # type: ignore[method-assign]
+    store.apply_submitted = lose_result  # type: ignore[method-assign]
     assert error_text(await conn.call("INCR", "n")).startswith("UNKNOWNOUTCOME ")
-    store.apply_submitted = judged  # type: ignore[method-assign]
+    store.apply_submitted = apply  # type: ignore[method-assign]
     assert await conn.call("GET", "n") == b"12"
 
 
@@ -226,8 +226,8 @@ async def test_scan_sees_every_key_once_from_any_connection(node: RedisFixture) 
     found: list[bytes] = []
     cursor, turn = b"0", 0
     while True:
-        cursor, some = await conns[turn % 2].call("SCAN", cursor, "MATCH", "key:*", "COUNT", 5)
-        found += some
+        cursor, page = await conns[turn % 2].call("SCAN", cursor, "MATCH", "key:*", "COUNT", 5)
+        found += page
         turn += 1
         if cursor == b"0":
             break
@@ -241,21 +241,21 @@ async def test_scan_sees_every_key_once_from_any_connection(node: RedisFixture) 
     assert error_text(await conns[0].call("SCAN", 0, "COUNT", 0)) == "ERR syntax error"
 
 
-@pytest.mark.parametrize("asked", [("KEYS", "*[ab]*"), ("SCAN", 0, "MATCH", "*[ab]*", "COUNT", 2_000)])
+@pytest.mark.parametrize("command", [("KEYS", "*[ab]*"), ("SCAN", 0, "MATCH", "*[ab]*", "COUNT", 2_000)])
 async def test_others_are_served_while_many_keys_are_matched(
-    node: RedisFixture, monkeypatch: pytest.MonkeyPatch, asked: tuple[Any, ...]
+    node: RedisFixture, monkeypatch: pytest.MonkeyPatch, command: tuple[Any, ...]
 ) -> None:
     for number in range(2_000):
         node.store.apply(commands.put(b"a%d" % number, b""))
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 1)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 4)
     conn, other = await node.connect(), await node.connect()
-    matching = asyncio.create_task(conn.call(*asked))
+    matching = asyncio.create_task(conn.call(*command))
     await other.call("SET", "k", 1)
     assert await other.call("GET", "k") == b"1"
     assert not matching.done()
     found = await matching
-    assert len(found[1] if asked[0] == "SCAN" else found) == 2_000
+    assert len(found[1] if command[0] == "SCAN" else found) == 2_000
 
 
 async def test_pattern_matching_is_bounded(node: RedisFixture, monkeypatch: pytest.MonkeyPatch) -> None:

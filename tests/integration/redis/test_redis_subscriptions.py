@@ -41,15 +41,15 @@ async def test_pattern_subscriptions_and_push_messages_work(node: RedisFixture) 
     ]
     assert (await conn.read())[2] == 2
     await other.call("MSET", "user:1", 1, "x", 2)
-    space, every = b"__keyspace@0__:user:*", b"__key*__:*"
+    keyspace_pattern, any_event_pattern = b"__keyspace@0__:user:*", b"__key*__:*"
     found = [await conn.read() for _ in range(5)]
     assert sorted(found) == sorted(
         [
-            [b"pmessage", space, b"__keyspace@0__:user:1", b"set"],
-            [b"pmessage", every, b"__keyspace@0__:user:1", b"set"],
-            [b"pmessage", every, b"__keyevent@0__:set", b"user:1"],
-            [b"pmessage", every, b"__keyspace@0__:x", b"set"],
-            [b"pmessage", every, b"__keyevent@0__:set", b"x"],
+            [b"pmessage", keyspace_pattern, b"__keyspace@0__:user:1", b"set"],
+            [b"pmessage", any_event_pattern, b"__keyspace@0__:user:1", b"set"],
+            [b"pmessage", any_event_pattern, b"__keyevent@0__:set", b"user:1"],
+            [b"pmessage", any_event_pattern, b"__keyspace@0__:x", b"set"],
+            [b"pmessage", any_event_pattern, b"__keyevent@0__:set", b"x"],
         ]
     )
     assert await conn.call("GET", "x") == b"2"

@@ -82,15 +82,15 @@ async def test_watched_key_created_and_deleted_before_this_node_catches_up(node:
     await conn.call("WATCH", "k")
     await conn.call("MULTI")
     await conn.call("SET", "l", 1)
-    store, judged = node.store, node.store.apply_submitted
+    store, apply = node.store, node.store.apply_submitted
 
     def interfere(op: commands.Op) -> Any:
-        store.apply_submitted = judged  # type: ignore[method-assign]
-        judged(commands.put(b"k", b"1"))
-        judged(commands.delete(b"k"))
+        store.apply_submitted = apply  # type: ignore[method-assign]
+        apply(commands.put(b"k", b"1"))
+        apply(commands.delete(b"k"))
         if not upgraded and required_level(op) > 3:
             raise UpgradeIncomplete("n2 must be upgraded")
-        return judged(op)
+        return apply(op)
 
     store.apply_submitted = interfere  # type: ignore[method-assign]
     assert await conn.call("EXEC") is None
@@ -99,14 +99,14 @@ async def test_watched_key_created_and_deleted_before_this_node_catches_up(node:
 
 async def test_watch_works_with_older_members(node: RedisFixture) -> None:
     conn = await node.connect()
-    judged = node.store.apply_submitted
+    apply = node.store.apply_submitted
 
-    def older(op: commands.Op) -> Any:
+    def refuse_as_older_member(op: commands.Op) -> Any:
         if required_level(op) > 3:
             raise UpgradeIncomplete("n2 must be upgraded")
-        return judged(op)
+        return apply(op)
 
-    node.store.apply_submitted = older  # type: ignore[method-assign]
+    node.store.apply_submitted = refuse_as_older_member  # type: ignore[method-assign]
     await conn.call("WATCH", "k")
     await conn.call("MULTI")
     await conn.call("SET", "k", 1)

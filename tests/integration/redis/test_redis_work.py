@@ -14,7 +14,7 @@ from kvstore.state.machine import Machine
 from tests.support.servers.redis_server import TextRedisFixture
 
 LENGTH = 1_000
-REFUSED = "-TOOLARGE the transaction or script changes or searches too many elements; nothing was applied"
+TOO_MUCH_WORK = "-TOOLARGE the transaction or script changes or searches too many elements; nothing was applied"
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ async def redis(server, monkeypatch):
 async def test_too_much_work_is_refused_as_a_whole(server, redis, queued):
     machine = server.store.machine
     before = machine.collections.digest, machine.streams.digest, machine.revision
-    assert (await redis.transaction("SET first 1", *queued, "RPUSH last x")).startswith(REFUSED)
+    assert (await redis.transaction("SET first 1", *queued, "RPUSH last x")).startswith(TOO_MUCH_WORK)
     assert (machine.collections.digest, machine.streams.digest, machine.revision) == before
     assert isinstance(await redis.transaction("SET first 1", queued[0], "RPUSH last x"), list)
 
@@ -90,7 +90,7 @@ async def test_script_cannot_catch_the_refusal_and_other_clients_are_unaffected(
     clients = [await server.connect() for _ in range(4)]
     calls = (client("EVAL", script, 1, "list", count) for client, count in zip(clients, (5, 20, 5, 5), strict=True))
     replies = await asyncio.gather(*calls)
-    assert replies.pop(1).startswith(REFUSED)
+    assert replies.pop(1).startswith(TOO_MUCH_WORK)
     assert (replies, await redis("LLEN list")) == ([None] * 3, LENGTH + 3)
 
 

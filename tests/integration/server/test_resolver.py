@@ -14,7 +14,7 @@ from kvstore.transport.resolver import NameConnector
 from tests.support.steady import eventually
 
 
-class NameServer:
+class FakeResolver:
     """Replaces `getaddrinfo`. Names under `.test` have the `addresses`; those in `hanging` wait for `released`."""
 
     def __init__(self):
@@ -38,7 +38,7 @@ class NameServer:
 
 @pytest.fixture
 def dns(monkeypatch):
-    monkeypatch.setattr(socket, "getaddrinfo", server := NameServer())
+    monkeypatch.setattr(socket, "getaddrinfo", server := FakeResolver())
     monkeypatch.setattr(limits, "PEER_LOOKUP_S_MAX", 0.01)
     monkeypatch.setattr(limits, "PEER_REDIAL_S_MAX", 0.02)
     yield server

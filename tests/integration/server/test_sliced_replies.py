@@ -15,7 +15,7 @@ from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.turns import TurnMeter
 
 KEYS = [b"k%03d" % number for number in range(400)]
-ALL = {"key": b"k", "range_end": b"l"}
+ALL_KEYS = {"key": b"k", "range_end": b"l"}
 CLIENTS = 4
 
 
@@ -46,7 +46,7 @@ def fill(store):
         store.apply(commands.put(key, b"%d" % (number % 7)))
 
 
-async def sliced(request, *, atomic=0):
+async def sliced_reply(request, *, atomic=0):
     """One of the replies to several concurrent requests. `atomic`: the items of the step that copies the records."""
     with TurnMeter() as meter:
         replies = await asyncio.gather(*(request() for _ in range(CLIENTS)))
@@ -65,45 +65,47 @@ async def sliced(request, *, atomic=0):
 )
 async def test_large_http_range_is_sliced(node, accept, records_of):
     fill(node.store)
-    reply = await sliced(lambda: node.request("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
+    reply = await sliced_reply(lambda: node.request("GET", "/v1/kv?prefix=k", f"Accept: {accept}"), atomic=len(KEYS))
     assert [record["key"].encode() for record in records_of(reply.body)] == KEYS
 
 
 async def test_large_http_transaction_is_sliced(node):
     fill(node.store)
     body = json.dumps({"then": [{"op": "range", "prefix": "k", "limit": len(KEYS)}]}).encode()
-    reply = await sliced(lambda: node.request("POST", "/v1/txn", "Content-Type: application/json", body=body))
+    reply = await sliced_reply(lambda: node.request("POST", "/v1/txn", "Content-Type: application/json", body=body))
     assert [record["key"].encode() for record in reply.json["results"][0]["records"]] == KEYS
 
 
 async def test_large_etcd_range_is_sliced_over_grpc_and_json(etcd):
-    assert [kv.key for kv in (await sliced(lambda: etcd.stub.range(**ALL))).kvs] == KEYS
-    document = await sliced(lambda: etcd.post("kv/range", key="aw==", range_end="bA=="))
+    assert [kv.key for kv in (await sliced_reply(lambda: etcd.stub.range(**ALL_KEYS))).kvs] == KEYS
+    document = await sliced_reply(lambda: etcd.post("kv/range", key="aw==", range_end="bA=="))
     assert [b64decode(kv["key"]) for kv in document["kvs"]] == KEYS
 
 
 @pytest.mark.parametrize("limit", [0, 1, 90, len(KEYS)])
 async def test_sorted_etcd_range_is_stable(etcd, limit):
-    response = await sliced(lambda: etcd.stub.range(**ALL, sort_target="VALUE", sort_order="DESCEND", limit=limit))
+    response = await sliced_reply(
+        lambda: etcd.stub.range(**ALL_KEYS, sort_target="VALUE", sort_order="DESCEND", limit=limit)
+    )
     expected = sorted(KEYS, key=lambda key: int(key[1:]) % 7, reverse=True)
     assert [kv.key for kv in response.kvs] == expected[: limit or None]
     assert (response.count, response.more) == (len(KEYS), 0 < limit < len(KEYS))
 
 
 async def test_large_etcd_transaction_is_sliced(etcd):
-    request = TxnRequest(success=[RequestOp(request_range=RangeRequest(**ALL))])
+    request = TxnRequest(success=[RequestOp(request_range=RangeRequest(**ALL_KEYS))])
 
     async def transact():
         return await etcd.stub.Txn(request)
 
-    assert [kv.key for kv in (await sliced(transact)).responses[0].response_range.kvs] == KEYS
+    assert [kv.key for kv in (await sliced_reply(transact)).responses[0].response_range.kvs] == KEYS
 
 
 async def test_ranges_at_more_old_revisions_than_are_cached(etcd):
     for key in KEYS[::2]:
         etcd.store.apply(commands.delete(key))
     with TurnMeter() as meter:
-        responses = await asyncio.gather(*(etcd.stub.range(**ALL, revision=count + 1) for count in range(1, 21)))
+        responses = await asyncio.gather(*(etcd.stub.range(**ALL_KEYS, revision=count + 1) for count in range(1, 21)))
     assert [[kv.key for kv in response.kvs] for response in responses] == [KEYS[:count] for count in range(1, 21)]
     assert [response.count for response in responses] == list(range(1, 21))
     assert meter.total > 20 * len(KEYS)

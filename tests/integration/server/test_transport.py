@@ -27,16 +27,16 @@ from tests.support.store.peers import (
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
 
-class HeldTimers:
+class ManualHandshakeTimers:
     """A call_later that never fires handshake deadlines by itself, and passes every other timer on to the loop."""
 
     def __init__(self) -> None:
-        self.handshakes: list[_Held] = []
+        self.handshakes: list[_Timer] = []
 
     def __call__(self, delay_s: float, callback: Callable[[], Any]) -> Any:
         if delay_s != limits.HANDSHAKE_S_MAX:
             return asyncio.get_running_loop().call_later(delay_s, callback)
-        self.handshakes.append(_Held(callback))
+        self.handshakes.append(_Timer(callback))
         return self.handshakes[-1]
 
     def fire(self) -> int:
@@ -48,7 +48,7 @@ class HeldTimers:
         return len(due)
 
 
-class _Held:
+class _Timer:
     def __init__(self, callback: Callable[[], Any]) -> None:
         self.callback, self.cancelled = callback, False
 
@@ -162,19 +162,19 @@ async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> No
             await stranger.close()
         assert a.transport.stats.handshakes_refused == len(cases)
         assert a.transport.stats.bad_frames == 0
-        friend = await RawPeer.dial(a.address)
-        friend.send_hello("b")
-        assert isinstance(await friend.read_greeting(), messages.Hello)
-        friend.writer.write(messages.encode_message(TimeoutNow(2)))
+        member = await RawPeer.dial(a.address)
+        member.send_hello("b")
+        assert isinstance(await member.read_greeting(), messages.Hello)
+        member.writer.write(messages.encode_message(TimeoutNow(2)))
         await a.events.until("message", "b", TimeoutNow(2))
-        await friend.close()
+        await member.close()
     assert a.events.messages() == [TimeoutNow(2)]
 
 
 @on_every_loop
 async def test_refused_dialer_retries_and_is_accepted_once_the_cause_is_gone() -> None:
-    answers = iter(("not yet", "not yet", "not yet"))
-    a, b = Node("a"), Node("b", authorize=lambda peer: next(answers, None))
+    refusals = iter(("not yet", "not yet", "not yet"))
+    a, b = Node("a"), Node("b", authorize=lambda peer: next(refusals, None))
     async with started(a, b):
         b.transport.add_peer("a", ("127.0.0.1", 1))
         a.transport.add_peer("b", b.address)
@@ -270,7 +270,7 @@ async def test_acceptor_sending_more_than_its_hello_is_disconnected() -> None:
 
 @on_every_loop
 async def test_slow_handshake_is_disconnected() -> None:
-    timers = HeldTimers()
+    timers = ManualHandshakeTimers()
     a = Node("a", call_later=timers)
     async with raw_listener() as (address, accepted), started(a):
         silent = await RawPeer.dial(a.address)
@@ -296,13 +296,13 @@ async def test_slow_handshake_is_disconnected() -> None:
 async def test_flood_of_unknown_connections_does_not_block_a_peer() -> None:
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
-        crowd = [await RawPeer.dial(a.address) for _ in range(limits.HANDSHAKES_PENDING_MAX + 5)]
+        unknown_peers = [await RawPeer.dial(a.address) for _ in range(limits.HANDSHAKES_PENDING_MAX + 5)]
         b = await RawPeer.dial(a.address)
         b.send_hello("b")
         assert isinstance(await b.read_greeting(), messages.Hello)
-        assert [await one.read_rest() for one in crowd[:5]] == [b""] * 5
+        assert [await one.read_rest() for one in unknown_peers[:5]] == [b""] * 5
         assert 5 <= a.transport.stats.handshakes_late <= 6
-        for one in (*crowd, b):
+        for one in (*unknown_peers, b):
             await one.close()
 
 

@@ -14,7 +14,7 @@ from kvstore.transport.peers import PeerTransport
 CLUSTER = "c" * 32
 
 
-class Events:
+class IgnoredEvents:
     def __getattr__(self, name: str) -> Any:
         return lambda *_arguments: None
 
@@ -25,9 +25,9 @@ async def greet(port: int, name: str) -> messages.Greeting:
     decoder = messages.FrameDecoder()
     async with asyncio.timeout(10):
         while (payload := decoder.next_payload()) is None:
-            piece = await reader.read(65_536)
-            assert piece, "ended without an answer"
-            decoder.feed(piece)
+            chunk = await reader.read(65_536)
+            assert chunk, "ended without an answer"
+            decoder.feed(chunk)
     writer.close()
     return messages.decode_greeting(payload)
 
@@ -47,15 +47,15 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
     transport = PeerTransport(
         hello=Peer("n1", "id of n1", 1, "", "127.0.0.1:1"),
         cluster_id=CLUSTER,
-        events=Events(),
+        events=IgnoredEvents(),
         authorize=connections.authorize,
         stranger=connections.accept_non_member,
     )
     await connections.start(transport)
     try:
         assert transport.address is not None
-        answer = await greet(transport.address[1], "n1")
-        assert answer == messages.Refusal("n1 is not a peer of n1")
+        greeting = await greet(transport.address[1], "n1")
+        assert greeting == messages.Refusal("n1 is not a peer of n1")
         assert transport.stats.handshakes_refused == 1
         assert isinstance(await greet(transport.address[1], "n3"), messages.Hello), (
             "a stranger of this cluster is let in"

@@ -23,7 +23,7 @@ from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import eventually
 
 
-class InThisProcess:
+class InProcessWorker:
     """Takes the place of `subprocess.Popen`: runs a worker on the loop of the test."""
 
     pid = 0
@@ -59,7 +59,7 @@ class Node:
     def worker(self) -> pool.Worker | None:
         return self.server._workers._workers.get(1)
 
-    def counts(self, protocol: str = "http") -> tuple[int, int]:
+    def connection_counts(self, protocol: str = "http") -> tuple[int, int]:
         """The connections of the worker, and of the main process."""
         servers = self.worker.process.worker._servers, self.server._protocols
         return tuple(each[protocol].listener.connections for each in servers)
@@ -70,16 +70,16 @@ class Node:
         )
         return self.connections[-1]
 
-    async def both(self) -> tuple[HttpConnection, HttpConnection]:
+    async def connect_to_both(self) -> tuple[HttpConnection, HttpConnection]:
         """An HTTP connection to the worker, and one to the main process."""
         conns = await self.connect(), await self.connect()
-        await eventually(lambda: self.counts() == (1, 1))
+        await eventually(lambda: self.connection_counts() == (1, 1))
         return conns
 
 
 @pytest.fixture
 async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[..., Any]]:
-    monkeypatch.setattr(pool, "subprocess", SimpleNamespace(Popen=InThisProcess, DEVNULL=None))
+    monkeypatch.setattr(pool, "subprocess", SimpleNamespace(Popen=InProcessWorker, DEVNULL=None))
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # leave pytest's signals and GC alone
     monkeypatch.setattr(process._Process, "_set_up_process", lambda *_: None)
     monkeypatch.setattr(process, "set_up_logging", lambda **_: None)
@@ -118,38 +118,38 @@ async def redis(conn: HttpConnection, *command: str) -> bytes:
 
 async def test_worker_serves_every_protocol_from_the_first_connection(start) -> None:
     node = await start(wait=False)
-    http, by_redis, etcd = [await node.connect(protocol) for protocol in ("http", "redis", "etcd")]
+    http, redis_conn, etcd = [await node.connect(protocol) for protocol in ("http", "redis", "etcd")]
     assert (await http.request("GET", "/livez")).status == 200
     await eventually(lambda: not node.server._node.ready())
     assert (await http.request("PUT", "/v1/kv/n", body=b"41")).status == 200
-    assert await redis(by_redis, "INCR", "n") == b":42\r\n"
+    assert await redis(redis_conn, "INCR", "n") == b":42\r\n"
     ranged = json.loads((await etcd.request("POST", "/v3/kv/range", body=b'{"key":"bg=="}')).body)
     members = json.loads((await etcd.request("POST", "/v3/cluster/member/list", body=b"{}")).body)["members"]
     assert ranged["kvs"][0]["value"] == "NDI="
     assert [member["clientURLs"] for member in members] == [[node.server._protocols["etcd"].url]]
-    assert [node.counts(protocol) for protocol in ("http", "redis", "etcd")] == [(1, 0)] * 3
+    assert [node.connection_counts(protocol) for protocol in ("http", "redis", "etcd")] == [(1, 0)] * 3
 
 
 async def test_the_redis_connections_of_one_address_stay_in_one_process(start) -> None:
     node = await start()
     for _ in range(3):
         assert await redis(await node.connect("redis"), "PING") == b"+PONG\r\n"
-    assert node.counts("redis") == (3, 0)
+    assert node.connection_counts("redis") == (3, 0)
 
 
 async def test_per_address_limit_is_node_wide(start) -> None:
     node = await start(connections_per_address=2)
-    in_worker, _ = await node.both()
+    in_worker, _ = await node.connect_to_both()
     assert (await (await node.connect()).request("GET", "/livez")).status == 429
     in_worker.writer.close()
     await eventually(lambda: node.server._protocols["http"].listener.has_room("127.0.0.1"))
     assert (await (await node.connect()).request("GET", "/livez")).status == 200
-    assert node.counts() == (1, 1)
+    assert node.connection_counts() == (1, 1)
 
 
 async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
     node, puts = await start(), 'kv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="200"}'
-    conns = await node.both()
+    conns = await node.connect_to_both()
     for conn in conns:
         await conn.request("PUT", "/v1/kv/k", body=b"v")
     for conn in (*conns, await node.connect("etcd")):
@@ -166,12 +166,12 @@ async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
     samples = puts, "kv_http_connections", "kv_worker_restarts_total", 'kv_worker_connections{worker="1"}'
     assert [await metric(conns[1], name) for name in samples] == [2, 1, 1, 0]
     assert (await (await node.connect()).request("GET", "/v1/kv/k")).body == b"v"
-    assert node.counts() == (1, 1)
+    assert node.connection_counts() == (1, 1)
 
 
 async def test_login_attempts_are_limited_and_audited_for_the_node(start, tmp_path: Path) -> None:
     node = await start(audit_log=str(tmp_path / "audit"))
-    conns = await node.both()
+    conns = await node.connect_to_both()
     assert (await conns[0].request("POST", "/v1/auth/enable", body=b'{"password":"long enough"}')).status == 200
     right, wrong = (json.dumps({"user": "root", "password": each}).encode() for each in ("long enough", "wrong"))
     assert (await conns[0].request("POST", "/v1/auth/token", body=right)).status == 200

@@ -16,7 +16,7 @@ from kvstore.tls.expiry import CA_EXPIRED, explain_der, explain_pem
 from tests.support.security.pki import Pki
 
 
-def expected(cert):
+def expiry_message(cert):
     date = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     return f"the certificate of n2 expired on {date:%Y-%m-%d %H:%M} UTC; renew it with 'kv cert node n2 "
 
@@ -31,21 +31,21 @@ async def test_client_error_names_the_certificate_and_not_the_ca(tmp_path, monke
     endpoint = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:
         async with AsyncClient([endpoint], tls=pki.tls(), timeout_s=60) as client:
-            with pytest.raises(CannotConnect) as refused:
+            with pytest.raises(CannotConnect) as raised:
                 await client.cluster()
     finally:
         server.close()
-    assert expected(cert) in str(refused.value)
-    assert "--cacert" not in str(refused.value)
+    assert expiry_message(cert) in str(raised.value)
+    assert "--cacert" not in str(raised.value)
 
 
-def test_a_start_is_refused_with_the_same_message(tmp_path):
+def test_startup_with_an_expired_certificate_is_refused(tmp_path):
     pki = Pki(tmp_path)
     files = pki.files("n2")
     cert, _ = pki.node("n2", age_days=400)
-    with pytest.raises(BadCertificates) as refused:
+    with pytest.raises(BadCertificates) as raised:
         load(files, "n2")
-    assert expected(cert) in str(refused.value)
+    assert expiry_message(cert) in str(raised.value)
 
 
 def test_running_node_raises_an_alarm_until_the_certificate_is_renewed():
@@ -63,6 +63,6 @@ def test_a_valid_certificate_points_to_its_ca_and_damaged_ones_raise_nothing(tmp
     assert explain_pem(pem) == CA_EXPIRED
     der = ssl.PEM_cert_to_DER_cert(pem)
     assert explain_der(der[:40]) is explain_der(b"") is None
-    for place in range(len(der)):
-        message = explain_der(der[:place] + b"\xff" + der[place + 1 :])
+    for index in range(len(der)):
+        message = explain_der(der[:index] + b"\xff" + der[index + 1 :])
         assert message is None or message.isascii()

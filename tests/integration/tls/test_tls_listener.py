@@ -22,7 +22,7 @@ from tests.support.security.pki import Pki
 from tests.support.servers.memory_store import MemoryStore
 
 PATIENCE_S = 20.0
-DOORS = ("http", "redis")
+PROTOCOLS = ("http", "redis")
 PING = {"http": b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n", "redis": b"PING\r\n"}
 PONG = {"http": b"200 OK", "redis": b"+PONG"}
 
@@ -31,28 +31,30 @@ PONG = {"http": b"200 OK", "redis": b"+PONG"}
 def run(request: pytest.FixtureRequest) -> Callable[[Any], None]:
     """Runs a coroutine on either loop. Whatever reaches the loop's exception handler fails the test."""
 
-    def go(main: Any) -> None:
+    def run_on_loop(main: Any) -> None:
         errors: list[dict[str, Any]] = []
 
-        async def watched() -> None:
+        async def main_with_timeout() -> None:
             asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
             await asyncio.wait_for(main, PATIENCE_S)
 
         with asyncio.Runner(loop_factory=request.param) as runner:
-            runner.run(watched())
+            runner.run(main_with_timeout())
         assert errors == []
 
-    return go
+    return run_on_loop
 
 
 @asynccontextmanager
-async def opened(door: str, keeper: CertificateReloader) -> AsyncIterator[tuple[str, int]]:
+async def tls_server(protocol: str, reloader: CertificateReloader) -> AsyncIterator[tuple[str, int]]:
     server: HttpServer | RedisServer
-    if door == "http":
-        server = HttpServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=keeper, shutdown_s=1.0, drain_s=0.05)
+    if protocol == "http":
+        server = HttpServer(
+            MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=reloader, shutdown_s=1.0, drain_s=0.05
+        )
     else:
         server = RedisServer(
-            MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=keeper, shutdown_s=1.0, drain_s=0.05
+            MemoryStore(), Metrics(), listen=("127.0.0.1", 0), tls=reloader, shutdown_s=1.0, drain_s=0.05
         )
     await server.start()
     try:
@@ -61,60 +63,60 @@ async def opened(door: str, keeper: CertificateReloader) -> AsyncIterator[tuple[
         await server.close()
 
 
-async def pinged(door: str, address: tuple[str, int], context: ssl.SSLContext) -> bool:
+async def is_served(protocol: str, address: tuple[str, int], context: ssl.SSLContext) -> bool:
     """Whether a client with `context` is served, within one connection."""
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=context)
     except (OSError, ssl.SSLError):
         return False
     try:
-        writer.write(PING[door])
-        return PONG[door] in await reader.read(4_096)
+        writer.write(PING[protocol])
+        return PONG[protocol] in await reader.read(4_096)
     except (OSError, ssl.SSLError):
         return False
     finally:
         writer.transport.abort()
 
 
-async def refused(keeper: CertificateReloader, door: str, reason: str, times: int = 1) -> None:
-    while keeper.counts.refused.get((door, reason), 0) < times:
+async def wait_for_refusals(reloader: CertificateReloader, protocol: str, reason: str, times: int = 1) -> None:
+    while reloader.counts.refused.get((protocol, reason), 0) < times:
         await asyncio.sleep(0.005)  # counted by callbacks of the loop that the test shares
 
 
-def said(logs: list[Any], door: str, reason: str) -> list[Any]:
+def refusal_logs(logs: list[Any], protocol: str, reason: str) -> list[Any]:
     found = [
         line
         for line in logs
-        if line["event"] == "tls_refused" and (line["door"], line["reason"]) == (door, reason) and line["detail"]
+        if line["event"] == "tls_refused" and (line["door"], line["reason"]) == (protocol, reason) and line["detail"]
     ]
     assert all(line["address"].startswith("127.0.0.1:") for line in found)
     return found
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_client_trusting_the_ca_is_served_with_or_without_certificate(
-    door: str, run: Callable[[Any], None], tmp_path: Path
+    protocol: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki = Pki(tmp_path)
 
     async def main() -> None:
         reloader = pki.reloader("n1")
-        async with opened(door, reloader) as address:
-            assert await pinged(door, address, pki.context())
-            assert await pinged(door, address, pki.context(pki.client()))
-            assert reloader.counts.handshakes[door] == 2
+        async with tls_server(protocol, reloader) as address:
+            assert await is_served(protocol, address, pki.context())
+            assert await is_served(protocol, address, pki.context(pki.client()))
+            assert reloader.counts.handshakes[protocol] == 2
         assert reloader.counts.refused == {}
 
     run(main())
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
-    door: str, run: Callable[[Any], None], tmp_path: Path
+    protocol: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
-    pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
+    pki, foreign_pki = Pki(tmp_path / "a"), Pki(tmp_path / "b")
     # A client with a certificate from its own CA, which still trusts this node.
-    foreign = pki.context(stranger.client())
+    foreign = pki.context(foreign_pki.client())
     cases: dict[str, ssl.SSLContext] = {
         "no_certificate": pki.context(),
         "unknown_ca": foreign,
@@ -125,81 +127,81 @@ def test_bad_clients_are_refused_with_reasons_and_good_ones_served(
     async def main() -> None:
         reloader = pki.reloader("n1", client_auth="required")
         with capture_logs() as logs:
-            async with opened(door, reloader) as address:
+            async with tls_server(protocol, reloader) as address:
                 for reason, context in cases.items():
-                    assert not await pinged(door, address, context), reason
-                    await refused(reloader, door, reason)
-                    assert len(said(logs, door, reason)) == 1
-                assert await pinged(door, address, pki.context(pki.client()))
-        assert reloader.counts.refused == {(door, reason): 1 for reason in cases}
-        assert reloader.counts.pending[door] == 0
+                    assert not await is_served(protocol, address, context), reason
+                    await wait_for_refusals(reloader, protocol, reason)
+                    assert len(refusal_logs(logs, protocol, reason)) == 1
+                assert await is_served(protocol, address, pki.context(pki.client()))
+        assert reloader.counts.refused == {(protocol, reason): 1 for reason in cases}
+        assert reloader.counts.pending[protocol] == 0
 
     run(main())
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_a_client_that_does_not_trust_the_node_is_counted_as_such(
-    door: str, run: Callable[[Any], None], tmp_path: Path
+    protocol: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
-    pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
+    pki, foreign_pki = Pki(tmp_path / "a"), Pki(tmp_path / "b")
 
     async def main() -> None:
         reloader = pki.reloader("n1")
-        async with opened(door, reloader) as address:
-            assert not await pinged(door, address, stranger.context())
+        async with tls_server(protocol, reloader) as address:
+            assert not await is_served(protocol, address, foreign_pki.context())
             # asyncio's client closes the connection silently; others send an alert, which counts as "rejected".
-            await refused(reloader, door, "closed")
+            await wait_for_refusals(reloader, protocol, "closed")
 
     run(main())
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_plaintext_client_gets_a_tls_hint_in_its_own_protocol(
-    door: str, run: Callable[[Any], None], tmp_path: Path
+    protocol: str, run: Callable[[Any], None], tmp_path: Path
 ) -> None:
     pki = Pki(tmp_path)
 
     async def main() -> None:
         reloader = pki.reloader("n1")
         with capture_logs() as logs:
-            async with opened(door, reloader) as address:
+            async with tls_server(protocol, reloader) as address:
                 reader, writer = await asyncio.open_connection(*address)
-                writer.write(PING[door])
+                writer.write(PING[protocol])
                 response = await reader.read()
-                assert response.startswith(b"HTTP/1.1 400" if door == "http" else b"-ERR")
+                assert response.startswith(b"HTTP/1.1 400" if protocol == "http" else b"-ERR")
                 assert b"this port speaks TLS" in response
                 writer.close()
-                await refused(reloader, door, "not_tls")
-        assert len(said(logs, door, "not_tls")) == 1
+                await wait_for_refusals(reloader, protocol, "not_tls")
+        assert len(refusal_logs(logs, protocol, "not_tls")) == 1
 
     run(main())
 
 
-@pytest.mark.parametrize("door", DOORS)
-def test_older_tls_version_is_accepted_when_allowed(door: str, run: Callable[[Any], None], tmp_path: Path) -> None:
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_older_tls_version_is_accepted_when_allowed(protocol: str, run: Callable[[Any], None], tmp_path: Path) -> None:
     pki = Pki(tmp_path)
 
     async def main() -> None:
         reloader = pki.reloader("n1", client_auth="required", version_min="1.2")
-        async with opened(door, reloader) as address:
+        async with tls_server(protocol, reloader) as address:
             for version_max in ("1.2", None):
-                assert await pinged(door, address, pki.context(pki.client(), version_max=version_max))
-            assert not await pinged(door, address, pki.context(version_max="1.2"))
-            await refused(reloader, door, "no_certificate")
+                assert await is_served(protocol, address, pki.context(pki.client(), version_max=version_max))
+            assert not await is_served(protocol, address, pki.context(version_max="1.2"))
+            await wait_for_refusals(reloader, protocol, "no_certificate")
 
     run(main())
 
 
 def test_bench_redis_client_supports_tls_and_explains_failures(run: Callable[[Any], None], tmp_path: Path) -> None:
-    pki, stranger = Pki(tmp_path / "a"), Pki(tmp_path / "b")
+    pki, foreign_pki = Pki(tmp_path / "a"), Pki(tmp_path / "b")
 
     async def main() -> None:
-        async with opened("redis", pki.reloader("n1", client_auth="required")) as (host, port):
+        async with tls_server("redis", pki.reloader("n1", client_auth="required")) as (host, port):
             address, level = f"{host}:{port}", (b"KV.LEVEL", b"quorum")
             async with RedisClient(address, level, tls=pki.tls("bench")) as client:
                 assert await client.one(b"SET", b"k", b"v", timeout_s=5) == b"OK"
                 assert await client.one(b"GET", b"k", timeout_s=5) == b"v"
-            for tls in (pki.tls(), stranger.tls("bench"), None):
+            for tls in (pki.tls(), foreign_pki.tls("bench"), None):
                 async with RedisClient(address, level, tls=tls) as client:
                     with pytest.raises(CannotConnect):
                         await client.one(b"SET", b"k", b"w", timeout_s=5)
@@ -213,13 +215,13 @@ def test_refusal_is_logged_once_and_counted_every_time(run: Callable[[Any], None
     async def main() -> None:
         reloader = pki.reloader("n1")
         with capture_logs() as logs:
-            async with opened("http", reloader) as address:
+            async with tls_server("http", reloader) as address:
                 for _ in range(20):
                     _, writer = await asyncio.open_connection(*address)
                     writer.write(b"nonsense")
                     writer.close()
-                await refused(reloader, "http", "not_tls", times=20)
-        assert len(said(logs, "http", "not_tls")) == 1
+                await wait_for_refusals(reloader, "http", "not_tls", times=20)
+        assert len(refusal_logs(logs, "http", "not_tls")) == 1
 
     run(main())
 
@@ -233,15 +235,15 @@ def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
 
     async def main() -> None:
         reloader = pki.reloader("n1")
-        async with opened("http", reloader) as address:
+        async with tls_server("http", reloader) as address:
             # The start of a handshake record that is never completed: slow-loris.
             slow = [await asyncio.open_connection(*address) for _ in range(12)]
             for _, writer in slow:
                 writer.write(b"\x16\x03\x01")
-            await refused(reloader, "http", "crowded", times=8)
+            await wait_for_refusals(reloader, "http", "crowded", times=8)
             assert reloader.counts.pending["http"] <= 4
-            assert await pinged("http", address, pki.context())  # evicts a slow client
-            await refused(reloader, "http", "timeout", times=3)
+            assert await is_served("http", address, pki.context())  # evicts a slow client
+            await wait_for_refusals(reloader, "http", "timeout", times=3)
             while reloader.counts.pending["http"]:
                 await asyncio.sleep(0.005)
             for reader, writer in slow:
@@ -252,17 +254,19 @@ def test_slow_handshakes_are_dropped_and_do_not_block_other_clients(
     run(main())
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_connection_over_the_limit_gets_its_error_over_tls(
-    door: str, run: Callable[[Any], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    protocol: str, run: Callable[[Any], None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pki = Pki(tmp_path)
-    monkeypatch.setattr(limits, f"{door.upper()}_CONNECTIONS_MAX", 0)
+    monkeypatch.setattr(limits, f"{protocol.upper()}_CONNECTIONS_MAX", 0)
 
     async def main() -> None:
-        async with opened(door, pki.reloader("n1")) as address:
+        async with tls_server(protocol, pki.reloader("n1")) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
-            assert b" 429 " in await reader.readline() if door == "http" else b"OVERLOADED" in await reader.readline()
+            assert (
+                b" 429 " in await reader.readline() if protocol == "http" else b"OVERLOADED" in await reader.readline()
+            )
             await reader.read()
             writer.close()
 
@@ -274,10 +278,10 @@ def test_invalid_handshake_after_the_first_byte_counts_as_garbled(run: Callable[
 
     async def main() -> None:
         reloader = pki.reloader("n1")
-        async with opened("http", reloader) as address:
+        async with tls_server("http", reloader) as address:
             _, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x01\x00\x10" + b"\xff" * 16)
-            await refused(reloader, "http", "garbled")
+            await wait_for_refusals(reloader, "http", "garbled")
             writer.close()
 
     run(main())
@@ -291,7 +295,7 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
     async def main() -> None:
         reloader = pki.reloader("n1")
         value = bytes(range(256)) * 4_000
-        async with opened("redis", reloader) as address:
+        async with tls_server("redis", reloader) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
             writer.write(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n%b\r\n" % (len(value), value))
             writer.write(b"GET k\r\n" * 20)
@@ -299,7 +303,7 @@ def test_large_values_and_pipelines_pass_and_replies_follow_half_close(
             assert await reader.readexactly(len(expected)) == expected
             writer.close()
             await writer.wait_closed()
-        async with opened("http", reloader) as address:
+        async with tls_server("http", reloader) as address:
             reader, writer = await asyncio.open_connection(*address, ssl=pki.context())
             writer.write(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % len(value) + value)
             assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")

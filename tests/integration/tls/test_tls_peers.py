@@ -23,42 +23,42 @@ from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, pai
 pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
 
 
-class Scene:
+class TlsPeers:
     """A test CA, and nodes with certificates that it issued."""
 
     def __init__(self, directory: Path) -> None:
         self.pki = Pki(directory / "ours")
-        self.stranger = Pki(directory / "theirs")
-        self.keepers: dict[str, CertificateReloader] = {}
+        self.foreign_pki = Pki(directory / "theirs")
+        self.reloaders: dict[str, CertificateReloader] = {}
 
-    def node(self, name: str, keeper: CertificateReloader | None = None, **settings: Any) -> Node:
-        keeper = self.keepers[name] = keeper or self.pki.reloader(name)
-        return Node(name, tls=PeerTls(keeper), **settings)
+    def node(self, name: str, reloader: CertificateReloader | None = None, **settings: Any) -> Node:
+        reloader = self.reloaders[name] = reloader or self.pki.reloader(name)
+        return Node(name, tls=PeerTls(reloader), **settings)
 
-    def disguised(self, name: str, real: str) -> CertificateReloader:
+    def stolen_certificate(self, name: str, real: str) -> CertificateReloader:
         """A certificate reloader with the certificate of `real`, for a node that claims to be `name`. A real node
         refuses to start like this, but an attacker with a stolen certificate would not.
         """
         return self.pki.reloader(real)
 
-    def refused(self, node: str, door: str, reason: str) -> float:
-        return self.keepers[node].counts.refused.get((door, reason), 0)
+    def refusals(self, node: str, listener: str, reason: str) -> float:
+        return self.reloaders[node].counts.refused.get((listener, reason), 0)
 
-    async def until_refused(self, node: str, door: str, reason: str, times: int = 1) -> None:
-        while self.refused(node, door, reason) < times:
+    async def wait_for_refusals(self, node: str, listener: str, reason: str, times: int = 1) -> None:
+        while self.refusals(node, listener, reason) < times:
             await asyncio.sleep(0.005)
 
 
 @asynccontextmanager
-async def scene() -> AsyncIterator[Scene]:
+async def tls_peers() -> AsyncIterator[TlsPeers]:
     with TemporaryDirectory() as directory:
-        yield Scene(Path(directory))
+        yield TlsPeers(Path(directory))
 
 
 @on_every_loop
 async def test_peers_with_certificates_connect_and_large_messages_arrive_intact() -> None:
-    async with scene() as t:
-        a, b = t.node("a"), t.node("b")
+    async with tls_peers() as peers:
+        a, b = peers.node("a"), peers.node("b")
         sent = [Append(n, 1, 1, 1, 1, False, False, [(1, os.urandom(700_000))]) for n in range(20)]
         async with started(a, b):
             await pair(a, b)
@@ -68,19 +68,19 @@ async def test_peers_with_certificates_connect_and_large_messages_arrive_intact(
             await b.events.until("message", "a", times=len(sent))
             await a.events.until("message", "b", TimeoutNow(2))
         assert b.events.messages() == sent
-        assert t.keepers["a"].counts.refused == t.keepers["b"].counts.refused == {}
-        assert t.keepers["a"].counts.handshakes.items() >= {"peer": 1, "peer_dial": 1, "http": 0}.items()
+        assert peers.reloaders["a"].counts.refused == peers.reloaders["b"].counts.refused == {}
+        assert peers.reloaders["a"].counts.handshakes.items() >= {"peer": 1, "peer_dial": 1, "http": 0}.items()
 
 
 @on_every_loop
 async def test_a_dialer_with_the_certificate_of_another_name_is_refused() -> None:
-    async with scene() as t:
+    async with tls_peers() as peers:
         with capture_logs() as logs:
-            a = t.node("a", peers={"b": ("127.0.0.1", 1)})
-            b = t.node("b", t.disguised("b", "c"))
+            a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
+            b = peers.node("b", peers.stolen_certificate("b", "c"))
             async with started(a, b):
                 b.transport.add_peer("a", a.address)
-                await t.until_refused("a", "peer", "wrong_name")
+                await peers.wait_for_refusals("a", "peer", "wrong_name")
                 assert a.transport.stats.handshakes_refused >= 1
                 assert ("connected", "a") not in b.events.seen
         assert a.events.messages() == []
@@ -91,28 +91,28 @@ async def test_a_dialer_with_the_certificate_of_another_name_is_refused() -> Non
 
 @on_every_loop
 async def test_dialer_sends_nothing_to_an_unexpected_peer() -> None:
-    async with scene() as t:
-        a, c = t.node("a"), t.node("c", peers={"a": ("127.0.0.1", 1)})
+    async with tls_peers() as peers:
+        a, c = peers.node("a"), peers.node("c", peers={"a": ("127.0.0.1", 1)})
         async with started(a, c):
             a.transport.add_peer("b", c.address)  # the right CA, another node
-            await t.until_refused("a", "peer_dial", "wrong_name", times=2)
+            await peers.wait_for_refusals("a", "peer_dial", "wrong_name", times=2)
             assert a.transport.peer("b") is None
         assert c.transport.stats.frames_in == 0
 
 
 @on_every_loop
 async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> None:
-    async with scene() as t:
-        pki = t.pki
+    async with tls_peers() as peers:
+        pki = peers.pki
         cases: dict[str, ssl.SSLContext] = {
-            "unknown_ca": pki.context(t.stranger.node("b")),
+            "unknown_ca": pki.context(peers.foreign_pki.node("b")),
             "expired": pki.context(pki.node("b", age_days=400)),
             "wrong_name": pki.context(pki.client("b")),
             "no_certificate": pki.context(),
             "version": pki.context(pki.node("b"), version_max="1.2"),
         }
         with capture_logs() as logs:
-            a = t.node("a", peers={"b": ("127.0.0.1", 1)})
+            a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
             async with started(a):
                 for reason, context in cases.items():
                     context.check_hostname = False
@@ -123,7 +123,7 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
                             reply = await peer.read_greeting()
                             assert reply is None or isinstance(reply, messages.Refusal)
                         peer.writer.transport.abort()
-                    await t.until_refused("a", "peer", reason)
+                    await peers.wait_for_refusals("a", "peer", reason)
         assert a.events.seen == []
         details = {line["reason"]: line["detail"] for line in logs if line["event"] == "tls_refused"}
         assert details.keys() == cases.keys()
@@ -131,40 +131,42 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
 
 @on_every_loop
 async def test_both_sides_report_a_ca_mismatch() -> None:
-    async with scene() as t:
-        a, b = t.node("a"), t.node("b", t.stranger.reloader("b"))
+    async with tls_peers() as peers:
+        a, b = peers.node("a"), peers.node("b", peers.foreign_pki.reloader("b"))
         async with started(a, b):
             a.transport.add_peer("b", b.address)
-            await t.until_refused("a", "peer_dial", "unknown_ca")
-            await t.until_refused("b", "peer", "rejected")
+            await peers.wait_for_refusals("a", "peer_dial", "unknown_ca")
+            await peers.wait_for_refusals("b", "peer", "rejected")
 
 
 @on_every_loop
 async def test_dialer_learns_of_certificate_refusal_after_its_handshake_completes() -> None:
-    async with scene() as t:
+    async with tls_peers() as peers:
         # b trusts both CAs and a only one. b's certificate is from the other; a checks it after b has finished.
-        a = t.node("a", peers={"b": ("127.0.0.1", 1)})
-        cert, key = t.stranger.node("b")
-        both = t.stranger.directory / "both.pem"
-        both.write_bytes(t.pki.ca.read_bytes() + t.stranger.ca.read_bytes())
-        files = t.pki.files("b")._replace(cert=str(cert), key=str(key), ca=str(both))
-        b = t.node("b", CertificateReloader(files, "b"))
+        a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
+        cert, key = peers.foreign_pki.node("b")
+        both = peers.foreign_pki.directory / "both.pem"
+        both.write_bytes(peers.pki.ca.read_bytes() + peers.foreign_pki.ca.read_bytes())
+        files = peers.pki.files("b")._replace(cert=str(cert), key=str(key), ca=str(both))
+        b = peers.node("b", CertificateReloader(files, "b"))
         async with started(a, b):
             b.transport.add_peer("a", a.address)
-            await t.until_refused("a", "peer", "unknown_ca")
-            await t.until_refused("b", "peer_dial", "rejected")
+            await peers.wait_for_refusals("a", "peer", "unknown_ca")
+            await peers.wait_for_refusals("b", "peer_dial", "rejected")
 
 
 @on_every_loop
 async def test_plain_and_tls_do_not_mix() -> None:
-    async with scene() as t:
-        a = t.node("a", peers={"b": ("127.0.0.1", 1)})
+    async with tls_peers() as peers:
+        a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
         plain = Node("b", peers={"a": ("127.0.0.1", 1)})
         async with started(a, plain):
             plain.transport.add_peer("a", a.address)
             a.transport.add_peer("b", plain.address)
-            await t.until_refused("a", "peer", "not_tls")
-            while not sum(n for (listener, _), n in t.keepers["a"].counts.refused.items() if listener == "peer_dial"):
+            await peers.wait_for_refusals("a", "peer", "not_tls")
+            while not sum(
+                n for (listener, _), n in peers.reloaders["a"].counts.refused.items() if listener == "peer_dial"
+            ):
                 await asyncio.sleep(0.005)
             while plain.transport.stats.bad_frames == 0:
                 await asyncio.sleep(0.005)
@@ -174,8 +176,8 @@ async def test_plain_and_tls_do_not_mix() -> None:
 
 @on_every_loop
 async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped() -> None:
-    async with scene() as t:
-        a, b = t.node("a"), t.node("b")
+    async with tls_peers() as peers:
+        a, b = peers.node("a"), peers.node("b")
         async with started(a, b):
             a.transport.add_peer("b", b.address)
             # Relays and records the bytes that b sends to a.
@@ -186,10 +188,10 @@ async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped
                 relays.append(asyncio.current_task())
                 far, far_out = await asyncio.open_connection(*a.address)
 
-                async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter, kept: bytearray) -> None:
+                async def copy(source: asyncio.StreamReader, sink: asyncio.StreamWriter, recording: bytearray) -> None:
                     with suppress(ConnectionError):
                         while data := await source.read(65_536):
-                            kept += data
+                            recording += data
                             sink.write(data)
                     sink.close()
 
@@ -205,11 +207,11 @@ async def test_garbage_truncated_and_replayed_handshakes_are_counted_and_dropped
                 (bytes(recorded[:100]), "closed"),
                 (bytes(recorded), "garbled"),
             ):
-                before = t.refused("a", "peer", reason)
+                before = peers.refusals("a", "peer", reason)
                 reader, writer = await asyncio.open_connection(*a.address)
                 writer.write(sent)
                 writer.write_eof()
-                await t.until_refused("a", "peer", reason, times=int(before) + 1)
+                await peers.wait_for_refusals("a", "peer", reason, times=int(before) + 1)
                 with suppress(ConnectionError):
                     await reader.read()
                 writer.close()
@@ -251,24 +253,24 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
 
 @on_every_loop
 async def test_peer_hanging_in_the_handshake_is_dropped_and_redialed() -> None:
-    was, limits.TLS_HANDSHAKE_S_MAX = limits.TLS_HANDSHAKE_S_MAX, 0.1  # type: ignore[misc]
+    original, limits.TLS_HANDSHAKE_S_MAX = limits.TLS_HANDSHAKE_S_MAX, 0.1  # type: ignore[misc]
     try:
-        async with scene() as t:
-            a = t.node("a")
+        async with tls_peers() as peers:
+            a = peers.node("a")
             async with raw_listener() as (address, accepted), started(a):
                 a.transport.add_peer("b", address)
                 await accepted.get()
-                await t.until_refused("a", "peer_dial", "timeout")
+                await peers.wait_for_refusals("a", "peer_dial", "timeout")
                 await accepted.get()
     finally:
-        limits.TLS_HANDSHAKE_S_MAX = was  # type: ignore[misc]
+        limits.TLS_HANDSHAKE_S_MAX = original  # type: ignore[misc]
 
 
 @on_every_loop
 async def test_close_during_handshakes_leaks_nothing() -> None:
-    async with scene() as t:
+    async with tls_peers() as peers:
         for turns in (0, 1, 2, 5, 20):
-            a, b = t.node("a"), t.node("b")
+            a, b = peers.node("a"), peers.node("b")
             async with started(a, b):
                 a.transport.add_peer("b", b.address)
                 b.transport.add_peer("a", a.address)

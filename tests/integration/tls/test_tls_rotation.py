@@ -24,21 +24,21 @@ from tests.support.servers.memory_store import MemoryStore
 from tests.support.steady import eventually
 
 
-class Files:
+class CertificateFiles:
     """The files that a node or a client is given, whose content a test replaces."""
 
     def __init__(self, directory: Path, pki: Pki, name: str) -> None:
         directory.mkdir()
         self.cert, self.key, self.ca = (directory / name for name in ("cert.pem", "key.pem", "ca.pem"))
         self.trust(pki)
-        self.show(*pki.node(name))
+        self.install(*pki.node(name))
 
-    def show(self, cert: Path, key: Path) -> None:
+    def install(self, cert: Path, key: Path) -> None:
         _replace(self.cert, cert.read_bytes())
         _replace(self.key, key.read_bytes())
 
-    def trust(self, *several: Pki) -> None:
-        _replace(self.ca, b"".join(pki.ca.read_bytes() for pki in several))
+    def trust(self, *authorities: Pki) -> None:
+        _replace(self.ca, b"".join(pki.ca.read_bytes() for pki in authorities))
 
     @property
     def server(self) -> ServerFiles:
@@ -57,25 +57,25 @@ def _replace(path: Path, content: bytes) -> None:
 
 
 @asynccontextmanager
-async def opened(keeper: CertificateReloader, metrics: Metrics | None = None) -> AsyncIterator[tuple[str, str]]:
+async def https_server(reloader: CertificateReloader, metrics: Metrics | None = None) -> AsyncIterator[tuple[str, str]]:
     """Runs an HTTP server with TLS, and yields its URL and port."""
     server = HttpServer(
-        MemoryStore(), metrics or Metrics(), listen=("127.0.0.1", 0), tls=keeper, shutdown_s=1.0, drain_s=0.05
+        MemoryStore(), metrics or Metrics(), listen=("127.0.0.1", 0), tls=reloader, shutdown_s=1.0, drain_s=0.05
     )
     await server.start()
-    keeper.start()
+    reloader.start()
     try:
         yield f"https://127.0.0.1:{server.address[1]}", str(server.address[1])
     finally:
-        await keeper.close()
+        await reloader.close()
         await server.close()
 
 
-def keeper_of(files: Files) -> CertificateReloader:
+def reloader_for(files: CertificateFiles) -> CertificateReloader:
     return CertificateReloader(files.server, "n1", check_s=0.03, settle_s=0.02)
 
 
-async def serial(port: str, context: ssl.SSLContext) -> str:
+async def certificate_serial(port: str, context: ssl.SSLContext) -> str:
     """The serial number of the certificate that a new connection is shown."""
     _, writer = await asyncio.open_connection("127.0.0.1", int(port), ssl=context)
     serial_number = writer.get_extra_info("peercert")["serialNumber"]
@@ -85,17 +85,17 @@ async def serial(port: str, context: ssl.SSLContext) -> str:
 
 async def test_new_handshakes_use_the_new_certificate_and_old_connections_continue(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
-    files = Files(tmp_path / "n1", pki, "n1")
+    files = CertificateFiles(tmp_path / "n1", pki, "n1")
     context = pki.context(pki.client())
-    reloader = keeper_of(files)
-    async with opened(reloader) as (_, port):
-        first = await serial(port, context)
+    reloader = reloader_for(files)
+    async with https_server(reloader) as (_, port):
+        first = await certificate_serial(port, context)
         reader, writer = await asyncio.open_connection("127.0.0.1", int(port), ssl=context)
         with capture_logs() as logs:
-            files.show(*pki.node("n1"))
+            files.install(*pki.node("n1"))
             await eventually(lambda: reloader.counts.reloads["ok"] >= 1)
         assert [line["event"] for line in logs if line["log_level"] != "info"] == []
-        assert await serial(port, context) != first
+        assert await certificate_serial(port, context) != first
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
         assert b"200 OK" in await reader.read(1_000)
         writer.close()
@@ -108,15 +108,15 @@ async def test_new_handshakes_use_the_new_certificate_and_old_connections_contin
 )
 async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage: str, tmp_path: Path) -> None:
     pki, other = Pki(tmp_path / "ca"), Pki(tmp_path / "other")
-    files = Files(tmp_path / "n1", pki, "n1")
+    files = CertificateFiles(tmp_path / "n1", pki, "n1")
     good = tmp_path / "good"
     shutil.copytree(tmp_path / "n1", good)
     context = pki.context(pki.client())
-    reloader = keeper_of(files)
+    reloader = reloader_for(files)
     alarm: list[str | None] = []
     reloader.on_problem = alarm.append
-    async with opened(reloader) as (_, port):
-        first = await serial(port, context)
+    async with https_server(reloader) as (_, port):
+        first = await certificate_serial(port, context)
         with capture_logs() as logs:
             if damage == "garbage":
                 _replace(files.cert, b"-----BEGIN CERTIFICATE-----\nnonsense\n")
@@ -125,32 +125,32 @@ async def test_unusable_files_are_reported_once_and_old_certificates_kept(damage
             elif damage == "missing":
                 files.ca.unlink()
             elif damage == "expired":
-                files.show(*pki.node("n1", age_days=400))
+                files.install(*pki.node("n1", age_days=400))
             elif damage == "another name":
-                files.show(*pki.node("n2"))
+                files.install(*pki.node("n2"))
             else:
                 files.trust(other)
             await eventually(lambda: reloader.counts.reloads["failed"] == 1)
             for _ in range(3):
                 await reloader.refresh()
-        complaints = [line for line in logs if line["event"] == "certificates_not_reloaded"]
-        assert len(complaints) == 1
-        assert str(tmp_path / "n1") in complaints[0]["problem"]
+        warnings = [line for line in logs if line["event"] == "certificates_not_reloaded"]
+        assert len(warnings) == 1
+        assert str(tmp_path / "n1") in warnings[0]["problem"]
         assert len(alarm) == 1
-        assert complaints[0]["problem"] in str(alarm[0])
-        assert await serial(port, context) == first
+        assert warnings[0]["problem"] in str(alarm[0])
+        assert await certificate_serial(port, context) == first
         # Once the files are fixed, they are used.
         for name in ("cert.pem", "key.pem", "ca.pem"):
             _replace(tmp_path / "n1" / name, (good / name).read_bytes())
-        files.show(*pki.node("n1"))
+        files.install(*pki.node("n1"))
         await eventually(lambda: reloader.counts.reloads["ok"] >= 1)
-        assert await serial(port, context) != first
+        assert await certificate_serial(port, context) != first
         assert alarm[-1] is None
 
 
 async def test_files_replaced_in_sequence_reload_without_warning(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
-    files = Files(tmp_path / "n1", pki, "n1")
+    files = CertificateFiles(tmp_path / "n1", pki, "n1")
     reloader = CertificateReloader(files.server, "n1", check_s=60.0, settle_s=0.3)
     cert, key = pki.node("n1")
     with capture_logs() as logs:
@@ -165,10 +165,10 @@ async def test_files_replaced_in_sequence_reload_without_warning(tmp_path: Path)
 
 async def test_refresh_now_reloads_immediately(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
-    files = Files(tmp_path / "n1", pki, "n1")
+    files = CertificateFiles(tmp_path / "n1", pki, "n1")
     reloader = CertificateReloader(files.server, "n1", check_s=3_600.0)
     reloader.start()
-    files.show(*pki.node("n1"))
+    files.install(*pki.node("n1"))
     reloader.refresh_now()
     await eventually(lambda: reloader.counts.reloads["ok"] == 1)
     await reloader.close()
@@ -177,33 +177,33 @@ async def test_refresh_now_reloads_immediately(tmp_path: Path) -> None:
 async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TLS_FILES_CHECK_S", 0.0)
     old, new = Pki(tmp_path / "old"), Pki(tmp_path / "new")
-    files, mine = Files(tmp_path / "n1", old, "n1"), Files(tmp_path / "me", old, "me")
-    mine.show(*old.client())
-    reloader = keeper_of(files)
-    async with opened(reloader) as (endpoint, _), AsyncClient([endpoint], tls=mine.tls) as client:
+    files, client_files = CertificateFiles(tmp_path / "n1", old, "n1"), CertificateFiles(tmp_path / "me", old, "me")
+    client_files.install(*old.client())
+    reloader = reloader_for(files)
+    async with https_server(reloader) as (endpoint, _), AsyncClient([endpoint], tls=client_files.tls) as client:
 
-        async def served() -> None:
+        async def assert_served() -> None:
             await client.put(b"k", b"v")
-            async with AsyncClient([endpoint], tls=mine.tls) as another:
+            async with AsyncClient([endpoint], tls=client_files.tls) as another:
                 await another.put(b"k", b"v")
 
-        async def stepped(step: int) -> None:
+        async def apply_step(step: int) -> None:
             await eventually(lambda: reloader.counts.reloads["ok"] >= step)
-            await served()
+            await assert_served()
 
-        await served()
+        await assert_served()
         files.trust(old, new)
-        await stepped(1)
-        mine.trust(old, new)
-        await served()
-        files.show(*new.node("n1"))
-        await stepped(2)
-        mine.show(*new.client())
-        await served()
+        await apply_step(1)
+        client_files.trust(old, new)
+        await assert_served()
+        files.install(*new.node("n1"))
+        await apply_step(2)
+        client_files.install(*new.client())
+        await assert_served()
         files.trust(new)
-        await stepped(3)
-        mine.trust(new)
-        await served()
+        await apply_step(3)
+        client_files.trust(new)
+        await assert_served()
         assert client.retries == 0
         # Anything that relies only on the old CA is now refused.
         with pytest.raises(CannotConnect, match="does not accept the certificate"):
@@ -216,36 +216,36 @@ async def test_a_client_whose_certificate_changes_closes_its_connections(
 ) -> None:
     monkeypatch.setattr(limits, "TLS_FILES_CHECK_S", 0.0)
     pki = Pki(tmp_path / "ca")
-    mine, metrics = Files(tmp_path / "me", pki, "me"), Metrics()
-    mine.show(*pki.client())
+    client_files, metrics = CertificateFiles(tmp_path / "me", pki, "me"), Metrics()
+    client_files.install(*pki.client())
     async with (
-        opened(keeper_of(Files(tmp_path / "n1", pki, "n1")), metrics) as (endpoint, _),
-        AsyncClient([endpoint], tls=mine.tls) as client,
+        https_server(reloader_for(CertificateFiles(tmp_path / "n1", pki, "n1")), metrics) as (endpoint, _),
+        AsyncClient([endpoint], tls=client_files.tls) as client,
     ):
         await asyncio.gather(*[client.get(b"k") for _ in range(5)])
         assert "kv_http_connections 5.0" in metrics.exposition("")[0].decode()
-        mine.show(*pki.client("again"))
+        client_files.install(*pki.client("again"))
         await client.get(b"k")
         await eventually(lambda: "kv_http_connections 1.0" in metrics.exposition("")[0].decode())
 
 
 async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> None:
-    pki, stranger = Pki(tmp_path / "ca"), Pki(tmp_path / "stranger")
-    files = Files(tmp_path / "n1", pki, "n1")
-    async with opened(keeper_of(files)) as (endpoint, _):
+    pki, foreign_pki = Pki(tmp_path / "ca"), Pki(tmp_path / "stranger")
+    files = CertificateFiles(tmp_path / "n1", pki, "n1")
+    async with https_server(reloader_for(files)) as (endpoint, _):
         cases = {
-            "of no CA that is trusted here": stranger.tls("eve"),
+            "of no CA that is trusted here": foreign_pki.tls("eve"),
             "does not accept the certificate shown": pki.tls(),  # none
-            "certificate shown to it": Tls(str(pki.ca), *map(str, stranger.client())),
+            "certificate shown to it": Tls(str(pki.ca), *map(str, foreign_pki.client())),
         }
         for words, tls in cases.items():
             async with AsyncClient([endpoint], tls=tls, timeout_s=0.3) as client:
                 with pytest.raises(CannotConnect, match=words):
                     await client.put(b"k", b"v")
-    made = authority.make_node(pki.directory, "n1", ["kv.example"], force=True)
-    files.show(made.cert, made.key)
+    issued = authority.make_node(pki.directory, "n1", ["kv.example"], force=True)
+    files.install(issued.cert, issued.key)
     async with (
-        opened(keeper_of(files)) as (endpoint, _),
+        https_server(reloader_for(files)) as (endpoint, _),
         AsyncClient([endpoint], tls=pki.tls("alice"), timeout_s=0.5) as client,
     ):
         with pytest.raises(CannotConnect, match="for another name"):
@@ -254,7 +254,7 @@ async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> N
 
 def test_node_does_not_start_with_unusable_files(tmp_path: Path) -> None:
     pki = Pki(tmp_path / "ca")
-    files = Files(tmp_path / "n1", pki, "n1")
+    files = CertificateFiles(tmp_path / "n1", pki, "n1")
     with pytest.raises(BadCertificates, match="this node is n2"):
         CertificateReloader(files.server, "n2")
     encrypted = tmp_path / "encrypted.pem"

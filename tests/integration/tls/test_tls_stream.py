@@ -13,24 +13,24 @@ from kvstore.tls.listener import Dialing, TlsCounts, TlsListener
 from tests.support.security.pki import Pki
 from tests.support.store.peers import on_every_loop
 
-MUCH = os.urandom(1 << 20) * 12
+LARGE_PAYLOAD = os.urandom(1 << 20) * 12
 
 
-class Recorded(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     """The protocol above TLS: records what it receives, and its transport."""
 
     def __init__(self, *, half_close: bool = False) -> None:
         self.half_close = half_close
         self.data = bytearray()
         self.seen: list[str] = []
-        self.made = asyncio.Event()
+        self.connected = asyncio.Event()
         self.lost = asyncio.Event()
         self.changed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        self.made.set()
+        self.connected.set()
 
     def data_received(self, data: bytes) -> None:
         self.data += data
@@ -53,32 +53,32 @@ class Recorded(asyncio.Protocol):
         self.seen.append("lost" if exc is None else f"lost {type(exc).__name__}")
         self.lost.set()
 
-    async def until(self, met: Callable[[], bool]) -> None:
-        while not met():
+    async def until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
             self.changed.clear()
             await self.changed.wait()
 
 
-Talk = Callable[[Recorded, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+ClientScript = Callable[[RecordingProtocol, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
 
-async def served(above: Recorded, talk: Talk) -> None:
-    """Serves `above` behind a TLS listener, and runs `talk` as a client that uses the event loop's own TLS."""
+async def serve_and_run(protocol: RecordingProtocol, client: ClientScript) -> None:
+    """Serves `protocol` behind a TLS listener, and runs `client` as a client that uses the event loop's own TLS."""
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
         reloader = pki.reloader("n1")
-        listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
+        listener = TlsListener("http", reloader.clients, lambda: protocol, reloader.counts)
         server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=pki.context())
-        await above.made.wait()
+        await protocol.connected.wait()
         try:
-            await talk(above, reader, writer)
+            await client(protocol, reader, writer)
         finally:
             writer.close()
             with suppress(ConnectionError):
                 await writer.wait_closed()
-            await above.lost.wait()
+            await protocol.lost.wait()
             server.close()
             await server.wait_closed()
             await listener.close()
@@ -86,67 +86,67 @@ async def served(above: Recorded, talk: Talk) -> None:
 
 @on_every_loop
 async def test_slow_reader_applies_backpressure_and_receives_everything() -> None:
-    async def talk(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        above.transport.set_write_buffer_limits(high=100_000)
-        above.transport.write(MUCH)
-        assert above.seen == ["pause"]
-        assert above.transport.get_write_buffer_size() > len(MUCH) // 2
-        assert await reader.readexactly(len(MUCH)) == MUCH
-        await above.until(lambda: above.seen == ["pause", "resume"])
-        assert above.transport.get_write_buffer_size() < 100_000
+    async def client(protocol: RecordingProtocol, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        protocol.transport.set_write_buffer_limits(high=100_000)
+        protocol.transport.write(LARGE_PAYLOAD)
+        assert protocol.seen == ["pause"]
+        assert protocol.transport.get_write_buffer_size() > len(LARGE_PAYLOAD) // 2
+        assert await reader.readexactly(len(LARGE_PAYLOAD)) == LARGE_PAYLOAD
+        await protocol.until(lambda: protocol.seen == ["pause", "resume"])
+        assert protocol.transport.get_write_buffer_size() < 100_000
 
-    await served(Recorded(), talk)
+    await serve_and_run(RecordingProtocol(), client)
 
 
 @on_every_loop
 async def test_pausing_reads_loses_no_data() -> None:
-    async def talk(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def client(protocol: RecordingProtocol, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"first")
-        await above.until(lambda: above.data == b"first")
-        above.transport.pause_reading()
-        assert not above.transport.is_reading()
-        writer.write(MUCH)
+        await protocol.until(lambda: protocol.data == b"first")
+        protocol.transport.pause_reading()
+        assert not protocol.transport.is_reading()
+        writer.write(LARGE_PAYLOAD)
         for _ in range(50):
             await asyncio.sleep(0)
-        held = len(above.data)
+        held = len(protocol.data)
         assert held < 1 << 20  # at most the data that was already being delivered
-        above.transport.resume_reading()
-        await above.until(lambda: len(above.data) == 5 + len(MUCH))
-        assert above.data[5:] == MUCH
+        protocol.transport.resume_reading()
+        await protocol.until(lambda: len(protocol.data) == 5 + len(LARGE_PAYLOAD))
+        assert protocol.data[5:] == LARGE_PAYLOAD
 
-    await served(Recorded(), talk)
+    await serve_and_run(RecordingProtocol(), client)
 
 
 @on_every_loop
 async def test_close_flushes_buffered_data_before_eof() -> None:
-    async def talk(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        above.transport.write(MUCH)
-        above.transport.close()
-        assert above.transport.is_closing()
-        above.transport.write(b"never")
-        assert await reader.read() == MUCH
+    async def client(protocol: RecordingProtocol, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        protocol.transport.write(LARGE_PAYLOAD)
+        protocol.transport.close()
+        assert protocol.transport.is_closing()
+        protocol.transport.write(b"never")
+        assert await reader.read() == LARGE_PAYLOAD
         writer.close()
-        await above.lost.wait()
-        assert above.seen[-1] == "lost"
+        await protocol.lost.wait()
+        assert protocol.seen[-1] == "lost"
 
-    await served(Recorded(), talk)
+    await serve_and_run(RecordingProtocol(), client)
 
 
 @on_every_loop
 async def test_remote_eof_is_reported_and_closes_unless_kept_open() -> None:
-    async def end(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def end(protocol: RecordingProtocol, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"last")
         writer.close()
-        await above.lost.wait()
-        assert (bytes(above.data), above.seen) == (b"last", ["eof", "lost"])
+        await protocol.lost.wait()
+        assert (bytes(protocol.data), protocol.seen) == (b"last", ["eof", "lost"])
 
-    await served(Recorded(), end)
+    await serve_and_run(RecordingProtocol(), end)
 
-    async def reset(above: Recorded, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def reset(protocol: RecordingProtocol, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
-        await above.lost.wait()
+        await protocol.lost.wait()
 
-    await served(Recorded(), reset)
+    await serve_and_run(RecordingProtocol(), reset)
 
 
 @on_every_loop
@@ -154,17 +154,17 @@ async def test_either_stream_may_half_close_first() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
         near_side, far_side = pki.reloader("a"), pki.reloader("b")
-        near, far = Recorded(half_close=True), Recorded(half_close=True)
+        near, far = RecordingProtocol(half_close=True), RecordingProtocol(half_close=True)
         loop = asyncio.get_running_loop()
         listener = TlsListener("peer", far_side.peers, lambda: far, TlsCounts())
         server = await loop.create_server(listener, "127.0.0.1", 0)
         dialing = Dialing(near_side.dialing, lambda: near)
         await loop.create_connection(lambda: dialing.stream, *server.sockets[0].getsockname()[:2])
         await dialing.shaken()
-        await far.made.wait()
+        await far.connected.wait()
         for here, there in ((near, far), (far, near)):
-            here.transport.write(MUCH)
-            await there.until(lambda there=there: len(there.data) == len(MUCH))  # type: ignore[misc]
+            here.transport.write(LARGE_PAYLOAD)
+            await there.until(lambda there=there: len(there.data) == len(LARGE_PAYLOAD))  # type: ignore[misc]
         near.transport.write_eof()
         await far.until(lambda: "eof" in far.seen)
         far.transport.write(b"still")
@@ -181,31 +181,31 @@ async def test_either_stream_may_half_close_first() -> None:
 
 @on_every_loop
 async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> None:
-    was, limits.TLS_HANDSHAKE_BYTES_MAX = limits.TLS_HANDSHAKE_BYTES_MAX, 2_000  # type: ignore[misc]
+    original, limits.TLS_HANDSHAKE_BYTES_MAX = limits.TLS_HANDSHAKE_BYTES_MAX, 2_000  # type: ignore[misc]
     try:
         with TemporaryDirectory() as directory:
             pki = Pki(Path(directory))
-            reloader, above = pki.reloader("n1"), Recorded()
-            listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
+            reloader, protocol = pki.reloader("n1"), RecordingProtocol()
+            listener = TlsListener("http", reloader.clients, lambda: protocol, reloader.counts)
             server = await asyncio.get_running_loop().create_server(listener, "127.0.0.1", 0)
             address = server.sockets[0].getsockname()[:2]
             reader, writer = await asyncio.open_connection(*address)
-            into, out = ssl.MemoryBIO(), ssl.MemoryBIO()
-            client = pki.context().wrap_bio(into, out, server_hostname="localhost")
+            incoming, out = ssl.MemoryBIO(), ssl.MemoryBIO()
+            client = pki.context().wrap_bio(incoming, out, server_hostname="localhost")
             while True:
                 try:
                     client.do_handshake()
                     break
                 except ssl.SSLWantReadError:
                     writer.write(out.read())
-                    into.write(await reader.read(65_536))
+                    incoming.write(await reader.read(65_536))
             for start in range(0, 1 << 19, 1 << 14):
-                client.write(MUCH[start : start + (1 << 14)])
+                client.write(LARGE_PAYLOAD[start : start + (1 << 14)])
             writer.write(out.read())  # the end of the handshake and half a MiB of data, in one write
-            await above.until(lambda: len(above.data) == 1 << 19)
-            assert above.data == MUCH[: 1 << 19]
+            await protocol.until(lambda: len(protocol.data) == 1 << 19)
+            assert protocol.data == LARGE_PAYLOAD[: 1 << 19]
             writer.close()
-            await above.lost.wait()
+            await protocol.lost.wait()
             # An endless handshake is refused as garbled.
             reader, writer = await asyncio.open_connection(*address)
             writer.write(b"\x16\x03\x01\x3f\xff\x01\x00\xff\xff" + bytes(4_000))
@@ -216,7 +216,7 @@ async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> Non
             await server.wait_closed()
             await listener.close()
     finally:
-        limits.TLS_HANDSHAKE_BYTES_MAX = was  # type: ignore[misc]
+        limits.TLS_HANDSHAKE_BYTES_MAX = original  # type: ignore[misc]
 
 
 @on_every_loop
@@ -224,19 +224,19 @@ async def test_tampered_record_ends_the_connection() -> None:
     with TemporaryDirectory() as directory:
         pki = Pki(Path(directory))
         reloader = pki.reloader("n1")
-        above = Recorded()
-        listener = TlsListener("http", reloader.clients, lambda: above, reloader.counts)
+        protocol = RecordingProtocol()
+        listener = TlsListener("http", reloader.clients, lambda: protocol, reloader.counts)
         loop = asyncio.get_running_loop()
         server = await loop.create_server(listener, "127.0.0.1", 0)
         _, writer = await asyncio.open_connection(*server.sockets[0].getsockname()[:2], ssl=pki.context())
-        await above.made.wait()
+        await protocol.connected.wait()
         writer.write(b"good")
-        await above.until(lambda: above.data == b"good")
+        await protocol.until(lambda: protocol.data == b"good")
         raw = writer.get_extra_info("socket")
         os.write(raw.fileno(), b"\x17\x03\x03\x00\x20" + os.urandom(32))
-        await above.lost.wait()
-        assert above.seen[-1] == "lost SSLError"
-        assert bytes(above.data) == b"good"
+        await protocol.lost.wait()
+        assert protocol.seen[-1] == "lost SSLError"
+        assert bytes(protocol.data) == b"good"
         writer.transport.abort()
         server.close()
         await server.wait_closed()

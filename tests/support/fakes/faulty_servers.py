@@ -33,6 +33,11 @@ async def raw_server(handler: Handler) -> AsyncIterator[str]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """A handler that keeps the connection open and sends nothing."""
+    await asyncio.Event().wait()
+
+
 async def read_request(reader: asyncio.StreamReader) -> bytes:
     """Head and body of one request."""
     head = await reader.readuntil(b"\r\n\r\n")

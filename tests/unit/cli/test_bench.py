@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 from array import array
 from collections import Counter
 from pathlib import Path
@@ -20,8 +19,8 @@ from kvcli.exit_codes import Exit
 from kvcli.main import run as kv
 from kvcli.output import Mode, write_rows
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, NoQuorum
+from tests.support.cli.golden_output import check_golden
 
-GOLDEN = Path(__file__).parents[2] / "golden" / "cli"
 ENDPOINT = ("http://127.0.0.1:8480",)
 
 
@@ -128,16 +127,9 @@ def made_up(cpu_s: float = 1.0) -> Run:
     return run
 
 
-def golden(name: str, text: str) -> None:
-    path = GOLDEN / f"{name}.txt"
-    if os.environ.get("KV_GOLDEN") == "write":
-        path.write_text(text, encoding="utf-8")
-    assert path.read_text(encoding="utf-8") == text
-
-
 class TestOutput:
     def test_json_report_matches_the_golden_file(self) -> None:
-        golden("bench_json", json.dumps(document.document(made_up()), indent=1) + "\n")
+        check_golden("bench_json", json.dumps(document.document(made_up()), indent=1) + "\n")
 
     def test_manual_names_every_field_of_the_json_report(self) -> None:
         page = (Path(__file__).parents[3] / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
@@ -145,7 +137,7 @@ class TestOutput:
 
     def test_text_report_matches_the_golden_file(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
         write_rows(["what", "value"], document.rows(document.document(made_up())), Mode.SIMPLE)
-        golden("bench", capfdbinary.readouterr().out.decode())
+        check_golden("bench", capfdbinary.readouterr().out.decode())
 
     def test_a_run_without_success_has_nulls_and_shows_its_errors(self) -> None:
         run = Run(Plan("put", ENDPOINT))

@@ -1,6 +1,5 @@
 """The output of `kv --help` and of each command's help, from which docs/reference/cli.md is generated."""
 
-import os
 import shlex
 from functools import cache
 from pathlib import Path
@@ -16,17 +15,10 @@ from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
 from kvcli.help.usage_errors import did_you_mean, near
 from kvcli.options import Common
 from tests.support.cli.command_tree import COMMAND_TREE, kv
+from tests.support.cli.golden_output import check_golden
 
 ROOT = Path(__file__).parents[3]
 GOLDEN = ROOT / "tests" / "golden" / "cli"
-
-
-def golden(name: str, text: str) -> None:
-    """Compares with tests/golden/cli/NAME.txt; KV_GOLDEN=write writes it instead."""
-    path = GOLDEN / f"{name}.txt"
-    if os.environ.get("KV_GOLDEN") == "write":
-        path.write_text(text, encoding="utf-8")
-    assert path.read_text(encoding="utf-8") == text
 
 
 @cache
@@ -43,7 +35,7 @@ class TestEveryCommand:
         lines = shown.splitlines()
         assert max(map(len, lines)) <= COLUMNS
         assert len(lines) <= LINES_MAX
-        golden(f"help_{(path or 'kv').replace(' ', '_')}", shown)
+        check_golden(f"help_{(path or 'kv').replace(' ', '_')}", shown)
 
     @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_begins_with_examples(self, path: str) -> None:
@@ -122,7 +114,7 @@ class TestTopics:
         code, shown = kv("help", topic)
         assert code == Exit.OK
         assert max(map(len, shown.splitlines())) <= COLUMNS
-        golden(f"help_topic_{topic}", shown)
+        check_golden(f"help_topic_{topic}", shown)
 
     def test_settings_topic_lists_every_setting(self) -> None:
         from kvstore.config import SETTINGS

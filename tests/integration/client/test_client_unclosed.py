@@ -8,18 +8,18 @@ import pytest
 from tests.support.commands import environment
 from tests.support.servers.http_server import ThreadedHttpServer
 
-NOT_CLOSED = (
+NOT_CLOSED_MESSAGE = (
     "a client of kvstore was not closed: write 'with Client(...) as client:' or 'async with AsyncClient(...) as "
     "client:', or call its close() at the end\n"
 )
-USED = "client.put('k', 'v'); watch = client.watch('k', start=1); print(next(watch).value)"
-USED_ASYNC = """
+USE_CLIENT = "client.put('k', 'v'); watch = client.watch('k', start=1); print(next(watch).value)"
+USE_ASYNC_CLIENT = """
 async def use():
     await client.put('k', 'v')
     print((await anext(client.watch('k', start=1))).value)
 """
 
-INSIDE = """
+CREATE_INSIDE_LOOP = """
 async def main():
     global client
     client = AsyncClient()
@@ -28,7 +28,7 @@ asyncio.run(main())
 """
 
 
-def program(http_server: ThreadedHttpServer, text: str) -> "subprocess.CompletedProcess[str]":
+def run_program(http_server: ThreadedHttpServer, text: str) -> "subprocess.CompletedProcess[str]":
     """Runs a user's program, prefixed with the imports of the clients."""
     return subprocess.run(
         [sys.executable, "-c", "import asyncio, os, sys\nfrom kvstore.client import AsyncClient, Client\n" + text],
@@ -43,25 +43,25 @@ def program(http_server: ThreadedHttpServer, text: str) -> "subprocess.Completed
 @pytest.mark.parametrize(
     "text",
     [
-        f"client = Client()\n{USED}",
-        f"client = AsyncClient()\n{USED_ASYNC}\nasyncio.run(use())",
-        f"{USED_ASYNC}{INSIDE}",
+        f"client = Client()\n{USE_CLIENT}",
+        f"client = AsyncClient()\n{USE_ASYNC_CLIENT}\nasyncio.run(use())",
+        f"{USE_ASYNC_CLIENT}{CREATE_INSIDE_LOOP}",
     ],
     ids=["blocking", "made outside", "made inside"],
 )
 def test_unclosed_client_warns_in_one_sentence(http_server: ThreadedHttpServer, text: str) -> None:
-    done = program(http_server, text)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", NOT_CLOSED)
+    done = run_program(http_server, text)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", NOT_CLOSED_MESSAGE)
 
 
 def test_closed_and_unused_clients_do_not_warn(http_server: ThreadedHttpServer) -> None:
-    done = program(http_server, f"Client(); AsyncClient()\nclient = Client()\n{USED}\nclient.close()")
+    done = run_program(http_server, f"Client(); AsyncClient()\nclient = Client()\n{USE_CLIENT}\nclient.close()")
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n", "")
 
 
 @pytest.mark.parametrize("options", ["", "batching=True"])
 def test_use_from_a_second_event_loop_gives_a_clear_error(http_server: ThreadedHttpServer, options: str) -> None:
-    done = program(http_server, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
+    done = run_program(http_server, f"client = AsyncClient({options})\n" + "asyncio.run(client.put('k', 'v'))\n" * 2)
     assert done.returncode == 1
     assert done.stderr.splitlines()[-1].endswith(
         "this client belongs to another event loop; make one in each: 'async with AsyncClient(...) as client:'"
@@ -69,14 +69,15 @@ def test_use_from_a_second_event_loop_gives_a_clear_error(http_server: ThreadedH
     assert done.stderr.count("Traceback") == 1
     assert "aiohttp" not in done.stderr
     # Closing the client from another loop is allowed, and it can be used again afterwards.
-    done = program(
+    done = run_program(
         http_server,
-        f"client = AsyncClient({options})\n{USED_ASYNC}" + "asyncio.run(use())\nasyncio.run(client.close())\n" * 2,
+        f"client = AsyncClient({options})\n{USE_ASYNC_CLIENT}"
+        + "asyncio.run(use())\nasyncio.run(client.close())\n" * 2,
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'v'\n" * 2, "")
 
 
-FORKED = """
+FORK_PROGRAM = """
 def refused(call):
     try:
         call()
@@ -105,7 +106,7 @@ with (
     print(next(watch).value, client.increment('n'), client.retries)
 """
 
-FORKED_ASYNC = """
+ASYNC_FORK_PROGRAM = """
 async def child(client, watch, lease, mirror):
     for call in (watch.__anext__, mirror.wait_until_current):
         try:
@@ -132,16 +133,18 @@ async def main():
         print((await anext(watch)).value, await client.increment('n'), client.retries)
 asyncio.run(main())
 """
-OF_PARENT = "this watch, lease or lock belongs to the parent process; create a new one after the fork\n"
-NOT_STARTED = "The mirror is not started in this process. Use 'await' or 'async with' on it.\n"
+PARENT_ONLY_MESSAGE = "this watch, lease or lock belongs to the parent process; create a new one after the fork\n"
+NOT_STARTED_MESSAGE = "The mirror is not started in this process. Use 'await' or 'async with' on it.\n"
 
 
 @pytest.mark.parametrize(
-    ("text", "refusals"), [(FORKED, OF_PARENT * 3), (FORKED_ASYNC, OF_PARENT + NOT_STARTED)], ids=["blocking", "async"]
+    ("text", "refusals"),
+    [(FORK_PROGRAM, PARENT_ONLY_MESSAGE * 3), (ASYNC_FORK_PROGRAM, PARENT_ONLY_MESSAGE + NOT_STARTED_MESSAGE)],
+    ids=["blocking", "async"],
 )
 def test_forked_child_reconnects_without_affecting_its_parent(
     http_server: ThreadedHttpServer, text: str, refusals: str
 ) -> None:
     # Python 3.12 and later warn of any fork in a process with threads.
-    done = program(http_server, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
+    done = run_program(http_server, "import warnings; warnings.filterwarnings('ignore', '.*use of fork')\n" + text)
     assert (done.returncode, done.stdout, done.stderr) == (0, refusals + "wrote 1 v\nb'w' 2 0\n", "")

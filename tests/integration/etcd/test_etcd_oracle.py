@@ -26,53 +26,53 @@ from tests.support.servers.etcd_server import EtcdFixture
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason=MISSING)
 
 REQUESTS = {method.short: method.request for method in METHODS.values()}
-ALL = {"key": b"\0", "range_end": b"\0"}
+ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
 KEYS = [b"a", b"aa", b"ab", b"b", b"c"]
 
 
 class Revision(NamedTuple):
     """A revision, as an offset from the start of the sequence."""
 
-    behind: int
+    offset: int
 
 
 class Lease(NamedTuple):
     """One of the granted leases, if there are any."""
 
-    turn: int
+    ordinal: int
 
 
 # The requests.
 
 
-def some(**members: Any) -> st.SearchStrategy[dict[str, Any]]:
+def optional_fields(**optional: Any) -> st.SearchStrategy[dict[str, Any]]:
     """Any subset of these fields."""
-    return st.fixed_dictionaries({}, optional=members)
+    return st.fixed_dictionaries({}, optional=optional)
 
 
-def sure(required: dict[str, Any], **members: Any) -> st.SearchStrategy[dict[str, Any]]:
-    return st.fixed_dictionaries(required, optional=members)
+def with_fields(required: dict[str, Any], **optional: Any) -> st.SearchStrategy[dict[str, Any]]:
+    return st.fixed_dictionaries(required, optional=optional)
 
 
 keys = st.sampled_from(KEYS)
 values = st.sampled_from([b"", b"1", b"2"])
 bounds = [b"b", b"c", b"a", b"ab"]
 ends = st.sampled_from([*bounds, b"\0"])
-yes = st.just(True)
+true = st.just(True)
 revisions = st.builds(Revision, st.integers(-1, 12))
 leases = st.builds(Lease, st.integers(0, 3))
 
-puts = sure({"key": keys, "value": values}, lease=leases, prev_kv=yes)
-deletes = sure({"key": keys}, range_end=ends, prev_kv=yes)
-ranges = sure(
+puts = with_fields({"key": keys, "value": values}, lease=leases, prev_kv=true)
+deletes = with_fields({"key": keys}, range_end=ends, prev_kv=true)
+ranges = with_fields(
     {"key": keys},
     range_end=ends,
     limit=st.integers(0, 3),
     sort_order=st.integers(0, 2),
     sort_target=st.integers(0, 4),
-    serializable=yes,
-    keys_only=yes,
-    count_only=yes,
+    serializable=true,
+    keys_only=true,
+    count_only=true,
     min_mod_revision=revisions,
     max_mod_revision=revisions,
     min_create_revision=revisions,
@@ -94,32 +94,38 @@ compares = st.one_of(
 
 # Here a nested transaction deletes nothing that the outer one deletes. Also, etcd does not detect that a delete to the
 # end of the keyspace overlaps a put in the same list.
-bounded_deletes = sure({"key": keys}, range_end=st.sampled_from(bounds), prev_kv=yes)
+bounded_deletes = with_fields({"key": keys}, range_end=st.sampled_from(bounds), prev_kv=true)
 
 
 def transactions(**kinds: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
     kinds |= {"request_range": ranges, "request_put": puts}
     steps = st.lists(st.one_of(*(st.fixed_dictionaries({name: kind}) for name, kind in kinds.items())), max_size=4)
-    return some(compare=st.lists(compares, max_size=2), success=steps, failure=steps)
+    return optional_fields(compare=st.lists(compares, max_size=2), success=steps, failure=steps)
 
 
-asked = st.one_of(
-    st.tuples(st.just("Put"), sure({"key": keys, "value": values}, lease=leases, prev_kv=yes, ignore_lease=yes)),
-    st.tuples(st.just("Put"), sure({"key": keys, "ignore_value": yes}, lease=leases, prev_kv=yes)),
+requests = st.one_of(
+    st.tuples(
+        st.just("Put"), with_fields({"key": keys, "value": values}, lease=leases, prev_kv=true, ignore_lease=true)
+    ),
+    st.tuples(st.just("Put"), with_fields({"key": keys, "ignore_value": true}, lease=leases, prev_kv=true)),
     st.tuples(st.just("DeleteRange"), deletes),
     st.tuples(st.just("Range"), ranges),
-    st.tuples(st.just("Range"), sure({"key": keys, "revision": revisions}, range_end=ends, limit=st.integers(0, 3))),
+    st.tuples(
+        st.just("Range"), with_fields({"key": keys, "revision": revisions}, range_end=ends, limit=st.integers(0, 3))
+    ),
     st.tuples(st.just("Txn"), transactions(request_delete_range=bounded_deletes, request_txn=transactions())),
-    st.tuples(st.just("Compact"), sure({"revision": revisions})),
-    st.tuples(st.just("LeaseGrant"), sure({"TTL": st.integers(100, 200)})),
-    st.tuples(st.just("LeaseRevoke"), sure({"ID": leases})),
-    st.tuples(st.just("LeaseTimeToLive"), sure({"ID": leases}, keys=yes)),
-    st.tuples(st.just("LeaseKeepAlive"), sure({"ID": leases})),
-    st.tuples(st.just("LeaseLeases"), some()),
+    st.tuples(st.just("Compact"), with_fields({"revision": revisions})),
+    st.tuples(st.just("LeaseGrant"), with_fields({"TTL": st.integers(100, 200)})),
+    st.tuples(st.just("LeaseRevoke"), with_fields({"ID": leases})),
+    st.tuples(st.just("LeaseTimeToLive"), with_fields({"ID": leases}, keys=true)),
+    st.tuples(st.just("LeaseKeepAlive"), with_fields({"ID": leases})),
+    st.tuples(st.just("LeaseLeases"), optional_fields()),
 )
 watches = st.tuples(
     st.just("Watch"),
-    sure({"key": keys}, range_end=ends, start_revision=revisions, prev_kv=yes, filters=st.sampled_from([[0], [1]])),
+    with_fields(
+        {"key": keys}, range_end=ends, start_revision=revisions, prev_kv=true, filters=st.sampled_from([[0], [1]])
+    ),
 )
 
 
@@ -130,12 +136,12 @@ _LEASES = {"lease", "ID"}
 _NO_LEASE = 77
 
 
-class Side:
+class ServerUnderTest:
     """One of the two servers, and its state since the start of a sequence."""
 
     def __init__(self, stub: Stub) -> None:
         self.stub = stub
-        self.began = 0
+        self.start_revision = 0
         self.leases: list[int] = []
         self.stream: Any = None
         self.events: dict[int, list[Any]] = {}
@@ -147,141 +153,146 @@ class Side:
             await self.stub.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=lease.ID))
         self.leases = []
         await self.stub.put(b"a")
-        self.began = (await self.stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL))).header.revision
+        self.start_revision = (await self.stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL_KEYS))).header.revision
 
     def end(self) -> None:
         if self.stream is not None:
             self.stream.cancel()
         self.stream, self.events, self.compacted = None, {}, 0
 
-    def meant(self, asked: Any) -> Any:
+    def localize(self, request: Any) -> Any:
         """Translates a request to this server's revisions and lease ids."""
-        if isinstance(asked, Revision):
-            return self.began + asked.behind
-        if isinstance(asked, Lease):
-            return self.leases[asked.turn % len(self.leases)] if self.leases else _NO_LEASE
-        if isinstance(asked, dict):
-            return {name: self.meant(member) for name, member in asked.items()}
-        return [self.meant(each) for each in asked] if isinstance(asked, list) else asked
+        if isinstance(request, Revision):
+            return self.start_revision + request.offset
+        if isinstance(request, Lease):
+            return self.leases[request.ordinal % len(self.leases)] if self.leases else _NO_LEASE
+        if isinstance(request, dict):
+            return {name: self.localize(member) for name, member in request.items()}
+        return [self.localize(each) for each in request] if isinstance(request, list) else request
 
-    def told(self, answer: Any, name: str = "") -> Any:
+    def normalize(self, response: Any, name: str = "") -> Any:
         """Normalizes a response by removing this server's revisions and lease ids."""
-        if isinstance(answer, Message):
-            return self.told(MessageToDict(answer, preserving_proto_field_name=True))
-        if isinstance(answer, dict):
+        if isinstance(response, Message):
+            return self.normalize(MessageToDict(response, preserving_proto_field_name=True))
+        if isinstance(response, dict):
             if name == "header":
-                answer = {"revision": answer["revision"]} if "revision" in answer else {}
-            return {name: self.told(member, name) for name, member in answer.items()}
-        if isinstance(answer, list):
-            return [self.told(each) for each in answer]
+                response = {"revision": response["revision"]} if "revision" in response else {}
+            return {name: self.normalize(member, name) for name, member in response.items()}
+        if isinstance(response, list):
+            return [self.normalize(each) for each in response]
         if name in _REVISIONS:
-            return int(answer) - self.began
+            return int(response) - self.start_revision
         if name in _LEASES:
-            return self.leases.index(int(answer)) if int(answer) in self.leases else "none"
-        return answer
+            return self.leases.index(int(response)) if int(response) in self.leases else "none"
+        return response
 
-    async def ask(self, method: str, fields: dict[str, Any]) -> Any:
-        request = REQUESTS[method](**self.meant(fields))
+    async def call(self, method: str, fields: dict[str, Any]) -> Any:
+        request = REQUESTS[method](**self.localize(fields))
         try:
             if method == "LeaseKeepAlive":
-                answer = await anext(aiter(self.stub.LeaseKeepAlive(iter([request]))))
+                response = await anext(aiter(self.stub.LeaseKeepAlive(iter([request]))))
             else:
-                answer = await getattr(self.stub, method)(request)
+                response = await getattr(self.stub, method)(request)
         except grpc.aio.AioRpcError as error:
             return error.code().name, error.details()
         if method == "LeaseGrant":
-            self.leases.append(answer.ID)
+            self.leases.append(response.ID)
         elif method == "Compact":
             self.compacted = request.revision
         elif method == "LeaseLeases":
-            answer.leases.sort(key=lambda lease: self.leases.index(lease.ID))  # etcd sorts them by expiry
-        elif method == "LeaseTimeToLive" and answer.TTL > 0:
-            assert answer.grantedTTL - 5 <= answer.TTL <= answer.grantedTTL
-            answer.TTL = answer.grantedTTL
-        return self.told(answer)
+            response.leases.sort(key=lambda lease: self.leases.index(lease.ID))  # etcd sorts them by expiry
+        elif method == "LeaseTimeToLive" and response.TTL > 0:
+            assert response.grantedTTL - 5 <= response.TTL <= response.grantedTTL
+            response.TTL = response.grantedTTL
+        return self.normalize(response)
 
     async def watch(self, fields: dict[str, Any]) -> Any:
         """Creates another watch on the same stream."""
         if self.stream is None:
             self.stream = self.stub.Watch()
-        await self.stream.write(rpc_pb2.WatchRequest(create_request=self.meant(fields)))
-        while not (answer := await self._next()).created:
+        await self.stream.write(rpc_pb2.WatchRequest(create_request=self.localize(fields)))
+        while not (response := await self._next()).created:
             pass
-        if not answer.canceled:
-            self.events[answer.watch_id] = []
-        return answer.watch_id, answer.canceled, answer.cancel_reason
+        if not response.canceled:
+            self.events[response.watch_id] = []
+        return response.watch_id, response.canceled, response.cancel_reason
 
     async def _next(self) -> Any:
         async with asyncio.timeout(10):
-            answer = await self.stream.read()
-        if not answer.created:
-            events = self.events[answer.watch_id]
+            response = await self.stream.read()
+        if not response.created:
+            events = self.events[response.watch_id]
             # Only since 3.4.36 and 3.5.18 does etcd report the deletes of the compacted revision.
-            comparable = [each for each in answer.events if not (each.type and each.kv.mod_revision == self.compacted)]
-            events += [self.told(event) for event in comparable]
-            if answer.canceled:
-                events.append({"ended": self.told(answer.compact_revision, "compact_revision")})
-        return answer
+            comparable = [
+                each for each in response.events if not (each.type and each.kv.mod_revision == self.compacted)
+            ]
+            events += [self.normalize(event) for event in comparable]
+            if response.canceled:
+                events.append({"ended": self.normalize(response.compact_revision, "compact_revision")})
+        return response
 
-    async def until(self, last: dict[int, tuple[str, int]]) -> dict[int, list[Any]]:
+    async def events_until(self, last: dict[int, tuple[str, int]]) -> dict[int, list[Any]]:
         """The events of each watch, up to its `last` one: a key, and the revision at which it changed."""
         for number, event in last.items():
-            while not any("ended" in each or _changed(each["kv"]) == event for each in self.events[number]):
+            while not any("ended" in each or _key_and_revision(each["kv"]) == event for each in self.events[number]):
                 await self._next()
         return self.events
 
 
-def _changed(kv: dict[str, Any]) -> tuple[str, int]:
+def _key_and_revision(kv: dict[str, Any]) -> tuple[str, int]:
     return kv["key"], kv["mod_revision"]
 
 
-class Pair:
+class ServerPair:
     """etcd and this project's etcd server."""
 
-    def __init__(self, theirs: Side, ours: Side) -> None:
-        self.theirs = theirs
+    def __init__(self, etcd: ServerUnderTest, ours: ServerUnderTest) -> None:
+        self.etcd = etcd
         self.ours = ours
         self._watches: dict[int, dict[str, Any]] = {}
 
     async def compare(self, sequence: list[tuple[str, dict[str, Any]]]) -> None:
-        await asyncio.gather(self.theirs.begin(), self.ours.begin())
+        await asyncio.gather(self.etcd.begin(), self.ours.begin())
         try:
             for method, fields in sequence:
                 if method == "Watch":
-                    number, refused, _ = await self.same("watch", fields)
+                    number, refused, _ = await self.assert_same("watch", fields)
                     if not refused:
                         self._watches[number] = fields
                     continue
                 if method == "Compact":
-                    await self.watches_are_told()  # or receiving the compacted events would be a race
-                await self.same("ask", method, fields)
-            await self.watches_are_told()
+                    await self.compare_watch_events()  # or receiving the compacted events would be a race
+                await self.assert_same("call", method, fields)
+            await self.compare_watch_events()
         finally:
             self._watches = {}
-            self.theirs.end()
+            self.etcd.end()
             self.ours.end()
 
-    async def same(self, call: str, *asked: Any) -> Any:
-        expected, actual = await asyncio.gather(getattr(self.theirs, call)(*asked), getattr(self.ours, call)(*asked))
-        assert actual == expected, f"{asked}: {actual} and not {expected}"
+    async def assert_same(self, call: str, *arguments: Any) -> Any:
+        expected, actual = await asyncio.gather(
+            getattr(self.etcd, call)(*arguments), getattr(self.ours, call)(*arguments)
+        )
+        assert actual == expected, f"{arguments}: {actual} and not {expected}"
         return actual
 
-    async def watches_are_told(self) -> None:
+    async def compare_watch_events(self) -> None:
         """Changes every key twice, so that every watch has events, and checks that both servers delivered the same."""
         if not self._watches:
             return
         puts = {
-            key: (await self.same("ask", "Put", {"key": key, "value": b"last"}))["header"]["revision"] for key in KEYS
+            key: (await self.assert_same("call", "Put", {"key": key, "value": b"last"}))["header"]["revision"]
+            for key in KEYS
         }
-        deleted = (await self.same("ask", "DeleteRange", ALL))["header"]["revision"]
+        deleted = (await self.assert_same("call", "DeleteRange", ALL_KEYS))["header"]["revision"]
         last = {}
         for number, request in self._watches.items():
             covered = [key for key in KEYS if inside(key, span(request["key"], request.get("range_end", b"")))]
             if covered:
                 revision = puts[covered[-1]] if request.get("filters") == [1] else deleted
-                if request.get("start_revision", Revision(0)).behind <= revision:
+                if request.get("start_revision", Revision(0)).offset <= revision:
                     last[number] = base64.b64encode(covered[-1]).decode(), revision
-        await self.same("until", last)
+        await self.assert_same("events_until", last)
 
 
 @pytest.fixture(scope="module")
@@ -292,21 +303,21 @@ def runner() -> Iterator[asyncio.Runner]:
 
 
 @pytest.fixture(scope="module")
-def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    async def side(address: str) -> Side:
-        return Side(Stub(channel(address)))
+def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerPair]:
+    async def connect(address: str) -> ServerUnderTest:
+        return ServerUnderTest(Stub(channel(address)))
 
     node = EtcdFixture()
     runner.run(node.server.start())
     with Etcd(tmp_path_factory.mktemp("etcd")) as real:
-        theirs, ours = (runner.run(side(at)) for at in (real.address, "{}:{}".format(*node.server.address)))
-        yield Pair(theirs, ours)
-        for each in (theirs, ours):
+        etcd, ours = (runner.run(connect(at)) for at in (real.address, "{}:{}".format(*node.server.address)))
+        yield ServerPair(etcd, ours)
+        for each in (etcd, ours):
             runner.run(each.stub.channel.close())
     runner.run(node.server.close())
 
 
-def compare(runner: asyncio.Runner, pair: Pair, sequences: st.SearchStrategy[Any], count: int) -> None:
+def compare(runner: asyncio.Runner, pair: ServerPair, sequences: st.SearchStrategy[Any], count: int) -> None:
     @settings(max_examples=count, deadline=None, derandomize=count < 100, suppress_health_check=list(HealthCheck))
     @given(sequences)
     def same(sequence: list[tuple[str, dict[str, Any]]]) -> None:
@@ -316,15 +327,15 @@ def compare(runner: asyncio.Runner, pair: Pair, sequences: st.SearchStrategy[Any
 
 
 @pytest.mark.parametrize("count", [20, pytest.param(3_000, marks=pytest.mark.long)])
-def test_random_requests_match_etcd(runner: asyncio.Runner, pair: Pair, count: int) -> None:
-    compare(runner, pair, st.lists(asked, max_size=12), count)
+def test_random_requests_match_etcd(runner: asyncio.Runner, pair: ServerPair, count: int) -> None:
+    compare(runner, pair, st.lists(requests, max_size=12), count)
 
 
 @pytest.mark.parametrize("count", [5, pytest.param(500, marks=pytest.mark.long)])
-def test_watches_match_etcd(runner: asyncio.Runner, pair: Pair, count: int) -> None:
-    compare(runner, pair, st.lists(st.one_of(watches, asked), min_size=3, max_size=12), count)
+def test_watches_match_etcd(runner: asyncio.Runner, pair: ServerPair, count: int) -> None:
+    compare(runner, pair, st.lists(st.one_of(watches, requests), min_size=3, max_size=12), count)
 
 
-def test_permissions_match_etcd(runner: asyncio.Runner, pair: Pair) -> None:
+def test_permissions_match_etcd(runner: asyncio.Runner, pair: ServerPair) -> None:
     """etcd's behaviour is the reference. Before 3.5.33, a user who could watch a key could watch all later keys too."""
-    runner.run(check_range_permissions(pair.theirs.stub, [each for each in PERMISSION_CASES if each[1][1] != "\0"]))
+    runner.run(check_range_permissions(pair.etcd.stub, [each for each in PERMISSION_CASES if each[1][1] != "\0"]))

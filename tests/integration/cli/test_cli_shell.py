@@ -20,7 +20,7 @@ from tests.support.servers.memory_store import MemoryStore
 PATIENCE_S = 60.0
 
 
-class Programs:
+class ProgramRunner:
     """Starts programs in an environment where `kv` comes from this source tree and connects to the test server."""
 
     def __init__(self, endpoint: str, directory: Path) -> None:
@@ -46,11 +46,11 @@ class Programs:
 
 
 @pytest.fixture
-async def run(tmp_path: Path) -> AsyncIterator[Programs]:
+async def run(tmp_path: Path) -> AsyncIterator[ProgramRunner]:
     server = HttpServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0))
     await server.start()
     host, port = server.address
-    programs = Programs(f"http://{host}:{port}", tmp_path)
+    programs = ProgramRunner(f"http://{host}:{port}", tmp_path)
     async with AsyncClient([f"http://{host}:{port}"]) as client:
         for key in (b"config/a", b"config/b", b"other"):
             await client.put(key, b"1")
@@ -59,27 +59,27 @@ async def run(tmp_path: Path) -> AsyncIterator[Programs]:
 
 
 @pytest.mark.parametrize(
-    ("shell", "answer"),
+    ("shell", "expected"),
     [
         ("bash", ["plain,config/a", "plain,config/b"]),
         ("zsh", ["plain", "config/a", "_", "plain", "config/b", "_"]),
         ("fish", ["plain,config/a", "plain,config/b"]),
     ],
 )
-async def test_completions_use_the_format_of_each_shell(run: Programs, shell: str, answer: list[str]) -> None:
+async def test_completions_use_the_format_of_each_shell(run: ProgramRunner, shell: str, expected: list[str]) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "con" if shell == "fish" else "2"}
     code, out, err = await run("kv", _KV_COMPLETE=f"{shell}_complete", **words)
     assert (code, err) == (Exit.OK, "")
-    assert [line for line in out.splitlines() if line] == answer
+    assert [line for line in out.splitlines() if line] == expected
 
 
-async def test_dead_cluster_gives_no_completions_and_no_error(run: Programs) -> None:
+async def test_dead_cluster_gives_no_completions_and_no_error(run: ProgramRunner) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_ENDPOINTS": "http://127.0.0.1:1"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, out.strip(), err) == (Exit.OK, "", "")
 
 
-async def test_completion_never_prompts_for_a_password(run: Programs) -> None:
+async def test_completion_never_prompts_for_a_password(run: ProgramRunner) -> None:
     words = {"COMP_WORDS": "kv get con", "COMP_CWORD": "2", "KV_USER": "alice"}
     code, out, err = await run("kv", _KV_COMPLETE="bash_complete", **words)
     assert (code, err) == (Exit.OK, "")
@@ -93,7 +93,7 @@ COMP_WORDS=(kv {words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _kv_completion
 
 
 @pytest.mark.parametrize(("words", "offered"), [("get con", "config/a\nconfig/b"), ("lease gr", "grant")])
-async def test_completion_works_in_bash(run: Programs, words: str, offered: str) -> None:
+async def test_completion_works_in_bash(run: ProgramRunner, words: str, offered: str) -> None:
     if shutil.which("bash") is None:
         pytest.skip("bash is not installed")
     code, out, err = await run("bash", "--norc", "-c", BASH.format(words=words))
@@ -101,14 +101,16 @@ async def test_completion_works_in_bash(run: Programs, words: str, offered: str)
 
 
 @pytest.mark.parametrize("before", ["", "autoload -Uz compinit; compinit -D -i; "])
-async def test_the_documented_line_for_zsh_registers_completion(run: Programs, tmp_path: Path, before: str) -> None:
+async def test_the_documented_line_for_zsh_registers_completion(
+    run: ProgramRunner, tmp_path: Path, before: str
+) -> None:
     if shutil.which("zsh") is None:
         pytest.skip("zsh is not installed")
     script = before + 'eval "$(kv completion zsh)"; print $_comps[kv]'
     assert await run("zsh", "-f", "-c", script, ZDOTDIR=str(tmp_path)) == (0, "_kv_completion\n", "")
 
 
-async def test_fish_parses_its_completion_script(run: Programs) -> None:
+async def test_fish_parses_its_completion_script(run: ProgramRunner) -> None:
     if shutil.which("fish") is None:
         pytest.skip("fish is not installed")
     code, out, _ = await run(
@@ -119,7 +121,7 @@ async def test_fish_parses_its_completion_script(run: Programs) -> None:
     assert "lease\tGrant, keep alive, revoke," in out
 
 
-async def test_a_script_stops_at_the_first_line_that_fails(run: Programs) -> None:
+async def test_a_script_stops_at_the_first_line_that_fails(run: ProgramRunner) -> None:
     lines = b'put k "a b"\nget k\nget nothing\nput never here\n'
     code, out, err = await run("kv", "shell", stdin=lines)
     assert code == Exit.ABSENT
@@ -130,66 +132,66 @@ async def test_a_script_stops_at_the_first_line_that_fails(run: Programs) -> Non
     assert (await run("kv", "get", "never"))[0] == Exit.OK
 
 
-async def test_interactive_shell_completes_keeps_history_and_exits(run: Programs, tmp_path: Path) -> None:
+async def test_interactive_shell_completes_keeps_history_and_exits(run: ProgramRunner, tmp_path: Path) -> None:
     """Tab completes a key, the history keeps the lines that may be saved, and Ctrl-D exits."""
     pytest.importorskip("prompt_toolkit")
-    ours, theirs = pty.openpty()
+    controller, terminal = pty.openpty()
     process = await asyncio.create_subprocess_exec(
-        "kv", "shell", stdin=theirs, stdout=theirs, stderr=theirs, env={**run.env, "NO_COLOR": "1"}
+        "kv", "shell", stdin=terminal, stdout=terminal, stderr=terminal, env={**run.env, "NO_COLOR": "1"}
     )
-    os.close(theirs)
-    os.set_blocking(ours, False)
+    os.close(terminal)
+    os.set_blocking(controller, False)
     seen = bytearray()
     loop, more = asyncio.get_running_loop(), asyncio.Event()
 
     def read() -> None:
         try:
-            seen.extend(os.read(ours, 65_536))
+            seen.extend(os.read(controller, 65_536))
         except OSError:  # the other side is closed
-            loop.remove_reader(ours)
+            loop.remove_reader(controller)
         if b"\x1b[6n" in seen:
-            os.write(ours, b"\x1b[1;1R")  # the reply to its query for the cursor position
+            os.write(controller, b"\x1b[1;1R")  # the reply to its query for the cursor position
             seen[:] = seen.replace(b"\x1b[6n", b"")
         more.set()
 
-    async def until(text: bytes) -> None:
+    async def read_until(text: bytes) -> None:
         async with asyncio.timeout(PATIENCE_S):
             while text not in seen:
                 more.clear()
                 await more.wait()
         del seen[: seen.index(text) + len(text)]
 
-    loop.add_reader(ours, read)
+    loop.add_reader(controller, read)
     try:
-        await until(b"kv>")
-        os.write(ours, b"put greeting hello\r")
-        await until(b"acknowledged by")
-        await until(b"kv>")
-        os.write(ours, b"get gree\t")
-        await until(b"ting")
-        os.write(ours, b"\r")
-        await until(b"hello")
-        await until(b"kv>")
-        os.write(ours, b"put secret/x 1\r")
-        await until(b"acknowledged by")
-        await until(b"kv>")
-        os.write(ours, b"half a li\x03")
-        await until(b"kv>")
+        await read_until(b"kv>")
+        os.write(controller, b"put greeting hello\r")
+        await read_until(b"acknowledged by")
+        await read_until(b"kv>")
+        os.write(controller, b"get gree\t")
+        await read_until(b"ting")
+        os.write(controller, b"\r")
+        await read_until(b"hello")
+        await read_until(b"kv>")
+        os.write(controller, b"put secret/x 1\r")
+        await read_until(b"acknowledged by")
+        await read_until(b"kv>")
+        os.write(controller, b"half a li\x03")
+        await read_until(b"kv>")
         # The prompt may be a redraw of the old one, where Ctrl-D does nothing, so Ctrl-D is sent repeatedly.
         ended = asyncio.ensure_future(process.wait())
         async with asyncio.timeout(PATIENCE_S):
             while not ended.done():
                 with suppress(OSError):  # it has just ended
-                    os.write(ours, b"\x04")
+                    os.write(controller, b"\x04")
                 await asyncio.wait({ended}, timeout=0.5)
         assert ended.result() == Exit.OK
     finally:
-        loop.remove_reader(ours)
+        loop.remove_reader(controller)
         if process.returncode is None:
             process.kill()
             await process.wait()
-        os.close(ours)
-    kept = (tmp_path / "state" / "kv" / "history").read_text()
-    assert "+put greeting hello" in kept
-    assert "secret" not in kept
-    assert "half" not in kept
+        os.close(controller)
+    history = (tmp_path / "state" / "kv" / "history").read_text()
+    assert "+put greeting hello" in history
+    assert "secret" not in history
+    assert "half" not in history
