@@ -71,7 +71,7 @@ from kvstore.model.streams import (
 )
 from kvstore.node import queries
 from kvstore.node.datatypes.streams import idle_events, next_events
-from kvstore.state.stream import UNKNOWN, Group, Stream
+from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
 from kvstore.util.clock import SystemClock
 from kvstore.util.cloudevents import (
@@ -82,6 +82,8 @@ from kvstore.util.cloudevents import (
     from_structured,
     is_binary,
 )
+
+_DECODING_COST: Final = 8  # of a byte of an event, compared with copying it
 
 _STREAM: Final = Key("stream", "The stream: any bytes, percent-encoded.", bytes_min=1)
 _ID: Final = r"[0-9]{1,20}(-[0-9]{1,20})?"
@@ -353,25 +355,21 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
     start = FIRST_ID if after is None or reverse else id_after(after)
     end = LAST_ID if after is None or not reverse else id_before(after)
 
-    def read(stream: Stream | None) -> tuple[list[Event], EventId]:
-        if stream is None:
-            return [], FIRST_ID
-        size = limits.RANGE_PAGE_BYTES_MAX
-        events = (
-            []
-            if start is None or end is None
-            else stream.range(start, end, limit=limit, bytes_max=size, reverse=reverse)
-        )
-        slices.spend(len(events), sum(map(_event_bytes, events)))
-        return events, stream.last_id
+    def read(stream: Stream | None) -> tuple[list[bytes], EventId]:
+        if stream is None or start is None or end is None:
+            return [], FIRST_ID if stream is None else stream.last_id
+        records = list(stream.records(start, end, limit, limits.RANGE_PAGE_BYTES_MAX, reverse=reverse))
+        slices.spend(len(records))
+        return records, stream.last_id
 
     page = queries.stream(name, read)
-    events, last_id = await services.store.view(page, level=level, timeout_s=timeout_s)
+    records, last_id = await services.store.view(page, level=level, timeout_s=timeout_s)
     wait_ms = _WAIT_MS.of(given)
-    if not events and wait_ms and not reverse:
+    if not records and wait_ms and not reverse:
         event = services.store.wait_for_events({name: after or FIRST_ID}, timeout_s=wait_ms / 1_000)
         woken = await services.waiting.client(request, event)
-        events, last_id = await services.store.view(page, level=Level.ONE if woken else level, timeout_s=timeout_s)
+        records, last_id = await services.store.view(page, level=Level.ONE if woken else level, timeout_s=timeout_s)
+    events = await slices.each(event_of, records, size=lambda record: _DECODING_COST * len(record))
     bodies = await encode_elements(
         services.budget, EventBody.of, events, structured_offer(request), _event_bytes, repeatable=True
     )

@@ -33,10 +33,14 @@ from kvstore.node.deadlines import Expired
 from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.proposals import Features, NotProposed, Proposals
 from kvstore.raft.interfaces import Engine
+from kvstore.util import slices
 
 log = structlog.get_logger()
 
 CALL_KEEP_ALIVE: Final = "keep_alive"
+
+# In items of `kvstore.util.slices`: renewing a lease, and applying its checkpoint later.
+_LEASE_ITEMS: Final = 4
 
 
 class LeaseKeeper:
@@ -131,6 +135,18 @@ class LeaseKeeper:
     async def _query_locally(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
         term = self._engine.status().term
         await self._catch_up(at)
+        size = limits.SLICE_ITEMS_MAX
+        if len(leases) <= size:  # the renewal of a few locks waits for no other work
+            return await self._query_slice(leases, term, at, renew=renew)
+
+        async def query(part: Sequence[int]) -> list[tuple[int, int]]:
+            await slices.take(_LEASE_ITEMS * len(part))
+            return await self._query_slice(part, term, at, renew=renew)
+
+        parts = await asyncio.gather(*(query(leases[first : first + size]) for first in range(0, len(leases), size)))
+        return [times for part in parts for times in part]
+
+    async def _query_slice(self, leases: Sequence[int], term: int, at: float, *, renew: bool) -> list[tuple[int, int]]:
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
             try:
                 await self._context.deadlines.wait(asyncio.shield(expiring[0]), at)

@@ -27,6 +27,12 @@ def estimate_changes(op: Op, machine: Machine) -> int:
             return 1 + machine.range(op[1], op[2], limit=0, bytes_max=0)[1]
         case commands.OP_REVOKE:
             return 1 + machine.leases.count(op[1])
+        case commands.OP_CHECKPOINT:
+            return 1 + 2 * len(op[2])  # each replaces a deadline, and then a timer
+        case commands.OP_EXPIRE:
+            return sum(1 + machine.leases.count(lease) for lease in op[2]) or 1
+        case commands.OP_EXPIRE_KEYS:
+            return 1 + min(int(op[1]), machine.deadlines.key_count)
         case commands.OP_TXN | commands.OP_LARGE_TXN:
             return 1 + max(sum(estimate_changes(step, machine) for step in branch) for branch in op[2:4])
         case commands.OP_STREAM:

@@ -248,7 +248,7 @@ class Changes:
         if not keys:
             return await self.commit(calls, level, watched)
         async with self.turns.hold(keys):
-            await _pause(len(keys))
+            await slices.pause(len(keys))
             return await self.commit(calls, level, watched)
 
     async def commit(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> list[Reply]:
@@ -308,7 +308,7 @@ class Changes:
             else:
                 results = await self._write_transaction(view, level, at, attempts.since)
             if results is not None:
-                await _pause(len(results))
+                await slices.pause(len(results))
                 return [each.resolve(results) if type(each) is Deferred else each for each in replies]
         except (EventNotPending, WrongType):
             pass  # another client was faster: compute it again
@@ -370,15 +370,15 @@ class Changes:
         has changed. Raises KvError, CommandError.
         """
         guards = tuple(view.guards())
-        await _pause(len(guards) + len(view.writes) + len(view.steps))
+        await slices.pause(len(guards) + len(view.writes) + len(view.steps))
         steps = view.all_steps()
         op = _within_size(commands.atomic_batch(guards, steps))
-        await _pause(len(steps))
+        await slices.pause(len(steps))
         if not within_limits(op):
             raise too_large(
                 f"a transaction has {limits.ATOMIC_BATCH_STEPS_MAX:,} changes at most, or an argument is too large"
             )
-        await _pause(len(steps))
+        await slices.pause(len(steps))
         began_s = self._loop.time()
         try:
             return await self.atomic_batches.write(
@@ -421,13 +421,6 @@ def _spend(view: View) -> None:
     items, size = view.cost()
     if items or size > limits.SLICE_ITEM_BYTES:
         slices.spend(items, size)
-
-
-async def _pause(steps: int) -> None:
-    """Between two passes over the steps of a write. After a long pass, the next one runs in another turn."""
-    if steps > limits.SLICE_SMALL_ITEMS_MAX:
-        slices.spend(steps)
-        await slices.take()
 
 
 def contended() -> CommandError:

@@ -50,8 +50,10 @@ async def execute_batch(store: Store, items: Sequence[BatchItem], *, timeout_s: 
     tokens = [split_token(item.op)[1] for item in items if item.op is not None] if store.caller is not None else []
     for session in {idempotency_token[0] for idempotency_token in tokens if isinstance(idempotency_token, tuple)}:
         await store.check_session(session, timeout_s=batch.left_s)
+    await slices.pause(len(items))
     work = [(batch.read if reads else batch.write)(level, positions) for (level, reads), positions in groups.items()]
     await (work[0] if len(work) == 1 else asyncio.gather(*work))
+    await slices.pause(len(items))
     return [batch.results[position] for position in range(len(items))]
 
 

@@ -46,6 +46,13 @@ def spend(items: int, size: int = 0) -> None:
     _budget().spend(_cost(items, size))
 
 
+async def pause(items: int) -> None:
+    """Between two passes over `items` items that cannot be sliced. After a long one, the next runs in another turn."""
+    if items > limits.SLICE_SMALL_ITEMS_MAX:
+        spend(items)
+        await take()
+
+
 def call(callback: Callable[[], object], items: int = 1) -> None:
     """`take` for code without a task: run `callback` now if there is room, otherwise in a later turn."""
     budget = _budget()

@@ -2,7 +2,8 @@
 
     python -m tests.bench.expiry [KEYS [DUE]]
 
-KEYS keys live for an hour while the leader is killed. Then DUE more are due in the same millisecond.
+KEYS keys that live for an hour are loaded, and the leader is killed. Then DUE more are due in the same
+millisecond.
 """
 
 import sys
@@ -51,8 +52,16 @@ def main(keys=500_000, due=100_000):
         try:
             cluster.up()
             old = topology.node(cluster.wait_leader())
+            term, began_s = _metric(old, "kv_raft_term"), time.monotonic()
             _fill(Redis.from_url(f"redis://{old.redis}/1"), "session", keys, ex=3_600)
-            old = topology.node(cluster.wait_leader())  # it may have changed under the load
+            loaded_s, old = time.monotonic() - began_s, topology.node(cluster.wait_leader())
+            terms = _metric(old, "kv_raft_term") - term
+            lags = (_metric(node, "kv_event_loop_lag_recent_max_seconds") for node in topology.nodes)
+            lags_ms = ", ".join(f"{1_000 * lag_s:.0f}" for lag_s in lags)
+            print(
+                f"{keys:,} keys: loaded in {loaded_s:.0f} s; {terms:.0f} terms; largest lag of each node {lags_ms} ms"
+            )
+
             term, began_s = _metric(old, "kv_raft_term"), time.monotonic()
             cluster.kill(old.name)
             leader = topology.node(wait_for(lambda: (name := cluster.leader()) != old.name and name))

@@ -6,8 +6,6 @@ of the loop's thread, so other load on the machine matters little. The exit code
 
 import argparse
 import asyncio
-import json
-import os
 import signal
 import sys
 import tempfile
@@ -20,54 +18,45 @@ from kvjepsen.overload import OPERATIONS, Operation, Target, WrongReply
 from kvstore import limits
 from kvstore.errors import KvError, LocalError
 from kvstore.runtime.open_files import raise_limit
-from tests.bench.support.metered_node import PROGRAM, REPORT_VARIABLE, Longest
-from tests.support.steady import eventually
+from tests.bench.support.metered_node import PROGRAM, REPORT_VARIABLE, Longest, longest
 
 TURN_MS_MAX = 50
-ENTRY_MS_MAX = 100
+SILENCE_MS_MAX = 100
 """A third of the shortest election timeout."""
 
 _ROOT = Path(__file__).parents[2]
 
 
-async def _longest(pid: int, report: Path) -> Longest:
-    """Since the last call."""
-    report.unlink(missing_ok=True)
-    os.kill(pid, signal.SIGUSR1)
-    await eventually(report.exists)
-    return Longest(*json.loads(report.read_text()))
-
-
-async def _run(operation: Operation, size: int, target: Target, pid: int, report: Path) -> Longest:
+async def _run(operation: Operation, size: int, target: Target, pid: int, directory: Path) -> Longest:
     async with operation.load(target, size) as run:
-        await _longest(pid, report)
+        await asyncio.to_thread(longest, pid, directory)
         await run()
-        return await _longest(pid, report)
+        return await asyncio.to_thread(longest, pid, directory)
 
 
 def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
-    """The longest turn and entry at each size, on a new node."""
+    """The longest turn, entry and silence at each size, on a new node."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-stalls-")))
-        report = directory / "longest.json"
-        env = {REPORT_VARIABLE: str(report), "PYTHONPATH": str(_ROOT)}
+        env = {REPORT_VARIABLE: str(directory), "PYTHONPATH": str(_ROOT)}
         stack.callback(lifecycle.destroy, directory / "cluster", keep=False)
         etcd = operation.protocol == "etcd"
         cluster = lifecycle.bring_up(directory / "cluster", 1, env=env, redis=True, etcd=etcd, program=PROGRAM)
         (node,) = cluster.topology.nodes
         target, pid = Target(node.http, node.redis, node.etcd), cluster.process(node.name).pid
-        return [asyncio.run(_run(operation, size, target, pid, report)) for size in sizes]
+        return [asyncio.run(_run(operation, size, target, pid, directory)) for size in sizes]
 
 
-def meets_goals(longest: Longest) -> bool:
-    return longest.turn_ms < TURN_MS_MAX and longest.entry_ms < ENTRY_MS_MAX
+def meets_goals(result: Longest) -> bool:
+    return result.turn_ms < TURN_MS_MAX and result.silence_ms < SILENCE_MS_MAX
 
 
-def _cells(size: int, longest: Longest) -> list[str]:
+def _cells(size: int, result: Longest) -> list[str]:
     def marked(ms: float, goal: int) -> str:
         return f"{ms:.0f}" if ms < goal else f"**{ms:.0f}**"
 
-    return [f"{size:,}", marked(longest.turn_ms, TURN_MS_MAX), marked(longest.entry_ms, ENTRY_MS_MAX)]
+    turn, silence = marked(result.turn_ms, TURN_MS_MAX), marked(result.silence_ms, SILENCE_MS_MAX)
+    return [f"{size:,}", turn, f"{result.entry_ms:,.0f}", silence]
 
 
 def _print_row(cells: list[str]) -> None:
@@ -88,7 +77,7 @@ def main(arguments: list[str] | None = None) -> int:
     columns = {"both": slice(2), "usual": slice(1), "largest": slice(1, 2)}[options.sizes]
     head = [
         "operation",
-        *(cell for size in ("usual size", "largest size")[columns] for cell in (size, "turn", "entry")),
+        *(cell for size in ("usual size", "largest size")[columns] for cell in (size, "turn", "entry", "silence")),
     ]
     _print_row(head + ["where"] * options.where)
     _print_row(["---", *["---:"] * (len(head) - 1)] + ["---"] * options.where)
@@ -101,10 +90,10 @@ def main(arguments: list[str] | None = None) -> int:
             _print_row([operation.name, f"failed: {error}"])
             missed += 1
             continue
-        cells = [cell for size, longest in zip(sizes, results, strict=True) for cell in _cells(size, longest)]
-        _print_row([operation.name, *cells] + ["; ".join(longest.where for longest in results)] * options.where)
+        cells = [cell for size, result in zip(sizes, results, strict=True) for cell in _cells(size, result)]
+        _print_row([operation.name, *cells] + ["; ".join(result.where for result in results)] * options.where)
         missed += not all(map(meets_goals, results))
-    print(f"\nMilliseconds of CPU. Goals: turn {TURN_MS_MAX}, entry {ENTRY_MS_MAX}. Rows that miss one: {missed}.")
+    print(f"\nMilliseconds of CPU. Goals: turn {TURN_MS_MAX}, silence {SILENCE_MS_MAX}. Rows that miss one: {missed}.")
     return 1 if missed else 0
 
 

@@ -11,3 +11,4 @@ def test_larger_write_is_a_longer_entry():
     small, large = stalls.measure(OPERATIONS["redis-set-store"], [100, 30_000])
     assert 0 < small.entry_ms < large.entry_ms
     assert large.turn_ms > 0
+    assert large.silence_ms > 0

@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvstore import limits
 from kvstore.errors import KvError, LeaseNotFound
 from kvstore.model import commands
 from kvstore.model.commands import OP_PUT
@@ -13,6 +14,7 @@ from kvstore.node.lease_timers import STALE_HEAP_ENTRIES_MAX
 from kvstore.node.node import Node
 from kvstore.testing import SimCluster
 from tests.support.store.sim_levels import batch_of, new_lease, put_item
+from tests.support.turns import TurnMeter
 
 NODES = ("n1", "n2", "n3")
 TTL_S = 5.0
@@ -202,3 +204,13 @@ def test_any_node_reports_remaining_lease_time(cluster: SimCluster) -> None:
         assert (info.ttl_ms, info.keys) == (TTL_S * 1000, (b"k",))
         assert 2_000 < info.left_ms < 3_100
     assert cluster.run(cluster.call("n2", lambda node: node.view(queries.leases(), timeout_s=2.0))) == [lease]
+
+
+def test_many_leases_are_renewed_in_slices(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    leases = [grant(cluster, NODES[0], b"k%d" % number, ttl_s=61 + number) for number in range(24)]
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 2)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 16)
+    with TurnMeter() as meter:
+        ttls_ms = keep_alive(cluster, NODES[0], *leases, 999)
+    assert ttls_ms == [1_000 * (61 + number) for number in range(24)] + [0]
+    assert 0 < meter.longest < meter.total // 3

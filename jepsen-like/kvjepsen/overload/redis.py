@@ -30,8 +30,8 @@ _FILLED_AT_ONCE: Final = 2_000
 _TRANSACTION_COMMANDS: Final = 100
 _ARGUMENTS_MAX: Final = 10_000
 """Elements in one command; half of what it may have, since some take two arguments."""
-_REMOVED_MAX: Final = 100_000
-"""The manual asks to remove no more elements in one command."""
+_PART_MAX: Final = 100_000
+"""A pop of more elements would exceed the bound on its reply."""
 _ELEMENTS_MAX: Final = 1_000_000
 _EXPIRY_LEAD: Final = 4
 """Setting the deadlines takes at most so many times as long as writing the keys."""
@@ -59,14 +59,15 @@ async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[An
     return replies
 
 
-# Rows that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{part}` for a
-# tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it separates arguments.
+# Rows that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{half}` for half
+# and `{part}` for a tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it
+# separates arguments.
 
 
 def _command(template: str, size: int, numbers: range | None = None) -> Command:
-    part = max(1, min(size // 10, _REMOVED_MAX))
+    part = max(1, min(size // 10, _PART_MAX))
     arguments: list[str] = []
-    for word in template.format(all=size, part=part, bound=f"m{part:07}").split():
+    for word in template.format(all=size, half=size // 2, part=part, bound=f"m{part:07}").split():
         if "#" not in word:
             arguments.append(word)
             continue
@@ -154,7 +155,7 @@ _SET: Final = _row(
 )
 _SET_STORE: Final = _row(
     "redis-set-store",
-    (10_000, _REMOVED_MAX),
+    (10_000, _PART_MAX),
     ["SADD s m#", "SADD t m#"],
     [],
     _list("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent"),
@@ -172,6 +173,10 @@ _SORTED_SET: Final = _row(
         """ZREMRANGEBYLEX z - ({bound}; ZADD z 1,m#; ZREM z m#; ZADD z 1,m#; ZREMRANGEBYSCORE z 1 1; ZPOPMIN z {part};
         ZPOPMAX z {part}; ZMPOP 1 z MIN COUNT {part}; BZMPOP 1 1 z MIN COUNT {part}; ZREMRANGEBYRANK z 1 {part}"""
     ),
+)
+# The most expensive single command: to remove more than half, the rest is copied instead.
+_LARGE_REMOVAL: Final = _row(
+    "redis-large-removal", (100_000, _ELEMENTS_MAX), ["ZADD z 0,m#"], [], ["ZREMRANGEBYRANK z 1 {half}"]
 )
 _STRINGS: Final = _row(
     "redis-strings",
@@ -222,6 +227,20 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
             (digest,) = await _pipeline(client, [(b"SCRIPT", b"LOAD", script)])
             for call in ((b"EVAL", script), (b"EVALSHA", digest)):
                 await _pipeline(client, [(*call, b"1", b"h", b"%d" % (count // 4))])
+
+        yield run
+
+
+@asynccontextmanager
+async def _script_replies(target: Target, count: int) -> AsyncIterator[Run]:
+    """A script reads a long list, and returns it."""
+    async with _database(target) as client:
+        for commands in _filling("RPUSH l m#", count):
+            await _pipeline(client, commands)
+
+        async def run() -> None:
+            (reply,) = await _pipeline(client, [(b"EVAL", b"return redis.call('LRANGE', KEYS[1], 0, -1)", b"1", b"l")])
+            expect("elements", len(reply), count)
 
         yield run
 
@@ -379,9 +398,11 @@ OPERATIONS: Final = (
     _SET,
     _SET_STORE,
     _SORTED_SET,
+    _LARGE_REMOVAL,
     _STRINGS,
     _STREAM,
     Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _transaction),
+    Operation("redis-script-replies", "redis", ("EVAL",), 20_000, 200_000, _script_replies),
     Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),
     Operation("redis-concurrent-writes", "redis", ("HSET",), 10, 100, _concurrent_writes),
     Operation("redis-large-values", "redis", ("GET",), 30, 300, _large_values),

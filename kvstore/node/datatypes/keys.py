@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Iterator, MutableMapping
 from functools import partial
 from heapq import merge, nlargest
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from kvstore import limits
 from kvstore.errors import Compacted
@@ -21,6 +21,9 @@ from kvstore.state.machine import Machine
 from kvstore.state.past import Shown
 
 _CopyId = tuple[Position, int]
+
+# In items of `kvstore.util.slices`: describing a key.
+_KEY_ITEMS: Final = 3
 
 
 class Usage(NamedTuple):
@@ -94,7 +97,7 @@ def listing(
         machine = _visible(state, start, end)
         return *inventory.page(machine, first, end, limit, state.clock_ms), inventory.counts(machine, start, end)
 
-    return Query("keys", permissions.on_range(READ, start, end), run)
+    return Query("keys", permissions.on_range(READ, start, end), run, items=lambda page: _KEY_ITEMS * len(page[0]))
 
 
 def dump(
@@ -110,7 +113,7 @@ def dump(
             detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"
             raise Compacted(detail, read=True) from None
 
-    return Query("dump", permissions.on_range(READ, start, end), run)
+    return Query("dump", permissions.on_range(READ, start, end), run, items=lambda _: _KEY_ITEMS * limit)
 
 
 def usage(prefix: bytes, database: int | None, first: Position, depth: int, largest: int) -> Query[Usage]:
@@ -124,7 +127,9 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
         by_size = nlargest(largest, keys, key=lambda info: info.memory_bytes)
         return Usage(inventory.by_prefix(keys, prefix, depth), by_size, following)
 
-    return Query("usage", permissions.on_prefix(READ, prefix), run)
+    return Query(
+        "usage", permissions.on_prefix(READ, prefix), run, items=lambda _: _KEY_ITEMS * limits.USAGE_PAGE_KEYS_MAX
+    )
 
 
 def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], int]]:
@@ -140,4 +145,6 @@ def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], 
             names.append(info.key)
         return names, sum(inventory.counts(state.machine, start, end)) - len(names)
 
-    return Query("next_to_delete", permissions.on_range(DELETE, start, end), run)
+    return Query(
+        "next_to_delete", permissions.on_range(DELETE, start, end), run, items=lambda part: _KEY_ITEMS * len(part[0])
+    )

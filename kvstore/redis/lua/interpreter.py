@@ -5,9 +5,10 @@ import sys
 from asyncio.subprocess import Process
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from hashlib import sha1
 from importlib.util import find_spec
+from itertools import chain
 from subprocess import DEVNULL, PIPE
 from typing import Any, Final, Protocol
 
@@ -28,6 +29,7 @@ from kvstore.redis.replies import (
     error,
     one_line,
 )
+from kvstore.util import slices
 
 _Call = tuple[int, list[bytes]]
 _Message = tuple[int, list[_Call], Any]
@@ -164,7 +166,7 @@ class _Run:
                     digest = sha1(self._script, usedforsecurity=False).hexdigest().encode()
                     self.error = Error(b"%b script: %b, on @user_script:%d." % (reply, digest, line))
             if kind == child.RETURN:
-                return _from_lua(body)
+                return await _convert(_from_lua, body)
             if kind == child.CALL:
                 _send(process, await self._answer(*msgspec.convert(body, _Call, builtin_types=(bytes,))))
             else:
@@ -183,7 +185,9 @@ class _Run:
         if reply is NO_REPLY:
             return None
         lookup = self._commands.lookup(words) if protocol == RESP2 and type(reply) is not Error else None
-        return _to_lua(reply, protocol), lookup
+        if protocol == RESP2 and isinstance(reply, dict | Pairs):
+            reply = _flat(reply)
+        return await _convert(partial(_to_lua, protocol=protocol), reply), lookup
 
 
 def _send(process: Process, message: Any) -> None:
@@ -202,6 +206,22 @@ async def _receive(process: Process) -> _Message:
     return _decode(await process.stdout.readexactly(size))
 
 
+async def _convert(function: Callable[[Any], Any], value: Any) -> Any:
+    """`function(value)`, where `function` converts a list element by element. Long lists are converted in slices."""
+    if type(value) is not list:
+        return function(value)
+    if len(value) <= limits.SLICE_SMALL_ITEMS_MAX:
+        return [await _convert(function, each) if type(each) is list else function(each) for each in value]
+    converted = []
+    async for part in slices.split(value):
+        converted += [await _convert(function, each) if type(each) is list else function(each) for each in part]
+    return converted
+
+
+def _flat(pairs: dict[Reply, Reply] | Pairs) -> list[Reply]:
+    return list(chain.from_iterable(pairs.items() if isinstance(pairs, dict) else pairs))
+
+
 def _to_lua(reply: Reply, protocol: int) -> Any:
     """Scripts see replies as RESP2 has them, unless they call redis.setresp(3)."""
     if type(reply) in (bytes, int):
@@ -213,7 +233,7 @@ def _to_lua(reply: Reply, protocol: int) -> Any:
             return {"map": _to_lua(list(reply.items()), protocol)}
         return {"double": reply} if isinstance(reply, float) else {"set": list(reply)}
     if protocol == RESP2 and isinstance(reply, dict | Pairs):
-        reply = [part for pair in (reply.items() if isinstance(reply, dict) else reply) for part in pair]
+        reply = _flat(reply)
     if isinstance(reply, list | tuple):
         return [each if type(each) is bytes else _to_lua(each, protocol) for each in reply]
     if isinstance(reply, str | float):

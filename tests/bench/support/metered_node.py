@@ -1,7 +1,8 @@
 """`kv` with a meter for the turns of its event loop, for `tests.bench.stalls`.
 
 A timer fires in every turn, like those of heartbeats and elections. The CPU time of the loop's thread between two
-firings is a turn. At SIGUSR1 the longest turn since the last signal is written to the file named by REPORT_VARIABLE.
+firings is a turn. A silence ends with a firing too, or with the keepalives that a long turn sends. At SIGUSR1 the
+longest of each since the last signal are written to a file in the directory named by REPORT_VARIABLE.
 """
 
 import asyncio
@@ -19,7 +20,9 @@ import kvstore
 from kvcluster.supervisor import PROGRAM as KV
 from kvstore.node.node import Node
 from kvstore.state.machine import Machine
+from kvstore.transport.peers import PeerTransport
 from kvstore.util.atomic_file import write_atomically
+from tests.support.steady import wait_for
 
 PROGRAM = "tests.bench.support.metered_node"
 REPORT_VARIABLE = "STALLS_REPORT"
@@ -31,24 +34,44 @@ _PRODUCT = str(Path(kvstore.__file__).parent) + os.sep
 
 class Longest(NamedTuple):
     """`turn_ms` is without the longest log entry that the turn applied; `entry_ms` is the longest entry of any turn.
-    `where`: the functions that the longest turn spent most time in.
+    `silence_ms` is the longest time without a chance to send a heartbeat or a keepalive. `where`: the functions that
+    the longest turn spent most time in.
     """
 
     turn_ms: float = 0.0
     entry_ms: float = 0.0
+    silence_ms: float = 0.0
     where: str = ""
+
+
+def longest(pid: int, directory: Path) -> Longest:
+    """Of the node with this pid, since the last call."""
+    report = directory / f"{pid}.json"
+    report.unlink(missing_ok=True)
+    os.kill(pid, signal.SIGUSR1)
+    wait_for(report.exists)
+    return Longest(*json.loads(report.read_text()))
 
 
 class Meter:
     def __init__(self):
         self.longest = Longest()
         self._turn_began_s = None
+        self._silence_began_s = None
         self._entry_s = 0.0
         self._collection_began_s = 0.0
         self._places_s = Counter()
         self._sampled_s = 0.0
 
+    def end_silence(self):
+        now_s = time.thread_time()
+        silence_ms = 1_000 * (now_s - (self._silence_began_s or now_s))
+        self._silence_began_s = now_s
+        if silence_ms > self.longest.silence_ms:
+            self.longest = self.longest._replace(silence_ms=silence_ms)
+
     def tick(self):
+        self.end_silence()
         now_s = time.thread_time()
         if self._turn_began_s is not None:
             turn_ms = 1_000 * (now_s - self._turn_began_s - self._entry_s)
@@ -89,12 +112,17 @@ class Meter:
             self._places_s["garbage collection"] += self._sampled_s - self._collection_began_s
 
     def report(self):
-        write_atomically(Path(os.environ[REPORT_VARIABLE]), json.dumps(self.longest), durable=False)
+        report = Path(os.environ[REPORT_VARIABLE]) / f"{os.getpid()}.json"
+        write_atomically(report, json.dumps(self.longest), durable=False)
         self.longest = Longest()
 
 
 def main():
-    meter, start = Meter(), Node.start
+    meter, start, send_keepalives = Meter(), Node.start, PeerTransport.send_keepalives
+
+    def metered_keepalives(transport):
+        send_keepalives(transport)
+        meter.end_silence()
 
     def metered_start(node, *arguments):
         meter.tick()
@@ -106,6 +134,7 @@ def main():
         return start(node, *arguments)
 
     Node.start, Machine.apply = metered_start, meter.timed(Machine.apply)
+    PeerTransport.send_keepalives = metered_keepalives
     try:
         runpy.run_module(KV, run_name="__main__")
     finally:

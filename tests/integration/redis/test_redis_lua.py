@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -205,3 +206,21 @@ async def test_the_changes_of_a_script_are_bounded_while_it_runs(server, redis, 
     assert max(len(view.all_steps()) for view in views) <= 10
     assert await redis("KEYS *") == ["source"]
     assert await redis("EVAL", script % "'set', 'k', big", 0) is None  # only the last value is kept
+
+
+async def test_large_replies_to_and_from_a_script_are_converted_in_slices(redis, monkeypatch):
+    names = [f"m{number}" for number in range(600)]
+    await redis("RPUSH", "list", *names)
+    for name, value in (("SLICE_ITEMS_MAX", 16), ("TURN_ITEMS_MAX", 64), ("SLICE_SMALL_ITEMS_MAX", 8)):
+        monkeypatch.setattr(limits, name, value)
+    converters = [mock.Mock(side_effect=getattr(interpreter, name)) for name in ("_to_lua", "_from_lua")]
+    monkeypatch.setattr(interpreter, "_to_lua", converters[0])
+    monkeypatch.setattr(interpreter, "_from_lua", converters[1])
+    running = asyncio.create_task(redis("EVAL", "return {1, redis.call('LRANGE', KEYS[1], 0, -1)}", 1, "list"))
+    most = 0
+    while not running.done():
+        before = sum(each.call_count for each in converters)
+        await asyncio.sleep(0)
+        most = max(most, sum(each.call_count for each in converters) - before)
+    assert running.result() == [1, names]
+    assert 0 < most <= 2 * limits.TURN_ITEMS_MAX

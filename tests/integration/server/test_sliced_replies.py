@@ -3,13 +3,16 @@
 import asyncio
 import json
 from base64 import b64decode
+from unittest import mock
 
 import msgspec
 import pytest
 
 from kvstore import limits
 from kvstore.etcd.proto.rpc_pb2 import RangeRequest, RequestOp, TxnRequest
+from kvstore.http import streams
 from kvstore.model import commands
+from kvstore.model.streams import STREAM_ADD, pack_fields
 from tests.support.programs.etcd import Stub, channel
 from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.turns import TurnMeter
@@ -110,3 +113,27 @@ async def test_ranges_at_more_old_revisions_than_are_cached(etcd):
     assert [response.count for response in responses] == list(range(1, 21))
     assert meter.total > 20 * len(KEYS)
     assert meter.within_budget
+
+
+@pytest.mark.parametrize("route", ["keys", "usage", "dump"])
+async def test_concurrent_pages_of_the_keyspace_take_turns(node, route):
+    fill(node.store)
+    with TurnMeter() as meter:
+        replies = await asyncio.gather(*(node.request("GET", f"/v1/{route}?prefix=k") for _ in range(CLIENTS)))
+    assert [reply.status for reply in replies] == [200] * CLIENTS
+    assert len(KEYS) <= meter.longest < meter.total // 2
+
+
+async def test_events_are_decoded_in_slices(node, monkeypatch):
+    for key in KEYS:
+        node.store.apply(commands.stream(STREAM_ADD, b"s", b"", pack_fields([b"key", key]), None, 0))
+    decoded, most = mock.Mock(side_effect=streams.event_of), 0
+    monkeypatch.setattr(streams, "event_of", decoded)
+    monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 50)
+    reading = asyncio.ensure_future(node.request("GET", f"/v1/streams/s?limit={len(KEYS)}"))
+    while not reading.done():
+        before = decoded.call_count
+        await asyncio.sleep(0)
+        most = max(most, decoded.call_count - before)
+    assert [event["fields"]["key"].encode() for event in reading.result().json["events"]] == KEYS
+    assert 0 < most <= 2 * limits.SLICE_ITEMS_MAX
