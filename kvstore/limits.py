@@ -487,6 +487,7 @@ DISK_SPEED_VALID_S: Final = 10.0
 # The syncs by which `kv doctor` judges a disk.
 LATEST_SYNCS_MAX: Final = 100
 LATEST_SYNCS_S_MAX: Final = 300.0
+SNAPSHOT_LOAD_SLICE_BYTES: Final = 32 << 10  # of frames, in one turn of the event loop
 SNAPSHOT_FRAME_RECORDS: Final = 500
 SNAPSHOT_FRAME_BYTES_MAX: Final = 4 << 20
 APPLY_SLICE_ENTRIES_MAX: Final = 512

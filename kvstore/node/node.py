@@ -6,7 +6,7 @@
 
 import asyncio
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
@@ -53,6 +53,7 @@ from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
+from kvstore.node.recovery.snapshot_load import MachineLoad
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.store import Written
 from kvstore.node.watches import Watch, WatchTarget
@@ -577,14 +578,14 @@ class Node(AppliedState):
             return self._log_clock.take_step()
         return self._proposals.take(full=full, quota=self.quota)
 
-    def restore(self, frames: Iterator[bytes]) -> None:
-        """Replaces the state with a snapshot from the leader."""
+    def load_snapshot(self, frames: Generator[bytes, None, None]) -> MachineLoad:
+        """Begins to load a snapshot from the leader."""
+        return MachineLoad(self._loop, frames, self._restore)
+
+    def _restore(self, machine: Machine) -> None:
         for subscriber in self._subscribers:
             subscriber.on_state_discarded("the node has received a snapshot from the leader")
-        loader = Machine.loader()
-        for frame in frames:
-            loader.add(frame)
-        self._set_machine(loader.finish())
+        self._set_machine(machine)
         self._hints.due = True
         self._overview.digests.clear()
         self._notify_replaced()

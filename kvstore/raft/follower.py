@@ -6,6 +6,7 @@ from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import FOLLOWER, KINDS, LEADER, REGULAR
+from kvstore.raft.interfaces import Host, SnapshotLoad
 from kvstore.raft.staleness import UNCONFIRMED_US, StalenessTracker
 from kvstore.storage import journal_format as form
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
@@ -58,16 +59,19 @@ class Follower:
     def __init__(
         self,
         context: Context,
+        host: Host,
         on_leader_message: Callable[[], None],
         reconfigure: Callable[[], None],
-        install: Callable[[SnapshotInfo], None],
+        install: Callable[[SnapshotInfo, Callable[[], None]], None],
     ) -> None:
         self._context = context
+        self._host = host
         self._on_leader_message = on_leader_message
         self._reconfigure = reconfigure
         self._install = install
         self._incoming: IncomingSnapshot | None = None
         self._incoming_id: tuple[int, int, int] = (0, 0, 0)
+        self._load: SnapshotLoad | None = None  # of `_incoming`, once all of it is here
         self._received = 0
         self._verified_term = self._replaced_term = -1
         self._keepalive_from_s = float("-inf")  # when the next may be answered
@@ -192,6 +196,8 @@ class Follower:
         self._on_leader_message()
         self.sync_commit = self.sync_commit or message.sync_commit
         self._record_freshness(message)
+        if self._incoming is not None and self._incoming_id[0] <= core.commit_index:
+            self.abort_snapshot()  # the log has overtaken it
         self._reply(peer, message, success=True, index=fit.matched)
 
     def _reply(self, peer: str, message: Append, *, success: bool, index: int, hint_term: int = 0) -> None:
@@ -282,28 +288,39 @@ class Follower:
         context.hold(peer, SnapshotReply(core.term, message.seq, message.index, self._received, done=done, room=room))
 
     def _write_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
-        """Write the next chunk. True once the snapshot is complete and installed."""
-        incoming.write(message.offset, message.data)
-        self._received += len(message.data)
-        if self._received < message.size:
-            return False
-        self._incoming = None
-        return self._install_received(incoming)
+        """Write the next chunk. True once the snapshot is complete and installed.
 
-    def _install_received(self, incoming: IncomingSnapshot) -> bool:
-        """Verify and install; a snapshot that was damaged on its way is discarded and requested again."""
+        While a complete snapshot is loaded, its last byte stays unacknowledged. So the leader sends that byte again
+        after each heartbeat, and the first one to arrive after the load installs the snapshot.
+        """
+        if self._load is None:
+            incoming.write(message.offset, message.data)
+            self._received += len(message.data)
+            if self._received < message.size:
+                return False
         try:
+            self._load = self._load or self._host.load_snapshot(incoming.frames())
+            if not self._load.done:
+                self._received = message.size - 1
+                return False
+            replace_state = self._load.finish()
             info = incoming.commit()
-        except CorruptData:
-            self._received = 0
+        except CorruptData:  # it was damaged on its way, and is requested again
+            self.abort_snapshot()
             self._context.drop()
             return False
+        self._incoming, self._load, self._received = None, None, message.size
+        if (info.index, info.term) != (message.index, message.index_term):  # a newer one was stored but not installed
+            replace_state = self._host.load_snapshot(self._context.snapshots.frames(info)).finish()
         self._verified_term = self._replaced_term
-        self._install(info)
+        self._install(info, replace_state)
         return True
 
     def abort_snapshot(self) -> None:
         """Discard a partially received snapshot."""
+        if self._load is not None:
+            self._load.cancel()
+            self._load = None
         if self._incoming is not None:
             self._incoming.abort()
             self._incoming = None

@@ -2,7 +2,7 @@
 that the service layer may call. The engine itself (`RaftNode`) has no socket, no clock and no thread.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, Protocol
 
 from kvstore.errors import KvError
@@ -28,6 +28,20 @@ class Loop(Protocol):
         """Run after `delay` seconds; returns a cancellable handle."""
 
 
+class SnapshotLoad(Protocol):
+    """The state of a snapshot, while it is being built."""
+
+    @property
+    def done(self) -> bool:
+        """Whether all frames were read, or one has failed."""
+
+    def finish(self) -> Callable[[], None]:
+        """Load the rest. Returns the function that replaces the host's state. Raises CorruptData for a damaged file."""
+
+    def cancel(self) -> None:
+        """Give up."""
+
+
 class Host(Protocol):
     """The service layer above a member. It is called on the event loop during a step, and must not re-enter it."""
 
@@ -43,8 +57,8 @@ class Host(Protocol):
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
         """The commands to append now; called only on the leader. `full`: only commands that free disk space."""
 
-    def restore(self, frames: Iterator[bytes]) -> None:
-        """Replace the state by a snapshot's."""
+    def load_snapshot(self, frames: Generator[bytes, None, None]) -> SnapshotLoad:
+        """Begin to load a snapshot in the background. The present state is not affected."""
 
     def configuration_changed(self) -> None:
         """Another configuration is in effect."""

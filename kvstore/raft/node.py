@@ -94,7 +94,7 @@ class RaftNode:
         self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
         self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
         self._follower = Follower(
-            context, self._elections.on_leader_message, self._configuration_tracker.recompute, self._install
+            context, host, self._elections.on_leader_message, self._configuration_tracker.recompute, self._install
         )
         self.leadership: Leadership | None = None  # exactly while this node leads
         self._inbox: list[tuple[str, wire.Message]] = []
@@ -726,7 +726,7 @@ class RaftNode:
 
     # -- snapshots
 
-    def _install(self, info: SnapshotInfo) -> None:
+    def _install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
         """Replace the state with a received snapshot, and the log too unless it holds the snapshot's last entry."""
         core, journal = self._core, self._journal
         offset = info.index - journal.entries[0][1]
@@ -735,7 +735,7 @@ class RaftNode:
             journal.reset(info.index, info.term, info.configuration)
             self._configuration_tracker.on_replaced()
         self._pending.fail_unknown(write_failures.COVERED, up_to=info.index)
-        self._host.restore(self._context.snapshots.frames(info))
+        replace_state()
         core.applied_index = info.index
         core.commit_index = max(core.commit_index, info.index)
         journal.set_commit(core.commit_index)

@@ -74,7 +74,7 @@ class Context(NamedTuple):
 
 
 Function = Callable[["View", list[bytes]], Reply]
-"""A command. Its arguments begin with its name. A script returns a coroutine. Raises CommandError."""
+"""A command. Its arguments begin with its name. A long one returns a coroutine. Raises CommandError."""
 
 
 class Call(NamedTuple):
@@ -167,7 +167,7 @@ class View:
         self.acknowledged: dict[tuple[bytes, bytes], dict[EventId, None]] = {}
         """Before the upgrade: the acknowledged events, by (stream, group)."""
         self.suspended = False
-        """Whether a script has run, during which the applied state can change."""
+        """Whether a script or another long command has run, during which the applied state can change."""
         self.maybe_stale = False
         """Whether an acknowledged event was not pending, and might be in a newer state."""
 
@@ -185,6 +185,11 @@ class View:
             return call.function(self, call.arguments)
         except CommandError as error:
             return error.reply
+
+    def suspend(self) -> None:
+        """Before a command lets other work run: the write depends on what was read so far, as it is now."""
+        self.suspended = True
+        self.guards()
 
     def check_work(self) -> None:
         """Raises TooMuchWork if the commands so far have used up their budget. Nothing may be written then."""
@@ -509,8 +514,9 @@ def _value_bytes(put: Put | None) -> int:
 
 
 def _step_bytes(step: Step) -> int:
-    parts = (part for field in step for part in (field if type(field) is tuple else (field,)))
-    return sum(len(part) + _ELEMENT_OVERHEAD_BYTES for part in parts if type(part) is bytes)
+    parts = chain.from_iterable(field if type(field) is tuple else (field,) for field in step)
+    sizes = [len(part) for part in parts if type(part) is bytes]
+    return sum(sizes) + _ELEMENT_OVERHEAD_BYTES * len(sizes)
 
 
 def _as_step(key: bytes, put: Put | None) -> Step:

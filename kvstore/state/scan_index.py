@@ -5,7 +5,7 @@ exactly once. The index is derived from the members; it is in no snapshot and no
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import filterfalse
 from typing import Final
@@ -71,19 +71,18 @@ class ScanIndex:
         stay on one page.
         """
         page: list[bytes] = []
-        last_crc = -1
-        for crc, member in self._from(cursor):
-            if len(page) >= count and crc != last_crc:
-                return crc, page
-            page.append(member)
-            last_crc = crc
-        return 0, page
-
-    def _from(self, cursor: int) -> Iterator[tuple[int, bytes]]:
         for position in range(bisect_right(self._starts, cursor) - 1, len(self._starts)):
             bucket = self._buckets[position]
-            ordered = sorted(zip(map(crc32, bucket), bucket, strict=True))
-            yield from ordered[bisect_left(ordered, (cursor, b"")) :]
+            if self._starts[position] >= cursor and len(page) + len(bucket) <= count:
+                page += bucket
+                continue
+            ordered, last_crc = sorted(zip(map(crc32, bucket), bucket, strict=True)), -1
+            for crc, member in ordered[bisect_left(ordered, (cursor, b"")) :]:
+                if len(page) >= count and crc != last_crc:
+                    return crc, page
+                page.append(member)
+                last_crc = crc
+        return 0, page
 
     def _split(self, position: int) -> None:
         """Halve the range of a bucket until it is small enough, or has a single CRC."""

@@ -1,11 +1,11 @@
 """One stream: its events, oldest first, and its groups of consumers (rules E1 to E4 of `streams`)."""
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from copy import copy
 from hashlib import blake2b
 from heapq import nsmallest
-from itertools import islice
+from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
 from sortedcontainers import SortedDict
@@ -255,13 +255,16 @@ class Stream:
             self._first = 0
         return freed
 
-    def delete(self, event: EventId) -> int:
-        """Remove one event, wherever it is. Returns the bytes that this frees, 0 if it is absent."""
-        place = self._place(event)
-        if place is None:
-            return 0
-        self.deleted_id = max(self.deleted_id, event)
-        return self._forget(self._events.pop(place))
+    def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
+        """Remove events, wherever they are. Returns those that existed, with the bytes that each has freed."""
+        places = {event: place for event in events if (place := self._place(event)) is not None}
+        freed = {event: self._forget(self._events[place]) for event, place in places.items()}
+        if places:
+            self.deleted_id, ordered = max(self.deleted_id, *places), sorted(places.values())
+            # One assignment, because each moves all later events.
+            between = (self._events[place + 1 : following] for place, following in pairwise(ordered))
+            self._events[ordered[0] : ordered[-1] + 1] = list(chain.from_iterable(between))
+        return freed
 
     def _forget(self, record: bytes) -> int:
         self.digest = (self.digest - int.from_bytes(record[_HASH], "big")) & DIGEST_MASK
@@ -304,9 +307,12 @@ class Stream:
 
     def tell_missed(self, count: int) -> None:
         """Before the `count` oldest events are dropped, add those that each group still needs to its `missed`."""
+        end = self._first + count
         for group in self.groups.values():
-            going = self._events[self._first : self._first + count]
-            group.missed += sum(group.needs(record[_ID]) for record in going)
+            delivered = min(self._above(group.last_id), end)
+            group.missed += end - delivered
+            if group.pending:
+                group.missed += sum(record[_ID] in group.pending for record in self._events[self._first : delivered])
 
     def _needed(self) -> bytes:
         """The lowest id that a group may still need; a value above LAST_ID if there is none."""

@@ -296,17 +296,13 @@ class Streams:
 
     def _delete(self, moment: Moment, name: bytes, events: tuple[EventId, ...]) -> OpResult:
         stream = self._streams.get(name)
-        count = 0
-        for event in events if stream is not None else ():
-            assert stream is not None
-            if freed := stream.delete(event):
-                count += 1
-                self._count(name, -freed)
-                for group in stream.groups.values():
-                    group.missed += group.needs(event)
-        if count:
+        freed = {} if stream is None else stream.delete(events)
+        if stream is not None and freed:
+            self._count(name, -sum(freed.values()))
+            for group in stream.groups.values():
+                group.missed += sum(map(group.needs, freed))
             self._changed.add(name)
-        return OpResult(APPLIED, moment.revision, count)
+        return OpResult(APPLIED, moment.revision, len(freed))
 
     def _remove(self, moment: Moment, name: bytes) -> OpResult:
         stream = self._streams.pop(name, None)

@@ -17,7 +17,7 @@ Writers may be driven from a worker thread; the store itself may be used from th
 import os
 import struct
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -90,7 +90,7 @@ def snapshot_head(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInfo
         file.close()
 
 
-def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Iterator[bytes]:
+def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[bytes, None, None]:
     """The frames of the snapshot at `path` as they were added, each checked and of bounded size. Raises CorruptData and
     WrongKey.
     """
@@ -158,9 +158,13 @@ class SnapshotStore:
         incoming.allocate()
         return incoming
 
-    def frames(self, info: SnapshotInfo) -> Iterator[bytes]:
+    def frames(self, info: SnapshotInfo) -> Generator[bytes, None, None]:
         """The frames as they were added, each checked and of bounded size. Raises CorruptData."""
-        return read_snapshot(self._disk, info.path, self._vault)
+        return self.read(info.path)
+
+    def read(self, path: str) -> Generator[bytes, None, None]:
+        """`frames` of the file at `path`."""
+        return read_snapshot(self._disk, path, self._vault)
 
     def _open(self) -> SnapshotInfo | None:
         if not self._disk.exists(self._directory):
@@ -326,6 +330,11 @@ class IncomingSnapshot(_Unfinished):
         self._open_file().pwrite(data, offset)
         self._offset += len(data)
 
+    def frames(self) -> Generator[bytes, None, None]:
+        """Its frames, once all of it is here; see `SnapshotStore.frames`."""
+        self._open_file().sync()  # writes the last chunk of an encrypted file
+        return self._store.read(self._path)
+
     def commit(self) -> SnapshotInfo:
         """Check every byte, make it durable, put it in place. Raises CorruptData, and leaves nothing then."""
         file = self._open_file()
@@ -406,7 +415,7 @@ def _read(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
         raise CorruptData(path, offset, "the trailer does not fit the frames before it, or the file's size", ADVICE)
 
 
-def _frames(file: File, path: str) -> Iterator[bytes]:
+def _frames(file: File, path: str) -> Generator[bytes, None, None]:
     try:
         yield from _read(file, path, unpack=True)
     finally:

@@ -7,9 +7,11 @@ import pytest
 
 from kvjepsen.mutants.rules import MUTANTS
 from kvstore import limits
-from kvstore.errors import KvError, MembershipRefused, MembersUnreachable, NotAVoter
+from kvstore.errors import CorruptData, KvError, MembershipRefused, MembersUnreachable, NotAVoter
 from kvstore.model.primitives import Level
 from kvstore.raft import membership, rules
+from kvstore.state import snapshot
+from kvstore.state.machine import MachineLoader
 from kvstore.testing import InvariantBroken, SimCluster
 from kvstore.testing.cluster import SIM_SETTINGS, silence_logs
 from kvstore.transport.messages import NO_MESSAGE, Append, Call, SnapshotChunk, TimeoutNow
@@ -110,6 +112,44 @@ def test_snapshot_transfer_survives_lost_chunk_replies(cluster, monkeypatch):
         cluster.run_for(0.003)
     cluster.run_for(5.0)
     assert cluster.converged()
+
+
+@pytest.mark.parametrize(
+    "interruption",
+    [None, *(pytest.param(each, marks=pytest.mark.long) for each in ("restart", "new leader", "damage"))],
+)
+def test_a_follower_loads_a_snapshot_in_slices(cluster, monkeypatch, interruption):
+    monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 10)
+    monkeypatch.setattr(limits, "SNAPSHOT_LOAD_SLICE_BYTES", 1)
+    away, leader = follower(cluster), cluster.leader()
+    cluster.kill(away)
+    for number in range(400):
+        cluster.run(put(cluster, leader, b"k%d" % (number % 50)))
+    cluster.run_for(1.0)
+    cluster.start(away)
+    add, frames_in_turn, counts = MachineLoader.add, [], []
+
+    def counted_add(loader, frame):
+        if not frames_in_turn:
+            asyncio.get_running_loop().call_soon(frames_in_turn.clear)
+        frames_in_turn.append(frame)
+        counts.append(len(frames_in_turn))
+        if len(counts) == 3 and interruption == "damage":
+            raise CorruptData("snapshot", 0, "a frame has a wrong checksum", "")
+        add(loader, frame)
+
+    monkeypatch.setattr(MachineLoader, "add", counted_add)
+    while not counts:
+        cluster.run_for(0.001)
+    assert len(cluster.node(away).machine) == 0
+    if interruption in ("restart", "new leader"):
+        cluster.kill(restarted := away if interruption == "restart" else leader)
+        monkeypatch.setattr(MachineLoader, "add", add)
+        cluster.start(restarted)
+    cluster.run_for(5.0)
+    assert cluster.converged()
+    assert len(cluster.node(away).machine) == 50
+    assert max(counts) == 1
 
 
 def test_snapshot_to_full_follower_is_retried_until_it_has_room(cluster):

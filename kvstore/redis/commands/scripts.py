@@ -126,8 +126,7 @@ async def serve_script(client: Client, arguments: list[bytes]) -> Reply:
 
 async def run_script(client: Client, view: View, script: bytes, keys: list[bytes], argv: list[bytes]) -> Reply:
     """The reply of a Lua script, whose changes are added to `view`. Raises ScriptAborted, KvError."""
-    view.suspended = True
-    view.guards()
+    view.suspend()
     return await client.services.lua.run(script, keys, argv, _ScriptCommands(client, view, script))
 
 

@@ -28,6 +28,7 @@ from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import Set
 from kvstore.state.scan_index import CRC_END, UNINDEXED_MAX
+from kvstore.util import slices
 
 T = TypeVar("T")
 
@@ -207,9 +208,24 @@ def _combined(combine: _Combine) -> Function:
 
 
 def _stored(combine: _Combine) -> Function:
+    def store(view: View, target: bytes, members: dict[bytes, None]) -> Reply:
+        added = (steps.SET_ADD, (target,), tuple(members))
+        return view.defer([(steps.DELETE, (target,)), added], lambda _, count: count)
+
+    async def store_in_slices(view: View, target: bytes, combining: _Steps[dict[bytes, None]]) -> Reply:
+        while True:
+            await slices.take(limits.SLICE_ITEMS_MAX)
+            try:
+                next(combining)
+            except StopIteration as end:
+                return store(view, target, end.value)
+
     def run(view: View, arguments: list[bytes]) -> Reply:
-        target, members = arguments[1], tuple(_finish(combine(_narrowed(combine, _operands(view, arguments[2:])))))
-        return view.defer([(steps.DELETE, (target,)), (steps.SET_ADD, (target,), members)], lambda _, added: added)
+        sets = _narrowed(combine, _operands(view, arguments[2:]))
+        if view.suspended or sum(map(len, sets)) <= _slice_length():
+            return store(view, arguments[1], _finish(combine(sets)))
+        view.suspend()
+        return store_in_slices(view, arguments[1], combine(list(map(list, sets))))
 
     return run
 

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import Overloaded
+from kvstore.model import commands, steps
 from kvstore.model.features import COLLECTIONS
 from kvstore.redis import large_replies, replies
 from kvstore.redis.commands import sets
@@ -156,6 +157,25 @@ async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(serv
     assert writing.result() == ["OK"] * COUNT
     assert 0 < peak <= limits.TURN_ITEMS_MAX
     assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
+
+
+async def test_a_stored_union_is_computed_in_slices_and_again_if_a_set_changes(server, redis, small_slices):
+    await fill(redis)
+    parts, in_turn, counts = sets._parts, [], []
+
+    def counted_parts(members):
+        for part in parts(members):
+            if not in_turn:
+                asyncio.get_running_loop().call_soon(in_turn.clear)
+            in_turn.extend(part)
+            counts.append(len(in_turn))
+            if len(counts) == 2:
+                server.store.apply(commands.atomic_batch((), [(steps.SET_ADD, (b"even",), (b"late",))]))
+            yield part
+
+    with mock.patch.object(sets, "_parts", counted_parts):
+        assert await redis.transaction("SUNIONSTORE stored even set", "SCARD stored") == [COUNT + 1] * 2
+    assert max(counts) < COUNT
 
 
 async def test_spop_of_a_large_set_does_not_visit_every_member(redis):

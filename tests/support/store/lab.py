@@ -139,7 +139,7 @@ class LabNode:
             self.member.kick()
         return taken
 
-    def restore(self, frames: Iterator[bytes]) -> None:
+    def load_snapshot(self, frames: Iterator[bytes]) -> Any:
         raise AssertionError("no snapshots here")
 
     def configuration_changed(self) -> None:

@@ -13,8 +13,7 @@ from kvstore.state.scan_index import ScanIndex
 
 def filled(kind, count):
     collection = kind()
-    for number in range(count):
-        collection.put_all({b"m%d" % number: b"" if kind is Hash else float(number)})
+    collection.put_all({b"m%d" % number: b"" if kind is Hash else float(number) for number in range(count)})
     return collection
 
 
@@ -43,6 +42,14 @@ def test_page_examines_few_members_of_a_large_hash():
     with mock.patch.object(scan_index, "crc32", side_effect=crc32) as examined:
         _, page = collection.scan(1 << 31, 10)
     assert len(page) == 10
+    assert examined.call_count <= 512
+
+
+def test_a_large_page_takes_whole_buckets_without_examining_them():
+    collection = filled(Hash, 5_000)
+    with mock.patch.object(scan_index, "crc32", side_effect=crc32) as examined:
+        _, page = collection.scan(1 << 30, 3_000)
+    assert len(page) == 3_000
     assert examined.call_count <= 512
 
 

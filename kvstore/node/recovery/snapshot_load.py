@@ -1,0 +1,48 @@
+"""Builds the state of a received snapshot in slices, while the node goes on with its old state."""
+
+import asyncio
+from collections.abc import Callable, Generator
+
+from kvstore import limits
+from kvstore.state.machine import Machine
+
+
+class MachineLoad:
+    """Implements `kvstore.raft.interfaces.SnapshotLoad`. The first slice runs at once, and then one in each turn."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, frames: Generator[bytes, None, None], install: Callable[[Machine], None]
+    ) -> None:
+        self._loop = loop
+        self._frames = frames
+        self._install = install
+        self._loader = Machine.loader()
+        self._error: Exception | None = None
+        self.done = False
+        self._load_slice()
+
+    def _load_slice(self) -> None:
+        room = limits.SNAPSHOT_LOAD_SLICE_BYTES
+        try:
+            for frame in self._frames:
+                self._loader.add(frame)
+                room -= len(frame)
+                if room <= 0:
+                    self._loop.call_soon(self._load_slice)
+                    return
+        except Exception as error:
+            self._error = error
+        self.done = True
+
+    def cancel(self) -> None:
+        """Stop, and close the file."""
+        self._frames.close()
+
+    def finish(self) -> Callable[[], None]:
+        """See SnapshotLoad."""
+        if self._error is not None:
+            raise self._error
+        for frame in self._frames:
+            self._loader.add(frame)
+        machine = self._loader.finish()
+        return lambda: self._install(machine)
