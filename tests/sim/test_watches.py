@@ -152,6 +152,7 @@ def test_snapshot_install_ends_watches_that_would_have_a_gap(
             leader = cluster.leader() or "n1"
             cluster.run(cluster.call(leader, lambda node, at=last: node.write(commands.compact(at), timeout_s=5.0)))
     cluster.run_for(2.0)
+    cluster.network.reset(leader, behind)  # or the entries in flight would arrive before the snapshot
     cluster.network.heal_all()
     cluster.run_for(5.0)
     node = cluster.node(behind)
