@@ -94,7 +94,9 @@ _TLS_VERSIONS = ("1.3", "1.2")
 
 SETTINGS: Final[tuple[Setting, ...]] = (
     _setting("name", "NAME", "n1", name, "This node's name, unique in its cluster."),
-    _setting("data_dir", "DIR", "./kv-data", directory, "Where the log and the snapshots are kept. One node each."),
+    _setting(
+        "data_dir", "DIR", "./kv-data", directory, "Directory for the log and the snapshots. Each node needs its own."
+    ),
     _setting(
         "listen",
         "HOST:PORT",
@@ -123,7 +125,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "HOST:PORT",
         "127.0.0.1:8481",
         address,
-        "Address for the other nodes. Opened once there is another member: a node that is alone takes no port.",
+        "Address for the other nodes. A node opens it only once there is another member.",
     ),
     _setting(
         "advertise",
@@ -157,8 +159,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "true|false",
         False,
         switch,
-        "Dial the other nodes only where `peers` says, also if they tell another address: for links through tunnels "
-        "and proxies.",
+        "Connect to other nodes only at their addresses in `peers`, even if they advertise others. For links through "
+        "tunnels and proxies.",
     ),
     _setting(
         "join",
@@ -189,8 +191,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "TEXT",
         "",
         token,
-        "Nodes with different tokens refuse each other (everybody on the machine sees this flag, so rather "
-        "give the variable or a file). So two clusters never mix. Not a password: without TLS it travels in clear.",
+        "Nodes with different tokens refuse each other, so two clusters never mix. It is not a password: without TLS "
+        "it travels in clear. Other local users can see the flag, so prefer the variable or a file.",
         secret=True,
     ),
     _setting(
@@ -198,16 +200,16 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "File whose first line is the cluster's token, in the place of `cluster_token`.",
+        "File whose first line is the cluster token, instead of `cluster_token`.",
     ),
     _setting(
         "tls_cert",
         "FILE",
         "",
         file_or_none,
-        "This node's certificate, PEM, with intermediate ones behind it. With it every port speaks TLS and nothing "
-        "else, and peers show each other theirs. Its DNS names hold the node's name, and the hosts by which clients "
-        "reach it (docs/operations/tls.md).",
+        "This node's certificate, PEM, followed by any intermediates. With it every port speaks only TLS, and peers "
+        "verify each other. Its DNS names must include the node's name and the hosts that clients connect to "
+        "(docs/operations/tls.md).",
     ),
     _setting("tls_key", "FILE", "", file_or_none, "The certificate's key, PEM, without a passphrase."),
     _setting(
@@ -215,8 +217,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "CAs that are trusted, PEM, one or several: those of the other nodes, and of clients unless `tls_client_ca` "
-        "names others.",
+        "Trusted CAs, PEM. They apply to peers, and to clients unless `tls_client_ca` is set.",
     ),
     _setting("tls_client_ca", "FILE", "", file_or_none, "CAs of clients, if they are not those of `tls_ca`."),
     _setting(
@@ -224,31 +225,32 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "|".join(_CLIENT_AUTH),
         "optional",
         one_of(*_CLIENT_AUTH),
-        "Whether clients show a certificate: `required` lets nobody in without one, `optional` checks those that are "
-        "shown, `none` asks for none. Peers always show theirs.",
+        "Whether clients need a certificate: `required` refuses clients without one, `optional` verifies those that "
+        "are presented, `none` requests none. Peers always need one.",
     ),
     _setting(
         "tls_version_min",
         "|".join(_TLS_VERSIONS),
         "1.3",
         one_of(*_TLS_VERSIONS),
-        "The oldest version of TLS that is spoken.",
+        "The oldest accepted version of TLS.",
     ),
     _setting(
         "insecure_bind",
         "true|false",
         False,
         switch,
-        "Allow addresses that other machines can reach although there is no TLS: whoever reaches the ports can then "
-        "read and change every key. Only for a network in which everyone is trusted.",
+        "Allow non-loopback addresses without TLS. Any host that reaches the ports can then read and change every "
+        "key, so use it only on a trusted network.",
     ),
     _setting(
         "allowed_hosts",
         "NAME,...",
         "",
         hosts,
-        "Names by which browsers may ask for this node, besides `localhost` and addresses; without it no others on a "
-        "loopback address, and any elsewhere. A proxy may pass one on (docs/guides/ui.md). Programs may use any name.",
+        "Host names that browsers may use for this node, in addition to `localhost` and IP addresses. By default "
+        "none on a loopback address, and any elsewhere. Needed behind some proxies (docs/guides/ui.md). Other "
+        "programs may use any name.",
     ),
     _setting(
         "allowed_origins",
@@ -284,8 +286,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "N",
         900,
         whole("seconds", limits.TOKEN_S_MIN, limits.TOKEN_S_MAX),
-        "How long a token is good that this node gives for a password, while auth is enabled "
-        "(docs/operations/auth.md).",
+        "Lifetime of the tokens that this node issues for passwords (docs/operations/auth.md).",
         unit="s",
     ),
     _setting(
@@ -293,8 +294,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "Keys of tokens (JWT) that others have made, as a JSON key set; read anew when it changes. None are taken "
-        "without it. Needs the extra `auth`.",
+        "JSON key set for verifying external tokens (JWT); reloaded when it changes. Without it, JWTs are refused. "
+        "Needs the extra `auth`.",
     ),
     _setting(
         "redis_master_names",
@@ -318,13 +319,13 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         whole("processes", 0, limits.WORKERS_MAX),
         "Further processes that serve clients, to use more than one core. Each holds a copy of all data in memory.",
     ),
-    _setting("jwt_audience", "TEXT", "kvstore", audience, "What the `aud` of such a token must name."),
+    _setting("jwt_audience", "TEXT", "kvstore", audience, "The audience (`aud`) that a JWT must name."),
     _setting(
         "metrics_private",
         "true|false",
         False,
         switch,
-        "Ask for credentials at `/metrics`, too, while auth is enabled. Without it they are open: they hold no keys, "
+        "Require credentials for `/metrics` while auth is enabled. By default metrics are public; they hold no keys, "
         "values or users. Prometheus should then use a client certificate, since tokens expire.",
     ),
     _setting(
@@ -332,7 +333,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "File for the audit log (docs/operations/auth.md); none without it. It is turned over at "
+        "File for the audit log (docs/operations/auth.md); none without it. It is rotated at "
         f"{limits.AUDIT_FILE_BYTES_MAX >> 20} MiB, and {limits.AUDIT_FILES_MAX} files are kept.",
     ),
     _setting(
@@ -340,14 +341,14 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "KIND,...",
         ",".join(AUDIT_DEFAULT),
         words(AUDIT_KINDS),
-        f"What is written there: {', '.join(AUDIT_KINDS)}.",
+        f"Kinds of requests in the audit log: {', '.join(AUDIT_KINDS)}.",
     ),
     _ms(
         "heartbeat_ms",
         50,
         limits.HEARTBEAT_MS_MIN,
         limits.HEARTBEAT_MS_MAX,
-        "How often a leader tells the others that it is there. The same on all nodes.",
+        "Interval between the leader's heartbeats. The same on all nodes.",
     ),
     _ms(
         "election_ms_min",
@@ -361,7 +362,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         500,
         limits.ELECTION_MS_MIN,
         limits.ELECTION_MS_MAX,
-        "Longest silence before an election; above `election_ms_min`, so that nodes rarely stand at the same moment.",
+        "Longest silence before an election; above `election_ms_min`, so that nodes rarely campaign at the same "
+        "moment.",
     ),
     _setting(
         "leader_priority",
@@ -380,15 +382,15 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "log_keep_bytes",
         8 << 20,
         0,
-        "Log kept behind a snapshot, so that a node which lags a little needs no whole snapshot.",
+        "Log that is kept after a snapshot covers it, so that a slightly lagging node needs no snapshot.",
     ),
     _bytes(
         "data_bytes_max",
         0,
         0,
-        "Memory that stored data may take; beyond it puts are refused with 507, while reads and deletes go on. 0 is a "
-        "quarter of the memory of the machine or control group, divided by 1 + `workers`. Use the same value on all "
-        "nodes.",
+        "Memory that stored data may take; beyond it puts are refused with 507, while reads and deletes still work. "
+        "0 is a quarter of the memory of the machine or control group, divided by 1 + `workers`. Use the same value "
+        "on all nodes.",
     ),
     _bytes(
         "buffer_bytes_max",
@@ -410,7 +412,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "N",
         3_600,
         whole("seconds", limits.BACKUP_EVERY_S_MIN, limits.BACKUP_EVERY_S_MAX),
-        "How often, if something was written since.",
+        "Interval between backups. None is made if nothing was written since the last.",
         unit="s",
     ),
     _setting(
@@ -425,16 +427,16 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "FILE",
         "",
         file_or_none,
-        "File with keys, one in a line: a number and 32 bytes in base64. What is kept in `data_dir`, and backups, is "
-        "encrypted by the first one; the others open what was written by them (docs/operations/encryption.md). "
-        "Only its owner may have access to it. Looked at every 2 s. Needs the extra `encryption`.",
+        "File with one key per line: a number and 32 bytes in base64. The first key encrypts `data_dir` and backups; "
+        "the others decrypt older files (docs/operations/encryption.md). Only its owner may have access. Reloaded "
+        "every 2 s. Needs the extra `encryption`.",
     ),
     _setting(
         "encryption_key_command",
         "COMMAND",
         "",
         command_or_none,
-        "A command that prints what such a file would hold; it runs at the start, and on SIGHUP, without a shell.",
+        "A command that prints the contents of a key file. It runs without a shell, at the start and on SIGHUP.",
     ),
     _setting(
         "slow_request_ms",
@@ -442,7 +444,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         1_000,
         whole("milliseconds", 0, limits.SLOW_REQUEST_MS_MAX),
         "A request that takes longer is counted and written into the log, with its id; at most "
-        f"{limits.SLOW_REQUESTS_LOGGED_PER_S_MAX} a second. 0 is none.",
+        f"{limits.SLOW_REQUESTS_LOGGED_PER_S_MAX} a second. 0 turns this off.",
         unit="ms",
     ),
     _setting(
@@ -459,6 +461,6 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "|".join(_FORMATS),
         "auto",
         one_of(*_FORMATS),
-        "`auto` is `console` on a terminal and `json` off it.",
+        "`auto` is `console` on a terminal, and `json` otherwise.",
     ),
 )

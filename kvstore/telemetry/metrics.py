@@ -397,8 +397,8 @@ AGENT_ROWS: Final = {
             unit="seconds",
         ),
         _gauge_row("fleet_proxy_behind", "1 while HAProxy does not have what it should."),
-        _counter_row("fleet_proxy_reloads_total", "Times that HAProxy was told to read its configuration."),
-        _counter_row("fleet_proxy_failures_total", "Times that it did not run, or did not take what it was told."),
+        _counter_row("fleet_proxy_reloads_total", "Reloads of HAProxy."),
+        _counter_row("fleet_proxy_failures_total", "Times that HAProxy was down, or rejected a change."),
     )
 }
 
