@@ -1,1 +1,1 @@
-"""Each alert of `cluster/deploy/prometheus/alerts.yml`, made to fire on a real cluster by the fault that it is for."""
+"""Makes each alert of `cluster/deploy/prometheus/alerts.yml` fire on a real cluster, by injecting its fault."""

@@ -2,8 +2,8 @@
 
     python -m tests.alerts --out DIR [--factor 60] [--only KvNoLeader]
 
-The rules are those of cluster/deploy/prometheus/alerts.yml, their durations (`for`, ranges) shortened by the factor; a
-Prometheus of the distribution scrapes every second. Exit code 0 if each fired and resolved.
+The rules are those of cluster/deploy/prometheus/alerts.yml, with their durations (`for`, ranges) divided by the factor.
+The installed Prometheus scrapes every second. Exit code 0 if each fired and resolved.
 """
 
 import argparse
@@ -20,18 +20,18 @@ from urllib.parse import urlsplit
 from kvcluster.lifecycle import bring_up, purge
 from kvjepsen.programs import fault_agent
 from tests.alerts import prometheus
-from tests.alerts.lab import Lab
-from tests.alerts.rules import hastened, rules, seconds
+from tests.alerts.lab import AlertCluster
+from tests.alerts.rules import accelerated_rules, duration_s, load_rules
 from tests.alerts.scenarios import SCENARIOS, Scenario, backup_dir, key_file
 
-# Until the fault is seen, beside the alert's own `for`; a busy machine is slow.
-SEEN_S_MAX: Final = 60.0
+# The time allowed for a fault to show in the metrics, in addition to the alert's own `for`.
+DETECTION_S_MAX: Final = 60.0
 RESOLVED_S_MAX: Final = 90.0
-FACTOR: Final = 60.0
+SPEEDUP: Final = 60.0
 
 
-class Outcome(NamedTuple):
-    """What became of one alert: seconds from the fault to firing, and from the beginning of the healing to its end."""
+class AlertOutcome(NamedTuple):
+    """The result for one alert: seconds from the injection until it fired, and from the healing until it resolved."""
 
     alert: str
     fault: str
@@ -41,63 +41,77 @@ class Outcome(NamedTuple):
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """See above."""
+    """Run the scenarios, print the table, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.alerts", description=__doc__)
     parser.add_argument("--out", type=Path, required=True, help="a directory for the clusters and the table")
-    parser.add_argument("--factor", type=float, default=FACTOR)
-    parser.add_argument("--only", action="append", default=[], help="of one alert; may be repeated")
-    given = parser.parse_args(arguments)
-    outcomes = run(given.out, given.factor, given.only)
-    table = page(outcomes, given.factor)
-    (given.out / "alerts.md").write_text(table, encoding="utf-8")
+    parser.add_argument("--factor", type=float, default=SPEEDUP)
+    parser.add_argument("--only", action="append", default=[], help="run only this alert's scenario; may be repeated")
+    options = parser.parse_args(arguments)
+    outcomes = run(options.out, options.factor, options.only)
+    table = render_table(outcomes, options.factor)
+    (options.out / "alerts.md").write_text(table, encoding="utf-8")
     print(table, end="")
     return 0 if outcomes and all(outcome.resolved_s is not None for outcome in outcomes) else 1
 
 
-def run(out: Path, factor: float, only: Sequence[str] = ()) -> list[Outcome]:
-    """What became of each alert, or of those in `only`. Raises RuntimeError without a Prometheus."""
+def run(out: Path, factor: float, only: Sequence[str] = ()) -> list[AlertOutcome]:
+    """Run the scenarios of all alerts, or of those in `only`. Raises RuntimeError if Prometheus is not installed."""
     out.mkdir(parents=True, exist_ok=True)
-    outcomes: list[Outcome] = []
-    for of in ("three", "one"):
-        chosen = [each for each in SCENARIOS if each.of == of and (not only or set(only) & set(each.alerts))]
-        if chosen:
-            with cluster(out / of, of) as lab, scraped(out / f"{of}-prometheus", lab, factor) as watching:
-                for scenario in chosen:
-                    outcomes += made_to_fire(scenario, lab, watching, factor)
+    outcomes: list[AlertOutcome] = []
+    for cluster_kind in ("three", "one"):
+        scenarios = [
+            each
+            for each in SCENARIOS
+            if each.cluster_kind == cluster_kind and (not only or set(only) & set(each.alerts))
+        ]
+        if scenarios:
+            with (
+                start_cluster(out / cluster_kind, cluster_kind) as lab,
+                start_prometheus(out / f"{cluster_kind}-prometheus", lab, factor) as monitor,
+            ):
+                for scenario in scenarios:
+                    outcomes += run_scenario(scenario, lab, monitor, factor)
     return outcomes
 
 
-def made_to_fire(scenario: Scenario, lab: Lab, watching: prometheus.Prometheus, factor: float) -> list[Outcome]:
-    """Strike, wait until all of its alerts fire, heal, wait until none does."""
+def run_scenario(
+    scenario: Scenario, lab: AlertCluster, monitor: prometheus.Prometheus, factor: float
+) -> list[AlertOutcome]:
+    """Inject the fault, wait until all its alerts fire, heal it, and wait until they resolve."""
     fired: dict[str, float] = {}
     resolved: dict[str, float] = {}
     problem = ""
-    patience = max(seconds(rule["for"]) for rule in rules() if rule["alert"] in scenario.alerts) / factor + SEEN_S_MAX
+    timeout_s = (
+        max(duration_s(rule["for"]) for rule in load_rules() if rule["alert"] in scenario.alerts) / factor
+        + DETECTION_S_MAX
+    )
     try:
-        watching.wait(scenario.alerts, "inactive", RESOLVED_S_MAX)
+        monitor.wait(scenario.alerts, "inactive", RESOLVED_S_MAX)
         began = time.monotonic()
-        with scenario.strike(lab):
-            struck_s = time.monotonic() - began
-            fired = {name: at + struck_s for name, at in watching.wait(scenario.alerts, "firing", patience).items()}
+        with scenario.inject(lab):
+            injected_s = time.monotonic() - began
+            fired = {name: at + injected_s for name, at in monitor.wait(scenario.alerts, "firing", timeout_s).items()}
             began = time.monotonic()
         healed_s = time.monotonic() - began
         resolved = {
-            name: at + healed_s for name, at in watching.wait(scenario.alerts, "inactive", RESOLVED_S_MAX).items()
+            name: at + healed_s for name, at in monitor.wait(scenario.alerts, "inactive", RESOLVED_S_MAX).items()
         }
     except (TimeoutError, AssertionError, OSError) as failed:
         problem = str(failed)
     for name in scenario.alerts:
-        told = f"{name}: fired {fired.get(name, float('nan')):.1f} s, resolved {resolved.get(name, float('nan')):.1f} s"
-        print(told + (f"; {problem}" if problem else ""), file=sys.stderr, flush=True)
-    return [Outcome(name, scenario.fault, fired.get(name), resolved.get(name), problem) for name in scenario.alerts]
+        line = f"{name}: fired {fired.get(name, float('nan')):.1f} s, resolved {resolved.get(name, float('nan')):.1f} s"
+        print(line + (f"; {problem}" if problem else ""), file=sys.stderr, flush=True)
+    return [
+        AlertOutcome(name, scenario.fault, fired.get(name), resolved.get(name), problem) for name in scenario.alerts
+    ]
 
 
 @contextmanager
-def cluster(directory: Path, of: str) -> Iterator[Lab]:
-    """Three nodes, or one with TLS, backups and encryption."""
+def start_cluster(directory: Path, cluster_kind: str) -> Iterator[AlertCluster]:
+    """Start a cluster: "three" plain nodes, or "one" node with TLS, backups and encryption."""
     directory.mkdir(parents=True)
     env = {"KV_SNAPSHOT_LOG_BYTES": str(256 << 10), "KV_LOG_KEEP_BYTES": str(64 << 10)}
-    if of == "one":
+    if cluster_kind == "one":
         backup_dir(directory).mkdir()
         keys = key_file(directory)
         keys.write_text(f"20261130 {base64.b64encode(os.urandom(32)).decode()}\n")
@@ -107,26 +121,35 @@ def cluster(directory: Path, of: str) -> Iterator[Lab]:
             "KV_BACKUP_EVERY_S": "2",
             "KV_ENCRYPTION_KEY_FILE": str(keys),
         }
-    made = bring_up(directory, 3 if of == "three" else 1, 120.0, env=env, tls=of == "one", program=fault_agent.PROGRAM)
+    cluster = bring_up(
+        directory,
+        3 if cluster_kind == "three" else 1,
+        120.0,
+        env=env,
+        tls=cluster_kind == "one",
+        program=fault_agent.PROGRAM,
+    )
     try:
-        yield Lab(made)
+        yield AlertCluster(cluster)
     finally:
-        purge(made)
+        purge(cluster)
 
 
 @contextmanager
-def scraped(directory: Path, lab: Lab, factor: float) -> Iterator[prometheus.Prometheus]:
-    """A Prometheus that has scraped every node once."""
+def start_prometheus(directory: Path, lab: AlertCluster, factor: float) -> Iterator[prometheus.Prometheus]:
+    """Start a Prometheus for the cluster, and wait until it has scraped every node."""
     targets = [urlsplit(endpoint).netloc for endpoint in lab.cluster.endpoints]
     tls = lab.cluster.topology.tls
-    with prometheus.running(directory, targets, hastened(factor), None if tls is None else tls.ca) as watching:
-        watching.wait_scraped(len(targets), RESOLVED_S_MAX)
-        watching.wait([rule["alert"] for rule in rules()], "inactive", RESOLVED_S_MAX)
-        yield watching
+    with prometheus.run_prometheus(
+        directory, targets, accelerated_rules(factor), None if tls is None else tls.ca
+    ) as monitor:
+        monitor.wait_scraped(len(targets), RESOLVED_S_MAX)
+        monitor.wait([rule["alert"] for rule in load_rules()], "inactive", RESOLVED_S_MAX)
+        yield monitor
 
 
-def page(outcomes: Sequence[Outcome], factor: float) -> str:
-    """The table."""
+def render_table(outcomes: Sequence[AlertOutcome], factor: float) -> str:
+    """The outcomes as a Markdown table."""
     lines = [f"Durations {factor:g} times shorter.", ""]
     lines += ["| alert | fault | fired after | resolved after |", "|---|---|---|---|"]
     for each in outcomes:

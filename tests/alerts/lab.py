@@ -1,4 +1,4 @@
-"""A cluster with a Prometheus beside it, and what scenarios do to it."""
+"""A cluster under test, with the operations that the alert scenarios need."""
 
 import http.client
 import json
@@ -14,49 +14,49 @@ from kvjepsen.programs import fault_agent
 from kvstore.client import Client
 from kvstore.errors import KvError, LocalError
 
-ANSWER_S_MAX: Final = 15.0
+RESPONSE_S_MAX: Final = 15.0
 
 
-class Lab:
-    """`cluster` was started with `program=faulty.PROGRAM`."""
+class AlertCluster:
+    """Wraps a cluster whose nodes run `fault_agent.PROGRAM`, so that faults can be injected into them."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
 
     @property
     def names(self) -> list[str]:
-        """All nodes."""
+        """The names of all nodes."""
         return self.cluster.topology.names
 
     def leader(self) -> str:
-        """Who leads."""
+        """The name of the current leader."""
         name = self.cluster.leader()
         assert name is not None, "there is no leader"
         return name
 
     def followers(self) -> list[str]:
-        """Who does not."""
+        """The names of all nodes but the leader."""
         leader = self.leader()
         return [name for name in self.names if name != leader]
 
-    def order(self, name: str, **what: Any) -> None:
-        """Have a node break something (kvjepsen.programs.fault_agent)."""
-        fault_agent.send_command(self.cluster, name, **what)
+    def inject(self, name: str, **fault: Any) -> None:
+        """Inject a fault into a node (see kvjepsen.programs.fault_agent)."""
+        fault_agent.send_command(self.cluster, name, **fault)
 
     def client(self, *names: str) -> Client:
         """A client of these nodes, or of all."""
         endpoints = [self.cluster.topology.node(name).http for name in names or self.names]
-        return Client(endpoints, tls=self.cluster.tls, timeout_s=ANSWER_S_MAX)
+        return Client(endpoints, tls=self.cluster.tls, timeout_s=RESPONSE_S_MAX)
 
-    def ask(self, name: str, method: str, target: str, body: Any = None, token: str = "") -> tuple[int, Any]:
-        """Status and body of one plain request. Raises OSError."""
+    def request(self, name: str, method: str, target: str, body: Any = None, token: str = "") -> tuple[int, Any]:
+        """Send one HTTP request to a node, without retries; return the status and body. Raises OSError."""
         address = urlsplit(self.cluster.topology.node(name).http)
         tls = self.cluster.tls
         connection = (
-            http.client.HTTPConnection(address.netloc, timeout=ANSWER_S_MAX)
+            http.client.HTTPConnection(address.netloc, timeout=RESPONSE_S_MAX)
             if tls is None
             else http.client.HTTPSConnection(
-                address.netloc, timeout=ANSWER_S_MAX, context=ssl.create_default_context(cafile=tls.cacert)
+                address.netloc, timeout=RESPONSE_S_MAX, context=ssl.create_default_context(cafile=tls.cacert)
             )
         )
         try:
@@ -64,27 +64,27 @@ class Lab:
             headers = {"Authorization": f"Bearer {token}"} if token else {}
             connection.request(method, target, data, headers)
             answer = connection.getresponse()
-            told = answer.read()
-            return answer.status, json.loads(told) if "json" in answer.headers.get("Content-Type", "") else told
+            content = answer.read()
+            return answer.status, json.loads(content) if "json" in answer.headers.get("Content-Type", "") else content
         finally:
             connection.close()
 
     @contextmanager
-    def meanwhile(self, *works: Callable[[], object], pause_s: float = 0.05) -> Iterator[None]:
-        """Do each of `works` over and over, in a thread, until the end of the `with`. Refusals are part of it."""
-        over = threading.Event()
+    def repeating(self, *actions: Callable[[], object], pause_s: float = 0.05) -> Iterator[None]:
+        """Repeat each of `actions` in its own thread while the block runs. Failed requests are ignored."""
+        stop = threading.Event()
 
-        def keep_on(work: Callable[[], object]) -> None:
-            while not over.wait(pause_s):
+        def repeat(action: Callable[[], object]) -> None:
+            while not stop.wait(pause_s):
                 with suppress(KvError, LocalError, OSError, http.client.HTTPException):
-                    work()
+                    action()
 
-        threads = [threading.Thread(target=keep_on, args=(work,), daemon=True) for work in works]
+        threads = [threading.Thread(target=repeat, args=(action,), daemon=True) for action in actions]
         for thread in threads:
             thread.start()
         try:
             yield
         finally:
-            over.set()
+            stop.set()
             for thread in threads:
                 thread.join()

@@ -1,4 +1,4 @@
-"""A Prometheus of the distribution, on a free loopback port, that scrapes some nodes every second."""
+"""Runs the installed Prometheus on a free loopback port, scraping nodes every second."""
 
 import json
 import shutil
@@ -21,45 +21,46 @@ POLL_S: Final = 0.2
 
 
 class Prometheus:
-    """One that runs."""
+    """A client of a running Prometheus."""
 
     def __init__(self, url: str) -> None:
         self._url = url
 
     def states(self) -> dict[str, str]:
-        """Alert -> inactive, pending or firing."""
+        """The state of each alert: inactive, pending or firing."""
         groups = self._get("/api/v1/rules?type=alert")["groups"]
         return {rule["name"]: rule["state"] for group in groups for rule in group["rules"]}
 
     def broken_rules(self) -> dict[str, str]:
-        """Alert -> why it could not be evaluated."""
+        """The error of each alert rule that could not be evaluated."""
         groups = self._get("/api/v1/rules?type=alert")["groups"]
         return {rule["name"]: rule["lastError"] for group in groups for rule in group["rules"] if rule.get("lastError")}
 
     def wait(self, names: Sequence[str], state: str, timeout_s: float) -> dict[str, float]:
-        """When each of `names` came into `state`, in seconds from now. Raises TimeoutError."""
-        began, came = time.monotonic(), dict[str, float]()
-        while len(came) < len(names):
-            now = self.states()
+        """Wait until each alert in `names` reaches `state`; return the seconds that each took. Raises TimeoutError."""
+        began, reached_s = time.monotonic(), dict[str, float]()
+        while len(reached_s) < len(names):
+            states = self.states()
             for name in names:
-                if now[name] == state:
-                    came.setdefault(name, time.monotonic() - began)
+                if states[name] == state:
+                    reached_s.setdefault(name, time.monotonic() - began)
             if time.monotonic() - began > timeout_s:
-                late = {name: now[name] for name in names if name not in came}
+                late = {name: states[name] for name in names if name not in reached_s}
                 raise TimeoutError(f"after {timeout_s:g} s still not {state}: {late}; rules: {self.broken_rules()}")
             time.sleep(POLL_S)  # Prometheus has nothing to wait on
-        return came
+        return reached_s
 
     def wait_scraped(self, targets: int, timeout_s: float) -> None:
-        """Return when each of so many targets has been scraped: an increase needs something to begin from. Raises
+        """Wait until this many targets have been scraped, since `increase` needs a first sample. Raises
         TimeoutError.
         """
         deadline = time.monotonic() + timeout_s
         while (
-            not (found := self._get("/api/v1/query?query=sum(up)")["result"]) or float(found[0]["value"][1]) < targets
+            not (samples := self._get("/api/v1/query?query=sum(up)")["result"])
+            or float(samples[0]["value"][1]) < targets
         ):
             if time.monotonic() > deadline:
-                raise TimeoutError(f"after {timeout_s:g} s not all of {targets} targets are scraped: {found}")
+                raise TimeoutError(f"after {timeout_s:g} s not all of {targets} targets are scraped: {samples}")
             time.sleep(POLL_S)
 
     def _get(self, path: str) -> Any:
@@ -68,8 +69,12 @@ class Prometheus:
 
 
 @contextmanager
-def running(directory: Path, targets: Sequence[str], rules: str, cacert: Path | None = None) -> Iterator[Prometheus]:
-    """One with these `rules`, which scrapes `targets` (HOST:PORT), by TLS with `cacert`. Raises RuntimeError."""
+def run_prometheus(
+    directory: Path, targets: Sequence[str], rules: str, cacert: Path | None = None
+) -> Iterator[Prometheus]:
+    """Run a Prometheus with `rules` that scrapes `targets` (HOST:PORT), over TLS if `cacert` is given. Raises
+    RuntimeError.
+    """
     if BINARY is None:
         raise RuntimeError("there is no prometheus here: cluster/install-extras.sh")
     directory.mkdir(parents=True)
@@ -98,7 +103,7 @@ def running(directory: Path, targets: Sequence[str], rules: str, cacert: Path | 
         )
     try:
         url = f"http://{HOST}:{port}"
-        _until_ready(child, url, directory / "log")
+        _wait_until_ready(child, url, directory / "log")
         yield Prometheus(url)
     finally:
         child.terminate()
@@ -109,7 +114,7 @@ def running(directory: Path, targets: Sequence[str], rules: str, cacert: Path | 
             child.wait()
 
 
-def _until_ready(child: "subprocess.Popen[bytes]", url: str, log: Path) -> None:
+def _wait_until_ready(child: "subprocess.Popen[bytes]", url: str, log: Path) -> None:
     deadline = time.monotonic() + START_S_MAX
     while time.monotonic() < deadline and child.poll() is None:
         with suppress(URLError, OSError), urlopen(url + "/-/ready", timeout=2):

@@ -1,7 +1,7 @@
-"""The web page in a real browser: one Chromium and one cluster for all tests, a fresh page for each.
+"""Fixtures for testing the web page in a real browser: one Chromium and one cluster, and a fresh page for each test.
 
-Every page is watched: a message on its console, an error of its scripts, a refusal by its policy or a request to any
-other place than its node fails the test.
+A console message, a script error, a content security policy violation, or a request to any host but the page's node
+fails the test.
 """
 
 import importlib.util
@@ -40,7 +40,7 @@ def browser() -> Iterator[Any]:
     from playwright.sync_api import sync_playwright
 
     with sync_playwright() as playwright:
-        # Names of other sites, all of which lead to this machine.
+        # Resolve the test's foreign domains to this machine.
         names = "--host-resolver-rules=MAP *.example 127.0.0.1"
         chromium = playwright.chromium.launch(executable_path=CHROMIUM, args=[*SANDBOX, "--disable-gpu", names])
         yield chromium
@@ -49,7 +49,7 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes that show the report of one run."""
+    """A cluster of three nodes that serves one harness report."""
     directory = tmp_path_factory.mktemp("page")
     run = directory / "reports" / "kill-7"
     run.mkdir(parents=True)
@@ -68,7 +68,7 @@ def kv(cluster: Cluster) -> Iterator[Client]:
 
 @pytest.fixture
 def page(browser: Any, cluster: Cluster) -> Iterator[MonitoredPage]:
-    """The page of the first node, at the size of a desk."""
+    """The page of the first node, in a desktop window."""
     watched = MonitoredPage(browser, cluster.endpoints[0])
     yield watched
     watched.close()
@@ -76,7 +76,7 @@ def page(browser: Any, cluster: Cluster) -> Iterator[MonitoredPage]:
 
 @pytest.fixture
 def phone(browser: Any, cluster: Cluster) -> Iterator[MonitoredPage]:
-    """The same on a phone, in the dark."""
+    """The page of the first node, on a phone screen in dark mode."""
     watched = MonitoredPage(browser, cluster.endpoints[0], width=390, height=844, scheme="dark")
     yield watched
     watched.close()

@@ -27,10 +27,10 @@ from kvfleet.registry.rows import HealthState, HealthStatus, Host, HostInstances
 from kvstore.client import Client
 from tests.support.web_page import VIEWS, MonitoredPage
 
-NONE = "\N{EN DASH}"
+EMPTY_CELL = "\N{EN DASH}"
 
 
-def cells(page: Any, table: str) -> list[list[str]]:
+def table_cells(page: Any, table: str) -> list[list[str]]:
     """The text of a table's body, once it has a row."""
     body = page.get_by_role("table", name=table, exact=True).locator("tbody")
     body.locator("tr").first.wait_for()
@@ -38,25 +38,28 @@ def cells(page: Any, table: str) -> list[list[str]]:
 
 
 def test_the_overview_shows_members_and_charts_and_keeps_raft_in_the_details(page: MonitoredPage, kv: Client) -> None:
-    shown = page.go()
-    shown.get_by_text("is the leader. The cluster can lose 1 node.").wait_for()
-    assert shown.get_by_role("list", name="Members").locator("strong").all_inner_texts() == ["n1", "n2", "n3"]
+    tab = page.go()
+    tab.get_by_text("is the leader. The cluster can lose 1 node.").wait_for()
+    assert tab.get_by_role("list", name="Members").locator("strong").all_inner_texts() == ["n1", "n2", "n3"]
     for chart in ("Requests", "Latency"):
-        shown.get_by_role("figure", name=chart, exact=True).locator("canvas").wait_for()
-    assert shown.get_by_text("Commit index", exact=True).is_hidden()
-    shown.get_by_text("Member details").click()
-    shown.get_by_text("Commit index", exact=True).wait_for()
-    shown.get_by_text(kv.cluster().cluster_id).wait_for()
+        tab.get_by_role("figure", name=chart, exact=True).locator("canvas").wait_for()
+    assert tab.get_by_text("Commit index", exact=True).is_hidden()
+    tab.get_by_text("Member details").click()
+    tab.get_by_text("Commit index", exact=True).wait_for()
+    tab.get_by_text(kv.cluster().cluster_id).wait_for()
 
 
 @pytest.fixture
-def fleet(kv: Client) -> Iterator[None]:
+def fleet_rows(kv: Client) -> Iterator[None]:
     """The rows of a healthy, a crashing and an unhealthy service, and of a schedule whose last run failed."""
     now_ms = int(time.time() * 1000)
-    well, ill = HealthStatus(HealthState.HEALTHY, now_ms), HealthStatus(HealthState.UNHEALTHY, now_ms, "refused")
+    healthy, unhealthy = (
+        HealthStatus(HealthState.HEALTHY, now_ms),
+        HealthStatus(HealthState.UNHEALTHY, now_ms, "refused"),
+    )
     instances = [
-        ServiceInstance("api-1", "api", "::1", 1, 0, health_status=well),
-        ServiceInstance("db-1", "db", "::1", 2, 0, health_status=ill),
+        ServiceInstance("api-1", "api", "::1", 1, 0, health_status=healthy),
+        ServiceInstance("db-1", "db", "::1", 2, 0, health_status=unhealthy),
     ]
     tasks = {
         "api-1": TaskStatus("api", 7, ready=True, restarts=1),
@@ -71,32 +74,32 @@ def fleet(kv: Client) -> Iterator[None]:
         "fleet/scheduled/backup": Run(now_ms, RunState.FAILED, host="web-1", reason="disk full"),
     }
     for name, release in (("api", 7), ("mail", 1)):
-        done = Deployment(release, f"{name}==1.4", DeploymentStatus.SUCCESS, now_ms, now_ms, deployed_by="ci")
+        deployment = Deployment(release, f"{name}==1.4", DeploymentStatus.SUCCESS, now_ms, now_ms, deployed_by="ci")
         table[releases.SERVICES + name] = Service(release, 5, 0, 1, 1) if name == "api" else Service(release, 1)
-        table[releases.ROLLOUTS + name] = Rollout(release, (done,))
+        table[releases.ROLLOUTS + name] = Rollout(release, (deployment,))
     for key, row in table.items():
         kv.put(key, msgspec.json.encode(row), level="all")
     yield
     kv.delete_range(prefix="fleet/")
 
 
-@pytest.mark.usefixtures("fleet")
+@pytest.mark.usefixtures("fleet_rows")
 def test_services_and_schedules_share_one_table_with_failures_first(page: MonitoredPage, kv: Client) -> None:
-    shown = page.go()
-    shown.get_by_role("region", name="Services").get_by_text("3 failing").wait_for()
+    tab = page.go()
+    tab.get_by_role("region", name="Services").get_by_text("3 failing").wait_for()
     page.go("services")
-    assert [row[:6] for row in cells(shown, "Services")] == [
-        ["backup", "failed\ndisk full", NONE, "0 3 * * *\nschedule, UTC", NONE, "web-1"],
-        ["db", "unhealthy\ndb-1 on web-1: refused", "0 of 1", NONE, NONE, "web-1"],
+    assert [row[:6] for row in table_cells(tab, "Services")] == [
+        ["backup", "failed\ndisk full", EMPTY_CELL, "0 3 * * *\nschedule, UTC", EMPTY_CELL, "web-1"],
+        ["db", "unhealthy\ndb-1 on web-1: refused", "0 of 1", EMPTY_CELL, EMPTY_CELL, "web-1"],
         ["mail", "crashing\nmail-1 on web-1: exit status 1", "0 of 1", "#1 mail==1.4\nby ci", "3", "web-1"],
         ["api", "healthy", "1 of 1\n(1-1) cpu 0.91 of 0.8", "#7 api==1.4\nby ci", "1", "web-1"],
     ]
-    shown.get_by_role("link", name="api", exact=True).click()
-    assert [row[:6] for row in cells(shown, "Instances")] == [["api-1", "healthy", "web-1", "[::1]:1", "7", "1"]]
-    assert [row[:4] for row in cells(shown, "Releases")] == [["#7", "api==1.4", "success", "ci"]]
+    tab.get_by_role("link", name="api", exact=True).click()
+    assert [row[:6] for row in table_cells(tab, "Instances")] == [["api-1", "healthy", "web-1", "[::1]:1", "7", "1"]]
+    assert [row[:4] for row in table_cells(tab, "Releases")] == [["#7", "api==1.4", "success", "ci"]]
     kv.delete(f"{rows.HOSTS}web-1", level="all")
     page.go("services").get_by_text("No agent runs schedules.").wait_for()
-    assert [row[1].splitlines()[0] for row in cells(shown, "Services")] == [
+    assert [row[1].splitlines()[0] for row in table_cells(tab, "Services")] == [
         "agent down",
         "no agent",
         "agent down",
@@ -104,15 +107,15 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Monito
     ]
 
 
-@pytest.mark.usefixtures("fleet")
+@pytest.mark.usefixtures("fleet_rows")
 def test_a_canary_shows_its_share_and_the_rest_of_its_watch(page: MonitoredPage, kv: Client) -> None:
     traffic = Traffic(8, 0.1, phase=Phase.WATCHING, since_ms=1_000, watch_ms=300_000, silent_since_ms=121_000)
     rollout = Rollout(7, (Deployment(8, "api==1.5", DeploymentStatus.IN_PROGRESS, 0, 0),), traffic=traffic)
     kv.put(f"{releases.SERVICES}api", msgspec.json.encode(Service(8, 3, held=1, held_range=(1, 4))), level="all")
     kv.put(f"{releases.ROLLOUTS}api", msgspec.json.encode(rollout), level="all")
-    shown = page.go("services")
-    shown.get_by_text("canary", exact=True).wait_for()
-    assert cells(shown, "Services")[-1][1:3] == [
+    tab = page.go("services")
+    tab.get_by_text("canary", exact=True).wait_for()
+    assert table_cells(tab, "Services")[-1][1:3] == [
         "canary\nRelease 8 gets 10 % for 180 s more, paused while the agent of a HAProxy host is silent",
         "1 of 3\n(1-4) cpu 0.91 of 0.8",
     ]
@@ -125,7 +128,7 @@ def test_locks_are_listed_with_holder_and_waiters(page: MonitoredPage, kv: Clien
     kv.put("sessions/abc", "no lock", lease=leases[2])
     with kv.lock("real", 600, value=b"this test"):
         kv.put("jobs/applied", "everywhere", level="all")
-        listed = cells(page.go("locks"), "Locks and leaders")
+        listed = table_cells(page.go("locks"), "Locks and leaders")
         page.go().get_by_role("region", name="Locks and leaders").get_by_text("2 held").wait_for()
     assert [[name, holder, waiting] for name, holder, _, waiting, _, _ in listed] == [
         ["jobs/nightly", "web-2", "1"],
@@ -143,13 +146,13 @@ def test_durations_have_whole_units(page: MonitoredPage) -> None:
 
 
 def test_every_view_can_be_reached_without_scrolling_sideways(page: MonitoredPage) -> None:
-    shown = page.go("receipts")
-    links = shown.get_by_role("navigation").get_by_role("link")
+    tab = page.go("receipts")
+    links = tab.get_by_role("navigation").get_by_role("link")
     for width in (1440, 1024, 390):
-        shown.set_viewport_size({"width": width, "height": 800})
-        shown.get_by_text("More", exact=True).click()
+        tab.set_viewport_size({"width": width, "height": 800})
+        tab.get_by_text("More", exact=True).click()
         boxes = links.evaluate_all("links => links.map(link => link.getBoundingClientRect().toJSON())")
         assert len(boxes) == len(VIEWS)
         assert all(0 <= box["left"] < box["right"] <= width for box in boxes)
-        shown.get_by_role("link", name="Receipts", exact=True).click()
+        tab.get_by_role("link", name="Receipts", exact=True).click()
         assert links.all_inner_texts() == ["Overview", "Keys", "Services", "Locks", "Streams", "Watch", "Activity"]

@@ -1,4 +1,4 @@
-"""The web page with much to show: it stays responsive."""
+"""The web page stays responsive with large amounts of data."""
 
 import json
 import threading
@@ -14,21 +14,20 @@ from tests.support.web_page import MonitoredPage
 KEYS = 100_000
 EVENTS = 10_000
 BATCH = 5_000
-# The longest that the page may be deaf to its user, in milliseconds of the processor. A tenth of a second is felt as at
-# once; the machines of tests are slow.
-DEAF_MS_MAX = 500
+# The longest allowed main-thread task, in CPU milliseconds. 100 ms feels instant; test machines are slow.
+BLOCKED_MS_MAX = 500
 
 pytestmark = pytest.mark.long
 
 
-def fill(kv: Client, prefix: str, number: int) -> None:
-    for start in range(0, number, BATCH):
-        ops = [Put(f"{prefix}{at:06d}".encode(), b"%d" % at) for at in range(start, min(start + BATCH, number))]
+def put_keys(kv: Client, prefix: str, count: int) -> None:
+    for start in range(0, count, BATCH):
+        ops = [Put(f"{prefix}{at:06d}".encode(), b"%d" % at) for at in range(start, min(start + BATCH, count))]
         assert all(hasattr(result, "revision") for result in kv.batch(ops))
 
 
 @contextmanager
-def never_deaf(browser: Any) -> Iterator[None]:
+def assert_responsive(browser: Any) -> Iterator[None]:
     """Assert that no main-thread task of the page is long. Uses CPU time, since wall time also depends on other
     load."""
     browser.start_tracing(categories=["toplevel"])
@@ -41,20 +40,20 @@ def never_deaf(browser: Any) -> Iterator[None]:
         if "tdur" in each and threads.get((each["pid"], each["tid"])) == "CrRendererMain"
     ]
     assert len(tasks) > 100
-    print(f"deaf for {max(tasks):.0f} ms at most")
-    assert max(tasks) < DEAF_MS_MAX
+    print(f"blocked for {max(tasks):.0f} ms at most")
+    assert max(tasks) < BLOCKED_MS_MAX
 
 
-def test_a_hundred_thousand_keys_in_one_folder(browser: Any, page: MonitoredPage, kv: Client) -> None:
-    fill(kv, "many/flat/", KEYS)
-    shown = page.go("keys?prefix=many%2f")
-    folder = shown.get_by_role("treeitem").filter(has=shown.get_by_text("flat/", exact=True))
+def test_tree_stays_responsive_with_100_000_keys(browser: Any, page: MonitoredPage, kv: Client) -> None:
+    put_keys(kv, "many/flat/", KEYS)
+    tab = page.go("keys?prefix=many%2f")
+    folder = tab.get_by_role("treeitem").filter(has=tab.get_by_text("flat/", exact=True))
     folder.get_by_text(f"{KEYS:,}").wait_for()
-    with never_deaf(browser):
+    with assert_responsive(browser):
         folder.click()
-        shown.get_by_text("000000", exact=True).wait_for()
-        tree = shown.get_by_role("tree")
-        # To the very end, by dragging: what is passed over is loaded page by page.
+        tab.get_by_text("000000", exact=True).wait_for()
+        tree = tab.get_by_role("tree")
+        # Scroll to the end; the keys in between are loaded page by page.
         tree.evaluate(
             """(tree, last) => new Promise((resolve) => {
                 const drag = () => {
@@ -66,23 +65,23 @@ def test_a_hundred_thousand_keys_in_one_folder(browser: Any, page: MonitoredPage
             })""",
             f"{KEYS - 1:06d}",
         )
-        assert shown.get_by_role("treeitem").count() < 100, "only what is in sight is there"
-    # And another folder beside it is found without asking for these.
+        assert tab.get_by_role("treeitem").count() < 100, "only the visible rows are rendered"
+    # A sibling folder is listed without loading these keys.
     kv.put(b"many/small/one", b"1")
-    shown.get_by_role("button", name="Show", exact=True).click()
-    shown.get_by_text("small/", exact=True).wait_for()
+    tab.get_by_role("button", name="Show", exact=True).click()
+    tab.get_by_text("small/", exact=True).wait_for()
 
 
-def test_ten_thousand_events(browser: Any, page: MonitoredPage, kv: Client) -> None:
-    shown = page.go("watch?prefix=burst")
-    shown.get_by_text("Watching the prefix").wait_for()
-    with never_deaf(browser):
-        writing = threading.Thread(target=fill, args=(kv, "burst/", EVENTS + BATCH))
+def test_watch_stays_responsive_with_10_000_events(browser: Any, page: MonitoredPage, kv: Client) -> None:
+    tab = page.go("watch?prefix=burst")
+    tab.get_by_text("Watching the prefix").wait_for()
+    with assert_responsive(browser):
+        writing = threading.Thread(target=put_keys, args=(kv, "burst/", EVENTS + BATCH))
         writing.start()
-        shown.get_by_text(f"{EVENTS + BATCH:,} changes, the newest {EVENTS:,} are kept").wait_for(timeout=120_000)
+        tab.get_by_text(f"{EVENTS + BATCH:,} changes, the newest {EVENTS:,} are kept").wait_for(timeout=120_000)
         writing.join()
-        assert shown.get_by_role("log").locator(".event").count() < 100
-    log = shown.get_by_role("log")
+        assert tab.get_by_role("log").locator(".event").count() < 100
+    log = tab.get_by_role("log")
     log.evaluate("log => { log.scrollTop = log.scrollHeight }")
     log.get_by_text(f"burst/{BATCH:06d}", exact=True).wait_for()
-    assert shown.get_by_role("log").locator(".event").count() < 100
+    assert tab.get_by_role("log").locator(".event").count() < 100

@@ -18,13 +18,13 @@ def test_every_view_and_watches_work_over_tls(browser: Any, tmp_path: Path) -> N
         page = MonitoredPage(browser, endpoint)
         for view in VIEWS:
             page.go(view)
-        shown = page.go()
-        shown.get_by_text("The cluster can lose 1 node.").wait_for()
+        tab = page.go()
+        tab.get_by_text("The cluster can lose 1 node.").wait_for()
         page.go("watch?prefix=k")
-        shown.get_by_text("Watching the prefix").wait_for()
-        put = shown.evaluate("fetch('/v1/kv/k', {method: 'PUT', body: 'sealed'}).then(answer => answer.status)")
+        tab.get_by_text("Watching the prefix").wait_for()
+        put = tab.evaluate("fetch('/v1/kv/k', {method: 'PUT', body: 'sealed'}).then(answer => answer.status)")
         assert put == 200
-        shown.get_by_role("log").get_by_text("sealed", exact=True).wait_for()
+        tab.get_by_role("log").get_by_text("sealed", exact=True).wait_for()
         page.close()
     finally:
         for name in cluster.topology.processes:

@@ -1,4 +1,4 @@
-"""Fixtures of these tests."""
+"""Fixtures of the end-to-end tests."""
 
 import os
 import shutil
@@ -19,7 +19,7 @@ from tests.support.steady import STEADY
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _quickly_started_nodes() -> Iterator[None]:
+def _fork_nodes() -> Iterator[None]:
     with forked_nodes():
         yield
 
@@ -37,11 +37,11 @@ def steady_cluster(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.fixture(scope="session")
 def etcd_clients() -> Iterator[Clients]:
-    """Installed once, where every user may read them; the folders of pytest are their owner's alone. To keep them for
-    the next run, name a folder in KV_TEST_ETCD_CLIENTS.
+    """The third-party etcd clients, installed once in a folder that every user can read (pytest's own are private). To
+    reuse them in the next run, name a folder in KV_TEST_ETCD_CLIENTS.
     """
     kept = os.environ.get("KV_TEST_ETCD_CLIENTS")
-    path = Path(kept) if kept else _open_directory()
+    path = Path(kept) if kept else _make_world_readable_dir()
     try:
         yield Clients(path)
     except Missing as missing:
@@ -52,8 +52,8 @@ def etcd_clients() -> Iterator[Clients]:
 
 
 @pytest.fixture(scope="session")
-def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of Kubernetes' programs. To keep them for the next run, name a folder in KV_TEST_KUBERNETES."""
+def kubernetes_bin(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder of the Kubernetes executables. To reuse them in the next run, name a folder in KV_TEST_KUBERNETES."""
     try:
         return install(Path(os.environ.get("KV_TEST_KUBERNETES") or tmp_path_factory.mktemp("kubernetes") / "env"))
     except Missing as missing:
@@ -61,14 +61,14 @@ def kubernetes(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def open_directory() -> Iterator[Path]:
-    """One that every user may enter."""
-    path = _open_directory()
+def world_readable_dir() -> Iterator[Path]:
+    """A temporary directory that every user can read, for processes that run as another user."""
+    path = _make_world_readable_dir()
     yield path
     shutil.rmtree(path)
 
 
-def _open_directory() -> Path:
+def _make_world_readable_dir() -> Path:
     path = Path(tempfile.mkdtemp(prefix="kv-test-"))
     path.chmod(0o755)
     return path

@@ -24,7 +24,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster.down()
 
 
-def bench(cluster: Cluster, *arguments: str) -> Any:
+def run_bench(cluster: Cluster, *arguments: str) -> Any:
     done = kv(
         *("--endpoints", ",".join(cluster.endpoints), "--timeout", "20", "-o", "json"),
         *("bench", *arguments, "--seconds", "0.5", "--warmup", "0.1", "--keys", "200"),
@@ -35,7 +35,7 @@ def bench(cluster: Cluster, *arguments: str) -> Any:
     report = json.loads(done.stdout)
     assert report["errors"] == []
     assert report["operations"] > 0
-    # Who leads may change meanwhile.
+    # The leader may change during the run.
     assert report["nodes"] == 3
     assert report["leader"] in cluster.topology.names
     # Deletes at level one are acknowledged before they are applied.
@@ -49,37 +49,37 @@ def bench(cluster: Cluster, *arguments: str) -> Any:
 
 
 def test_shell_environment_has_endpoints_of_all_protocols(cluster: Cluster) -> None:
-    given = json.loads(kv("cluster", "env", "--dir", str(cluster.topology.directory), "-o", "json").stdout)
+    variables = json.loads(kv("cluster", "env", "--dir", str(cluster.topology.directory), "-o", "json").stdout)
     redis, etcd = ([str(getattr(node, protocol)) for node in cluster.topology.nodes] for protocol in ("redis", "etcd"))
-    assert given["KV_REDIS_ENDPOINTS"].split(",") == redis
-    assert given["KV_ETCD_ENDPOINTS"].split(",") == etcd
-    assert given["ETCDCTL_ENDPOINTS"].split(",") == [f"http://{address}" for address in etcd]
+    assert variables["KV_REDIS_ENDPOINTS"].split(",") == redis
+    assert variables["KV_ETCD_ENDPOINTS"].split(",") == etcd
+    assert variables["ETCDCTL_ENDPOINTS"].split(",") == [f"http://{address}" for address in etcd]
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize("workload", ["put", "get", "mixed"])
 def test_each_workload_runs_over_each_protocol(cluster: Cluster, workload: str, protocol: str) -> None:
-    report = bench(cluster, workload, "--protocol", protocol, "--clients", "32")
+    report = run_bench(cluster, workload, "--protocol", protocol, "--clients", "32")
     assert (report["workload"], report["protocol"], report["clients"]) == (workload, protocol, 32)
     assert sum(report["rate"]["operations_per_second"]) > 0
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
-def test_put_at_the_other_levels(cluster: Cluster, level: str) -> None:
-    assert bench(cluster, "put", "--level", level)["level"] == level
+def test_put_workload_runs_at_one_and_all(cluster: Cluster, level: str) -> None:
+    assert run_bench(cluster, "put", "--level", level)["level"] == level
 
 
-def test_batches(cluster: Cluster) -> None:
-    report = bench(cluster, "batch", "--batch", "50", "--reads", "20", "--clients", "4")
+def test_batch_workload_counts_whole_batches(cluster: Cluster) -> None:
+    report = run_bench(cluster, "batch", "--batch", "50", "--reads", "20", "--clients", "4")
     assert report["operations"] % 50 == 0
 
 
 @pytest.mark.parametrize("level", ["one", "all"])
-def test_pipelines_of_the_redis_protocol_at_the_other_levels(cluster: Cluster, level: str) -> None:
-    report = bench(cluster, "batch", "--protocol", "redis", "--batch", "50", "--clients", "4", "--level", level)
+def test_redis_pipeline_workload_runs_at_one_and_all(cluster: Cluster, level: str) -> None:
+    report = run_bench(cluster, "batch", "--protocol", "redis", "--batch", "50", "--clients", "4", "--level", level)
     assert (report["protocol"], report["level"], report["operations"] % 50) == ("redis", level, 0)
 
 
 def test_watches_at_every_node_see_every_put(cluster: Cluster) -> None:
-    report = bench(cluster, "watch", "--watches", "6", "--clients", "4")
+    report = run_bench(cluster, "watch", "--watches", "6", "--clients", "4")
     assert report["operations"] == 6 * report["by_operation"]["put"]["operations"]

@@ -15,8 +15,8 @@ from tests.support.cli.cluster_commands import kv, kv_json, nodes_with_roles, st
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A running cluster of three nodes, shared by the tests that leave it so."""
+def shared_cluster_dir(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The directory of a running three-node cluster. Tests that use it must leave all nodes running."""
     directory = tmp_path_factory.mktemp("commands") / "shared"
     try:
         assert kv("cluster", "up", "--dir", str(directory)).returncode == 0
@@ -26,19 +26,19 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Path]:
-    """A place for a cluster of the test's own."""
+def cluster_dir(tmp_path: Path) -> Iterator[Path]:
+    """A directory for the test's own cluster, which is stopped afterwards."""
     yield tmp_path / "cluster"
     stop(tmp_path / "cluster")
 
 
-def test_up_prints_one_json_line_when_every_node_is_ready(directory: Path) -> None:
-    done = kv("cluster", "up", "--nodes", "3", "--dir", str(directory), "-o", "json")
+def test_up_prints_one_json_line_when_every_node_is_ready(cluster_dir: Path) -> None:
+    done = kv("cluster", "up", "--nodes", "3", "--dir", str(cluster_dir), "-o", "json")
     assert done.returncode == 0, done.stderr
     assert "n3 is ready" in done.stderr
     document = json.loads(done.stdout)
     assert list(document) == ["dir", "cluster_id", "endpoints", "nodes"]
-    assert document["dir"] == str(directory)
+    assert document["dir"] == str(cluster_dir)
     assert document["cluster_id"]
     assert document["endpoints"] == [node["http"] for node in document["nodes"]]
     for number, node in enumerate(document["nodes"], start=1):
@@ -50,84 +50,84 @@ def test_up_prints_one_json_line_when_every_node_is_ready(directory: Path) -> No
             assert answer.status == 200
 
 
-def test_env_prints_what_a_shell_needs(cluster: Path) -> None:
-    done = kv("cluster", "env", "--dir", str(cluster))
-    given = dict(line.removeprefix("export ").split("=", 1) for line in done.stdout.splitlines())
-    assert given == kv_json("cluster", "env", "--dir", str(cluster))
-    assert given["KV_CLUSTER_DIR"] == str(cluster)
-    with urllib.request.urlopen(f"{given['KV_ENDPOINTS'].split(',')[0]}/readyz", timeout=30) as answer:
+def test_env_prints_the_cluster_variables(shared_cluster_dir: Path) -> None:
+    done = kv("cluster", "env", "--dir", str(shared_cluster_dir))
+    variables = dict(line.removeprefix("export ").split("=", 1) for line in done.stdout.splitlines())
+    assert variables == kv_json("cluster", "env", "--dir", str(shared_cluster_dir))
+    assert variables["KV_CLUSTER_DIR"] == str(shared_cluster_dir)
+    with urllib.request.urlopen(f"{variables['KV_ENDPOINTS'].split(',')[0]}/readyz", timeout=30) as answer:
         assert answer.status == 200
 
 
-def test_status_adds_state_and_role(cluster: Path) -> None:
-    nodes = nodes_with_roles(cluster)
+def test_status_adds_state_and_role(shared_cluster_dir: Path) -> None:
+    nodes = nodes_with_roles(shared_cluster_dir)
     assert [list(node) for node in nodes] == [["name", "http", "peer", "pid", "data_dir", "state", "role"]] * 3
     assert [node["state"] for node in nodes] == ["running"] * 3
     assert sorted(node["role"] for node in nodes) == ["follower", "follower", "leader"]
 
 
-def test_a_paused_node_is_shown_as_such_and_resumes(cluster: Path) -> None:
-    paused = kv_json("cluster", "pause", "n1", "--dir", str(cluster))["nodes"]
+def test_paused_node_is_reported_and_resumes(shared_cluster_dir: Path) -> None:
+    paused = kv_json("cluster", "pause", "n1", "--dir", str(shared_cluster_dir))["nodes"]
     assert [(node["name"], node["state"]) for node in paused] == [("n1", "paused")]
-    shown = kv_json("cluster", "status", "--dir", str(cluster))["nodes"][0]
+    shown = kv_json("cluster", "status", "--dir", str(shared_cluster_dir))["nodes"][0]
     assert (shown["state"], shown["role"]) == ("paused", None)
-    assert kv_json("cluster", "resume", "n1", "--dir", str(cluster))["nodes"][0]["state"] == "running"
-    # The next test finds one leader, whom all follow.
-    asyncio.run(wait_converged(Cluster.open(cluster)))
+    assert kv_json("cluster", "resume", "n1", "--dir", str(shared_cluster_dir))["nodes"][0]["state"] == "running"
+    # Leave a converged cluster for the next test.
+    asyncio.run(wait_converged(Cluster.open(shared_cluster_dir)))
 
 
-def test_up_again_brings_back_a_killed_leader_as_it_was(cluster: Path) -> None:
-    before = kv_json("cluster", "up", "--dir", str(cluster))
-    done = kv("cluster", "kill", "leader", "--dir", str(cluster), "-o", "json")
+def test_up_restarts_only_the_killed_node(shared_cluster_dir: Path) -> None:
+    before = kv_json("cluster", "up", "--dir", str(shared_cluster_dir))
+    done = kv("cluster", "kill", "leader", "--dir", str(shared_cluster_dir), "-o", "json")
     killed = json.loads(done.stdout)["nodes"][0]
     assert done.stderr == f"kv: killed the leader, {killed['name']}, with SIGKILL\n"
     assert (killed["state"], killed["pid"]) == ("dead", None)
-    after = kv_json("cluster", "up", "--dir", str(cluster))
+    after = kv_json("cluster", "up", "--dir", str(shared_cluster_dir))
     assert after["cluster_id"] == before["cluster_id"]
     for old, new in zip(before["nodes"], after["nodes"], strict=True):
         assert (new["pid"] != old["pid"]) == (new["name"] == killed["name"])
         assert new | {"pid": None} == old | {"pid": None}
 
 
-def test_restart_gives_a_node_a_new_process(cluster: Path) -> None:
-    before = kv_json("cluster", "status", "--dir", str(cluster))["nodes"][1]["pid"]
-    after = kv_json("cluster", "restart", "n2", "--dir", str(cluster))["nodes"][0]
+def test_restart_gives_a_node_a_new_process(shared_cluster_dir: Path) -> None:
+    before = kv_json("cluster", "status", "--dir", str(shared_cluster_dir))["nodes"][1]["pid"]
+    after = kv_json("cluster", "restart", "n2", "--dir", str(shared_cluster_dir))["nodes"][0]
     assert after["state"] == "running"
     assert after["pid"] != before
 
 
-def test_down_keeps_the_data_and_purge_deletes_it(directory: Path) -> None:
-    endpoint = kv_json("cluster", "up", "--nodes", "1", "--dir", str(directory))["endpoints"][0]
+def test_down_keeps_the_data_and_purge_deletes_it(cluster_dir: Path) -> None:
+    endpoint = kv_json("cluster", "up", "--nodes", "1", "--dir", str(cluster_dir))["endpoints"][0]
     assert kv("put", "k", "kept", "--endpoints", endpoint).returncode == 0
-    kept = f"the data is kept in {directory}: kv cluster up --dir {directory} starts it again"
+    kept = f"the data is kept in {cluster_dir}: kv cluster up --dir {cluster_dir} starts it again"
     for expected in ("stopped", "was not running"):
-        done = kv("cluster", "down", "--dir", str(directory), "-o", "json")
-        document = {"dir": str(directory), "nodes": [{"name": "n1", "state": "stopped", "pid": None}]}
+        done = kv("cluster", "down", "--dir", str(cluster_dir), "-o", "json")
+        document = {"dir": str(cluster_dir), "nodes": [{"name": "n1", "state": "stopped", "pid": None}]}
         assert (done.returncode, json.loads(done.stdout)) == (0, document)
         assert done.stderr == f"kv: {expected}; {kept}\n"
     assert "is not running: kv cluster up --dir" in kv("get", "k", "--endpoints", endpoint).stderr
-    assert kv_json("cluster", "up", "--dir", str(directory))["endpoints"] == [endpoint]
+    assert kv_json("cluster", "up", "--dir", str(cluster_dir))["endpoints"] == [endpoint]
     assert kv("get", "k", "--endpoints", endpoint).stdout.strip() == "kept"
-    purged = kv("cluster", "down", "--purge", "--dir", str(directory))
+    purged = kv("cluster", "down", "--purge", "--dir", str(cluster_dir))
     assert (purged.returncode, purged.stderr) == (0, "kv: stopped, data deleted\n")
-    assert not directory.exists()
-    gone = kv("cluster", "down", "--purge", "--dir", str(directory))
+    assert not cluster_dir.exists()
+    gone = kv("cluster", "down", "--purge", "--dir", str(cluster_dir))
     assert (gone.returncode, gone.stdout) == (2, "")
-    assert f"{directory} holds no cluster" in gone.stderr
+    assert f"{cluster_dir} holds no cluster" in gone.stderr
     assert "nothing was stopped or deleted" in gone.stderr
-    assert "up" not in gone.stderr.replace(str(directory), "")
+    assert "up" not in gone.stderr.replace(str(cluster_dir), "")
 
 
-def test_no_leader_in_time_is_exit_code_4(directory: Path) -> None:
-    assert kv("cluster", "up", "--dir", str(directory)).returncode == 0
-    assert kv("cluster", "kill", "n1", "n2", "n3", "--dir", str(directory)).returncode == 0
-    late = kv("cluster", "restart", "n1", "--wait", "1", "--dir", str(directory))
+def test_no_leader_in_time_is_exit_code_4(cluster_dir: Path) -> None:
+    assert kv("cluster", "up", "--dir", str(cluster_dir)).returncode == 0
+    assert kv("cluster", "kill", "n1", "n2", "n3", "--dir", str(cluster_dir)).returncode == 0
+    late = kv("cluster", "restart", "n1", "--wait", "1", "--dir", str(cluster_dir))
     assert (late.returncode, late.stdout) == (4, "")
     assert "n1" in late.stderr
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         (["status", "--dir", "{}/nowhere"], "kv cluster up --dir"),
         (["kill", "n4", "--dir", "{}"], "n1, n2, n3"),
@@ -137,7 +137,9 @@ def test_no_leader_in_time_is_exit_code_4(directory: Path) -> None:
         (["kill", "--dir", "{}"], "NODE"),
     ],
 )
-def test_what_cannot_be_done_is_exit_code_2_and_says_why(cluster: Path, arguments: list[str], told: str) -> None:
-    done = kv("cluster", *(argument.format(cluster) for argument in arguments))
+def test_invalid_command_exits_with_2_and_a_reason(
+    shared_cluster_dir: Path, arguments: list[str], message: str
+) -> None:
+    done = kv("cluster", *(argument.format(shared_cluster_dir) for argument in arguments))
     assert (done.returncode, done.stdout) == (2, "")
-    assert told in done.stderr
+    assert message in done.stderr

@@ -49,20 +49,22 @@ def test_data_commands_work_against_a_cluster(
     kv("get", "color", "--revision", str(first), code=7)
     kv("watch", "color", "--from", "1", code=7)
 
-    watching = kv.start("watch", "--prefix", "w/", "-o", "json")
-    assert watching.stderr is not None
-    assert watching.stdout is not None
-    assert "watching from revision" in watching.stderr.readline()
+    watcher = kv.start("watch", "--prefix", "w/", "-o", "json")
+    assert watcher.stderr is not None
+    assert watcher.stdout is not None
+    assert "watching from revision" in watcher.stderr.readline()
     cluster.kill(cluster.wait_leader())
     kv("put", "w/1", "x")
-    event = json.loads(watching.stdout.readline())
+    event = json.loads(watcher.stdout.readline())
     assert (event["event"], event["key"], event["value_base64"]) == ("put", "w/1", "eA==")
-    watching.send_signal(signal.SIGINT)
-    assert watching.wait(20) == 130
-    watching.communicate()
+    watcher.send_signal(signal.SIGINT)
+    assert watcher.wait(20) == 130
+    watcher.communicate()
 
 
-def test_lock_and_elect(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured) -> None:
+def test_lock_and_elect_run_commands_and_handle_signals(
+    kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
+) -> None:
     kv = Kv(kv_cluster(1).topology.endpoints, monkeypatch, capfdbinary)
     script = "import os, sys; print(os.environ['KV_LOCK_TOKEN'], os.environ['KV_LOCK_KEY']); sys.exit(7)"
     token, key = kv("lock", "l", "--wait", "0", "--", sys.executable, "-c", script, code=7).split()
@@ -72,43 +74,46 @@ def test_lock_and_elect(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPa
     kv("lock", "l", "--", "/nonexistent/program", code=127)  # as in a shell: not the program's own failure
     kv("lock", "l", "--", "/", code=126)
 
-    holding = kv.start("lock", "l", "--ttl", "9", "--", "sh", "-c", "echo held; exec sleep 600")
-    assert holding.stdout is not None
-    assert holding.stdout.readline() == "held\n"
+    lock_holder = kv.start("lock", "l", "--ttl", "9", "--", "sh", "-c", "echo held; exec sleep 600")
+    assert lock_holder.stdout is not None
+    assert lock_holder.stdout.readline() == "held\n"
     kv("lock", "l", "--wait", "0.2", "--", "true", code=4)
-    holder = f"held by pid {holding.pid} on {socket.gethostname()} (token "
+    holder = f"held by pid {lock_holder.pid} on {socket.gethostname()} (token "
     assert f"the lock is {holder}" in kv.output[-1].decode()
-    waiting = kv.start("lock", "l", "--", "echo", "mine")
-    assert waiting.stderr is not None
-    assert holder in waiting.stderr.readline()
-    waiting.terminate()
-    waiting.communicate(timeout=20)
+    lock_waiter = kv.start("lock", "l", "--", "echo", "mine")
+    assert lock_waiter.stderr is not None
+    assert holder in lock_waiter.stderr.readline()
+    lock_waiter.terminate()
+    lock_waiter.communicate(timeout=20)
     (lease,) = kv("lease", "list").split()
     kv("lease", "revoke", lease)
-    _, stderr = holding.communicate(timeout=30)
-    assert holding.returncode == 5
+    _, stderr = lock_holder.communicate(timeout=30)
+    assert lock_holder.returncode == 5
     assert "the lock is lost" in stderr
 
     script = "trap 'echo ended; exit 9' TERM; echo held; while :; do sleep 0.05; done"
-    holding = kv.start("lock", "l", "--ttl", "60", "--", "sh", "-c", script)
-    assert holding.stdout is not None
-    assert holding.stdout.readline() == "held\n"
-    holding.terminate()
-    stdout, _ = holding.communicate(timeout=20)
-    assert (holding.returncode, stdout) == (9, "ended\n")  # the command was asked to end, and had the last word
-    kv("lock", "l", "--wait", "5", "--", "true")  # given back, though the lease would have had a minute to live
+    lock_holder = kv.start("lock", "l", "--ttl", "60", "--", "sh", "-c", script)
+    assert lock_holder.stdout is not None
+    assert lock_holder.stdout.readline() == "held\n"
+    lock_holder.terminate()
+    stdout, _ = lock_holder.communicate(timeout=20)
+    assert (lock_holder.returncode, stdout) == (
+        9,
+        "ended\n",
+    )  # the command got the signal, and its exit code is passed on
+    kv("lock", "l", "--wait", "5", "--", "true")  # the lock was released before its lease expired
 
-    leading = kv.start("elect", "e", "me")
-    assert leading.stdout is not None
-    assert leading.stdout.readline().endswith("\tme\n")
-    listening = kv.start("elect", "e", "--listen")
-    assert listening.stdout is not None
-    assert listening.stdout.readline().endswith("\tme\n")
-    leading.send_signal(signal.SIGTERM)
-    assert leading.wait(20) == 130
-    assert listening.stdout.readline() == "no leader\n"
-    listening.send_signal(signal.SIGINT)
-    assert listening.wait(20) == 130
-    for each in (leading, listening):
+    leader = kv.start("elect", "e", "me")
+    assert leader.stdout is not None
+    assert leader.stdout.readline().endswith("\tme\n")
+    observer = kv.start("elect", "e", "--listen")
+    assert observer.stdout is not None
+    assert observer.stdout.readline().endswith("\tme\n")
+    leader.send_signal(signal.SIGTERM)
+    assert leader.wait(20) == 130
+    assert observer.stdout.readline() == "no leader\n"
+    observer.send_signal(signal.SIGINT)
+    assert observer.wait(20) == 130
+    for each in (leader, observer):
         each.communicate()
     assert kv("elect", "e", "other", "--", "sh", "-c", "exit 3", code=3) == ""

@@ -1,4 +1,4 @@
-"""What `-o json` gives is what docs/reference/cli.md says: every command that prints JSON, run against a real node."""
+"""The output of `-o json` has the fields that docs/reference/cli.md lists, for every command, against a real node."""
 
 import io
 import json
@@ -16,26 +16,26 @@ from kvstore.client import Client
 from tests.support.cli.json_shapes import shape_of
 
 
-class Ran(NamedTuple):
+class JsonOutput(NamedTuple):
     """A command's output, with each line parsed."""
 
     documents: list[Any]
 
     @property
-    def one(self) -> Any:
+    def single(self) -> Any:
         (document,) = self.documents
         return document
 
 
-class Kv:
-    """`kv` with `-o json`, in this process; `shapes` has those that were seen, by command."""
+class JsonCli:
+    """Runs `kv ... -o json` in this process. `shapes`: the JSON shape that each command has printed."""
 
     def __init__(self, capture: pytest.CaptureFixture[bytes], patch: pytest.MonkeyPatch) -> None:
         self._capture = capture
         self._patch = patch
         self.shapes: dict[str, str] = {}
 
-    def __call__(self, line: str, *, path: str | None = None, stdin: str = "") -> Ran:
+    def __call__(self, line: str, *, path: str | None = None, stdin: str = "") -> JsonOutput:
         self._capture.readouterr()
         self._patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))
         words = shlex.split(line)
@@ -43,9 +43,9 @@ class Kv:
         printed = self._capture.readouterr()
         assert code == 0, (line, code, printed.err)
         documents = [json.loads(text) for text in printed.out.splitlines()]
-        named = path or next(" ".join(words[:n]) for n in (2, 1) if " ".join(words[:n]) in SHAPES)
-        self.shapes[named] = " or ".join(dict.fromkeys(shape_of(each) for each in documents))
-        return Ran(documents)
+        command = path or next(" ".join(words[:n]) for n in (2, 1) if " ".join(words[:n]) in SHAPES)
+        self.shapes[command] = " or ".join(dict.fromkeys(shape_of(each) for each in documents))
+        return JsonOutput(documents)
 
 
 def test_json_documents_have_the_documented_fields(
@@ -58,7 +58,7 @@ def test_json_documents_have_the_documented_fields(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KV_ENDPOINTS", ",".join(cluster.endpoints))
     monkeypatch.setenv("KV_NEW_PASSWORD", "long enough")
-    kv = Kv(capfdbinary, monkeypatch)
+    kv = JsonCli(capfdbinary, monkeypatch)
 
     kv("put a 1")
     kv("get a")
@@ -66,12 +66,12 @@ def test_json_documents_have_the_documented_fields(
     kv("delete a")
     kv("delete --prefix a", path="delete --prefix")
     kv("watch a --from 1 --limit 2")
-    receipt = kv("put b 2 --level one", path="put --level one").one["receipt"]
+    receipt = kv("put b 2 --level one", path="put --level one").single["receipt"]
     kv(f"receipt {receipt} --wait")
     Path("data").write_text('{"key":"c","value":"3"}\n')
     kv("import data")
     kv("du")
-    lease = kv("lease grant 30").one["id"]
+    lease = kv("lease grant 30").single["id"]
     kv("lease list")
     kv(f"lease show {lease}")
     kv(f"lease keep-alive {lease} --once")
@@ -88,7 +88,7 @@ def test_json_documents_have_the_documented_fields(
     kv("snapshot get backup c")
     kv(f"snapshot restore backup --name r1 --data-dir {tmp_path / 'restored'}")
     kv("doctor")
-    frame = kv("top --count 1 --interval 0.2").one
+    frame = kv("top --count 1 --interval 0.2").single
     assert set(frame["loads"][0] if frame["loads"] else ()) <= {
         "kind",
         "level",
@@ -101,7 +101,7 @@ def test_json_documents_have_the_documented_fields(
     with Client(cluster.endpoints) as client:
         client.publish("taskiq", {"data": "job"})
         client.add_group("taskiq", "taskiq", after="0")
-    assert kv("jobs").one["queues"][0]["waiting"] == 1
+    assert kv("jobs").single["queues"][0]["waiting"] == 1
     kv("auth status")
     kv("role add r")
     kv("role grant r read --prefix a")
@@ -116,7 +116,7 @@ def test_json_documents_have_the_documented_fields(
     kv("user passwd u")
     kv("user delete u")
     kv("auth enable")
-    monkeypatch.setenv("KV_TOKEN", kv("token --user root").one["token"])
+    monkeypatch.setenv("KV_TOKEN", kv("token --user root").single["token"])
     kv("auth rotate")
     kv("auth disable")
     kv("txn", stdin='exists("b")\n\nget b\nget c --prefix\nput d 3\ndel z\n\n')
@@ -134,7 +134,7 @@ def test_json_documents_have_the_documented_fields(
     kv(f"cluster resume n1 --dir {cluster.topology.directory}")
     kv("bench put --count 5 --keys 2 --warmup 0")
 
-    # Nothing asked for anything between the two rounds of `kv top`.
+    # No request was made between the two samples of `kv top`, so its lists are empty.
     kv.shapes["top"] = kv.shapes["top"].replace(
         "loads: []", "loads: [{kind, level, outcome, hz, p50_s, p99_s, protocol}]"
     )

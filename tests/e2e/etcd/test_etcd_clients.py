@@ -17,10 +17,9 @@ from pathlib import Path
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
-from tests.support.programs.etcd import Clients, Etcd, Stub, channel
+from tests.support.programs.etcd import Clients, Etcd, Stub, channel, etcd_endpoints
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -28,17 +27,13 @@ pytestmark = pytest.mark.long
 SCRIPTS = Path(__file__).parent / "etcd_clients"
 
 
-def doors(cluster: Cluster) -> list[str]:
-    return [str(node.etcd) for node in cluster.topology.nodes]
-
-
 def etcdctl(endpoints: list[str], *arguments: str) -> subprocess.CompletedProcess[str]:
     command = ["etcdctl", "--endpoints", ",".join(endpoints), *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_python_libraries_at_every_node(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
-    for endpoint in doors(kv_cluster(3, etcd=True)):
+def test_python_etcd_libraries_work_at_every_node(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+    for endpoint in etcd_endpoints(kv_cluster(3, etcd=True)):
         for library, python in (
             ("aetcd", etcd_clients.python),
             ("etcd3gw", etcd_clients.python),
@@ -52,54 +47,57 @@ def test_python_libraries_at_every_node(kv_cluster: ClusterFactory, etcd_clients
 def test_local_writes_are_readable_locally_without_a_majority(kv_cluster: ClusterFactory) -> None:
     """An etcd node replies to a write only after applying it locally, and some clients only ever read locally."""
 
-    async def write_and_read(door: str) -> None:
-        async with channel(door) as to_door:
-            stub = Stub(to_door)
+    async def write_and_read(endpoint: str) -> None:
+        async with channel(endpoint) as connection:
+            stub = Stub(connection)
             for number in range(500):
                 value = b"%d" % number
                 put = await stub.put(b"a", value, prev_kv=number % 2 == 0)
                 read = await stub.range(key=b"a", serializable=True)
                 assert (read.kvs[0].value, read.header.revision) == (value, put.header.revision)
 
-    for door in doors(kv_cluster(3, etcd=True)):
-        asyncio.run(write_and_read(door))
+    for endpoint in etcd_endpoints(kv_cluster(3, etcd=True)):
+        asyncio.run(write_and_read(endpoint))
 
 
 def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
     cluster = kv_cluster(3, etcd=True)
-    ends = doors(cluster)
+    endpoints = etcd_endpoints(cluster)
     command = ["etcdctl", "elect", "who"]
     candidates = [
         subprocess.Popen(
-            [*command, f"c{at}", "--endpoints", ",".join(ends[at:] + ends[:at])], stdout=subprocess.PIPE, text=True
+            [*command, f"c{at}", "--endpoints", ",".join(endpoints[at:] + endpoints[:at])],
+            stdout=subprocess.PIPE,
+            text=True,
         )
         for at in range(3)
     ]
-    led = []
+    past_leaders = []
     try:
         # etcdctl exits if its node dies during the write that enters the election: it repeats no write.
         wait_for(
-            lambda: len(etcdctl(ends, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates), 120
+            lambda: len(etcdctl(endpoints, "get", "who/", "--prefix", "--keys-only").stdout.split()) == len(candidates),
+            120,
         )
         for node in cluster.topology.nodes:
-            value = leader_of(ends)
-            assert value not in led  # and nobody leads again who has stepped down
-            led.append(value)
+            value = election_leader(endpoints)
+            assert value not in past_leaders  # a leader that has resigned is never elected again
+            past_leaders.append(value)
             cluster.kill(node.name)
-            assert leader_of(ends) == value
+            assert election_leader(endpoints) == value
             cluster.start(node.name)
-            leads = candidates[int(value[1:])]
-            leads.terminate()
-            leads.communicate(timeout=30)
+            leader = candidates[int(value[1:])]
+            leader.terminate()
+            leader.communicate(timeout=30)
     finally:
         for candidate in candidates:
             candidate.kill()
             candidate.communicate()
-    assert sorted(led) == ["c0", "c1", "c2"]
+    assert sorted(past_leaders) == ["c0", "c1", "c2"]
 
 
-def leader_of(endpoints: list[str]) -> str:
-    """The leader; there may briefly be none."""
+def election_leader(endpoints: list[str]) -> str:
+    """The value of the election's leader. Waits for one, since there may briefly be none."""
     first = ("get", "who/", "--prefix", "--sort-by=CREATE", "--limit=1", "--print-value-only")
     return wait_for(lambda: etcdctl(endpoints, *first).stdout.strip(), within_s=30)
 
@@ -110,29 +108,29 @@ def test_keys_are_imported_from_a_running_etcd(
     cluster = kv_cluster(1, etcd=True)
     with Etcd(tmp_path) as etcd:
         lease = etcdctl([etcd.address], "lease", "grant", "60").stdout.split()[1]
-        for key, more in (("a/1", []), ("a/2", []), ("leader", ["--lease", lease])):
-            assert etcdctl([etcd.address], "put", key, f"of {key}", *more).returncode == 0
+        for key, options in (("a/1", []), ("a/2", []), ("leader", ["--lease", lease])):
+            assert etcdctl([etcd.address], "put", key, f"of {key}", *options).returncode == 0
         (tmp_path / "keys").write_text(etcdctl([etcd.address], "get", "--prefix", "", "-w", "json").stdout)
     done = kv("import", "--skip-leased", str(tmp_path / "keys"), "--endpoints", ",".join(cluster.endpoints))
     assert done.returncode == 0, done.stderr
-    assert etcdctl(doors(cluster), "get", "--prefix", "").stdout == "a/1\nof a/1\na/2\nof a/2\n"
+    assert etcdctl(etcd_endpoints(cluster), "get", "--prefix", "").stdout == "a/1\nof a/1\na/2\nof a/2\n"
 
 
 @contextmanager
-def answers(word: bytes) -> Iterator[str]:
-    """The URL of a server that says `word`."""
+def static_server(body: bytes) -> Iterator[str]:
+    """Run an HTTP server that responds with `body`; yield its URL."""
 
-    class Says(BaseHTTPRequestHandler):
+    class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             self.send_response(200)
-            self.send_header("Content-Length", str(len(word)))
+            self.send_header("Content-Length", str(len(body)))
             self.end_headers()
-            self.wfile.write(word)
+            self.wfile.write(body)
 
         def log_message(self, *_: object) -> None:
             pass
 
-    with ThreadingHTTPServer((HOST, 0), Says) as server:
+    with ThreadingHTTPServer((HOST, 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://{HOST}:{server.server_port}"
         server.shutdown()
@@ -141,24 +139,24 @@ def answers(word: bytes) -> Iterator[str]:
 def test_traefik_routes_by_keys_and_follows_a_change(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
     if not etcd_clients.traefik.exists():
         pytest.skip("traefik is not here: it comes from conda-forge, by micromamba")
-    endpoints = doors(kv_cluster(3, etcd=True))
+    endpoints = etcd_endpoints(kv_cluster(3, etcd=True))
     (port,) = free_ports(1)
 
     def put(key: str, value: str) -> None:
         assert etcdctl(endpoints, "put", f"traefik/http/{key}", value).returncode == 0
 
-    def says(word: bytes) -> bool:
+    def serves(body: bytes) -> bool:
         with suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/", timeout=2) as answer:
-            return bool(answer.read() == word)
+            return bool(answer.read() == body)
         return False
 
-    def until_it_says(word: bytes) -> None:
+    def wait_until_served(body: bytes) -> None:
         deadline = time.monotonic() + 20
-        while not says(word):
-            assert time.monotonic() < deadline, word
+        while not serves(body):
+            assert time.monotonic() < deadline, body
             time.sleep(0.1)
 
-    with answers(b"one") as one, answers(b"two") as two:
+    with static_server(b"one") as one, static_server(b"two") as two:
         put("routers/r/rule", "PathPrefix(`/`)")
         put("routers/r/service", "s")
         put("services/s/loadbalancer/servers/0/url", one)
@@ -167,9 +165,9 @@ def test_traefik_routes_by_keys_and_follows_a_change(kv_cluster: ClusterFactory,
         command += ["--global.checknewversion=false", "--global.sendanonymoususage=false"]
         traefik = subprocess.Popen(command, stdout=sys.stderr, stderr=sys.stderr)
         try:
-            until_it_says(b"one")
+            wait_until_served(b"one")
             put("services/s/loadbalancer/servers/0/url", two)
-            until_it_says(b"two")
+            wait_until_served(b"two")
         finally:
             traefik.kill()
             traefik.wait()

@@ -12,6 +12,7 @@ import pytest
 
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
+from tests.support.programs.etcd import etcd_endpoints
 
 ETCDCTL = shutil.which("etcdctl")
 pytestmark = [
@@ -27,37 +28,33 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.down()
 
 
-def doors(cluster: Cluster) -> list[str]:
-    return [node.etcd or "" for node in cluster.topology.nodes]
-
-
-def begin(endpoints: list[str], *args: str) -> subprocess.Popen[str]:
+def start_etcdctl(endpoints: list[str], *args: str) -> subprocess.Popen[str]:
     env = {"PATH": os.environ["PATH"], "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": ",".join(endpoints)}
     pipe = subprocess.PIPE
     return subprocess.Popen([str(ETCDCTL), *args], env=env, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 
 
-def ctl(endpoints: list[str], *args: str, stdin: str = "") -> str:
-    process = begin(endpoints, *args)
+def run_etcdctl(endpoints: list[str], *args: str, stdin: str = "") -> str:
+    process = start_etcdctl(endpoints, *args)
     out, err = process.communicate(stdin, timeout=30)
     assert process.returncode == 0, err
     return out
 
 
 def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
-    ends = doors(cluster)
-    watch = begin(ends, "watch", "w")
+    endpoints = etcd_endpoints(cluster)
+    watch = start_etcdctl(endpoints, "watch", "w")
     assert watch.stdout is not None
     lines: list[str] = []
     for number in range(30):
-        if number % 10 == 5:  # whichever of them it is at: each dies once
+        if number % 10 == 5:  # kill each node once, so that the watch's node is among them
             name = cluster.topology.names[number // 10]
             assert cluster.kill(name)
             cluster.restart(name)
-        ctl(ends, "put", "w", str(number))
-        if not number:  # it has begun by then, or the first one is the next
+        run_etcdctl(endpoints, "put", "w", str(number))
+        if not number:  # give the watch time to start
             time.sleep(0.5)
-            ctl(ends, "put", "w", "begun")
+            run_etcdctl(endpoints, "put", "w", "begun")
     while not lines or lines[-1] != "29":
         event, key, value = (watch.stdout.readline().strip() for _ in range(3))
         assert (event, key) == ("PUT", "w"), watch.communicate(timeout=10)
@@ -69,35 +66,38 @@ def test_a_watch_misses_nothing_when_its_node_dies(cluster: Cluster) -> None:
 
 def test_lock_has_one_holder_while_nodes_die(cluster: Cluster, tmp_path: Path) -> None:
     """Each holder logs its start and end to one file; the intervals must not overlap."""
-    ends, log = doors(cluster), tmp_path / "log"
+    endpoints, log = etcd_endpoints(cluster), tmp_path / "log"
     hold = f"echo in >> {log}; sleep 0.3; echo out >> {log}"
-    waiting = [begin(ends[at:] + ends[:at], "lock", "--ttl=5", "name", "--", "sh", "-c", hold) for at in (0, 1, 2) * 3]
+    contenders = [
+        start_etcdctl(endpoints[at:] + endpoints[:at], "lock", "--ttl=5", "name", "--", "sh", "-c", hold)
+        for at in (0, 1, 2) * 3
+    ]
     time.sleep(1.0)
     follower = next(name for name in cluster.topology.names if name != cluster.leader())
     assert cluster.kill(follower)
     cluster.restart(follower)
-    stderr = [process.communicate(timeout=60)[1] for process in waiting]
+    stderr = [process.communicate(timeout=60)[1] for process in contenders]
     lines = log.read_text().split()
     assert lines == ["in", "out"] * (len(lines) // 2)
-    assert len(lines) >= 2 * 6, stderr  # those at the node that died may have given up
+    assert len(lines) >= 2 * 6, stderr  # the clients of the killed node may have given up
 
 
-def test_users_and_a_backup(cluster: Cluster, tmp_path: Path) -> None:
-    ends = doors(cluster)
-    ctl(ends, "put", "app/a", "1")
-    ctl(ends, "role", "add", "app")
-    ctl(ends, "role", "grant-permission", "app", "readwrite", "app/", "--prefix")
+def test_etcdctl_manages_users_and_saves_a_backup(cluster: Cluster, tmp_path: Path) -> None:
+    endpoints = etcd_endpoints(cluster)
+    run_etcdctl(endpoints, "put", "app/a", "1")
+    run_etcdctl(endpoints, "role", "add", "app")
+    run_etcdctl(endpoints, "role", "grant-permission", "app", "readwrite", "app/", "--prefix")
     for user in ("root", "alice"):
-        ctl(ends, "user", "add", user, "--new-user-password=secret of nobody")
-    ctl(ends, "user", "grant-role", "alice", "app")
-    ctl(ends, "auth", "enable")
+        run_etcdctl(endpoints, "user", "add", user, "--new-user-password=secret of nobody")
+    run_etcdctl(endpoints, "user", "grant-role", "alice", "app")
+    run_etcdctl(endpoints, "auth", "enable")
     alice, root = "--user=alice:secret of nobody", "--user=root:secret of nobody"
-    assert ctl(ends, alice, "get", "app/a") == "app/a\n1\n"
-    for refused, why in (((alice, "get", "b"), "permission denied"), (("get", "app/a"), "user name is empty")):
-        process = begin(ends, *refused)
+    assert run_etcdctl(endpoints, alice, "get", "app/a") == "app/a\n1\n"
+    for arguments, why in (((alice, "get", "b"), "permission denied"), (("get", "app/a"), "user name is empty")):
+        process = start_etcdctl(endpoints, *arguments)
         assert why in process.communicate(timeout=30)[1]
         assert process.returncode == 1
-    ctl(ends[:1], root, "snapshot", "save", str(tmp_path / "backup"))
+    run_etcdctl(endpoints[:1], root, "snapshot", "save", str(tmp_path / "backup"))
     kv = [str(Path(sys.executable).parent / "kv"), "snapshot", "get", str(tmp_path / "backup"), "app/a"]
     assert subprocess.run(kv, capture_output=True, check=True, text=True).stdout.strip() == "1"
     assert " 1 keys" in subprocess.run([*kv[:2], "verify", kv[3]], capture_output=True, text=True).stdout

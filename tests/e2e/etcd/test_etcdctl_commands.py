@@ -1,7 +1,7 @@
 """Every etcdctl command gives the same output against this store as against etcd.
 
-In a command LEASE stands for the last lease that was granted, FILE for a file of its own, and what follows `<` is what
-it reads. Ids, terms, times and addresses are left out of what is compared.
+In a command, LEASE stands for the last lease that was granted, FILE for a temporary file, and the text after `<` is its
+standard input. Ids, terms, times and addresses are masked before the comparison.
 """
 
 import re
@@ -17,7 +17,7 @@ from tests.support.programs.etcd import PROGRAM, Etcd
 
 pytestmark = pytest.mark.long
 
-SAME = r"""
+COMMANDS_WITH_SAME_OUTPUT = r"""
 put foo bar
 put foo bar1 --prev-kv
 put foo1 bar1 --ignore-value
@@ -131,18 +131,18 @@ user delete alice
 role delete reader
 """.strip().splitlines()
 
-OTHERWISE = {
-    "member list": r"ID, started, n1, http://DOOR, http://DOOR, false",
+COMMANDS_WITH_OTHER_OUTPUT = {
+    "member list": r"ID, started, n1, http://ADDRESS, http://ADDRESS, false",
     "member add n2 --peer-urls=http://127.0.0.1:1": r"Error: .* = Unimplemented desc = .*kv member add.*",
-    "endpoint status": r"DOOR, ID, 3\.5\.\d+, [\d.]+ [kM]?B, true, false, .*",
-    "endpoint hashkv": r"DOOR, \d+",
+    "endpoint status": r"ADDRESS, ID, 3\.5\.\d+, [\d.]+ [kM]?B, true, false, .*",
+    "endpoint hashkv": r"ADDRESS, \d+",
     "put long " + "v" * 100 + " --lease=LEASE": r"Error: etcdserver: requested lease not found",
     "user add dora:short": r"Error: .* a password has 8 to 256 bytes",
 }
-"""What has another answer here than in etcd."""
+"""Commands whose output differs from etcd's, each with a pattern for the expected output."""
 
 
-class Ctl:
+class Etcdctl:
     """Runs etcdctl against one of the two servers."""
 
     def __init__(self, program: Path, endpoint: str, directory: Path) -> None:
@@ -151,13 +151,13 @@ class Ctl:
         self._lease = "7a" * 8
 
     def __call__(self, line: str) -> str:
-        """The command's output."""
-        command, _, reads = line.partition(" < ")
+        """Run a command line, and return its masked output."""
+        command, _, stdin = line.partition(" < ")
         words = [word.replace("LEASE", self._lease).replace("FILE", self._file) for word in shlex.split(command)]
-        watches = words[0] == "watch"
+        is_watch = words[0] == "watch"
         done = subprocess.run(
             [*self._command, *words],
-            input=reads.replace(r"\n", "\n"),
+            input=stdin.replace(r"\n", "\n"),
             env={"ETCDCTL_API": "3", "PATH": "/usr/bin:/bin"},
             capture_output=True,
             text=True,
@@ -166,32 +166,35 @@ class Ctl:
         )
         output = done.stdout + re.sub(r'^\{"level".*\n', "", done.stderr, flags=re.M)
         output = output.replace(self._file, "FILE")
-        if found := re.search(r"lease ([0-9a-f]{16}) granted", output):
-            self._lease = found[1]
+        if match := re.search(r"lease ([0-9a-f]{16}) granted", output):
+            self._lease = match[1]
         output = output.replace(self._lease, "LEASE")
         output = re.sub(
             r'((?:cluster_id|member_id|raft_term|ClusterID|MemberID|RaftTerm)" ?: ?|took = )[\d.]+', r"\1N", output
         )
         output = re.sub(r"remaining\(\d+s\)", "remaining", output)
-        output = re.sub(r"127\.0\.0\.1:\d+", "DOOR", output)
+        output = re.sub(r"127\.0\.0\.1:\d+", "ADDRESS", output)
         output = re.sub(r"\b[0-9a-f]{15,16}\b", "ID", output)
-        return f"{output.strip()}\nexit code {done.returncode}" if done.returncode or watches else output.strip()
+        return f"{output.strip()}\nexit code {done.returncode}" if done.returncode or is_watch else output.strip()
 
 
-def test_every_command(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
-    found = shutil.which("etcdctl")
-    if found is None or PROGRAM is None:
+def test_every_etcdctl_command_matches_etcd(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+    program = shutil.which("etcdctl")
+    if program is None or PROGRAM is None:
         pytest.skip("etcdctl is not here: cluster/install-extras.sh")
     (node,) = kv_cluster(1, etcd=True).topology.nodes
-    differ = []
+    differences = []
     with Etcd(tmp_path) as etcd:
-        here, there = Ctl(Path(found), str(node.etcd), tmp_path), Ctl(Path(found), etcd.address, tmp_path)
-        for line in SAME:
-            output, expected = here(line), there(line)
+        on_kvstore, on_etcd = (
+            Etcdctl(Path(program), str(node.etcd), tmp_path),
+            Etcdctl(Path(program), etcd.address, tmp_path),
+        )
+        for line in COMMANDS_WITH_SAME_OUTPUT:
+            output, expected = on_kvstore(line), on_etcd(line)
             if output != expected:
-                differ.append(f"{line}\n--- here\n{output}\n--- etcd\n{expected}")
-        for line, expected in OTHERWISE.items():
-            output = here(line)
+                differences.append(f"{line}\n--- kvstore\n{output}\n--- etcd\n{expected}")
+        for line, expected in COMMANDS_WITH_OTHER_OUTPUT.items():
+            output = on_kvstore(line)
             if not re.fullmatch(expected, output.partition("\nexit code")[0], flags=re.S):
-                differ.append(f"{line}\n--- here\n{output}")
-    assert not differ, "\n\n".join(differ)
+                differences.append(f"{line}\n--- kvstore\n{output}")
+    assert not differences, "\n\n".join(differences)

@@ -18,15 +18,15 @@ from tests.support.programs.etcd import Clients
 from tests.support.programs.patroni import SCOPE, Lab, Writer, seconds
 
 PATIENCE_S = 120.0
-BACK_S_MAX = 10.0
+RECOVERY_S_MAX = 10.0
 USER, USER_PASSWORD = "patroni", "of the store"
 
 
-def with_a_password(cluster: Cluster, directory: Path) -> None:
+def enable_auth(cluster: Cluster, directory: Path) -> None:
     """Create a user with the permissions that Patroni needs, and forbid anonymous access."""
     tls = cluster.tls
     assert tls is not None
-    where = ["--endpoints", ",".join(cluster.endpoints), "--cacert", str(tls.cacert)]
+    connection = ["--endpoints", ",".join(cluster.endpoints), "--cacert", str(tls.cacert)]
     for name, password in (("user", USER_PASSWORD), ("root", "of the root of all")):
         (directory / name).write_text(password)
     for command in (
@@ -34,10 +34,10 @@ def with_a_password(cluster: Cluster, directory: Path) -> None:
         ["role", "grant", USER, "read,watch,write,delete,lease", "--prefix", f"/service/{SCOPE}/"],
         ["user", "add", USER, "--new-password-file", str(directory / "user")],
         ["user", "grant", USER, USER],
-        ["user", "add", CLIENT, "--no-password"],  # whom this test's certificate names
+        ["user", "add", CLIENT, "--no-password"],  # the user in this test's certificate
         ["auth", "enable", "--new-password-file", str(directory / "root")],
     ):
-        done = kv(*command, *where)
+        done = kv(*command, *connection)
         assert done.returncode == 0, done.stderr
 
 
@@ -45,12 +45,12 @@ def with_a_password(cluster: Cluster, directory: Path) -> None:
 def test_primary_failover_loses_no_acknowledged_write(
     kv_cluster: ClusterFactory,
     etcd_clients: Clients,
-    open_directory: Path,
+    world_readable_dir: Path,
     record_property: Callable[[str, object], None],
 ) -> None:
-    directory = open_directory
+    directory = world_readable_dir
     cluster = kv_cluster(3, etcd=True, tls=True)
-    with_a_password(cluster, directory)
+    enable_auth(cluster, directory)
     assert cluster.tls is not None
     shutil.copy(str(cluster.tls.cacert), directory / "ca.pem")
     nodes = cluster.topology.nodes
@@ -64,60 +64,60 @@ def test_primary_failover_loses_no_acknowledged_write(
     lab = Lab(directory, etcd_clients.postgres, etcd_clients.python, etcd)
     writer = Writer(lab)
 
-    def took(step: str, holds: Callable[[], object], began: float | None = None) -> float:
-        """Record the duration, also for the test report."""
+    def timed_wait(step: str, condition: Callable[[], object], began: float | None = None) -> float:
+        """Wait for `condition`, and record the duration in the test report."""
         if began is None:
             began = time.monotonic()
-        seconds(holds, PATIENCE_S)
-        told_s = time.monotonic() - began
-        record_property(step, round(told_s, 1))
-        print(f"{step}: {told_s:.1f} s")
-        return told_s
+        seconds(condition, PATIENCE_S)
+        elapsed_s = time.monotonic() - began
+        record_property(step, round(elapsed_s, 1))
+        print(f"{step}: {elapsed_s:.1f} s")
+        return elapsed_s
 
-    def writes() -> bool:
+    def accepts_writes() -> bool:
         return lab.sql("INSERT INTO seen VALUES (0)") is not None
 
     try:
         for server in lab.servers:
             server.start()
-        took("start", lab.whole)
+        timed_wait("start", lab.whole)
         assert lab.sql("CREATE TABLE seen (n int)") is not None
         writer.start()
 
         first = lab.leader()
         assert first is not None
-        killed = time.monotonic()
+        killed_at = time.monotonic()
         lab.server(first).kill()
-        took("another primary", lambda: lab.leader() not in (None, first), killed)
-        took("writes again", writes, killed)
+        timed_wait("another primary", lambda: lab.leader() not in (None, first), killed_at)
+        timed_wait("writes again", accepts_writes, killed_at)
         lab.server(first).start()
-        took("the old one is a replica", lab.whole)
+        timed_wait("the old one is a replica", lab.whole)
 
-        asked = time.monotonic()
+        switchover_at = time.monotonic()
         lab.ctl("switchover", "--leader", str(lab.leader()), "--candidate", first, "--force", SCOPE)
-        took("switchover", lambda: lab.leader() == first and writes(), asked)
-        took("synchronous again", lab.whole)
+        timed_wait("switchover", lambda: lab.leader() == first and accepts_writes(), switchover_at)
+        timed_wait("synchronous again", lab.whole)
 
         started = lab.sql("SELECT pg_postmaster_start_time()")
         cluster.kill(str(cluster.leader()))
         rows = len(writer.acknowledged)
-        took("ttl and a half without one store node", lambda: len(writer.acknowledged) > rows + 100)
+        timed_wait("ttl and a half without one store node", lambda: len(writer.acknowledged) > rows + 100)
         assert (lab.leader(), lab.sql("SELECT pg_postmaster_start_time()")) == (first, started)
         cluster.up()
 
         for node in nodes[:2]:
             cluster.kill(node.name)
-        took("no primary without a majority", lambda: not writes())
+        timed_wait("no primary without a majority", lambda: not accepts_writes())
         for node in nodes[:2]:
             cluster.start(node.name)
-        returned = time.monotonic()
-        assert took("a primary after it is back", writes, returned) <= BACK_S_MAX
+        restarted_at = time.monotonic()
+        assert timed_wait("a primary after it is back", accepts_writes, restarted_at) <= RECOVERY_S_MAX
 
         writer.ends.set()
         writer.join()
-        there = {int(row) for row in (lab.sql("SELECT n FROM seen") or "").split()}
+        stored = {int(row) for row in (lab.sql("SELECT n FROM seen") or "").split()}
         assert len(writer.acknowledged) > 100
-        assert [number for number, _ in writer.acknowledged if number not in there] == []
+        assert [number for number, _ in writer.acknowledged if number not in stored] == []
     except BaseException:
         for server in lab.servers:
             print(f"{server.name}:\n{server.log()[-4000:]}")

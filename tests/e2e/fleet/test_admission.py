@@ -1,9 +1,8 @@
-"""More writers than slow disks can serve: memory stays bounded, and every response is truthful.
+"""With more writers than slow disks can serve, memory stays bounded and every response reports the true outcome.
 
-Every fsync takes 50 to 200 ms longer. Each connection writes to a key of its own as fast as it is answered, half of
-them through the leader, the others through the rest. What is refused with 429 must say that it was not applied and when
-to come back; what is admitted ends with 200 or with an outcome that is unknown. In the end every
-acknowledged write is there, and no refused one is, at every node.
+Every fsync takes 50 to 200 ms longer. Each connection writes its own key as fast as it can, half of them through the
+leader. A 429 must report `not_applied` and a Retry-After; an admitted write ends with 200 or an unknown outcome. In the
+end every node has every acknowledged write, and no refused one.
 """
 
 import asyncio
@@ -27,10 +26,10 @@ from kvstore.client import AsyncClient
 from kvstore.errors import KvError
 
 DEADLINE_S = 3.0
-# How long a machine that is busy with other things may take for each phase.
+# The time allowed for each phase on a busy machine.
 PATIENCE_S = 240.0
 
-# What a node without load takes, the log that it keeps in memory, and copies on the way between queues.
+# An idle node's memory, plus its log in memory and the copies in its queues.
 RSS_BYTES_MAX = (
     (256 << 20)
     + limits.HTTP_BODIES_BYTES_MAX
@@ -39,7 +38,7 @@ RSS_BYTES_MAX = (
 )
 
 
-async def test_an_overloaded_cluster_refuses_honestly_and_recovers(kv_cluster: ClusterFactory) -> None:
+async def test_overloaded_cluster_reports_true_outcomes_and_recovers(kv_cluster: ClusterFactory) -> None:
     await overload(kv_cluster(3, program=PROGRAM), 160, 1 << 20, seconds=0)
 
 
@@ -62,13 +61,13 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
     """
     ledger, answers, nodes = Ledger(), Counter[str](), cluster.topology.nodes
     leader = cluster.leader()
-    leading, *others = sorted(nodes, key=lambda node: node.name != leader)
+    leader_node, *others = sorted(nodes, key=lambda node: node.name != leader)
     pids = [process.pid for node in nodes if (process := cluster.process(node.name)) is not None]
     for node in nodes:
         await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(50, 200))
     filler, stop = random.Random(1).randbytes(value_bytes), asyncio.Event()
     writers = [
-        Writer(number, leading if number % 2 == 0 else others[number // 2 % 2], filler, ledger, answers)
+        Writer(number, leader_node if number % 2 == 0 else others[number // 2 % 2], filler, ledger, answers)
         for number in range(connections)
     ]
     tasks = [asyncio.create_task(writer.run(stop)) for writer in writers]
@@ -79,7 +78,7 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
         overloaded = value_bytes < 1 << 20 or answers["429 not_applied"] > 0
         if elapsed >= (seconds if overloaded else PATIENCE_S):
             stop.set()
-        rss_max = max(rss_max, *map(rss, pids))
+        rss_max = max(rss_max, *map(rss_bytes, pids))
         await asyncio.sleep(0.05)
     await asyncio.gather(*tasks)
     assert overloaded, answers
@@ -95,21 +94,21 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
     return rss_max
 
 
-def rss(pid: int) -> int:
-    """Bytes of memory of a process that are in use now."""
+def rss_bytes(pid: int) -> int:
+    """The resident memory of a process."""
     fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return int(fields["VmRSS"].split()[0]) << 10
 
 
 class Writer:
-    """One connection with a key of its own; a new one when it breaks."""
+    """Writes one key over one connection, and reconnects when that breaks."""
 
-    def __init__(self, number: int, door: NodeSpec, filler: bytes, ledger: Ledger, answers: Counter[str]) -> None:
+    def __init__(self, number: int, node: NodeSpec, filler: bytes, ledger: Ledger, answers: Counter[str]) -> None:
         self._key = b"admission/%d" % number
-        self._door = door
+        self._node = node
         self._filler = filler
         self._ledger = ledger
-        self._answers = answers
+        self._responses = answers
         self._connection: Connection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -121,37 +120,37 @@ class Writer:
             if not await self._write(head + self._filler[len(head) :]):
                 with suppress(TimeoutError):
                     await asyncio.wait_for(stop.wait(), random.uniform(0.2, 1.0))
-        self._drop()
+        self._disconnect()
 
     async def _write(self, value: bytes) -> bool:
-        """Whether it was acknowledged."""
+        """Write `value`; return whether it was acknowledged."""
         attempt = self._ledger.attempt(self._key, value)
         try:
             if self._connection is None:
-                self._connection = await Connection.open(self._door.http_port)
+                self._connection = await Connection.open(self._node.http_port)
             target = f"/v1/kv/{self._key.decode()}?timeout_ms={int(DEADLINE_S * 1000)}"
             answer = await self._connection.request("PUT", target, value)
         except (OSError, EOFError):
-            self._drop()
+            self._disconnect()
             return False
         if answer.headers.get("connection", "").lower() == "close":
-            self._drop()
+            self._disconnect()
         payload = answer.json()
-        self._answers[f"{answer.status} {payload['outcome']}"] += 1
+        self._responses[f"{answer.status} {payload['outcome']}"] += 1
         if answer.status == 200:
             self._ledger.acknowledge(attempt, payload["revision"], "quorum")
         elif payload["outcome"] == "not_applied":
             self._ledger.refuse(attempt)
-        says_what_is_so(answer, payload["outcome"])
+        assert_consistent_response(answer, payload["outcome"])
         return answer.status == 200
 
-    def _drop(self) -> None:
+    def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
 
-def says_what_is_so(answer: HttpResponse, outcome: str) -> None:
+def assert_consistent_response(answer: HttpResponse, outcome: str) -> None:
     assert answer.status in (200, 429, 503, 504), answer.body[:200]
     if answer.status == 429:
         assert outcome == "not_applied"

@@ -18,7 +18,7 @@ USER = "root" if os.geteuid() == 0 else ""
 
 
 @pytest.mark.parametrize("controller", [True, pytest.param(False, marks=pytest.mark.long)])
-async def test_admitted_host_runs_schedules_or_says_why_not(steady_cluster, tmp_path, controller):
+async def test_admitted_host_runs_schedules_or_reports_the_missing_permission(steady_cluster, tmp_path, controller):
     endpoints = steady_cluster(1).endpoints
     async with AsyncClient(endpoints) as anonymous:
         await anonymous.enable_auth(PASSWORD)
@@ -29,15 +29,15 @@ async def test_admitted_host_runs_schedules_or_says_why_not(steady_cluster, tmp_
         await access.admit(root, "h1", PASSWORD, controller=controller)
         overdue = Schedule(cron="* * * * *", program=Program(command="true", user=USER), since_ms=wall_ms() - 60_000)
         await schedules_table(root).put("backup", overdue)
-        timer, runner = Scheduler(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, USER)
-        for work in (timer, runner):
-            await work.start()
+        scheduler, runner = Scheduler(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, USER)
+        for component in (scheduler, runner):
+            await component.start()
         try:
             if controller:
                 await eventually(lambda: root.events(SCHEDULES))
                 assert (await root.events(SCHEDULES))[0].text("type") == "schedule.done"
             else:
-                await eventually(lambda: timer.problem == "write is not allowed on the key 'fleet/schedules/'")
+                await eventually(lambda: scheduler.problem == "write is not allowed on the key 'fleet/schedules/'")
         finally:
-            for work in (timer, runner):
-                await work.stop()
+            for component in (scheduler, runner):
+                await component.stop()

@@ -16,7 +16,7 @@ RELEASE = "e9e411e"
 pytestmark = [pytest.mark.long, needs_haproxy]
 
 
-def pids(host):
+def running_pids(host):
     with urllib.request.urlopen(f"{host.env['KV_AGENT']}/v1/tasks", timeout=60) as response:
         return {task["id"]: task["pid"] for task in json.load(response)["tasks"] if task["state"] == "running"}
 
@@ -34,12 +34,12 @@ def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_pat
         with running_agent(host):
             assert "0.10.0" in host.kv("--version")
             host.deploy("shop", "replicas = 2\nerrors_max = 5")
-            before = pids(host)
+            before = running_pids(host)
         old.rename(tmp_path / "replaced")  # an upgrade removes the old modules
         host.env["PYTHONPATH"] = current
         with steady_requests(host, "shop", "/", 20) as results, running_agent(host):
             wait_for(lambda: "fleet_request_duration_seconds_count" in host.metrics(), within_s=120)
-            assert pids(host) == before
+            assert running_pids(host) == before
             host.kv("restart", "shop")
         assert {status for _, status, _ in results} == {200}
         assert {instance.rsplit("-", 1)[0] for _, _, instance in results} == {"shop-1", "shop-2"}

@@ -32,7 +32,7 @@ MUTANTS = {"token passed on": "del-header Authorization", "forged caller believe
 
 
 # Prints for how many seconds the port accepts connections.
-UNTIL_REFUSED = """
+TIME_UNTIL_REFUSED_SCRIPT = """
 import socket, time
 began = time.monotonic()
 while time.monotonic() - began < 60:
@@ -46,7 +46,9 @@ print(time.monotonic() - began)
 
 @contextmanager
 def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[ProxiedHost]:
-    """users.example is for billing, dry.example counts all others, and open.example is for everybody."""
+    """Run a HAProxy on which users.example allows only billing, dry.example only counts other callers, and open.example
+    allows all. Configuration lines that contain `without` are left out.
+    """
     host, (port,) = ProxiedHost(directory, "", ""), free_ports(1)
     tls = Certificates(directory, str(pki.node("users.example")[0]), str(pki.ca)).refresh()
     tokens = {hashlib.sha256(f"of-{name}".encode()).hexdigest(): name for name in ("billing", "web")}
@@ -109,17 +111,17 @@ def test_access_check_detects_each_mutant(tmp_path: Path, mutant: str) -> None:
         check_identities(host, pki)
 
 
-def get(host: Host, url: str, *options: str) -> int:
-    """The status, 0 if there is no connection."""
+def http_status(host: Host, url: str, *options: str) -> int:
+    """The status of a GET from `host`; 0 if the connection fails."""
     words = "curl", "-s", "-m", "60", "--noproxy", "*", "-o", os.devnull, "-w", "%{http_code}"
     return int(host.run(*words, *options, url, code=None))
 
 
 @pytest.mark.root
-def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
+def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
     if why := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
         pytest.skip(why)
-    with Network(open_directory, ["web", "lb", "other"]) as hosts:
+    with Network(world_readable_dir, ["web", "lb", "other"]) as hosts:
         web, lb, other = hosts.values()
         env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
         cli = sys.executable, "-m", "kvcli"
@@ -145,10 +147,16 @@ def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
         token = (web.directory / "token").read_text().strip()
 
         def through_haproxy(token: str) -> int:
-            return get(other, "http://web/", "-H", "Host: users.example", "-H", f"Authorization: Bearer {token}")
+            return http_status(
+                other, "http://web/", "-H", "Host: users.example", "-H", f"Authorization: Bearer {token}"
+            )
 
         def direct() -> list[int]:
-            return [get(other, "http://web:8001/"), get(lb, "http://web:8001/"), get(other, "http://web:8002/")]
+            return [
+                http_status(other, "http://web:8001/"),
+                http_status(lb, "http://web:8001/"),
+                http_status(other, "http://web:8002/"),
+            ]
 
         assert (through_haproxy(token), through_haproxy("wrong"), direct()) == (200, 403, [0, 200, 200])
         refused = 'fleet_requests_refused_total{caller="anonymous",service="users"} 1.0'
@@ -158,7 +166,7 @@ def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
         other.run("curl", "-s", "-m", "60", "--noproxy", "*", "http://web:8001/", code=7)  # reset, not dropped
         for _ in range(3):  # the later flushes follow a check at once, which is the worst case
             web.run("nft", "flush", "ruleset")
-            open_s = float(other.run(sys.executable, "-S", "-c", UNTIL_REFUSED))
+            open_s = float(other.run(sys.executable, "-S", "-c", TIME_UNTIL_REFUSED_SCRIPT))
             print(f"closed again after {open_s:.2f} s")
             assert open_s <= 5
         assert direct() == [0, 200, 200]
@@ -170,10 +178,10 @@ def test_firewall_blocks_bypassing_haproxy(open_directory: Path) -> None:
 
 
 @pytest.mark.root
-def test_an_agent_without_the_privilege_refuses_the_service_and_says_why(open_directory: Path) -> None:
+def test_agent_without_net_admin_refuses_a_restricted_service(world_readable_dir: Path) -> None:
     if why := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
         pytest.skip(why)
-    with Network(open_directory, ["web"]) as hosts:
+    with Network(world_readable_dir, ["web"]) as hosts:
         web, cli = hosts["web"], (sys.executable, "-m", "kvcli")
         env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
         web.start("node", *cli, "serve", "--data-dir", "data", "--listen", "127.0.0.1:8480", env=env)

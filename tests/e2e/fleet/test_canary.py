@@ -15,8 +15,8 @@ pytestmark = [pytest.mark.long, needs_haproxy]
 CANARY, BLUE_GREEN = (f'strategy_type = "{each}", watch_s = 600' for each in ("canary", "blue_green"))
 
 
-def shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str, float]:
-    """By release, over 1,000 requests of the watch."""
+def request_shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str, float]:
+    """The share of each release in 1,000 requests during the watch period."""
     wait_for(lambda: json.loads(host.kv("deploy", "status", "-o", "json"))["shop"]["watch"], within_s=120)
     first = len(results) + 200
     wait_for(lambda: len(results) >= first + 1_000, within_s=120)
@@ -40,10 +40,10 @@ def test_faulty_canary_is_rolled_back_and_good_releases_are_promoted(
 
         with steady_requests(host, "shop", "/", 200) as results:
             host.deploy("shop", "replicas = 2", "--detach", strategy=CANARY)
-            assert shares(host, results) == pytest.approx({"1": 0.9, "3": 0.1}, abs=0.02)
+            assert request_shares(host, results) == pytest.approx({"1": 0.9, "3": 0.1}, abs=0.02)
             assert "success" in host.kv("deploy", "promote", "shop")
             host.deploy("shop", 'replicas = 2\nenv = {NEW = "1"}', "--detach", strategy=BLUE_GREEN)
-            assert shares(host, results) == {"4": 1.0}
+            assert request_shares(host, results) == {"4": 1.0}
             assert "success" in host.kv("deploy", "rollback", "shop")
         assert {code for _, code, _ in results} == {200}
         host.kv("deploy", "promote", "shop", code=7)

@@ -29,12 +29,23 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None, reason="needs haproxy"),
 ]
 PATIENCE_S = 60.0
-COMMAND = ["-f", "quick.toml", "--command", "exec python -m shop", "--health", "/up", "--route", "/", "--replicas", "3"]
-QUICK = "[service.shop]\nstrategy = {min_ready_s = 1}\n"
+DEPLOY_OPTIONS = [
+    "-f",
+    "quick.toml",
+    "--command",
+    "exec python -m shop",
+    "--health",
+    "/up",
+    "--route",
+    "/",
+    "--replicas",
+    "3",
+]
+QUICK_STRATEGY = "[service.shop]\nstrategy = {min_ready_s = 1}\n"
 
 
-class Fixture:
-    """A host, its agent, and the deploying user."""
+class DeployHost:
+    """A host with a running agent and HAProxy, on which `kv` commands can be run."""
 
     def __init__(self, directory: Path, endpoints: str) -> None:
         self.directory = directory
@@ -55,7 +66,7 @@ class Fixture:
             f'[agent]\nlisten = "{listen}"\nlisten_proxy = "{self.proxy}"\naddress = "127.0.0.1"\n'
             f'services = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
         )
-        (directory / "quick.toml").write_text(QUICK)
+        (directory / "quick.toml").write_text(QUICK_STRATEGY)
         self.agent = self.start()
 
     def start(self, config: str = "agent.toml") -> "subprocess.Popen[bytes]":
@@ -71,7 +82,7 @@ class Fixture:
         assert code in (None, done.returncode), (done.stdout, done.stderr, (self.directory / "log").read_text()[-3000:])
         return done.stdout
 
-    def tasks(self) -> dict[str, int]:
+    def instance_pids(self) -> dict[str, int]:
         """The pid of each instance that runs."""
         status = self.directory / "kv-agent" / "tasks"
         found = {path.parent.name: json.loads(path.read_text())["process"] for path in status.glob("shop-*/status")}
@@ -79,56 +90,56 @@ class Fixture:
 
 
 @pytest.fixture
-def fixture(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Fixture]:
-    fixture = Fixture(tmp_path, ",".join(kv_cluster(1).endpoints))
-    yield fixture
-    fixture.agent.terminate()  # one that is only just starting would not hear of the next line
-    fixture.agent.wait()
-    fixture.kv("agent", "--stop")
+def host(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[DeployHost]:
+    host = DeployHost(tmp_path, ",".join(kv_cluster(1).endpoints))
+    yield host
+    host.agent.terminate()  # an agent that is still starting would miss the stop command below
+    host.agent.wait()
+    host.kv("agent", "--stop")
 
 
-async def loaded(fixture: Fixture, action: Awaitable[object]) -> Told:
-    """The outcome of each request while `action` ran."""
-    done = asyncio.Event()
-    calling = asyncio.create_task(call(f"http://{fixture.proxy}", done))
+async def outcomes_under_load(host: DeployHost, action: Awaitable[object]) -> Told:
+    """Send requests through HAProxy while `action` runs, and count their outcomes."""
+    stop = asyncio.Event()
+    load = asyncio.create_task(call(f"http://{host.proxy}", stop))
     try:
         await action
     finally:
-        done.set()
-        await calling
-    return calling.result()
+        stop.set()
+        await load
+    return load.result()
 
 
-async def test_ten_updates_under_load_fail_no_request(fixture: Fixture) -> None:
+async def test_ten_updates_under_load_fail_no_request(host: DeployHost) -> None:
     for number in range(11):
-        wheels.shop(fixture.directory / "wheels", f"1.{number}")
+        wheels.shop(host.directory / "wheels", f"1.{number}")
     first = json.loads(
-        await asyncio.to_thread(fixture.kv, "deploy", "shop==1.0", *COMMAND, "--replicas", "2", "-o", "json")
+        await asyncio.to_thread(host.kv, "deploy", "shop==1.0", *DEPLOY_OPTIONS, "--replicas", "2", "-o", "json")
     )
     assert shape_of(first) == ELSEWHERE["deploy new"]
-    wait_for(lambda: fixture.kv("service", "resolve", "shop").count("\n") == 2)
+    wait_for(lambda: host.kv("service", "resolve", "shop").count("\n") == 2)
 
     async def update() -> None:
         for number in range(1, 11):
-            await asyncio.to_thread(fixture.kv, "deploy", f"shop==1.{number}")
+            await asyncio.to_thread(host.kv, "deploy", f"shop==1.{number}")
 
-    outcomes = await loaded(fixture, update())
+    outcomes = await outcomes_under_load(host, update())
     assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
     assert outcomes["GET", "200"] > 1_000
     print(f"{sum(outcomes.values()):,} requests")
-    wait_for(lambda: [name.rpartition("-")[0] for name in fixture.tasks()] == ["shop-11"] * 2)
+    wait_for(lambda: [name.rpartition("-")[0] for name in host.instance_pids()] == ["shop-11"] * 2)
 
 
-async def test_bad_releases_change_nothing(fixture: Fixture) -> None:
-    directory = fixture.directory / "wheels"
+async def test_bad_releases_change_nothing(host: DeployHost) -> None:
+    directory = host.directory / "wheels"
     wheels.shop(directory, "1.0")
     wheels.shop(directory, "1.1", before="print('no licence'); sys.exit(3)")
     wheels.shop(directory, "1.2", before="time.sleep(1000)")
     wheels.shop(directory, "1.3", before="time.sleep(3)")
     wheels.shop(directory, "1.4", needs="nowhere-to-be-found")
-    fixture.kv("deploy", "shop==1.0", *COMMAND)
-    before = fixture.tasks()
-    (fixture.directory / "shop.toml").write_text(
+    host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS)
+    before = host.instance_pids()
+    (host.directory / "shop.toml").write_text(
         '[service.shop]\ncommand = "exec python -m shop"\nhealth = "/up"\nroute = "/"\nreplicas = 3\n'
         "strategy = {min_ready_s = 1, deadline_s = 8}\n"
     )
@@ -138,134 +149,132 @@ async def test_bad_releases_change_nothing(fixture: Fixture) -> None:
             ("1.1", "ended with status 3"),
             ("1.2", "not ready within 8 s"),
         ):
-            output = await asyncio.to_thread(fixture.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
+            output = await asyncio.to_thread(host.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
             assert why in output
             assert ("no licence" in output) is (version == "1.1")
             assert ("waits for shop-" in output) or version == "1.1"
-            assert fixture.tasks().items() >= before.items()
-        await asyncio.to_thread(fixture.kv, "deploy", "shop==1.4", code=4)
-        # One that was locked, and is gone when the host wants it.
-        wheels.shop(directory, "1.5")
+            assert host.instance_pids().items() >= before.items()
+        await asyncio.to_thread(host.kv, "deploy", "shop==1.4", code=4)
 
-    outcomes = await loaded(fixture, deploy())
+    outcomes = await outcomes_under_load(host, deploy())
     assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
-    wait_for(lambda: fixture.tasks() == before)
-    fixture.kv("deploy", "shop==1.3")  # slow, and good
-    assert {name.rpartition("-")[0] for name in fixture.tasks()} >= {"shop-4"}
+    wait_for(lambda: host.instance_pids() == before)
+    host.kv("deploy", "shop==1.3")  # starts slowly, but is healthy
+    assert {name.rpartition("-")[0] for name in host.instance_pids()} >= {"shop-4"}
 
 
-def test_settings_are_changed_compared_and_rolled_back(fixture: Fixture) -> None:
-    def told(*arguments: str, code: int = 0) -> Any:
-        document = json.loads(fixture.kv(*arguments, "-o", "json", code=code))
+def test_settings_are_changed_compared_and_rolled_back(host: DeployHost) -> None:
+    def kv_json(*arguments: str, code: int = 0) -> Any:
+        document = json.loads(host.kv(*arguments, "-o", "json", code=code))
         shape = ELSEWHERE[" ".join(arguments[:2])].partition(" or ")[0]
-        shown = f"{{NAME: {shape_of(next(iter(document.values())))}}}" if "NAME" in shape else shape_of(document)
-        assert shown == shape
+        actual = f"{{NAME: {shape_of(next(iter(document.values())))}}}" if "NAME" in shape else shape_of(document)
+        assert actual == shape
         return document
 
-    wheels.shop(
-        fixture.directory / "wheels", "1.0", before="if os.environ.get('LEVEL') == 'bad': sys.exit('bad level')"
-    )
-    fixture.kv("deploy", "shop==1.0", *COMMAND, "--replicas", "1")
-    assert told("config", "set", "shop", "LEVEL=info")["status"] == "success"
-    (fixture.directory / "pem").write_text("a certificate")
-    told("config", "set", "shop", "--file", "CERTIFICATE=pem")
-    refused = told("config", "set", "shop", "LEVEL=bad", code=4)
+    wheels.shop(host.directory / "wheels", "1.0", before="if os.environ.get('LEVEL') == 'bad': sys.exit('bad level')")
+    host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS, "--replicas", "1")
+    assert kv_json("config", "set", "shop", "LEVEL=info")["status"] == "success"
+    (host.directory / "pem").write_text("a certificate")
+    kv_json("config", "set", "shop", "--file", "CERTIFICATE=pem")
+    refused = kv_json("config", "set", "shop", "LEVEL=bad", code=4)
     assert (refused["status"], "bad level" in refused["log"]) == ("failed", True)
-    assert told("config", "show", "shop")["LEVEL"]["value"] == "info"
-    assert told("config", "diff", "shop", "1") == ["+CERTIFICATE=(secret)"]
-    assert [each["version"] for each in told("config", "history", "shop")] == [1, 2, 3]
-    told("config", "rollback", "shop", "1")
-    told("config", "unset", "shop", "LEVEL")
-    assert told("deploy", "status")["shop"]["good"] == 6
-    assert fixture.kv("config", "show", "shop") == ""
-    assert json.loads(fixture.kv("scale", "shop", "0", "-o", "json")) == {"service": "shop", "replicas": 0}
+    assert kv_json("config", "show", "shop")["LEVEL"]["value"] == "info"
+    assert kv_json("config", "diff", "shop", "1") == ["+CERTIFICATE=(secret)"]
+    assert [each["version"] for each in kv_json("config", "history", "shop")] == [1, 2, 3]
+    kv_json("config", "rollback", "shop", "1")
+    kv_json("config", "unset", "shop", "LEVEL")
+    assert kv_json("deploy", "status")["shop"]["good"] == 6
+    assert host.kv("config", "show", "shop") == ""
+    assert json.loads(host.kv("scale", "shop", "0", "-o", "json")) == {"service": "shop", "replicas": 0}
 
 
-def test_logs_are_read_from_any_host(fixture: Fixture) -> None:
-    (fixture.directory / "second.toml").write_text(
+def test_logs_are_read_from_any_host(host: DeployHost) -> None:
+    (host.directory / "second.toml").write_text(
         '[agent]\nname = "second"\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\ndata_dir = "second"\n'
         f'services = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
     )
-    second = fixture.start("second.toml")
+    second = host.start("second.toml")
     try:
-        wait_for(lambda: "fleet/status/second" in fixture.kv("get", "fleet/status/", "--prefix"))
+        wait_for(lambda: "fleet/status/second" in host.kv("get", "fleet/status/", "--prefix"))
         program = 'echo "I am $SERVICE_ID"; exec sleep 1000'
-        fixture.kv("deploy", "web", "--command", program, "--replicas", "2")
-        lines = fixture.kv("logs", "web").splitlines()
+        host.kv("deploy", "web", "--command", program, "--replicas", "2")
+        lines = host.kv("logs", "web").splitlines()
         assert lines == ["web-1-1 | I am web-1-1", "web-1-2 | I am web-1-2"]
-        with socket.socket() as nobody:
-            nobody.bind(("127.0.0.1", 0))  # and does not listen
-            here, fixture.env["KV_AGENT"] = fixture.env["KV_AGENT"], f"http://127.0.0.1:{nobody.getsockname()[1]}"
-            assert fixture.kv("logs", "web").splitlines() == lines
-            assert fixture.kv("logs", "web-1-1") == "I am web-1-1\n"
-            fixture.env["KV_AGENT"] = here
-        assert fixture.kv("logs", "news", code=1) == ""
+        with socket.socket() as closed_port:
+            closed_port.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
+            agent_url, host.env["KV_AGENT"] = host.env["KV_AGENT"], f"http://127.0.0.1:{closed_port.getsockname()[1]}"
+            assert host.kv("logs", "web").splitlines() == lines
+            assert host.kv("logs", "web-1-1") == "I am web-1-1\n"
+            host.env["KV_AGENT"] = agent_url
+        assert host.kv("logs", "news", code=1) == ""
     finally:
-        fixture.kv("agent", "--stop", "--config", "second.toml")
+        host.kv("agent", "--stop", "--config", "second.toml")
         second.wait()
 
 
-async def test_killed_instance_fails_only_its_requests_in_flight(fixture: Fixture) -> None:
-    wheels.shop(fixture.directory / "wheels", "1.0")
-    fixture.kv("deploy", "shop==1.0", *COMMAND)
+async def test_killed_instance_fails_only_its_requests_in_flight(host: DeployHost) -> None:
+    wheels.shop(host.directory / "wheels", "1.0")
+    host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS)
 
     async def kill() -> None:
         await asyncio.sleep(1)
         for _ in range(3):
-            os.kill(next(iter(fixture.tasks().values())), signal.SIGKILL)
+            os.kill(next(iter(host.instance_pids().values())), signal.SIGKILL)
             await asyncio.sleep(3)
-        fixture.agent.kill()  # and the agent: HAProxy goes on
+        host.agent.kill()  # HAProxy keeps serving without its agent
         await asyncio.sleep(2)
 
-    outcomes = await loaded(fixture, kill())
+    outcomes = await outcomes_under_load(host, kill())
     assert {kind for kind in outcomes if kind[0] == "GET"} <= {("GET", "200"), ("GET", "cut")}, outcomes
     assert outcomes["GET", "cut"] <= 3 * 2
     lost = sum(count for (method, outcome), count in outcomes.items() if method == "POST" and outcome != "200")
     assert lost <= 3 * 4, outcomes
-    fixture.agent.wait()
-    fixture.agent = fixture.start()
+    host.agent.wait()
+    host.agent = host.start()
 
 
 async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     """The agent, which is also the controller, is killed about once a second; then the store is killed and
     restarted."""
     cluster = kv_cluster(1)
-    fixture = Fixture(tmp_path, ",".join(cluster.endpoints))
+    host = DeployHost(tmp_path, ",".join(cluster.endpoints))
     for number in range(3):
         wheels.shop(tmp_path / "wheels", f"1.{number}")
     try:
-        fixture.kv("deploy", "shop==1.0", *COMMAND)
+        host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS)
 
         async def updates() -> None:
             chance = random.Random(5)
-            await asyncio.to_thread(fixture.kv, "deploy", "shop==1.1", "--detach")
+            await asyncio.to_thread(host.kv, "deploy", "shop==1.1", "--detach")
             for _ in range(6):
                 await asyncio.sleep(chance.uniform(0.5, 2.5))
-                fixture.agent.kill()
-                fixture.agent.wait()
-                fixture.agent = fixture.start()
-            await asyncio.to_thread(wait_for, lambda: all(task.startswith("shop-2-") for task in fixture.tasks()))
-            await asyncio.to_thread(wait_for, lambda: "success" in fixture.kv("deploy", "status"))
-            await asyncio.to_thread(fixture.kv, "deploy", "shop==1.2", "--detach")
+                host.agent.kill()
+                host.agent.wait()
+                host.agent = host.start()
+            await asyncio.to_thread(wait_for, lambda: all(task.startswith("shop-2-") for task in host.instance_pids()))
+            await asyncio.to_thread(wait_for, lambda: "success" in host.kv("deploy", "status"))
+            await asyncio.to_thread(host.kv, "deploy", "shop==1.2", "--detach")
             await asyncio.sleep(2)
             await asyncio.to_thread(cluster.kill, "n1")
-            running = fixture.tasks()
+            running = host.instance_pids()
             await asyncio.sleep(15)
-            assert fixture.tasks().items() <= running.items()
-            assert len(fixture.tasks()) >= 3
+            assert host.instance_pids().items() <= running.items()
+            assert len(host.instance_pids()) >= 3
             await asyncio.to_thread(cluster.up)
-            await asyncio.to_thread(wait_for, lambda: len(fixture.tasks()) == 3 and "shop-3-3" in fixture.tasks())
+            await asyncio.to_thread(
+                wait_for, lambda: len(host.instance_pids()) == 3 and "shop-3-3" in host.instance_pids()
+            )
 
-        outcomes = await loaded(fixture, updates())
+        outcomes = await outcomes_under_load(host, updates())
         assert outcomes.keys() == {("GET", "200"), ("POST", "200")}, outcomes
         for log in (tmp_path / "kv-agent" / "tasks").glob("shop-*/log"):
             assert "Address already in use" not in log.read_text()  # nothing was started twice
     finally:
-        fixture.kv("agent", "--stop")
+        host.kv("agent", "--stop")
 
 
 def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
-    # It asks an index of packages, so it needs the authorities that the other tests do without (tests/run.sh).
+    # The demo uses a package index, so it needs the CA certificates that tests/run.sh hides from other tests.
     env = {name: value for name, value in os.environ.items() if name not in ("SSL_CERT_FILE", "SSL_CERT_DIR")}
     env["TMPDIR"] = str(tmp_path)
     command = [sys.executable, "-m", "kvcli", "demo"]
@@ -279,35 +288,35 @@ def test_the_demo_fails_no_request_and_leaves_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.glob("kv-demo-*")) == []
 
 
-def test_on_call_commands_work(fixture: Fixture) -> None:
+def test_config_run_logs_restart_and_drain_commands_work(host: DeployHost) -> None:
     def document(*arguments: str, command: str = "") -> Any:
-        printed = json.loads(fixture.kv(*arguments, "-o", "json"))
+        printed = json.loads(host.kv(*arguments, "-o", "json"))
         assert shape_of(printed) == ELSEWHERE[command or " ".join(arguments[:2])]
         return printed
 
-    fixture.kv("config", "set", "web", "LEVEL=info")
-    wait_for(lambda: "public_key" in fixture.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
-    (fixture.directory / ".env").write_text("LEVEL='very high'\nPASSWORD=hunter2\nPORT=1\n")
-    fixture.kv("config", "set", "web", "--env-file", ".env")
-    fixture.env |= {"KEY": "k", "TOKEN": "t"}
-    fixture.kv("config", "set", "web", "--secret", "KEY", "--secret", "TOKEN")
+    host.kv("config", "set", "web", "LEVEL=info")
+    wait_for(lambda: "public_key" in host.kv("get", "fleet/status/", "--prefix", "--level", "quorum", code=None))
+    (host.directory / ".env").write_text("LEVEL='very high'\nPASSWORD=hunter2\nPORT=1\n")
+    host.kv("config", "set", "web", "--env-file", ".env")
+    host.env |= {"KEY": "k", "TOKEN": "t"}
+    host.kv("config", "set", "web", "--secret", "KEY", "--secret", "TOKEN")
     secrets = [f"# {name} is a secret" for name in ("KEY", "PASSWORD", "TOKEN")]
-    assert fixture.kv("config", "export", "web").splitlines() == ['LEVEL="very high"', *secrets]
+    assert host.kv("config", "export", "web").splitlines() == ['LEVEL="very high"', *secrets]
 
-    (fixture.directory / "web.toml").write_text(
+    (host.directory / "web.toml").write_text(
         '[service.web]\ncommand = "exec python3 -m http.server $PORT"\nhealth = "/web.toml"\nroute = "/"\n'
         "strategy = {min_ready_s = 0}\n"
     )
-    fixture.kv("deploy", "-f", "web.toml")
-    assert fixture.kv("run", "web", "--", "sh", "-c", "echo $PASSWORD $KEY $TOKEN; exit 9", code=9) == "hunter2 k t\n"
+    host.kv("deploy", "-f", "web.toml")
+    assert host.kv("run", "web", "--", "sh", "-c", "echo $PASSWORD $KEY $TOKEN; exit 9", code=9) == "hunter2 k t\n"
     follow = [sys.executable, "-m", "kvcli", "logs", "-f", "-t", "-n", "1000", "web"]
     with socket.socket() as no_agent:
         no_agent.bind(("127.0.0.1", 0))
-        for agent in (fixture.env["KV_AGENT"], f"http://127.0.0.1:{no_agent.getsockname()[1]}"):
-            path = fixture.directory / "followed"
+        for agent in (host.env["KV_AGENT"], f"http://127.0.0.1:{no_agent.getsockname()[1]}"):
+            path = host.directory / "followed"
             with (
                 path.open("w") as file,
-                subprocess.Popen(follow, env=fixture.env | {"KV_AGENT": agent}, stdout=file) as logs,
+                subprocess.Popen(follow, env=host.env | {"KV_AGENT": agent}, stdout=file) as logs,
             ):
                 try:
                     wait_for(lambda: path.read_text())  # noqa: B023
@@ -316,7 +325,7 @@ def test_on_call_commands_work(fixture: Fixture) -> None:
                 finally:
                     logs.send_signal(signal.SIGINT)
             assert "GET /web.toml" not in path.read_text()
-    assert "GET /web.toml" in fixture.kv("logs", "web")
+    assert "GET /web.toml" in host.kv("logs", "web")
 
     assert document("stop", "web", command="stop")["replicas"] == 0
     assert document("start", "web", command="start")["replicas"] == 1

@@ -35,9 +35,9 @@ from kvstore.client import AsyncClient
 from kvstore.errors import Forbidden, KvError, Unauthenticated
 
 pytestmark = pytest.mark.long
-ROOT = "a long password of root"
-PASSWORD = "a long password of somebody"
-ME = "root" if os.geteuid() == 0 else ""
+ROOT_PASSWORD = "a long password of root"
+PASSWORD = "a long password of a user"
+RUN_AS_USER = "root" if os.geteuid() == 0 else ""
 WRITE, LEASE = ["write", "delete"], ["write", "delete", "lease"]
 # (verbs, key) or (verbs, prefix/), as docs/services/deploy.md and docs/services/discovery.md have them.
 ROLES = {
@@ -48,7 +48,7 @@ ROLES = {
         (WRITE, "fleet/run/"),
         (WRITE, "fleet/rollout/"),
         (LEASE, "fleet/controller/"),
-        (["read", "write"], "services"),  # and not `deployments`, which go on without their events
+        (["read", "write"], "services"),  # not `deployments`: rollouts proceed without their events
     ],
     "web-2": [(LEASE, "fleet/up/web-2"), (WRITE, "fleet/at/web-2"), (WRITE, "fleet/status/web-2")],
     "shop": [
@@ -60,7 +60,7 @@ ROLES = {
     "news": [(WRITE, "fleet/service/news"), (WRITE, "fleet/release/news/")],
     "reader": [],
 }
-KEYS = [
+PROTECTED_KEYS = [
     "service/shop",
     "release/shop/1",
     "release/shop/9",
@@ -75,11 +75,11 @@ KEYS = [
 
 async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     endpoints = kv_cluster(1).endpoints
-    async with AsyncClient(endpoints) as anybody:
-        await anybody.enable_auth(ROOT)
+    async with AsyncClient(endpoints) as anonymous:
+        await anonymous.enable_auth(ROOT_PASSWORD)
     async with AsyncExitStack() as stack:
         clients: dict[str, AsyncClient] = {}
-        root = await stack.enter_async_context(AsyncClient(endpoints, user="root", password=ROOT))
+        root = await stack.enter_async_context(AsyncClient(endpoints, user="root", password=ROOT_PASSWORD))
         for role, permissions in ROLES.items():
             await root.add_role(role)
             await root.grant_permission(role, ["read", "watch"], prefix="fleet/")
@@ -94,25 +94,27 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             clients[name] = await stack.enter_async_context(client)
 
         agent = Agent(clients["web-1"], tmp_path / "agent", name="web-1", address="127.0.0.1")
-        runner = Runner(agent, tmp_path / "agent", user=ME)
+        runner = Runner(agent, tmp_path / "agent", user=RUN_AS_USER)
         assignments = AssignmentSync(
-            clients["web-1"], agent, runner, tmp_path / "agent", services=("shop",), labels={}, user=ME
+            clients["web-1"], agent, runner, tmp_path / "agent", services=("shop",), labels={}, user=RUN_AS_USER
         )
         controller = Controller(clients["web-1"], "web-1", agent.registry)
         await agent.start()
         await assignments.start({})
         await controller.start()
         application = AgentApi(agent).application
-        DeployApi(runner, assignments, ME, lambda token: AsyncClient(endpoints, token=token)).add_to(application)
-        served = web.AppRunner(application)
-        await served.setup()
-        await web.TCPSite(served, "127.0.0.1", 0).start()
+        DeployApi(runner, assignments, RUN_AS_USER, lambda token: AsyncClient(endpoints, token=token)).add_to(
+            application
+        )
+        http_runner = web.AppRunner(application)
+        await http_runner.setup()
+        await web.TCPSite(http_runner, "127.0.0.1", 0).start()
         try:
-            here = f"http://127.0.0.1:{served.addresses[0][1]}"
-            mark = f"echo $SERVICE_ID >> {tmp_path}/ran; exec sleep 1000"
+            agent_url = f"http://127.0.0.1:{http_runner.addresses[0][1]}"
+            command = f"echo $SERVICE_ID >> {tmp_path}/ran; exec sleep 1000"
             async with asyncio.timeout(60):
                 deployments = Deployments(clients["shop"])
-                number = await deployments.deploy("shop", ServiceSpec(command=mark))
+                number = await deployments.deploy("shop", ServiceSpec(command=command))
                 updates = [each async for each in deployments.follow("shop", number)]
                 assert updates[-1].status is DeploymentStatus.SUCCESS, (updates, assignments.problem, agent.problems)
                 _, number = await deployments.configure("shop", {"LEVEL": Value("debug")})
@@ -125,17 +127,17 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             await root.put("fleet/status/gone", msgspec.json.encode(HostStatus(("*",))))
             for name in ("web-2", "news", "reader", "nothing"):
                 token, _ = await clients[name].get_token(name, PASSWORD)
-                await _walk(clients[name], token, here, mark)
+                await _assert_all_forbidden(clients[name], token, agent_url, command)
             await asyncio.sleep(3)
             ran = "shop-1-1\nshop-2-1\n"
             assert (tmp_path / "ran").read_text() == ran
             assert await root.get("fleet/status/gone") is not None
-            # Who may deploy another service, and who may only say where things run.
-            await Deployments(clients["news"]).deploy("news", ServiceSpec(command=mark))
+            # Neither the deployer of another service nor the controller can run a command as this one.
+            await Deployments(clients["news"]).deploy("news", ServiceSpec(command=command))
             row = HostRun({"shop-9-1": Assigned("shop", 9), "news-1-1": Assigned("news", 1)})
             await clients["web-1"].put("fleet/run/web-1", msgspec.json.encode(row))
             await asyncio.sleep(3)
-            # The release that is to run is started again in place of what that row has left out, and nothing else is.
+            # The desired release is restarted after that row has removed it, and nothing else starts.
             assert re.fullmatch(ran + r"(shop-2-\d+\n)*", (tmp_path / "ran").read_text())
             async with asyncio.timeout(60):
                 await deployments.remove("shop")
@@ -145,15 +147,15 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             await assignments.stop()
             await runner.stop()
             await agent.stop()
-            await served.cleanup()
+            await http_runner.cleanup()
             await asyncio.gather(*(runner.supervisor.stop(task) for task in runner.supervisor.statuses()))
 
 
 async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_them(kv_cluster: ClusterFactory) -> None:
     endpoints = kv_cluster(1).endpoints
-    async with AsyncClient(endpoints) as anybody:
-        await anybody.enable_auth(ROOT)
-    async with AsyncClient(endpoints, user="root", password=ROOT) as root:
+    async with AsyncClient(endpoints) as anonymous:
+        await anonymous.enable_auth(ROOT_PASSWORD)
+    async with AsyncClient(endpoints, user="root", password=ROOT_PASSWORD) as root:
         await access.grant(root, "ann", ["shop"], PASSWORD)
         await root.publish("deployments", {"type": "deployment.success"})
     async with AsyncClient(endpoints, user="ann", password=PASSWORD) as ann, asyncio.timeout(60):
@@ -163,8 +165,8 @@ async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_the
             await ann.publish("deployments", {"type": "deployment.failed"})
 
 
-async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> None:
-    """Try everything that a user without the role could try."""
+async def _assert_all_forbidden(client: AsyncClient, token: str, agent: str, command: str) -> None:
+    """Assert that a user without the role is refused on every path to running a command."""
     deployments, spec = Deployments(client), ServiceSpec(command=command)
     for attempt in (
         deployments.deploy("shop", spec),
@@ -177,14 +179,14 @@ async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> No
         with pytest.raises(Forbidden):
             await attempt
     rows = (Service(1, 5), Release(spec, 0), HostRun({"shop-1-2": Assigned("shop", 1)}))
-    for key in KEYS:
+    for key in PROTECTED_KEYS:
         for row in rows:
             with pytest.raises(Forbidden):
                 await client.put(f"fleet/{key}", msgspec.json.encode(row))
         with pytest.raises(Forbidden):
             await client.delete(f"fleet/{key}")
-    # By the agent's own API, which may do more than they may.
-    for credential, refused in ((None, Unauthenticated), (token, Forbidden)):
+    # The agent's API must not lend its own permissions.
+    for credential, expected_error in ((None, Unauthenticated), (token, Forbidden)):
         async with AgentClient(agent, token=credential) as agent_client:
             for method, path, body in (
                 ("POST", "/v1/deployments/shop", msgspec.to_builtins(spec)),
@@ -193,7 +195,7 @@ async def _walk(client: AsyncClient, token: str, agent: str, command: str) -> No
                 ("DELETE", "/v1/deployments/shop", None),
                 ("DELETE", "/v1/hosts/gone", None),
             ):
-                with pytest.raises(refused):
+                with pytest.raises(expected_error):
                     await agent_client.ask(method, path, body)
     async with AgentClient(agent) as agent_client:
         check = {"service_name": "shop", "port": 1, "check": {"command": ["sh", "-c", command]}}

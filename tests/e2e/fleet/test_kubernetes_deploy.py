@@ -27,9 +27,11 @@ AUTOSCALERS = "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers"
 DEPLOYMENT = "/apis/apps/v1/namespaces/shop/deployments/shop"
 
 
-def test_deploy_change_fail_roll_back_and_remove(kv_cluster: ClusterFactory, kubernetes: Path, tmp_path: Path) -> None:
+def test_service_is_deployed_changed_rolled_back_and_removed(
+    kv_cluster: ClusterFactory, kubernetes_bin: Path, tmp_path: Path
+) -> None:
     (node,) = kv_cluster(1, etcd=True).topology.nodes
-    plane = ControlPlane(kubernetes, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"])
+    plane = ControlPlane(kubernetes_bin, tmp_path / "plane", [f"--etcd-servers=http://{node.etcd}"])
     (table,) = (block.text for block in blocks("docs/services/kubernetes.md") if block.language == "toml")
     file = tmp_path / "shop.toml"
     table += "strategy = {min_ready_s = 0}\n"
@@ -95,6 +97,8 @@ def test_deploy_change_fail_roll_back_and_remove(kv_cluster: ClusterFactory, kub
         # Pods that install their package are "restricted" too.
         spec = msgspec.convert({"command": "exec tool", "package": "tool==1", "memory_mib": 64}, ServiceSpec)
         document = as_list(render_objects("tool", Workload(spec, "3.12", "tool==1 --hash=sha256:00\n")))
-        applied = run(kubernetes / "kubectl", "apply", "--server-side", "-n", "shop", "-f-", stdin=json.dumps(document))
+        applied = run(
+            kubernetes_bin / "kubectl", "apply", "--server-side", "-n", "shop", "-f-", stdin=json.dumps(document)
+        )
         assert (applied.returncode, applied.stderr) == (0, "")
         wait_for("a pod", lambda: names(f"{CORE}/pods"))

@@ -12,7 +12,7 @@ from tests.support.commands import environment
 pytestmark = pytest.mark.long
 
 
-def test_a_service_that_only_the_agent_knows_is_reported_with_the_remedy(kv_cluster: ClusterFactory) -> None:
+def test_logs_of_a_local_service_without_an_agent_fail_with_a_remedy(kv_cluster: ClusterFactory) -> None:
     env = environment() | {
         "KV_ENDPOINTS": kv_cluster(1).endpoints[0],
         "KV_AGENT": f"http://127.0.0.1:{free_ports(1)[0]}",

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.long, needs_haproxy]
 EXAMPLE = Path(__file__).resolve().parents[3] / "docs" / "examples" / "user_service" / "main.py"
 
 
-def test_the_example_runs(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_example_deploys_routes_and_scales_its_service(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
         command = [sys.executable, EXAMPLE, f"127.0.0.1:{host.port}"]
         done = subprocess.run(command, env=host.env, capture_output=True, text=True, timeout=400)

@@ -14,22 +14,22 @@ from tests.support.security.pki import Pki
 from tests.support.steady import wait_for
 
 pytestmark = [pytest.mark.long, needs_haproxy]
-TLS = 'listen_proxy_tls = "127.0.0.1:{tls_port}"\nproxy_certificate = "live/fullchain.pem"\n'
+TLS_SETTINGS = 'listen_proxy_tls = "127.0.0.1:{tls_port}"\nproxy_certificate = "live/fullchain.pem"\n'
 
 
-def install(pki: Pki, name: str, directory: Path) -> None:
-    """As certbot does."""
+def install_certificate(pki: Pki, name: str, directory: Path) -> None:
+    """Write a certificate and its key where certbot would."""
     (directory / "live").mkdir(exist_ok=True)
     for source, file in zip(pki.node(name), ("fullchain.pem", "privkey.pem"), strict=True):
         shutil.copy(source, directory / "live" / file)
 
 
-def test_tls_with_certificates_that_arrive_and_are_renewed(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_https_picks_up_new_and_renewed_certificates(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     (acme,) = free_ports(1)
     (tmp_path / "acme/.well-known/acme-challenge").mkdir(parents=True)
     (tmp_path / "acme/.well-known/acme-challenge/token").write_text("proof")
     client = [sys.executable, "-m", "http.server", str(acme), "--bind", "127.0.0.1", "-d", tmp_path / "acme"]
-    with proxied_host(tmp_path, kv_cluster(1).endpoints[0], f'{TLS}proxy_acme = "127.0.0.1:{acme}"') as host:
+    with proxied_host(tmp_path, kv_cluster(1).endpoints[0], f'{TLS_SETTINGS}proxy_acme = "127.0.0.1:{acme}"') as host:
         host.deploy("shop", "encrypted = true")
         with subprocess.Popen(client, stderr=subprocess.DEVNULL) as process:
             try:
@@ -38,7 +38,7 @@ def test_tls_with_certificates_that_arrive_and_are_renewed(kv_cluster: ClusterFa
                 process.terminate()
         for issuer in ("first", "second"):
             pki = Pki(tmp_path / issuer)
-            install(pki, "shop.example", tmp_path)
+            install_certificate(pki, "shop.example", tmp_path)
             trust = "--cacert", str(pki.ca)
             wait_for(lambda trust=trust: host.curl("shop", "/", *trust, tls=True)[0] == 200, within_s=120)
         assert host.curl("shop", "/", *trust, "-i", tls=True)[1].startswith("HTTP/2 200")
@@ -58,7 +58,7 @@ def test_tls_with_certificates_that_arrive_and_are_renewed(kv_cluster: ClusterFa
         assert "secret" not in log
 
 
-def test_options_of_a_route(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_route_enforces_timeout_body_limit_and_stickiness(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     with proxied_host(tmp_path, kv_cluster(1).endpoints[0], 'proxy_trusted = ["127.0.0.0/8"]') as host:
         host.deploy("shop", "replicas = 3\ntimeout_s = 5\nbody_mib = 1\nsticky = true")
         assert host.curl("shop", "/sleep/30")[0] == 504

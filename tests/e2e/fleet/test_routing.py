@@ -23,15 +23,15 @@ def host(kv_cluster, tmp_path):
         yield host
 
 
-def deploy_at(host, name, route, settings=""):
+def deploy_with_route(host, name, route, settings=""):
     table = service_table(name, settings).replace(f'route = "{name}.example"', f"route = {json.dumps(route)}")
     (host.directory / "service.toml").write_text(table)
     host.kv("deploy", "-f", "service.toml")
 
 
 def test_stopped_service_keeps_its_routes_and_its_requests_get_503(host):
-    deploy_at(host, "site", ["shop.example", "www.shop.example"])
-    deploy_at(host, "api", ["shop.example/api", "api.example"])
+    deploy_with_route(host, "site", ["shop.example", "www.shop.example"])
+    deploy_with_route(host, "api", ["shop.example/api", "api.example"])
     assert host.echo("www.shop")["id"].startswith("site-")
     assert json.loads(host.curl("shop", "/api/1")[1])["id"].startswith("api-")
     host.kv("stop", "api")

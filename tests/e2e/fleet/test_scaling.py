@@ -14,7 +14,9 @@ from tests.support.steady import wait_for
 pytestmark = [pytest.mark.long, needs_haproxy]
 
 
-def test_from_two_instances_to_five_and_back(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_autoscaler_follows_the_load_from_two_instances_to_five_and_back(
+    kv_cluster: ClusterFactory, tmp_path: Path
+) -> None:
     with proxied_host(tmp_path, kv_cluster(1).endpoints[0]) as host:
 
         def status() -> dict:

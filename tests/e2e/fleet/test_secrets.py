@@ -24,10 +24,10 @@ pytestmark = pytest.mark.long
 
 MARKER = "MARKER-9b1f77aa"
 KEY = MARKER.encode().ljust(32, b"k")
-LOOK_S = 0.2
+SAMPLE_INTERVAL_S = 0.2
 
 
-class Looking(threading.Thread):
+class CommandLineSampler(threading.Thread):
     """Repeatedly samples the arguments of every process on this machine."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Looking(threading.Thread):
         self.seen: set[bytes] = set()
 
     def run(self) -> None:
-        while not self.stop.wait(LOOK_S):
+        while not self.stop.wait(SAMPLE_INTERVAL_S):
             for path in Path("/proc").glob("[0-9]*/cmdline"):
                 try:
                     self.seen.add(path.read_bytes())
@@ -44,21 +44,21 @@ class Looking(threading.Thread):
                     continue
 
 
-def test_a_sealed_run_of_the_harness_shows_no_secret(
+def test_secured_harness_run_leaks_no_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    given: list[Access] = []
+    credentials: list[Access] = []
 
-    def closing(cluster: Cluster) -> Access:
-        given.append(access.secure_cluster(cluster))
-        return given[0]
+    def secure_and_record(cluster: Cluster) -> Access:
+        credentials.append(access.secure_cluster(cluster))
+        return credentials[0]
 
     planted = SimpleNamespace(token_hex=lambda _size: MARKER, token_bytes=lambda _size: KEY)
     monkeypatch.setattr(access, "secrets", planted)
-    monkeypatch.setattr(runner, "secure_cluster", closing)
+    monkeypatch.setattr(runner, "secure_cluster", secure_and_record)
     monkeypatch.setattr(lifecycle, "purge", lambda cluster: None)
-    looking = Looking()
-    looking.start()
+    sampler = CommandLineSampler()
+    sampler.start()
     plan = Plan(
         nodes=3,
         workloads=("register", "mixed"),
@@ -70,34 +70,32 @@ def test_a_sealed_run_of_the_harness_shows_no_secret(
     )
     out = tmp_path / "out"
     result = runner.run(plan, out, log=print, on_status=print)
-    looking.stop.set()
-    looking.join()
+    sampler.stop.set()
+    sampler.join()
     captured = capfdbinary.readouterr()
     assert (result.verdict, result.document["problem"]) == ("passed", None)
 
-    token = given[0].token
+    token = credentials[0].token
     assert token is not None
     secrets = [MARKER.encode(), token.encode(), token.rpartition(".")[2].encode(), *secret_encodings(KEY)]
-    assert not [each for each in secrets if each in repr((given[0], plan, result)).encode()]
+    assert not [each for each in secrets if each in repr((credentials[0], plan, result)).encode()]
     files = [path for path in out.rglob("*") if path.is_file()]
     assert {"history.jsonl", "results.json", "report.html", "log"} <= {path.name for path in files}
     journals = [path for path in files if path.suffix in (".seg", ".snap")]
     assert len(journals) > 3
     for path in files:
-        found = path.read_bytes()
-        assert not [each for each in secrets if each in found], path
+        content = path.read_bytes()
+        assert not [each for each in secrets if each in content], path
         assert not [each for each in secrets if each.decode(errors="replace") in path.name]
     for path in journals:
         assert b"register/" not in path.read_bytes(), f"{path} can be read"
-    for each in (captured.out, captured.err, *looking.seen):
+    for each in (captured.out, captured.err, *sampler.seen):
         assert not [secret for secret in secrets if secret in each]
-    served = [each for each in looking.seen if b"serve" in each and str(out).encode() in each]
-    assert len(served) >= 3, "the nodes were looked at"
+    node_commands = [each for each in sampler.seen if b"serve" in each and str(out).encode() in each]
+    assert len(node_commands) >= 3, "the sampler has missed the nodes"
 
 
-def test_backups_and_their_names_show_nothing_where_files_are_encrypted(
-    kv_cluster: ClusterFactory, tmp_path: Path
-) -> None:
+def test_encrypted_backups_and_their_names_leak_no_secret(kv_cluster: ClusterFactory, tmp_path: Path) -> None:
     keys, backups = tmp_path / "keys", tmp_path / "backups"
     keys.write_text(line(1))
     keys.chmod(0o600)
@@ -109,15 +107,15 @@ def test_backups_and_their_names_show_nothing_where_files_are_encrypted(
         client.enable_auth(MARKER)
     ready = threading.Event()
     for _ in range(300):
-        if len(list(backups.glob("*.kvsnap"))) >= 3 or ready.wait(0.1):  # nothing tells that one is there
+        if len(list(backups.glob("*.kvsnap"))) >= 3 or ready.wait(0.1):  # no event signals a new backup
             break
-    made = [path for path in backups.rglob("*") if path.is_file()]
-    assert len(made) >= 3
+    files = [path for path in backups.rglob("*") if path.is_file()]
+    assert len(files) >= 3
     secret = line(1).split()[1]
-    for path in made:
-        found = path.read_bytes()
+    for path in files:
+        content = path.read_bytes()
         for each in (MARKER.encode(), secret.encode(), base64.b64decode(secret)):
-            assert each not in found, path
+            assert each not in content, path
         assert MARKER not in path.name
     saved = subprocess.run(
         [
@@ -134,5 +132,5 @@ def test_backups_and_their_names_show_nothing_where_files_are_encrypted(
         text=True,
         check=False,
     )
-    assert saved.returncode != 0, "a backup is for who may have it"
+    assert saved.returncode != 0, "a backup needs a login"
     assert MARKER not in saved.stdout + saved.stderr

@@ -1,4 +1,4 @@
-"""Store, agents and deployments on hosts of their own, set up as the pages say; and what holds when hosts fail."""
+"""A store, agents and deployments on separate hosts, set up as the manual says, keep serving when hosts fail."""
 
 import json
 import signal
@@ -14,7 +14,7 @@ __all__ = ["fleet"]
 
 pytestmark = pytest.mark.long
 WITHOUT_MAJORITY_S = 60.0
-LOOK_UP = """
+LOOKUP_SCRIPT = """
 import sys, urllib.request
 from dnslib import DNSRecord
 answer = DNSRecord.parse(DNSRecord.question("shop.service.consul").send(sys.argv[1], 8600, timeout=9))
@@ -29,21 +29,21 @@ def test_no_request_fails_during_host_and_store_failures(fleet: Fleet) -> None:
     fleet.deploy("config", "set", "shop", "--secret", "TOKEN", stdin="correct horse")
     assert fleet.deploy("run", "shop", "--", "printenv", "TOKEN") == "correct horse\n"
     wait_for(lambda: len(fleet.instances()) == 3, within_s=120)
-    found = fleet.instances()
+    instances = fleet.instances()
 
-    # From another host, by what people have.
-    looked = fleet.operator.run(sys.executable, "-c", LOOK_UP, fleet.hosts["kv1"].address).splitlines()
-    assert looked[0].split() == sorted(fleet.hosts[host].address for host in found.values())
-    assert {each["Service"]["ID"] for each in json.loads(looked[1])} == found.keys()
+    # Discovery from another host, by DNS and by Consul's API.
+    lookup = fleet.operator.run(sys.executable, "-c", LOOKUP_SCRIPT, fleet.hosts["kv1"].address).splitlines()
+    assert lookup[0].split() == sorted(fleet.hosts[host].address for host in instances.values())
+    assert {each["Service"]["ID"] for each in json.loads(lookup[1])} == instances.keys()
 
-    cut_off = next(host for host in found.values() if host != "web-1")
+    cut_off = next(host for host in instances.values() if host != "web-1")
     with fleet.calls(cuts=4):
         fleet.hosts[cut_off].unplug()
-        wait_for(lambda: len(fleet.instances().keys() - found.keys()) == 1, 120)  # another host has taken over
+        wait_for(lambda: len(fleet.instances().keys() - instances.keys()) == 1, 120)  # another host has taken over
         fleet.hosts[cut_off].plug()
-        wait_for(lambda: len(fleet.instances(also_silent=True)) == 3, 120)  # and what is too much has ended
+        wait_for(lambda: len(fleet.instances(also_silent=True)) == 3, 120)  # the surplus instance has stopped
 
-    # A new version comes out while one host has no power, and the store no majority for a minute.
+    # A new version is deployed while one host is powered off, and the store has no majority for a minute.
     before = fleet.instances(also_silent=True)
     with fleet.calls(cuts=4, lost=4):
         fleet.deploy("deploy", "shop==1.1", "--detach")

@@ -21,18 +21,18 @@ from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
-CONFIG = """
+AGENT_CONFIG = """
 [agent]
 listen = "127.0.0.1:0"
 listen_dns = "127.0.0.1:0"
 listen_consul = "127.0.0.1:0"
 address = "127.0.0.1"
 """
-EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
+INSTALL_EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
 
 
-class Shop:
-    """A service that says where it listens, and moves."""
+class MovingService:
+    """A registered HTTP service that responds with its own address, and can move to another."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -42,7 +42,7 @@ class Shop:
     def move(self, address: str = "127.0.0.1", port: int = 0) -> str:
         """Move the service; return its response at the new address."""
         before, old = self.port, self._stack.pop_all()
-        server = ThreadingHTTPServer((address, port), Shown)
+        server = ThreadingHTTPServer((address, port), AddressHandler)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         self._stack.callback(server.server_close)
         self._stack.callback(server.shutdown)
@@ -62,7 +62,7 @@ class Shop:
         self._stack.close()
 
 
-class Shown(BaseHTTPRequestHandler):
+class AddressHandler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         body = "{}:{}".format(*self.server.server_address).encode()
         self.send_response(200)
@@ -76,30 +76,30 @@ class Shown(BaseHTTPRequestHandler):
 
 @pytest.fixture(scope="module")
 def extras(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The programs of other people, in a folder or on the path."""
+    """The folder in which the third-party programs are installed."""
     directory = tmp_path_factory.mktemp("extras")
-    subprocess.run([EXTRAS, "--discovery", directory], check=True, timeout=600, stdout=subprocess.DEVNULL)
+    subprocess.run([INSTALL_EXTRAS, "--discovery", directory], check=True, timeout=600, stdout=subprocess.DEVNULL)
     return directory
 
 
 @pytest.fixture
 def agent(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Host]:
-    host = Host("web", tmp_path, ",".join(kv_cluster(1).endpoints), CONFIG)
+    host = Host("web", tmp_path, ",".join(kv_cluster(1).endpoints), AGENT_CONFIG)
     host.start()
     yield host
     host.end()
 
 
 @pytest.fixture
-def shop(agent: Host) -> Iterator[Shop]:
-    made = Shop(agent)
-    yield made
-    made.close()
+def shop(agent: Host) -> Iterator[MovingService]:
+    service = MovingService(agent)
+    yield service
+    service.close()
 
 
 @contextmanager
-def running(extras: Path, name: str, *arguments: object, directory: Path) -> Iterator[None]:
-    """One of these programs; skips the test where it could not be installed."""
+def run_program(extras: Path, name: str, *arguments: object, directory: Path) -> Iterator[None]:
+    """Run a third-party program while the block executes; skip the test if it is not installed."""
     path = os.pathsep.join([str(extras / "bin"), os.environ["PATH"], "/usr/sbin"])
     program = shutil.which(name, path=path)
     if program is None:
@@ -114,23 +114,23 @@ def running(extras: Path, name: str, *arguments: object, directory: Path) -> Ite
             process.wait(PATIENCE_S)
 
 
-def get(url: str, host: str = "") -> str:
-    """A body, "" for an error."""
+def http_get(url: str, host: str = "") -> str:
+    """The body of the response; "" after an error."""
     request = urllib.request.Request(url, headers={"Host": host} if host else {})
     with suppress(OSError), urllib.request.urlopen(request, timeout=2) as answer:
         return answer.read().decode()
     return ""
 
 
-def follows(shop: Shop, found: Callable[[], str]) -> None:
+def assert_follows_moves(shop: MovingService, discover: Callable[[], str]) -> None:
     for _ in range(3):
-        place = shop.move()
-        wait_for(lambda place=place: found() == place)
+        location = shop.move()
+        wait_for(lambda location=location: discover() == location)
 
 
 @pytest.mark.parametrize("name", ["prometheus", "vmagent"])
 def test_monitoring_scrapes_the_registered_instances(
-    extras: Path, agent: Host, shop: Shop, tmp_path: Path, name: str
+    extras: Path, agent: Host, shop: MovingService, tmp_path: Path, name: str
 ) -> None:
     (port,) = free_ports(1)
     discovery = (
@@ -154,16 +154,16 @@ def test_monitoring_scrapes_the_registered_instances(
     }[name]
 
     def scraped() -> str:
-        targets = json.loads(get(f"http://127.0.0.1:{port}/api/v1/targets") or "{}")
+        targets = json.loads(http_get(f"http://127.0.0.1:{port}/api/v1/targets") or "{}")
         active = targets.get("data", {}).get("activeTargets") or []
         return ",".join(each["scrapeUrl"].removeprefix("http://").removesuffix("/metrics") for each in active)
 
-    with running(extras, name, *arguments, directory=tmp_path):
-        follows(shop, scraped)
+    with run_program(extras, name, *arguments, directory=tmp_path):
+        assert_follows_moves(shop, scraped)
 
 
 def test_haproxy_routes_requests_to_the_service_instances(
-    extras: Path, agent: Host, shop: Shop, tmp_path: Path
+    extras: Path, agent: Host, shop: MovingService, tmp_path: Path
 ) -> None:
     (port,) = free_ports(1)
     (tmp_path / "haproxy.cfg").write_text(f"""
@@ -183,11 +183,13 @@ frontend in
 backend shop
     server-template shop 5 _shop._tcp.service.consul resolvers agent init-addr none
 """)
-    with running(extras, "haproxy", "-db", "-f", "haproxy.cfg", directory=tmp_path):
-        follows(shop, lambda: get(f"http://127.0.0.1:{port}/"))
+    with run_program(extras, "haproxy", "-db", "-f", "haproxy.cfg", directory=tmp_path):
+        assert_follows_moves(shop, lambda: http_get(f"http://127.0.0.1:{port}/"))
 
 
-def test_nginx_follows_a_service_that_keeps_its_port(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+def test_nginx_follows_a_service_that_keeps_its_port(
+    extras: Path, agent: Host, shop: MovingService, tmp_path: Path
+) -> None:
     """nginx asks only for addresses, and keeps resolving names that it holds in a variable."""
     port, fixed = free_ports(2)
     (tmp_path / "nginx.conf").write_text(f"""
@@ -205,13 +207,13 @@ http {{
     }}
 }}
 """)
-    with running(extras, "nginx", "-p", tmp_path, "-c", tmp_path / "nginx.conf", directory=tmp_path):
+    with run_program(extras, "nginx", "-p", tmp_path, "-c", tmp_path / "nginx.conf", directory=tmp_path):
         for address in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
-            place = shop.move(address, fixed)
-            wait_for(lambda place=place: get(f"http://127.0.0.1:{port}/") == place)
+            location = shop.move(address, fixed)
+            wait_for(lambda location=location: http_get(f"http://127.0.0.1:{port}/") == location)
 
 
-def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
+def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: MovingService, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     arguments = [
         f"--entrypoints.web.address=127.0.0.1:{port}",
@@ -222,12 +224,12 @@ def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: Shop, tm
         "--global.checknewversion=false",
         "--global.sendanonymoususage=false",
     ]
-    with running(extras, "traefik", *arguments, directory=tmp_path):
-        follows(shop, lambda: get(f"http://127.0.0.1:{port}/", host="shop.example"))
+    with run_program(extras, "traefik", *arguments, directory=tmp_path):
+        assert_follows_moves(shop, lambda: http_get(f"http://127.0.0.1:{port}/", host="shop.example"))
 
 
-def test_py_consul_waits_for_changes(extras: Path, agent: Host, shop: Shop, tmp_path: Path) -> None:
-    """Its own loop: a blocking query with the index of the answer before."""
+def test_py_consul_waits_for_changes(extras: Path, agent: Host, shop: MovingService, tmp_path: Path) -> None:
+    """py-consul loops over blocking queries, each with the index of the previous response."""
     if not (extras / "bin/python").exists():
         pytest.skip("py-consul is not here, and cluster/install-extras.sh --discovery could not install it")
     host, port = agent.consul.split(":")
@@ -241,12 +243,12 @@ while True:
     with subprocess.Popen([extras / "bin/python", "-c", program], stdout=subprocess.PIPE, text=True) as process:
         try:
             for _ in range(3):
-                place = shop.move()
+                location = shop.move()
                 began = time.monotonic()
                 lines = 0
-                while process.stdout.readline().strip() != place:
+                while process.stdout.readline().strip() != location:
                     lines += 1
                 assert time.monotonic() - began < PATIENCE_S
-                assert lines < 10  # it is told changes, and does not ask without a pause
+                assert lines < 10  # its queries block; it does not poll
         finally:
             process.kill()

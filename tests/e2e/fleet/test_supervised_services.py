@@ -19,63 +19,67 @@ from tests.support.steady import wait_for
 
 PATIENCE_S = 30.0
 # A million lines at full speed, then under 100 kB a second: the 100 MiB that are kept last a quarter of an hour.
-COUNT = "i=0; while :; do i=$((i+1)); echo $i; [ $((i < 1000000 || i % 100)) = 1 ] || sleep 0.01; done"
-CONFIG = f"""
+COUNTER_SCRIPT = "i=0; while :; do i=$((i+1)); echo $i; [ $((i < 1000000 || i % 100)) = 1 ] || sleep 0.01; done"
+AGENT_CONFIG = f"""
 [agent]
 listen = "127.0.0.1:0"
 address = "127.0.0.1"
 user = "{"root" if os.geteuid() == 0 else ""}"
 [service.printer]
-command = "echo begins; [ $SERVICE_ID = printer-1 ] || exec sleep 1000; {COUNT}"
+command = "echo begins; [ $SERVICE_ID = printer-1 ] || exec sleep 1000; {COUNTER_SCRIPT}"
 log_mib = 1
 log_files = 100
 """
 
 
-class Host:
-    """An agent that leaves only its directory when it is killed. Its store is never reachable."""
+class AgentHost:
+    """Starts agents in one directory, with a store that is never reachable."""
 
     def __init__(self, directory: Path, endpoint: str) -> None:
         self.directory = directory
         self.log = directory / "agent.log"
         self.env = {"KV_ENDPOINTS": endpoint, "PATH": "/usr/bin:/bin"}
 
-    def command(self, *more: str) -> list[str]:
-        return [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml", "--data-dir", "data", *more]
+    def command(self, *options: str) -> list[str]:
+        return [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml", "--data-dir", "data", *options]
 
     def start(self) -> "subprocess.Popen[bytes]":
         with self.log.open("ab") as log:
             return subprocess.Popen(self.command(), cwd=self.directory, env=self.env, stderr=log)
 
-    def said(self, event: str) -> list[dict[str, object]]:
+    def log_events(self, event: str) -> list[dict[str, object]]:
         lines = self.log.read_text().splitlines() if self.log.exists() else []
         return [entry for entry in map(json.loads, lines) if entry["event"] == event]
 
 
 @pytest.fixture
-def host(tmp_path: Path) -> Iterator[Host]:
-    (tmp_path / "agent.toml").write_text(CONFIG)
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))  # and does not listen
-        host = Host(tmp_path, f"127.0.0.1:{nobody.getsockname()[1]}")
+def host(tmp_path: Path) -> Iterator[AgentHost]:
+    (tmp_path / "agent.toml").write_text(AGENT_CONFIG)
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused
+        host = AgentHost(tmp_path, f"127.0.0.1:{closed_port.getsockname()[1]}")
         yield host
         subprocess.run(host.command("--stop"), cwd=tmp_path, env=host.env, timeout=PATIENCE_S, check=True)
 
 
 @pytest.mark.long
-def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> None:
+def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost) -> None:
     """Each agent has one instance more to start, and is killed about when it does: before, during or after the fork."""
     chance, rounds = random.Random(7), 20
     for number in range(1, rounds + 1):
-        (host.directory / "agent.toml").write_text(f"{CONFIG}replicas = {number}\n")
+        (host.directory / "agent.toml").write_text(f"{AGENT_CONFIG}replicas = {number}\n")
         agent = host.start()
-        wait_for(lambda told=number: any(each["task"] == f"printer-{told}" for each in host.said("starting task")))
+        wait_for(
+            lambda expected=number: any(
+                each["task"] == f"printer-{expected}" for each in host.log_events("starting task")
+            )
+        )
         time.sleep(chance.uniform(0.0, 0.05))
         agent.kill()
         agent.wait()
-    agents = len(host.said("agent"))
+    agents = len(host.log_events("agent"))
     agent = host.start()
-    wait_for(lambda: len(host.said("agent")) > agents)
+    wait_for(lambda: len(host.log_events("agent")) > agents)
     tasks = [host.directory / "data" / "tasks" / f"printer-{number}" for number in range(1, rounds + 1)]
     wait_for(lambda: all(log_files(task) and log_files(task)[-1].stat().st_size for task in tasks))
     done = subprocess.run(host.command("--stop"), cwd=host.directory, env=host.env, capture_output=True, text=True)
@@ -89,17 +93,19 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: Host) -> 
 
 
 @pytest.mark.long
-def test_documented_commands_work(host: Host) -> None:
+def test_documented_commands_work(host: AgentHost) -> None:
     """The test waits between commands only for what the next one needs."""
     pages = (*blocks("docs/services/processes.md"), *blocks("docs/services/deploy.md"))
-    table, shown, agent = (block.text for block in pages if block.reason is None)
+    table, commands, agent = (block.text for block in pages if block.reason is None)
     (host.directory / "shown.toml").write_text(agent)
     assert load(str(host.directory / "shown.toml"), {})[0].services == ("shop", "news-*")
-    (host.directory / "agent.toml").write_text(CONFIG.partition("[service")[0] + table)
+    (host.directory / "agent.toml").write_text(AGENT_CONFIG.partition("[service")[0] + table)
     ready = "until kv service list 2> /dev/null | grep -q 2/2 && kv logs clock | grep -q 20; do sleep 0.1; done"
-    shown = shown.replace(" --run", " --listen 127.0.0.1:8490 --run").replace("kv service", f"{ready}\nkv service")
-    shown = f"export KV_AGENT=http://127.0.0.1:8490\n{shown}"  # another port takes its place
+    commands = commands.replace(" --run", " --listen 127.0.0.1:8490 --run").replace(
+        "kv service", f"{ready}\nkv service"
+    )
+    commands = f"export KV_AGENT=http://127.0.0.1:8490\n{commands}"  # `run_commands` substitutes a free port
     variables = {"KV_ENDPOINTS": host.env["KV_ENDPOINTS"]}
-    (output,) = run_commands([shown], host.directory, PATIENCE_S, variables=variables)
+    (output,) = run_commands([commands], host.directory, PATIENCE_S, variables=variables)
     assert "web      2/2" in output
     assert "web-1 has ended" in output

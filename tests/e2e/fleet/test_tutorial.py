@@ -33,13 +33,13 @@ pytestmark = [
 ]
 
 
-class Team:
-    """A database, three hosts on this machine, and the folder in which the commands of the page are typed."""
+class TutorialEnvironment:
+    """A database, three hosts on this machine, and the folder in which the tutorial's commands run."""
 
     def __init__(self, directory: Path, endpoints: str, stack: ExitStack) -> None:
         self.directory, self._stack = directory, stack
         self.proxy, self.database, *self._listeners = free_ports(5)
-        # Packages come from an index, so the authorities are needed that other tests do without (tests/run.sh).
+        # Packages come from an index, which needs the CA certificates that tests/run.sh hides from other tests.
         self.env = {
             name: value for name, value in environment_with_kv(directory).items() if not name.startswith("SSL_CERT_")
         }
@@ -94,8 +94,8 @@ class Team:
 
     def start_agent(self, number: int) -> "subprocess.Popen[bytes]":
         name, text = f"web-{number}", self._agent_file if number == 1 else self._agent_file.partition("listen_proxy")[0]
-        own = f'name = "{name}"\ndata_dir = "{name}"\nlisten = "127.0.0.1:{self._listeners[number - 1]}"\n'
-        (self.directory / f"{name}.toml").write_text(text + own)
+        overrides = f'name = "{name}"\ndata_dir = "{name}"\nlisten = "127.0.0.1:{self._listeners[number - 1]}"\n'
+        (self.directory / f"{name}.toml").write_text(text + overrides)
         self._stack.callback(self.shell, f"kv agent --config {name}.toml --stop\n")
         return self.start(name, sys.executable, "-m", "kvcli", "agent", "--config", f"{name}.toml")
 
@@ -115,63 +115,63 @@ class Team:
 
 
 @pytest.fixture
-def team(kv_cluster: ClusterFactory, open_directory: Path) -> Iterator[Team]:
+def tutorial(kv_cluster: ClusterFactory, world_readable_dir: Path) -> Iterator[TutorialEnvironment]:
     with ExitStack() as stack:
-        yield Team(open_directory, ",".join(kv_cluster(1).endpoints), stack)
+        yield TutorialEnvironment(world_readable_dir, ",".join(kv_cluster(1).endpoints), stack)
 
 
-def test_no_request_fails_while_a_team_follows_the_tutorial(team: Team) -> None:
-    first_shop, first_api, change_shop, change_api, rollback, new_password, lost_host = team.commands
-    shop, api = team.directory / "shop", team.directory / "api"
+def test_no_request_fails_while_a_team_follows_the_tutorial(tutorial: TutorialEnvironment) -> None:
+    first_shop, first_api, change_shop, change_api, rollback, new_password, lost_host = tutorial.commands
+    shop, api = tutorial.directory / "shop", tutorial.directory / "api"
     commit(shop, DJANGO | migration(1, "create table orders (id serial primary key, done_by text)"))
     commit(api, FASTAPI)
-    if subprocess.run([installers.uv(), "lock", "--system-certs"], cwd=api, env=team.env).returncode:
+    if subprocess.run([installers.uv(), "lock", "--system-certs"], cwd=api, env=tutorial.env).returncode:
         pytest.skip("no index of packages can be reached")
     commit(api, {})
-    team.start_database()
-    agents = [team.start_agent(number) for number in (1, 2, 3)]
-    wait_for(lambda: team.shell("kv get fleet/status/ --prefix || true\n").count("public_key") == 3, within_s=120)
+    tutorial.start_database()
+    agents = [tutorial.start_agent(number) for number in (1, 2, 3)]
+    wait_for(lambda: tutorial.shell("kv get fleet/status/ --prefix || true\n").count("public_key") == 3, within_s=120)
 
-    assert "[X] 0001_step" in team.shell(first_shop)
-    team.shell(first_api)
-    team.shell("kv run api -- python -c 'import iniconfig'\n", code=1)  # for development only
-    urls = [f"http://localhost:{team.proxy}/{path}" for path in ("order", "static/site.css")]
-    load = team.start(
-        "load", sys.executable, "-m", "tests.support.fleet.steady_load", *urls, f"http://127.0.0.1:{team.proxy}/up"
+    assert "[X] 0001_step" in tutorial.shell(first_shop)
+    tutorial.shell(first_api)
+    tutorial.shell("kv run api -- python -c 'import iniconfig'\n", code=1)  # for development only
+    urls = [f"http://localhost:{tutorial.proxy}/{path}" for path in ("order", "static/site.css")]
+    load = tutorial.start(
+        "load", sys.executable, "-m", "tests.support.fleet.steady_load", *urls, f"http://127.0.0.1:{tutorial.proxy}/up"
     )
 
     def shop_serves(version: int, user: str) -> None:
         wait_for(
-            lambda: team.get("localhost", "/up") == {"web": str(version), "worker": str(version), "user": user}, 120
+            lambda: tutorial.get("localhost", "/up") == {"web": str(version), "worker": str(version), "user": user}, 120
         )
 
     for version in range(1, 8):
         column = migration(version + 1, f"alter table orders add column note_{version} text")
         commit(shop, {"shop/__init__.py": f"VERSION = '{version}'"} | column)
-        team.shell(change_shop)
+        tutorial.shell(change_shop)
         shop_serves(version, "first")
         if version == 3:
             commit(shop, migration(5, "alter table nowhere add column note text"))
-            assert 'relation "nowhere" does not exist' in team.shell(change_shop, code=4)
+            assert 'relation "nowhere" does not exist' in tutorial.shell(change_shop, code=4)
     for version in range(1, 4):
         commit(api, {"src/api/version.py": f"VERSION = '{version}'"})
-        team.shell(change_api)
-        wait_for(lambda: team.get("127.0.0.1", "/up") == str(version), 120)  # noqa: B023
+        tutorial.shell(change_api)
+        wait_for(lambda: tutorial.get("127.0.0.1", "/up") == str(version), 120)  # noqa: B023
     commit(api, {"src/api/version.py": "import forgotten"})
-    assert "No module named 'forgotten'" in team.shell(change_api, code=4)
+    assert "No module named 'forgotten'" in tutorial.shell(change_api, code=4)
 
-    team.shell(rollback)
+    tutorial.shell(rollback)
     shop_serves(6, "first")
-    team.shell(new_password)
-    team.sql("alter role first nologin")
+    tutorial.shell(new_password)
+    tutorial.sql("alter role first nologin")
     shop_serves(6, "second")
 
-    team.cut_power(agents[2])
-    wait_for(lambda: "web-3" not in team.shell("kv get fleet/up/ --prefix\n"), within_s=120)
-    wait_for(lambda: [each["ready"] for each in team.status().values()] == [2, 3, 1], within_s=120)
-    team.shell(lost_host)
+    tutorial.cut_power(agents[2])
+    wait_for(lambda: "web-3" not in tutorial.shell("kv get fleet/up/ --prefix\n"), within_s=120)
+    wait_for(lambda: [each["ready"] for each in tutorial.status().values()] == [2, 3, 1], within_s=120)
+    tutorial.shell(lost_host)
     load.terminate()
     load.wait(PATIENCE_S)
-    log = (team.directory / "load.log").read_text()
+    log = (tutorial.directory / "load.log").read_text()
     print(log)
     assert json.loads(log.splitlines()[-1]).keys() == {"200"}

@@ -1,4 +1,4 @@
-"""Twenty releases on three hosts of their own, with TLS and auth and under load; five are bad, each in its own way."""
+"""Twenty releases on three separate hosts, with TLS and auth and under load. Five are faulty, each in another way."""
 
 import json
 
@@ -11,7 +11,7 @@ __all__ = ["fleet"]
 
 pytestmark = pytest.mark.long
 
-SERVICE = """
+SERVICE_TABLE = """
 [service.shop]
 command = "LISTEN=0.0.0.0 exec python -m shop"
 health = "/up"
@@ -22,8 +22,8 @@ hosts = ["kv*"]
 drain_s = 5
 strategy = {{max_surge = {surge}, min_ready_s = {min_ready_s}, deadline_s = {deadline_s}}}
 """
-ONLY_FOR_ITS_HOST = "Server.verify_request = lambda _, request, peer: peer[0] == request.getsockname()[0]"
-NO_DATABASE = """
+ACCEPT_LOCAL_ONLY_CODE = "Server.verify_request = lambda _, request, peer: peer[0] == request.getsockname()[0]"
+NO_DATABASE_CODE = """
 def fail(self):
     self.send_response(500)
     self.send_header("Content-Length", "11")
@@ -32,21 +32,21 @@ def fail(self):
 Answers.do_GET = fail
 """
 # By the number of the release: what it runs first, what differs in its strategy, and the reason that must be reported.
-BAD = {
+BAD_RELEASES = {
     3: ("sys.exit('no licence')", {}, "ended with status 1"),
-    7: (NO_DATABASE, {"deadline_s": 30}, "GET /up: 500 Internal Server Error: no database"),
+    7: (NO_DATABASE_CODE, {"deadline_s": 30}, "GET /up: 500 Internal Server Error: no database"),
     11: ("threading.Timer(5, os._exit, [3]).start()", {"min_ready_s": 10}, "ended with status 3"),
-    14: (ONLY_FOR_ITS_HOST, {"deadline_s": 30}, "fails the check of HAProxy on web-1"),
+    14: (ACCEPT_LOCAL_ONLY_CODE, {"deadline_s": 30}, "fails the check of HAProxy on web-1"),
     18: ("# its wheel is on no host", {}, "cannot prepare it"),
 }
 
 
 def deploy(fleet: Fleet, number: int) -> dict:
-    before, strategy, _ = BAD.get(number, ("", {}, ""))
+    before, strategy, _ = BAD_RELEASES.get(number, ("", {}, ""))
     for host in [fleet.operator] if number == 18 else fleet.hosts.values():
         wheels.shop(host.directory / "wheels", f"2.{number}", before)
-    usual = {"surge": 1 if number % 5 == 0 else 3, "min_ready_s": 1, "deadline_s": 100}
-    (fleet.operator.directory / "shop.toml").write_text(SERVICE.format(**usual | strategy))
+    defaults = {"surge": 1 if number % 5 == 0 else 3, "min_ready_s": 1, "deadline_s": 100}
+    (fleet.operator.directory / "shop.toml").write_text(SERVICE_TABLE.format(**defaults | strategy))
     return json.loads(fleet.deploy("deploy", "-f", "shop.toml", f"shop==2.{number}", "-o", "json", code=None))
 
 
@@ -55,8 +55,10 @@ def test_no_request_fails_and_each_bad_release_is_reported_with_its_reason(fleet
     with fleet.steady_load("http://web-1/kb", "--stream", "http://web-1/events") as outcomes:
         for number in range(1, 21):
             deployment = deploy(fleet, number)
-            assert deployment["status"] == ("failed" if number in BAD else "success"), (number, deployment)
-            assert BAD[number][2] in deployment["reason"] if number in BAD else not deployment["reason"], deployment
+            assert deployment["status"] == ("failed" if number in BAD_RELEASES else "success"), (number, deployment)
+            assert (
+                BAD_RELEASES[number][2] in deployment["reason"] if number in BAD_RELEASES else not deployment["reason"]
+            ), deployment
     print(outcomes)
     assert outcomes.keys() == {"200", "stream 200", "events"}
     status = json.loads(fleet.deploy("deploy", "status", "-o", "json"))["shop"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.alerts.rules import rules
+from tests.alerts.rules import load_rules
 from tests.support.cluster import namespaces
 from tests.support.pages import blocks
 from tests.support.programs import systemd
@@ -101,7 +101,7 @@ def set_up(hosts: Site) -> None:
     assert hosts.type(APPLICATION)[2] == "locked\n"
     hosts.type(f"{AS_SHOP} kv put other/color red", code=6)
     wait_for(lambda: scraped(hosts) == {"kv1", "kv2", "kv3"})
-    assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(rules())
+    assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(load_rules())
     led = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
     wait_for(lambda: [row["value"][1] for row in prometheus(hosts, led)["result"]] == ["3"])
 

@@ -28,9 +28,7 @@ State = dict[bytes, tuple[bytes, int, int, int]]
 
 
 class Writer:
-    """Puts and deletes keys until told to stop, and keeps what was acknowledged: revision -> key and value, None for a
-    delete.
-    """
+    """Puts and deletes keys until `stopped`. `acknowledged`: the key and value (None for a delete) of each revision."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.acknowledged: dict[int, tuple[bytes, bytes | None]] = {}
@@ -38,16 +36,16 @@ class Writer:
         self._client = client
 
     async def run(self, number: int) -> None:
-        turn = 0
+        count = 0
         while not self.stopped:
-            turn += 1
-            key = b"%02d-%d" % (number, turn % 40)
-            value = b"%d" % turn * 20
+            count += 1
+            key = b"%02d-%d" % (number, count % 40)
+            value = b"%d" % count * 20
             self.acknowledged[(await self._client.put(key, value)).revision or 0] = (key, value)
-            if turn % 5 == 0:
+            if count % 5 == 0:
                 self.acknowledged[(await self._client.delete(key)).revision or 0] = (key, None)
 
-    async def until(self, count: int) -> None:
+    async def wait_for_writes(self, count: int) -> None:
         """Wait until this many writes are acknowledged."""
         async with asyncio.timeout(PATIENCE_S):
             while len(self.acknowledged) < count:
@@ -66,16 +64,17 @@ class Writer:
         return state
 
 
-async def state_of(client: AsyncClient, revision: int | None = None) -> State:
-    found = client.scan(prefix=b"", revision=revision)
+async def read_state(client: AsyncClient, revision: int | None = None) -> State:
+    records = client.scan(prefix=b"", revision=revision)
     return {
-        key: (record.value, record.create_revision, record.mod_revision, record.version) async for key, record in found
+        key: (record.value, record.create_revision, record.mod_revision, record.version)
+        async for key, record in records
     }
 
 
 @contextlib.contextmanager
-def restored(kv: Kv, backup: Path, directory: Path) -> Iterator[Cluster]:
-    """A new cluster of three in `directory`, made from the backup with one command for each node, and started."""
+def restored_cluster(kv: Kv, backup: Path, directory: Path) -> Iterator[Cluster]:
+    """Restore the backup into a new three-node cluster in `directory`, and run it while the block executes."""
     topology = Topology.create(directory, 3)
     directory.mkdir()
     topology.save()
@@ -105,29 +104,29 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
         writer = Writer(client)
         began = time.monotonic()
         writing = [asyncio.create_task(writer.run(number)) for number in range(WRITERS)]
-        await writer.until(3_000)
+        await writer.wait_for_writes(3_000)
         await asyncio.to_thread(kv, "snapshot", "save", str(backup))
-        at_the_end = len(writer.acknowledged)
-        await writer.until(at_the_end + 1_000)
+        writes_at_backup = len(writer.acknowledged)
+        await writer.wait_for_writes(writes_at_backup + 1_000)
         writer.stopped = True
         await asyncio.gather(*writing)
         record_property("writes_per_s", round(len(writer.acknowledged) / (time.monotonic() - began)))
-        found, _ = verify(OsDisk(), str(backup))
-        assert 3_000 <= found.revision <= at_the_end + WRITERS
-        wanted = writer.state_at(found.revision)
-        assert await state_of(client, found.revision) == wanted
-    with restored(kv, backup, tmp_path / "new") as new:
+        backup_info, _ = verify(OsDisk(), str(backup))
+        assert 3_000 <= backup_info.revision <= writes_at_backup + WRITERS
+        expected = writer.state_at(backup_info.revision)
+        assert await read_state(client, backup_info.revision) == expected
+    with restored_cluster(kv, backup, tmp_path / "new") as new:
         async with AsyncClient(new.endpoints, timeout_s=PATIENCE_S) as client:
-            assert await state_of(client) == wanted
+            assert await read_state(client) == expected
             again = tmp_path / "again.kvsnap"
             with again.open("wb") as file:
                 await client.backup(file)
-            assert verify(OsDisk(), str(again))[0].digest == found.digest
+            assert verify(OsDisk(), str(again))[0].digest == backup_info.digest
             with pytest.raises(Compacted):
-                async with client.watch(prefix=b"", start=found.revision) as watch:
+                async with client.watch(prefix=b"", start=backup_info.revision) as watch:
                     await anext(watch)
             first = await client.put(b"first", b"write", level="all")
-            assert first.revision == found.revision + REVISIONS_SKIPPED + 1
+            assert first.revision == backup_info.revision + REVISIONS_SKIPPED + 1
         assert len({view["cluster_id"] for view in new.views().values() if view} - {None}) == 1
         assert {view["cluster_id"] for view in new.views().values() if view} != {
             view["cluster_id"] for view in cluster.views().values() if view
@@ -159,12 +158,12 @@ def test_manual_backup_is_saved_verified_and_restored(
     (tmp_path / "torn").write_bytes(data[:-40])
     kv("snapshot", "verify", str(tmp_path / "torn"), code=7)
     kv("snapshot", "restore", str(tmp_path / "torn"), "--data-dir", str(tmp_path / "d"), code=7)
-    with restored(kv, tmp_path / "a", tmp_path / "new") as new:
-        at = ("--endpoints", ",".join(new.endpoints))
-        assert kv("get", "color", *at) == "red"
-        kv("put", "one", "again", "--level", "one", *at)
-        assert kv.json("receipt", kept, *at)["state"] == "committed"
-        assert kv.json("receipt", lost, *at, code=5)["reason"] == "lost"
+    with restored_cluster(kv, tmp_path / "a", tmp_path / "new") as new:
+        endpoint_flags = ("--endpoints", ",".join(new.endpoints))
+        assert kv("get", "color", *endpoint_flags) == "red"
+        kv("put", "one", "again", "--level", "one", *endpoint_flags)
+        assert kv.json("receipt", kept, *endpoint_flags)["state"] == "committed"
+        assert kv.json("receipt", lost, *endpoint_flags, code=5)["reason"] == "lost"
         with Client(new.endpoints) as client:
             assert [event.id for event in client.events("orders", after="0")] == [first, second, third]
             left = client.consume("orders", "billing", "another", idle_s=0)
@@ -173,9 +172,9 @@ def test_manual_backup_is_saved_verified_and_restored(
             assert client.publish("orders", {"n": "3"}) > third
         for _ in range(3):  # the epochs of the new directory overtake those of the old one
             new.restart("n1")
-        kv("put", "one", "more", "--level", "one", *at)
-        assert kv.json("receipt", lost, *at, code=5)["reason"] == "lost"
-        kv("get", "color", "--revision", "1", *at, code=7)
+        kv("put", "one", "more", "--level", "one", *endpoint_flags)
+        assert kv.json("receipt", lost, *endpoint_flags, code=5)["reason"] == "lost"
+        kv("get", "color", "--revision", "1", *endpoint_flags, code=7)
         kv("snapshot", "restore", str(tmp_path / "a"), "--data-dir", str(new.topology.data_dir("n1")), code=7)
 
 
@@ -189,35 +188,35 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
         cluster.kill(name)
     node = cluster.topology.node("n1")
     old = cluster.topology.data_dir("n1")
-    mine = kv("put", "mine", "pending", "--level", "one", "-o", "raw", "--endpoints", node.http).strip()
+    pending_receipt = kv("put", "mine", "pending", "--level", "one", "-o", "raw", "--endpoints", node.http).strip()
     recover = ["member", "recover", str(old), "--name", "n1", "--data-dir", str(tmp_path / "n1")]
     joiners = ExtraNodes(tmp_path, STEADY)
     recover += ["--listen-peer", joiners.reserve_addresses("n1")]
-    kv(*recover, "--yes", code=7)  # it still runs
+    kv(*recover, "--yes", code=7)  # refused while the node runs
     cluster.kill("n1")
     kv(*recover, stdin="n\n", code=4)
     assert not (tmp_path / "n1").exists()
     kv(*recover, stdin="y\n")
-    kv(*recover, "--yes", code=7)  # there is something in it now
+    kv(*recover, "--yes", code=7)  # the directory is no longer empty
     try:
         joiners.start("n1")
-        at = ("--endpoints", joiners.http["n1"])
-        wait_for(lambda: kv.code("get", "color", *at) == 0)
-        assert kv("get", "color", *at) == "red"
-        assert kv("get", "mine", *at) == "pending"
-        receipt = kv.json("receipt", mine, "--wait", *at)
+        endpoint_flags = ("--endpoints", joiners.http["n1"])
+        wait_for(lambda: kv.code("get", "color", *endpoint_flags) == 0)
+        assert kv("get", "color", *endpoint_flags) == "red"
+        assert kv("get", "mine", *endpoint_flags) == "pending"
+        receipt = kv.json("receipt", pending_receipt, "--wait", *endpoint_flags)
         assert receipt["state"] == "committed"
         assert receipt["revision"] > written
-        assert kv.json("put", "next", "x", *at)["revision"] > written + REVISIONS_SKIPPED
+        assert kv.json("put", "next", "x", *endpoint_flags)["revision"] > written + REVISIONS_SKIPPED
         for name in ("n4", "n5"):
-            kv("member", "add", name, joiners.reserve_addresses(name), *at)
+            kv("member", "add", name, joiners.reserve_addresses(name), *endpoint_flags)
             joiners.start(name, joiners.http["n1"])
-            wait_for(lambda: kv.json("status", *at)["members"][-1]["voter"])
-        assert kv.json("put", "color", "blue", "--level", "all", *at)["acked"] == 3
-        # Whoever comes back from the lost cluster is a stranger.
+            wait_for(lambda: kv.json("status", *endpoint_flags)["members"][-1]["voter"])
+        assert kv.json("put", "color", "blue", "--level", "all", *endpoint_flags)["acked"] == 3
+        # A returning member of the lost cluster is not accepted.
         cluster.start("n2")
-        assert [member["name"] for member in kv.json("status", *at)["members"]] == ["n1", "n4", "n5"]
-        assert kv("get", "color", *at) == "blue"
+        assert [member["name"] for member in kv.json("status", *endpoint_flags)["members"]] == ["n1", "n4", "n5"]
+        assert kv("get", "color", *endpoint_flags) == "blue"
     finally:
         joiners.stop()
 
@@ -229,20 +228,20 @@ def test_nodes_make_scheduled_backups(steady_cluster: ClusterFactory, tmp_path: 
     (target / "mine").write_text("precious")
     with Client(cluster.endpoints) as client:
 
-        def enough() -> bool:
+        def old_backups_are_pruned() -> bool:
             client.put(b"k", b"v")
             names = [path.name for path in target.iterdir() if path.suffix == ".kvsnap"]
-            made = [int(path.name.split("-")[-2]) for path in target.iterdir() if path.suffix == ".kvsnap"]
-            return len(names) >= 6 and min(made) > 20
+            revisions = [int(path.name.split("-")[-2]) for path in target.iterdir() if path.suffix == ".kvsnap"]
+            return len(names) >= 6 and min(revisions) > 20
 
-        wait_for(enough)
+        wait_for(old_backups_are_pruned)
     cluster.down()
     left = sorted(path.name for path in target.iterdir())
     assert "mine" in left
     for name in ("n1", "n2", "n3"):
-        own = [target / each for each in left if f"-{name}-" in each]
-        assert 1 <= len(own) <= 2
-        for path in own:
+        node_backups = [target / each for each in left if f"-{name}-" in each]
+        assert 1 <= len(node_backups) <= 2
+        for path in node_backups:
             assert path.suffix == ".kvsnap"
             assert verify(OsDisk(), str(path))[0].keys == 1
 

@@ -23,7 +23,7 @@ from tests.support.steady import STEADY, wait_for
 pytestmark = pytest.mark.long
 
 
-class Nodes:
+class InstalledNodes:
     def __init__(self, kv: Kv, ports: dict[str, int]) -> None:
         self.kv, self.ports = kv, ports
         self.running: dict[str, subprocess.Popen[bytes]] = {}
@@ -53,10 +53,10 @@ class Nodes:
 @pytest.fixture
 def nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
-) -> Iterator[Nodes]:
+) -> Iterator[InstalledNodes]:
     monkeypatch.chdir(tmp_path)
     ports = dict(zip(("http", "peer", "redis"), reserved_ports(3, tmp_path), strict=True))
-    nodes = Nodes(Kv([], monkeypatch, capfdbinary), ports)
+    nodes = InstalledNodes(Kv([], monkeypatch, capfdbinary), ports)
     flags = [f"--port={protocol}={port}" for protocol, port in ports.items()]
     nodes.kv("cluster", "init", "127.0.0.1", "127.0.0.2", "127.0.0.3", *flags, "--set", "n1:workers=1")
     monkeypatch.setenv("KV_CONFIG", str(tmp_path / "kv-production" / "admin.toml"))
@@ -69,7 +69,7 @@ def nodes(
         nodes.kill(*nodes.running)
 
 
-def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes: Nodes) -> None:
+def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes: InstalledNodes) -> None:
     kv = nodes.kv
     kv("put", "color", "red")
     assert shape_of(kv.json("cluster", "add", "127.0.0.4")) == ELSEWHERE["cluster add"]
@@ -96,7 +96,7 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
     assert kv("get", "color") == "blue"
 
 
-def test_the_ca_is_replaced_while_the_nodes_run(nodes: Nodes, tmp_path: Path) -> None:
+def test_the_ca_is_replaced_while_the_nodes_run(nodes: InstalledNodes, tmp_path: Path) -> None:
     (block,) = (each for each in blocks("docs/operations/tls.md") if "kv-production/ca" in each.text)
     old_ca, env = Path("kv-production/ca/ca.pem").read_text(), environment_with_kv(tmp_path)
     for rounds, line in enumerate(block.text.splitlines(), 1):
@@ -112,7 +112,9 @@ def test_the_ca_is_replaced_while_the_nodes_run(nodes: Nodes, tmp_path: Path) ->
     nodes.wait_until_healthy()
 
 
-def test_application_gets_only_the_access_it_was_granted(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_application_gets_only_the_access_it_was_granted(
+    nodes: InstalledNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     kv = nodes.kv
     admitted = kv.json("user", "admit", "shop", "--keys", "shop/", "--locks", "locks/shop/", "--redis-db", "1")
     assert shape_of(admitted) == ELSEWHERE["user admit"]
@@ -127,8 +129,8 @@ def test_application_gets_only_the_access_it_was_granted(nodes: Nodes, monkeypat
     for _ in range(2):  # the first one releases it
         kv("lock", "locks/shop/other", "--ttl", "600", "--wait", "0", "--", "true")
     assert kv("get", "flags/new") == "on"
-    for refused in (("put", "flags/new", "off"), ("get", "other"), ("user", "list")):
-        kv(*refused, code=6)
+    for command in (("put", "flags/new", "off"), ("get", "other"), ("user", "list")):
+        kv(*command, code=6)
 
     def connect(database: int) -> redis.Redis:
         url = f"rediss://shop:{password}@127.0.0.1:{nodes.ports['redis']}/{database}"

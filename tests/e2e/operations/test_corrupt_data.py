@@ -1,4 +1,4 @@
-"""Damaged files: a node refuses to start, names file and offset, says what to do, and ends with 7."""
+"""A node with a damaged file refuses to start: it names the file and the offset, and exits with 7."""
 
 import json
 import subprocess
@@ -14,52 +14,52 @@ from tests.support.steady import eventually
 VALUE = b"v" * 1_000
 
 
-async def fill(cluster: Cluster, keys: int, value: bytes = VALUE) -> None:
+async def put_keys(cluster: Cluster, keys: int, value: bytes = VALUE) -> None:
     async with AsyncClient(cluster.topology.endpoints, timeout_s=30) as client:
         for number in range(keys):
             await client.put(b"key%d" % number, value, level="all")
 
 
-def flip(path: Path, offset: int) -> None:
+def flip_bit(path: Path, offset: int) -> None:
     data = bytearray(path.read_bytes())
     data[offset] ^= 0x10
     path.write_bytes(data)
 
 
-def refusal(ended: subprocess.CompletedProcess[str], path: Path) -> str:
-    assert ended.returncode == 7, ended.stderr
-    assert ended.stdout == ""
-    message = str(json.loads(ended.stderr.splitlines()[-1])["error"])
+def assert_refused_start(result: subprocess.CompletedProcess[str], path: Path) -> str:
+    assert result.returncode == 7, result.stderr
+    assert result.stdout == ""
+    message = str(json.loads(result.stderr.splitlines()[-1])["error"])
     assert str(path) in message
     assert "offset" in message
     return message
 
 
-async def test_a_flipped_bit_in_the_journal_below_the_last_durable_mark(steady_cluster: ClusterFactory) -> None:
+async def test_flipped_bit_in_the_synced_journal_stops_the_start(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
-    await fill(cluster, 20)
+    await put_keys(cluster, 20)
     cluster.down()
     (segment,) = (cluster.topology.data_dir("n1") / "journal").glob("*.seg")
-    place = segment.read_bytes().index(VALUE) + 500
-    flip(segment, place)
-    assert refusal(serve_until_refused(cluster, "n1"), segment).endswith(".")
-    flip(segment, place)
+    offset = segment.read_bytes().index(VALUE) + 500
+    flip_bit(segment, offset)
+    assert assert_refused_start(serve_until_refused(cluster, "n1"), segment).endswith(".")
+    flip_bit(segment, offset)
     cluster.up()
 
 
-async def test_a_flipped_bit_in_a_snapshot(kv_cluster: ClusterFactory) -> None:
+async def test_flipped_bit_in_a_snapshot_stops_the_start(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_SNAPSHOT_LOG_BYTES": str(1 << 20), "KV_LOG_KEEP_BYTES": str(1 << 20)})
-    await fill(cluster, 1_500)
+    await put_keys(cluster, 1_500)
     await eventually(lambda: any((cluster.topology.data_dir("n1") / "snapshots").glob("*.snap")))
     cluster.down()
     (snapshot,) = (cluster.topology.data_dir("n1") / "snapshots").glob("*.snap*")
-    flip(snapshot, snapshot.stat().st_size // 2)
-    refusal(serve_until_refused(cluster, "n1"), snapshot)
+    flip_bit(snapshot, snapshot.stat().st_size // 2)
+    assert_refused_start(serve_until_refused(cluster, "n1"), snapshot)
 
 
-async def test_a_missing_snapshot_while_the_log_starts_behind_it(kv_cluster: ClusterFactory) -> None:
+async def test_missing_snapshot_of_a_compacted_log_stops_the_start(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_SNAPSHOT_LOG_BYTES": str(1 << 20), "KV_LOG_KEEP_BYTES": "0"})
-    await fill(cluster, 2 * SEGMENT_BYTES // VALUE_BYTES_MAX, b"v" * VALUE_BYTES_MAX)
+    await put_keys(cluster, 2 * SEGMENT_BYTES // VALUE_BYTES_MAX, b"v" * VALUE_BYTES_MAX)
     await eventually(lambda: not (cluster.topology.data_dir("n1") / "journal" / "0000000000000001.seg").exists())
     cluster.down()
     snapshots = cluster.topology.data_dir("n1") / "snapshots"
@@ -67,11 +67,11 @@ async def test_a_missing_snapshot_while_the_log_starts_behind_it(kv_cluster: Clu
     segments = sorted((cluster.topology.data_dir("n1") / "journal").glob("*.seg"))
     assert not segments[0].name.lstrip("0").startswith("1."), "the log was never cut: the test shows nothing"
     snapshot.rename(snapshot.with_suffix(".away"))
-    refusal(serve_until_refused(cluster, "n1"), snapshots)
+    assert_refused_start(serve_until_refused(cluster, "n1"), snapshots)
 
 
 async def test_two_processes_never_share_a_directory(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
-    ended = serve_until_refused(cluster, "n1")
-    assert ended.returncode == 7
-    assert "used by another process" in ended.stderr
+    result = serve_until_refused(cluster, "n1")
+    assert result.returncode == 7
+    assert "used by another process" in result.stderr

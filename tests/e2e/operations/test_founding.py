@@ -1,4 +1,4 @@
-"""Empty directories of real nodes: members that lost their disks found no second cluster; a new one waits for all."""
+"""Bootstrapping from empty directories: wiped members never form a second cluster, and a new cluster waits for all."""
 
 import shutil
 
@@ -32,10 +32,10 @@ def wait_until_not_ready(cluster: Cluster, names: list[str], reason: str) -> Non
     wait_for(reported)
 
 
-async def test_two_of_three_that_lost_their_disks_wait_for_the_log_of_the_third(kv_cluster: ClusterFactory) -> None:
+async def test_wiped_majority_waits_for_the_surviving_member(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
-    left = cluster.wait_leader()
-    lost = [name for name in cluster.topology.names if name != left]
+    survivor = cluster.wait_leader()
+    lost = [name for name in cluster.topology.names if name != survivor]
     async with AsyncClient(cluster.topology.endpoints) as client:
         await put_everywhere(client, b"kept", b"1")
     lose_disks(cluster, *lost)
@@ -46,8 +46,8 @@ async def test_two_of_three_that_lost_their_disks_wait_for_the_log_of_the_third(
         async with AsyncClient([cluster.topology.node(name).http]) as client:
             with pytest.raises((KvError, LocalError)):
                 await client.put(b"kept", b"2", timeout_s=1.5)
-    wait_until_not_ready(cluster, lost, f"waits for {left}")
-    async with AsyncClient([cluster.topology.node(left).http]) as client:
+    wait_until_not_ready(cluster, lost, f"waits for {survivor}")
+    async with AsyncClient([cluster.topology.node(survivor).http]) as client:
         record = await client.get(b"kept", level="one")
         assert record is not None
         assert record.value == b"1"
@@ -62,11 +62,11 @@ async def test_new_cluster_names_missing_members_and_can_proceed_without_them(kv
     for name in present:
         await wait_for_log(cluster, name, "first_election_waits")
     wait_until_not_ready(cluster, present, f"waits for {missing}")
-    told = Cluster.open(cluster.topology.directory, env={"KV_BOOTSTRAP_INCOMPLETE": "true"})
+    forced = Cluster.open(cluster.topology.directory, env={"KV_BOOTSTRAP_INCOMPLETE": "true"})
     for name in present:
-        told.kill(name)
-        told.start(name)
-    told.wait_ready(present, 20.0)
+        forced.kill(name)
+        forced.start(name)
+    forced.wait_ready(present, 20.0)
     async with AsyncClient([cluster.topology.node(name).http for name in present]) as client:
         assert (await client.put(b"k", b"v")).outcome == "committed"
     cluster.start(missing)

@@ -17,10 +17,9 @@ PATIENCE_S = 30.0
 VALUE = b"v" * VALUE_BYTES_MAX
 
 
-def limit_files(cluster: Cluster, names: list[str], size: int = SEGMENT_BYTES - 1) -> None:
-    """Let these nodes make no file of `size` bytes or more: no segment can be allocated, those that are there are good.
-
-    To a journal that is a full disk, and it needs no privileges.
+def limit_file_size(cluster: Cluster, names: list[str], size: int = SEGMENT_BYTES - 1) -> None:
+    """Simulate a full disk without privileges: these nodes cannot allocate a new journal segment, but existing ones
+    still work.
     """
     for name in names:
         process = cluster.process(name)
@@ -34,7 +33,7 @@ async def test_a_full_majority_refuses_puts_only_and_recovers_without_a_restart(
     full = [name for name in cluster.topology.names if name != leader]
     acknowledged = []
     async with AsyncClient(cluster.topology.endpoints, timeout_s=20) as client:
-        limit_files(cluster, full)
+        limit_file_size(cluster, full)
         refused: StorageFull | None = None
         for number in range(4 * SEGMENT_BYTES // VALUE_BYTES_MAX):
             key = b"key%d" % number
@@ -48,10 +47,10 @@ async def test_a_full_majority_refuses_puts_only_and_recovers_without_a_restart(
         assert refused.outcome == "not_applied"
         assert len(acknowledged) * VALUE_BYTES_MAX > SEGMENT_BYTES // 2
         assert await client.get_value(acknowledged[0]) == VALUE
-        gone = acknowledged.pop()
-        assert (await client.delete(gone)).outcome == "committed"
+        deleted_key = acknowledged.pop()
+        assert (await client.delete(deleted_key)).outcome == "committed"
 
-        limit_files(cluster, full, resource.RLIM_INFINITY)
+        limit_file_size(cluster, full, resource.RLIM_INFINITY)
         deadline = time.monotonic() + PATIENCE_S
         while True:
             try:
@@ -59,12 +58,12 @@ async def test_a_full_majority_refuses_puts_only_and_recovers_without_a_restart(
                 break
             except StorageFull:
                 assert time.monotonic() < deadline
-                await asyncio.sleep(0.05)  # room is noticed at a heartbeat, of which nobody outside is told
+                await asyncio.sleep(0.05)  # free space is noticed at a heartbeat, which cannot be observed
         for name in cluster.topology.names:
-            async with AsyncClient([cluster.topology.node(name).http], timeout_s=PATIENCE_S) as one:
+            async with AsyncClient([cluster.topology.node(name).http], timeout_s=PATIENCE_S) as node_client:
                 for key in acknowledged:
-                    assert await one.get_value(key) == VALUE
-                assert await one.get(gone) is None
+                    assert await node_client.get_value(key) == VALUE
+                assert await node_client.get(deleted_key) is None
 
 
 @pytest.mark.parametrize("victim_leads", [True, False])
@@ -73,10 +72,10 @@ async def test_one_full_disk_does_not_stop_the_cluster(kv_cluster: ClusterFactor
     leader = cluster.wait_leader()
     victim = next(name for name in cluster.topology.names if (name == leader) is victim_leads)
     async with AsyncClient(cluster.topology.endpoints, timeout_s=20) as client:
-        limit_files(cluster, [victim])
+        limit_file_size(cluster, [victim])
         for number in range(4 * SEGMENT_BYTES // VALUE_BYTES_MAX):
             await client.put(b"key%d" % number, VALUE)
-        limit_files(cluster, [victim], resource.RLIM_INFINITY)
+        limit_file_size(cluster, [victim], resource.RLIM_INFINITY)
         await client.put(b"after", b"room", timeout_s=PATIENCE_S)
-    async with AsyncClient([cluster.topology.node(victim).http], timeout_s=PATIENCE_S) as one:
-        assert await one.get_value(b"after") == b"room"
+    async with AsyncClient([cluster.topology.node(victim).http], timeout_s=PATIENCE_S) as node_client:
+        assert await node_client.get_value(b"after") == b"room"

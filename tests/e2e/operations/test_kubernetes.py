@@ -32,19 +32,19 @@ SECRETS = "/api/v1/namespaces/default/secrets"
 
 
 def store_for_kubernetes(kv_cluster: ClusterFactory, tmp_path: Path) -> tuple[Cluster, list[str]]:
-    """A cluster that is set up by the commands of the page, and the API server's flags for it."""
+    """A cluster that is set up with the manual's commands, and the API server's flags for it."""
     cluster = kv_cluster(3, etcd=True, tls=True)
     return cluster, set_up_store(cluster, tmp_path)
 
 
-def version_of(document: dict[str, Any]) -> int:
+def resource_version(document: dict[str, Any]) -> int:
     return int(document["metadata"]["resourceVersion"])
 
 
-def values_of(objects: list[dict[str, Any]]) -> dict[str, str]:
+def written_values(objects: list[dict[str, Any]]) -> dict[str, str]:
     """What a `Workload` has written, by name."""
-    found = {each["metadata"]["name"]: each["metadata"].get("annotations", {}).get("value") for each in objects}
-    return {name: value for name, value in found.items() if value is not None}
+    values = {each["metadata"]["name"]: each["metadata"].get("annotations", {}).get("value") for each in objects}
+    return {name: value for name, value in values.items() if value is not None}
 
 
 class Workload:
@@ -67,7 +67,7 @@ class Workload:
 
     def __enter__(self) -> Self:
         with closing(self._plane.api()) as api:
-            self._version = version_of(api.must("GET", self._path))
+            self._version = resource_version(api.must("GET", self._path))
         self._watcher.start()
         self._writer.start()
         return self
@@ -103,10 +103,10 @@ class Workload:
         if status >= 300:
             return False
         self.possible[name] = {value}
-        self.acknowledged.append((name, value, 0 if value is None else version_of(written)))
+        self.acknowledged.append((name, value, 0 if value is None else resource_version(written)))
         with suppress(*NETWORK_ERRORS):
             status, read = api.request("GET", path)
-            if status in (200, 404) and (values_of([read])[name] if status == 200 else None) != value:
+            if status in (200, 404) and (written_values([read])[name] if status == 200 else None) != value:
                 self.stale.append(f"{name} after {method}: {read}")
         return True
 
@@ -122,8 +122,8 @@ class Workload:
                 threading.Event().wait(0.1)
 
     def _on_event(self, kind: str, document: dict[str, Any]) -> None:
-        self._version = version_of(document)
-        for name, value in values_of([document]).items():
+        self._version = resource_version(document)
+        for name, value in written_values([document]).items():
             self.events.append((name, None if kind == "DELETED" else value, self._version))
             if kind == "DELETED":
                 self.watched.pop(name, None)
@@ -134,8 +134,8 @@ class Workload:
         with closing(self._plane.api()) as api:
             status, listed = api.request("GET", self._path)
         if status == 200:
-            self.gaps.append(range(self._version + 1, version_of(listed) + 1))
-            self._version, self.watched = version_of(listed), values_of(listed["items"])
+            self.gaps.append(range(self._version + 1, resource_version(listed) + 1))
+            self._version, self.watched = resource_version(listed), written_values(listed["items"])
 
     def check(self, api: Api) -> None:
         """Stops writing. No acknowledged write is lost, no read was stale, and the watch has seen each write once."""
@@ -143,8 +143,10 @@ class Workload:
         self._writer.join(WAIT_S)
         api.must("POST", self._path, {"metadata": {"name": "last", "annotations": {"value": "last"}}})
         wait_for("the last event", lambda: "last" in self.watched)
-        stored = values_of(api.must("GET", self._path)["items"])
-        assert {name: stored.get(name) for name, may in self.possible.items() if stored.get(name) not in may} == {}
+        stored = written_values(api.must("GET", self._path)["items"])
+        assert {
+            name: stored.get(name) for name, allowed in self.possible.items() if stored.get(name) not in allowed
+        } == {}
         assert self.stale == []
         assert self.watched == stored
         versions = [version for _, _, version in self.events]
@@ -156,12 +158,12 @@ class Workload:
 
 
 def test_nothing_acknowledged_is_lost_and_no_event_is_missed_while_nodes_die(
-    kv_cluster: ClusterFactory, kubernetes: Path, tmp_path: Path
+    kv_cluster: ClusterFactory, kubernetes_bin: Path, tmp_path: Path
 ) -> None:
     cluster, flags = store_for_kubernetes(kv_cluster, tmp_path)
     names = cluster.topology.names
     # Secrets are watched at the store itself, ConfigMaps at the API server's cache.
-    plane = ControlPlane(kubernetes, tmp_path / "plane", [*flags, "--watch-cache-sizes=secrets#0"])
+    plane = ControlPlane(kubernetes_bin, tmp_path / "plane", [*flags, "--watch-cache-sizes=secrets#0"])
     with (
         plane,
         FakeKubelet(plane),
@@ -194,15 +196,17 @@ def test_nothing_acknowledged_is_lost_and_no_event_is_missed_while_nodes_die(
         assert direct.gaps == []
 
 
-def test_largest_objects_compaction_and_a_restore_below_the_running_api_server(
-    kv_cluster: ClusterFactory, kubernetes: Path, tmp_path: Path
+def test_api_server_handles_large_objects_compaction_and_a_restore(
+    kv_cluster: ClusterFactory, kubernetes_bin: Path, tmp_path: Path
 ) -> None:
     cluster, flags = store_for_kubernetes(kv_cluster, tmp_path)
     tls, backup = cluster.topology.tls, str(tmp_path / "backup.kvsnap")
     assert tls is not None
     as_api_server = ["--endpoints", ",".join(cluster.endpoints), "--cacert", str(tls.ca)]
     as_api_server += ["--cert", flags[2].partition("=")[2], "--key", flags[3].partition("=")[2]]
-    plane = ControlPlane(kubernetes, tmp_path / "plane", [*flags, "--etcd-compaction-interval=3s"], controllers=False)
+    plane = ControlPlane(
+        kubernetes_bin, tmp_path / "plane", [*flags, "--etcd-compaction-interval=3s"], controllers=False
+    )
     with plane, closing(plane.api()) as api:
         largest = {"metadata": {"name": "largest"}, "data": {"a": "x" * (1 << 20)}}
         created = api.must("POST", CONFIG_MAPS, largest)
@@ -210,24 +214,24 @@ def test_largest_objects_compaction_and_a_restore_below_the_running_api_server(
         api.must("PATCH", f"{CONFIG_MAPS}/largest", {"metadata": {"annotations": {"value": "kept"}}})
         assert api.request("PUT", f"{CONFIG_MAPS}/largest", created)[0] == 409
 
-        past = f"{CONFIG_MAPS}?resourceVersionMatch=Exact&resourceVersion={version_of(created)}"
+        past = f"{CONFIG_MAPS}?resourceVersionMatch=Exact&resourceVersion={resource_version(created)}"
         wait_for("a compaction", lambda: api.request("GET", past)[0] == 410)
 
         assert kv("snapshot", "save", backup, *as_api_server).returncode == 0
         api.must("POST", CONFIG_MAPS, {"metadata": {"name": "later", "annotations": {"value": "lost"}}})
         cluster.down()
-        restore(cluster, backup)
+        restore_cluster(cluster, backup)
         cluster.up(WAIT_S)
 
         def cache_holds_the_backup() -> bool:
             status, listed = api.request("GET", f"{CONFIG_MAPS}?resourceVersion=0")
-            return status == 200 and values_of(listed["items"]) == {"largest": "kept"}
+            return status == 200 and written_values(listed["items"]) == {"largest": "kept"}
 
         wait_for("the API server's cache", cache_holds_the_backup)
         wait_for("a write", lambda: api.request("DELETE", f"{CONFIG_MAPS}/largest")[0] in (200, 404))
 
 
-def restore(cluster: Cluster, backup: str) -> None:
+def restore_cluster(cluster: Cluster, backup: str) -> None:
     topology = cluster.topology
     for node in topology.nodes:
         shutil.rmtree(topology.data_dir(node.name))

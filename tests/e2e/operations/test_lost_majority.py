@@ -1,4 +1,4 @@
-"""Two of three nodes gone: writes are refused at once and for certain, and work again when one is back."""
+"""With two of three nodes down, writes are refused at once as not applied, and work again when one node returns."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ from kvstore.client import AsyncClient, Client
 from tests.support.commands import kv
 
 
-def put(endpoint: str, key: str, value: bytes) -> tuple[int, dict[str, Any], float]:
+def http_put(endpoint: str, key: str, value: bytes) -> tuple[int, dict[str, Any], float]:
     """Status, body and duration of a PUT over plain HTTP, so that no library retries it."""
     request = urllib.request.Request(f"{endpoint}/v1/kv/{key}", data=value, method="PUT")
     started = time.monotonic()
@@ -44,9 +44,9 @@ async def test_a_write_without_a_majority_is_refused_at_once(kv_cluster: Cluster
     killed = [name for name in names if name != survivor]
     for name in killed:
         cluster.kill(name)
-    await asyncio.sleep(2)  # the promise is about two seconds later
+    await asyncio.sleep(2)  # refusals are immediate from two seconds after the loss
 
-    responses = [put(endpoint, "refused", b"x") for _ in range(5)]
+    responses = [http_put(endpoint, "refused", b"x") for _ in range(5)]
     for status, problem, _ in responses:
         assert (status, problem["code"], problem["outcome"]) == (503, "no_quorum", "not_applied")
     assert median(seconds for _, _, seconds in responses) < 0.5  # a stall of the machine delays one, not most

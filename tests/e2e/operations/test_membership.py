@@ -1,4 +1,4 @@
-"""Members of a live cluster come and go under load; wiped and strange directories are refused."""
+"""Members of a live cluster are added and removed under load; wiped and foreign data directories are refused."""
 
 import asyncio
 import contextlib
@@ -33,14 +33,14 @@ def joiners(tmp_path: Path) -> Iterator[ExtraNodes]:
         started.stop()
 
 
-async def until(client: AsyncClient, wanted: Any) -> dict[str, Any]:
-    """Poll the cluster until `wanted(view)`; it runs in other processes, so there are no events to await."""
+async def wait_for_view(client: AsyncClient, condition: Any) -> dict[str, Any]:
+    """Poll the cluster's status until `condition(view)` holds, and return that view."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         view = None
         with contextlib.suppress(CannotConnect):  # it may not have started yet
             view = await client.cluster_document()
-        if view is not None and wanted(view):
+        if view is not None and condition(view):
             return view
         assert time.monotonic() < deadline, view
         await asyncio.sleep(0.05)
@@ -60,39 +60,39 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
         for name in ("n4", "n5"):
             await client.add_member(name, joiners.reserve_addresses(name))
             joiners.start(name, first[0])
-            await until(client, lambda view, name=name: name in voters(view))
+            await wait_for_view(client, lambda view, name=name: name in voters(view))
         await eventually(lambda: len(ledger) > 500)
         leader = cluster.wait_leader()
         cluster.kill(leader)
-        await until(client, lambda view: view["leader"] not in (None, leader))
+        await wait_for_view(client, lambda view: view["leader"] not in (None, leader))
         with pytest.raises(MembershipRefused, match="by force"):
             await client.remove_member(leader)
         assert await client.remove_member(leader, force=True) is None
         cluster.start(leader)
         other = next(name for name in cluster.topology.names if name != leader)
         assert await client.remove_member(other) == 0
-        # Asked of a member that stays: one that was removed is not told, and knows only that nobody talks to it.
+        # Query a remaining member: a removed one is not notified of its removal.
         async with AsyncClient([joiners.http["n4"]]) as staying:
-            view = await until(staying, lambda view: len(view["members"]) == 3 and view["leader"])
-    left = {member["name"]: member["http"] for member in view["members"]}
-    assert {"n4", "n5"} < set(left)
-    found = await audit(ledger, left)
-    assert found.findings == []
+            view = await wait_for_view(staying, lambda view: len(view["members"]) == 3 and view["leader"])
+    remaining = {member["name"]: member["http"] for member in view["members"]}
+    assert {"n4", "n5"} < set(remaining)
+    report = await audit(ledger, remaining)
+    assert report.findings == []
 
 
 async def test_single_node_adds_a_member_without_a_restart(joiners: ExtraNodes) -> None:
     joiners.reserve_addresses("n1")
     joiners.start("n1")
     async with AsyncClient([joiners.http["n1"]], timeout_s=20) as client:
-        await until(client, lambda view: view["leader"] == "n1")
+        await wait_for_view(client, lambda view: view["leader"] == "n1")
         await client.put(b"from", b"before")
-        taken, port = joiners.peer["n1"].rsplit(":", 1)
-        with socket.create_server((taken, int(port))):  # a node that is alone leaves its port to others
+        host, port = joiners.peer["n1"].rsplit(":", 1)
+        with socket.create_server((host, int(port))):  # a node that is alone leaves its port to others
             await client.add_member("n2", joiners.reserve_addresses("n2"))
             joiners.start("n2", join=joiners.http["n1"])
             await joiners.wait_for_log("n1", "cannot_listen_for_peers")
-            assert (await client.put(b"while", b"nobody can come")).outcome == "committed"
-        await until(client, lambda view: voters(view) == ["n1", "n2"])
+            assert (await client.put(b"while", b"no peer can connect")).outcome == "committed"
+        await wait_for_view(client, lambda view: voters(view) == ["n1", "n2"])
         async with AsyncClient([joiners.http["n2"]], timeout_s=20) as other:
             assert await other.get_value(b"from") == b"before"
             assert (await other.put(b"to", b"both", level="all")).outcome == "committed"
@@ -112,15 +112,15 @@ async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: C
         await wait_for_log(cluster, victim, "peer_refuses_us")
 
         def refused(view: dict[str, Any]) -> bool:
-            (away,) = (member for member in view["members"] if member["name"] == victim)
-            return not away["reachable"] and "another data directory" in str(away["refusal"])
+            (wiped_member,) = (member for member in view["members"] if member["name"] == victim)
+            return not wiped_member["reachable"] and "another data directory" in str(wiped_member["refusal"])
 
-        await until(client, refused)
-        # Whoever is asked what to do does not say that it is to be started.
+        await wait_for_view(client, refused)
+        # The doctor advises replacing the member, not starting it.
         output = await asyncio.to_thread(kv, "--endpoints", cluster.topology.node(leader).http, "doctor")
         assert f"kv member remove {victim} --force; then kv member add" in output.stdout
         assert (await client.put(b"still", b"2")).outcome == "committed"
-    # What it lacks is no absence: the write at level ALL is on its lost disk only.
+    # The wiped node must not report the key as absent: the write at level ALL was on its lost disk.
     async with AsyncClient([cluster.topology.node(victim).http], timeout_s=PATIENCE_S) as wiped:
         with pytest.raises(NotAVoter, match="is new"):
             await wiped.get(b"kept", level="one")
@@ -153,7 +153,7 @@ async def test_a_running_client_follows_a_cluster_that_moves(
         token_file.write_text(token)
         await client.add_member("n2", joiners.reserve_addresses("n2"))
         joiners.start("n2", cluster.endpoints[0], None, "--join-token-file", str(token_file))
-        await until(client, lambda view: "n2" in voters(view) and client._members.candidates)
+        await wait_for_view(client, lambda view: "n2" in voters(view) and client._members.candidates)
         async with AsyncClient(joiners.http["n2"], **login) as operator:
             await operator.transfer_leader("n2")
             await operator.remove_member("n1")

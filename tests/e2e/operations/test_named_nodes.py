@@ -1,4 +1,4 @@
-"""Nodes that know each other by host names, as the deployment files have them, run as those say."""
+"""Nodes that address each other by host name, configured as in the Docker Compose and Kubernetes files."""
 
 import json
 import os
@@ -12,13 +12,13 @@ import pytest
 from tests.alerts.rules import DEPLOY
 from tests.support.commands import ROOT, SOURCES
 
-needs_a_network = pytest.mark.skipif(
+needs_network_namespace = pytest.mark.skipif(
     shutil.which("unshare") is None or shutil.which("ip") is None or os.geteuid() != 0,
     reason="a network of its own needs root, unshare (util-linux) and ip (iproute2)",
 )
 
 
-@needs_a_network
+@needs_network_namespace
 @pytest.mark.long
 @pytest.mark.parametrize("file", ["docker/compose.yml", "kubernetes/statefulset.yml"])
 def test_nodes_find_each_other_by_name_and_survive_leader_loss(file: str, tmp_path: Path) -> None:
@@ -44,5 +44,5 @@ def test_nodes_find_each_other_by_name_and_survive_leader_loss(file: str, tmp_pa
     assert done.returncode == 0, done.stderr + logs
     seen = json.loads(done.stdout)
     assert (seen["value"], seen["read"]) == ("after", ["after", "after"])
-    # What a node tells clients is the name that its certificate is for, not the address that the name has today.
+    # A node advertises the name in its certificate, not the address that the name resolves to.
     assert seen["advertised"] == seen["endpoints"]

@@ -16,10 +16,10 @@ from kvstore.client import Client, traced
 from kvstore.telemetry.metrics import ROWS
 from tests.support.steady import PATIENCE_S, STEADY, wait_for
 
-PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
-def exported(text: str) -> set[str]:
+def metric_names(text: str) -> set[str]:
     return set(re.findall(r"^# TYPE (\S+) ", text, re.MULTILINE))
 
 
@@ -27,12 +27,12 @@ def test_a_node_exports_every_metric_of_the_table_and_no_other(tmp_path: Path) -
     keys = tmp_path / "keys"
     keys.write_text(f"1 {base64.b64encode(os.urandom(32)).decode()}\n")
     keys.chmod(0o600)
-    everything = {
+    settings = {
         "KV_AUDIT_LOG": str(tmp_path / "audit"),
         "KV_BACKUP_DIR": str(tmp_path),
         "KV_ENCRYPTION_KEY_FILE": str(keys),
     }
-    cluster = bring_up(tmp_path / "c", 1, env=everything, redis=True, etcd=True, tls=True)
+    cluster = bring_up(tmp_path / "c", 1, env=settings, redis=True, etcd=True, tls=True)
     try:
         assert cluster.tls is not None
         with Client(cluster.endpoints, tls=cluster.tls) as client:
@@ -47,7 +47,7 @@ def test_a_node_exports_every_metric_of_the_table_and_no_other(tmp_path: Path) -
     finally:
         cluster.down()
     rows = {name: row for name, row in ROWS.items() if not name.startswith("kv_worker")}  # see test_workers.py
-    assert exported(text) == set(rows)
+    assert metric_names(text) == set(rows)
     for name, row in rows.items():
         kind = re.search(rf"^# TYPE {name} (\S+)$", text, re.MULTILINE)
         assert kind is not None
@@ -64,23 +64,33 @@ def test_slow_request_id_is_logged_by_receiving_node_and_leader(tmp_path: Path) 
         follower = next(node for node in cluster.topology.nodes if node.name != leader)
         for name in cluster.topology.names:
             fault_agent.send_command(cluster, name, slow_sync_ms=[60, 61])
-        with Client([follower.http]) as client, traced(request_id="order-7", traceparent=PARENT):
+        with Client([follower.http]) as client, traced(request_id="order-7", traceparent=TRACEPARENT):
             client.put(b"a", b"1", idempotency_key="k")
-        here = wait_for(lambda: lines(cluster, follower.name, "slow_request", "order-7"))[-1]
-        assert (here["request_id"], here["traceparent"], here["at_level"]) == ("order-7", PARENT, "quorum")
-        assert here["ms"] > 40
-        there = wait_for(lambda: lines(cluster, leader, "slow_call", "order-7"))[-1]  # logged after the response
-        assert (there["request_id"], there["traceparent"], there["of"]) == ("order-7", PARENT, follower.name)
+        follower_entry = wait_for(lambda: log_entries(cluster, follower.name, "slow_request", "order-7"))[-1]
+        assert (follower_entry["request_id"], follower_entry["traceparent"], follower_entry["at_level"]) == (
+            "order-7",
+            TRACEPARENT,
+            "quorum",
+        )
+        assert follower_entry["ms"] > 40
+        leader_entry = wait_for(lambda: log_entries(cluster, leader, "slow_call", "order-7"))[
+            -1
+        ]  # logged after the response
+        assert (leader_entry["request_id"], leader_entry["traceparent"], leader_entry["of"]) == (
+            "order-7",
+            TRACEPARENT,
+            follower.name,
+        )
         with urlopen(follower.http + "/metrics") as answer:
             assert re.search(r"^kv_slow_requests_total [1-9]", answer.read().decode(), re.MULTILINE)
     finally:
         cluster.down()
 
 
-def lines(cluster: Cluster, name: str, event: str, request_id: str) -> list[dict[str, str]]:
+def log_entries(cluster: Cluster, name: str, event: str, request_id: str) -> list[dict[str, str]]:
     text = cluster.topology.log_path(name).read_text()
-    found = [json.loads(line) for line in text.splitlines() if line.startswith("{")]
-    return [line for line in found if (line["event"], line.get("request_id")) == (event, request_id)]
+    entries = [json.loads(line) for line in text.splitlines() if line.startswith("{")]
+    return [line for line in entries if (line["event"], line.get("request_id")) == (event, request_id)]
 
 
 def test_trace_records_a_killed_leader_and_the_next_election(
@@ -89,7 +99,7 @@ def test_trace_records_a_killed_leader_and_the_next_election(
     cluster = steady_cluster(3)
     before = cluster.leader()
     assert before is not None
-    events = trace(cluster, before)
+    events = trace_events(cluster, before)
     assert [event["seq"] for event in events] == list(range(1, len(events) + 1))
     term = next(event["term"] for event in events if event["event"] == "leads")
     cluster.kill(before)
@@ -98,10 +108,10 @@ def test_trace_records_a_killed_leader_and_the_next_election(
         client.put(b"a", b"1")
         after = client.cluster().leader
     assert after in others
-    won = [event for event in trace(cluster, after) if event["event"] == "leads"]
+    won = [event for event in trace_events(cluster, after) if event["event"] == "leads"]
     assert won[-1]["term"] > term
     voter = next(name for name in others if name != after)
-    granted = [event for event in trace(cluster, voter) if event["event"] == "vote_granted"]
+    granted = [event for event in trace_events(cluster, voter) if event["event"] == "vote_granted"]
     assert (granted[-1]["to"], granted[-1]["term"]) == (after, won[-1]["term"])
     request = Request(cluster.topology.node(after).http + f"/debug/trace?from={won[-1]['seq']}&limit=1")
     with urlopen(request) as answer:
@@ -109,6 +119,6 @@ def test_trace_records_a_killed_leader_and_the_next_election(
         assert json.loads(answer.read()) == won[-1]
 
 
-def trace(cluster: Cluster, name: str) -> list[dict[str, object]]:
+def trace_events(cluster: Cluster, name: str) -> list[dict[str, object]]:
     with urlopen(cluster.topology.node(name).http + "/debug/trace") as answer:
         return [json.loads(line) for line in answer.read().splitlines()]

@@ -18,13 +18,13 @@ from kvstore.errors import KvError, LocalError
 from tests.support.security.pki import Pki
 from tests.support.steady import wait_for
 
-FILES = 256
+OPEN_FILES_MAX = 256
 MIB = 1 << 20
 
 
 @contextmanager
-def node(directory, *options, tls=None):
-    """The process, a connected client, and the ports of HTTP, Redis and etcd."""
+def run_node(directory, *options, tls=None):
+    """Run a node; yield its process, a connected client, and its HTTP, Redis and etcd ports."""
     peer, *ports = free_ports(4)
     flags = ("--listen-peer", "--listen", "--listen-redis", "--listen-etcd")
     addresses = [f"{flag}=127.0.0.1:{port}" for flag, port in zip(flags, (peer, *ports), strict=True)]
@@ -52,9 +52,9 @@ def test_connections_of_all_protocols_leave_descriptors_for_the_journal(tmp_path
         pki = Pki(tmp_path / "pki")
         (cert, key), tls = pki.node("n1"), pki.tls()
         options = [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={pki.ca}"]
-    with node(tmp_path, *options, tls=tls) as (process, client, ports), ExitStack() as connections:
-        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (FILES, FILES))
-        for port in ports * (FILES * 2 // 3):
+    with run_node(tmp_path, *options, tls=tls) as (process, client, ports), ExitStack() as connections:
+        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (OPEN_FILES_MAX, OPEN_FILES_MAX))
+        for port in ports * (OPEN_FILES_MAX * 2 // 3):
             connections.enter_context(socket.create_connection(("127.0.0.1", port)))
         for _ in range(limits.SEGMENT_BYTES // MIB + 1):
             client.put("large", os.urandom(MIB))
@@ -65,7 +65,7 @@ def test_connections_of_all_protocols_leave_descriptors_for_the_journal(tmp_path
             assert response.startswith(b"HTTP/1.1 429")
             assert b"the limit of 256 open files" in response
             connections.close()
-            wait_for(lambda: len(os.listdir(f"/proc/{process.pid}/fd")) < FILES // 4)
+            wait_for(lambda: len(os.listdir(f"/proc/{process.pid}/fd")) < OPEN_FILES_MAX // 4)
             with Client([f"http://127.0.0.1:{ports[0]}"], timeout_s=60) as later:
                 later.put("later", "1")
 
@@ -73,7 +73,7 @@ def test_connections_of_all_protocols_leave_descriptors_for_the_journal(tmp_path
 @pytest.mark.long
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the figures are those of glibc's allocator")
 def test_memory_and_disk_are_returned_after_deletes_and_compaction(tmp_path):
-    with node(tmp_path) as (process, client, _):
+    with run_node(tmp_path) as (process, client, _):
 
         def memory_bytes():
             return int(Path(f"/proc/{process.pid}/statm").read_text().split()[1]) * resource.getpagesize()

@@ -8,7 +8,7 @@ from kvjepsen.run.ledger import Ledger, RecordingClient, audit_by_range
 from tests.support.steady import eventually
 
 WRITERS = 8
-GAP_S_MAX = 5.0  # a client's whole deadline; what is really seen is a small part of a second
+GAP_S_MAX = 5.0  # a client's whole deadline; the usual gap is well below a second
 
 
 async def test_a_rolling_restart_fails_no_write(kv_cluster: ClusterFactory) -> None:
@@ -36,5 +36,5 @@ async def test_a_rolling_restart_fails_no_write(kv_cluster: ClusterFactory) -> N
     counts = await asyncio.gather(*writers)  # an error of any write would be raised here
     assert min(counts) > 20
     assert longest < GAP_S_MAX
-    found = await audit_by_range(ledger, {node.name: node.http for node in cluster.topology.nodes}, [b"writer"])
-    assert found.findings == []
+    report = await audit_by_range(ledger, {node.name: node.http for node in cluster.topology.nodes}, [b"writer"])
+    assert report.findings == []

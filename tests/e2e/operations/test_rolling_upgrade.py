@@ -27,24 +27,24 @@ from kvstore.model.features import DEADLINES, OF_USERS, STREAMS
 from tests.support.steady import STEADY, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
-OLD = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
-"""The last version whose handshake tells no feature level: level 1."""
-RELEASE = "f48df7f"
-"""0.1.0, in which sessions and idempotency keys were everybody's: level 3."""
-RELEASE_2 = "6e77323"
+FEATURE_LEVEL_1_COMMIT = "8251505cd226c2b56d149d02f6a7f5eeb6acedb4"
+"""The last version whose handshake has no feature level: level 1."""
+RELEASE_0_1 = "f48df7f"
+"""0.1.0, in which sessions and idempotency keys were shared by all users: level 3."""
+RELEASE_0_2 = "6e77323"
 """0.2.0, which has no streams: level 5."""
-RELEASE_6 = "d8b525a9"
+RELEASE_0_6 = "d8b525a9"
 """0.6.0, which has no collections: level 6."""
-RELEASE_10 = "e9e411e"
+RELEASE_0_10 = "e9e411e"
 """0.10.0, which sends no keepalives and has no deadlines: level 7."""
 
-BUILD = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
+BUILD_WHEEL_SCRIPT = "import sys; from hatchling.build import build_wheel; build_wheel(sys.argv[1])"
 
 
-def unpacked(tree: Path, target: Path) -> str:
+def build_and_unpack_wheel(tree: Path, target: Path) -> str:
     """The wheel of the source in `tree`, ready to be imported from the path returned."""
     target.mkdir()
-    subprocess.run([sys.executable, "-c", BUILD, str(target)], cwd=tree, check=True, capture_output=True)
+    subprocess.run([sys.executable, "-c", BUILD_WHEEL_SCRIPT, str(target)], cwd=tree, check=True, capture_output=True)
     (wheel,) = target.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(target)
@@ -53,22 +53,22 @@ def unpacked(tree: Path, target: Path) -> str:
 
 @pytest.fixture
 def wheels(tmp_path: Path, request: pytest.FixtureRequest) -> tuple[str, str]:
-    """Old and new."""
-    commit = getattr(request, "param", OLD)
+    """The import paths of the old version and of this one."""
+    commit = getattr(request, "param", FEATURE_LEVEL_1_COMMIT)
     archive = tmp_path / "old.tar"
-    made = subprocess.run(
+    result = subprocess.run(
         ["git", "-C", str(ROOT), "archive", "-o", str(archive), commit], check=False, capture_output=True
     )
-    if made.returncode:
+    if result.returncode:
         pytest.skip("skipped: the history of this checkout does not reach back to the old version")
     source = tmp_path / "old-source"
     source.mkdir()
     subprocess.run(["tar", "-xf", str(archive), "-C", str(source)], check=True)
-    return unpacked(source, tmp_path / "old"), unpacked(ROOT, tmp_path / "new")
+    return build_and_unpack_wheel(source, tmp_path / "old"), build_and_unpack_wheel(ROOT, tmp_path / "new")
 
 
-def origin(path: str) -> str:
-    """Where a node with this path takes kvstore from."""
+def imported_from(path: str) -> str:
+    """The file from which kvstore is imported with this PYTHONPATH."""
     result = subprocess.run(
         [sys.executable, "-c", "import kvstore; print(kvstore.__file__)"],
         env={**os.environ, "PYTHONPATH": path},
@@ -83,8 +83,8 @@ def origin(path: str) -> str:
 @pytest.mark.long
 async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path, wheels: tuple[str, str]) -> None:
     old_path, new_path = wheels
-    assert origin(old_path).startswith(old_path)
-    assert origin(new_path).startswith(new_path)
+    assert imported_from(old_path).startswith(old_path)
+    assert imported_from(new_path).startswith(new_path)
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()
@@ -100,7 +100,7 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
                 count += 1
         return count
 
-    async def set_at(name: str) -> int:
+    async def change_setting_at(name: str) -> int:
         async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
             result = await client.change_setting("history_revisions_max", 1_000)
             return int(result["feature_level"])
@@ -116,7 +116,7 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
                 await asyncio.to_thread(new.wait_ready, [name], 30.0)
             if upgraded < 3:
                 with pytest.raises(UpgradeIncomplete) as refused:
-                    await set_at(name)
+                    await change_setting_at(name)
                 async with AsyncClient([topology.node(name).http], timeout_s=20) as client:
                     with pytest.raises(UpgradeIncomplete):
                         await client.put(b"for a time", b"v", ttl=60)
@@ -124,11 +124,11 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
                 assert refused.value.outcome == "not_applied"
         async with AsyncClient(topology.endpoints, timeout_s=20) as client:
             assert (await client.settings())["feature_level"] == 1
-            assert await until_all_are_connected(set_at) == 2
+            assert await retry_until_upgraded(change_setting_at) == 2
             await client.put(b"for a time", b"v", ttl=60)
             assert (await client.settings())["feature_level"] == 4
             assert (await client.settings())["settings"]["history_revisions_max"]["value"] == 1_000
-            new.kill("n3")  # once the level is reached, nobody needs to be asked again
+            new.kill("n3")  # once the level is reached, it needs no member's confirmation
             result = await client.change_setting("history_revisions_max", 2_000)
             assert result["settings"]["history_revisions_max"]["value"] == 2_000
             await asyncio.to_thread(new.start, "n3")
@@ -136,24 +136,24 @@ async def test_an_old_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path
         stop.set()
         counts = await asyncio.gather(*writers)  # an error of any write would be raised here
         assert min(counts) > 20
-        found = await audit(ledger, {node.name: node.http for node in topology.nodes})
-        assert found.findings == []
+        report = await audit(ledger, {node.name: node.http for node in topology.nodes})
+        assert report.findings == []
     finally:
         stop.set()
         new.down()
 
 
-async def until_all_are_connected(set_at: Callable[[str], Awaitable[int]]) -> int:
-    """The leader may still be connecting to the node that started last."""
+async def retry_until_upgraded(change_setting_at: Callable[[str], Awaitable[int]]) -> int:
+    """Retry a settings change while the leader is still connecting to the node that started last."""
     async with asyncio.timeout(30):
         while True:
             with contextlib.suppress(UpgradeIncomplete):
-                return await set_at("n3")
+                return await change_setting_at("n3")
             await asyncio.sleep(0.05)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_1], indirect=True)
 def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
@@ -163,7 +163,7 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
     written: dict[str, int] = {}
 
     def write_all(name: str, first: str) -> None:
-        """A write under a new name at the node `first`, and all that were named before again, at every node."""
+        """Write with the new idempotency key `name` at the node `first`, then repeat all earlier keys at every node."""
         for endpoint in (topology.node(first).http, *topology.endpoints):
             with Client([endpoint], user="ann", password=password, timeout_s=20) as ann:
                 for key in {name: 0, **written}:
@@ -172,14 +172,14 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
 
     try:
         old.up()
-        with Client(topology.endpoints, timeout_s=20) as opened:
+        with Client(topology.endpoints, timeout_s=20) as anonymous:
             for user in ("ann", "ben"):
-                opened.add_user(user, password)
-            opened.add_role("all")
-            opened.grant_permission("all", ["read", "write"], prefix="")
+                anonymous.add_user(user, password)
+            anonymous.add_role("all")
+            anonymous.grant_permission("all", ["read", "write"], prefix="")
             for user in ("ann", "ben"):
-                opened.grant_role(user, "all")
-            opened.enable_auth(password)
+                anonymous.grant_role(user, "all")
+            anonymous.enable_auth(password)
         with Client(topology.endpoints, user="ann", password=password, timeout_s=20) as ann:
             ann.put("in a session", "0")
             for count, name in enumerate(topology.names, 1):
@@ -189,21 +189,21 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
                 new.wait_ready([name], 30.0)
                 assert ann.put("in a session", str(count)).version == count + 1
             with Client(topology.endpoints, user="root", password=password, timeout_s=20) as root:
-                until = time.monotonic() + 30
+                deadline = time.monotonic() + 30
                 while root.settings()["feature_level"] < OF_USERS:  # until the leader is connected to all
-                    assert time.monotonic() < until
+                    assert time.monotonic() < deadline
                     root.grant_role("ann", "all")
             write_all("again", "n1")
         with Client(topology.endpoints, user="ben", password=password, timeout_s=20) as ben:
             assert ben.put("k", "ben's", idempotency_key="again").revision not in written.values()
-            with pytest.raises(IdempotencyConflict):  # named before names had users
+            with pytest.raises(IdempotencyConflict):  # this key was used before idempotency keys were per user
                 ben.put("k", "ben's", idempotency_key="n1")
     finally:
         new.down()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE, RELEASE_2], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_1, RELEASE_0_2], indirect=True)
 def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
@@ -231,18 +231,18 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
                             upgraded.txn(then=[billed, txn.Append("orders", {"n": "0"})])
                         assert upgraded.streams() == []
                 assert client.get_value("billed") is None
-            until = time.monotonic() + 30
+            deadline = time.monotonic() + 30
             while True:  # until the leader is connected to all
                 try:
                     first = publish("n1")
                     break
                 except UpgradeIncomplete:
-                    assert time.monotonic() < until
+                    assert time.monotonic() < deadline
             assert client.settings()["feature_level"] == STREAMS
             client.add_group("orders", "billing", after="0")
             client.txn(then=[billed, txn.Append("orders", {"n": "0"})])
             events = client.consume("orders", "billing", "worker")
-            while len(events) < 2:  # a node gives what it has applied
+            while len(events) < 2:  # a node returns only what it has applied
                 events += client.consume("orders", "billing", "worker", wait_s=10)
             assert [event.text("n") for event in events] == ["n1", "0"]
             assert events[0].id == first
@@ -256,7 +256,7 @@ def test_streams_become_available_once_every_node_supports_them(tmp_path: Path, 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_6], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_6], indirect=True)
 def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, wheels: tuple[str, str]) -> None:
     topology = Topology.create(tmp_path / "cluster", 3, redis=True)
     topology.directory.mkdir()
@@ -265,14 +265,14 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 
     def send(line: str) -> object:
         with Redis.from_url(f"redis://{topology.node('n1').redis}", socket_timeout=60) as redis:
-            until = time.monotonic() + 60
+            deadline = time.monotonic() + 60
             while True:
                 try:
                     return redis.execute_command(*line.split())
                 except ResponseError as error:
                     return str(error)
                 except RedisConnectionError:  # there is no leader yet
-                    assert time.monotonic() < until
+                    assert time.monotonic() < deadline
 
     try:
         old.up()
@@ -284,16 +284,16 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
             old.stop(name)
             new.start(name)
             new.wait_ready(topology.names, 60.0)
-        until = time.monotonic() + 60
+        deadline = time.monotonic() + 60
         while send("RPUSH q a") != 1:  # until the leader is connected to all
-            assert time.monotonic() < until
+            assert time.monotonic() < deadline
         assert send("LRANGE q 0 -1") == [b"a"]
     finally:
         new.down()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_10], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True)
 @pytest.mark.parametrize("leader", ["n1", "n2"], ids=["new leader", "old leader"])
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
@@ -339,7 +339,7 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("wheels", [RELEASE_10], indirect=True)
+@pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True)
 @pytest.mark.parametrize("has_collections", [False, True])
 def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheels, has_collections):
     """Without collections, 0.10.0 stays below level 7 and grants each lease before its put."""

@@ -1,4 +1,4 @@
-"""What signals do to a node; SIGTERM is in many other tests."""
+"""A node's handling of SIGHUP, and of a stop signal during start-up."""
 
 import os
 import signal

@@ -12,9 +12,9 @@ from tests.support.programs.systemd import Machine, missing
 from tests.support.steady import wait_for
 
 # The units hide these from what they start.
-HIDDEN = tuple(map(Path, ("/home", "/root", "/tmp", "/run")))
-KV = f'#!/bin/sh\nPYTHONPATH="{SOURCES}" exec "{sys.executable}" -m kvcli "$@"\n'
-AGENT = """
+PATHS_HIDDEN_BY_UNITS = tuple(map(Path, ("/home", "/root", "/tmp", "/run")))
+KV_WRAPPER = f'#!/bin/sh\nPYTHONPATH="{SOURCES}" exec "{sys.executable}" -m kvcli "$@"\n'
+AGENT_CONFIG = """
 [service.clock]
 command = "mktemp; while date; do sleep 1; done"
 [service.low]
@@ -22,12 +22,12 @@ port = 80
 check = {http = "/"}
 command = "exec python3 -m http.server $PORT"
 """
-# What runs of the agent's services, by pid; not the `sleep` of the clock, which is another one each second.
-SERVICES = "exec pgrep -f 'kvfleet/process/shim.py|while date|http.server'"
+# The pids of the shims and their services, without the clock's short-lived `sleep`.
+LIST_SERVICE_PIDS = "exec pgrep -f 'kvfleet/process/shim.py|while date|http.server'"
 
 
-def agent(machine: Machine) -> list[str]:
-    """Its state, and the pid that it has."""
+def agent_state(machine: Machine) -> list[str]:
+    """The ActiveState and MainPID of the agent's unit."""
     return machine.run("systemctl show --property=ActiveState,MainPID --value kv-agent | sort -r").split()
 
 
@@ -36,8 +36,8 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
     if why := missing():
         pytest.skip(why)
     sources = [Path(each).resolve() for each in (sys.executable, sys.prefix, *SOURCES.split(":"))]
-    if any(each.is_relative_to(hidden) for each in sources for hidden in HIDDEN):
-        pytest.skip("these sources are where the units let nobody look")
+    if any(each.is_relative_to(hidden) for each in sources for hidden in PATHS_HIDDEN_BY_UNITS):
+        pytest.skip("the sources are in a directory that the units hide")
     machine = Machine(tmp_path)
     try:
         if why := machine.begin():
@@ -48,13 +48,13 @@ def machine(tmp_path: Path) -> Iterator[Machine]:
 
 
 @pytest.mark.long
-def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Machine) -> None:
-    machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", stdin=KV)
+def test_services_survive_restart_kill_and_stop_of_the_agent(machine: Machine) -> None:
+    machine.run("mkdir -p /opt/kvstore/bin /etc/kvstore; cat > /opt/kvstore/bin/kv", stdin=KV_WRAPPER)
     machine.run("chmod 755 /opt/kvstore/bin/kv")
     machine.run("id kvstore || useradd --system --home-dir /var/lib/kvstore --shell /usr/sbin/nologin kvstore")
     for unit in ("kvstore@.service", "kv-agent.service"):
         machine.run(f"cat > /etc/systemd/system/{unit}", stdin=(DEPLOY / "systemd" / unit).read_text())
-    machine.run("cat > /etc/kvstore/agent.toml", stdin=AGENT)
+    machine.run("cat > /etc/kvstore/agent.toml", stdin=AGENT_CONFIG)
     machine.run("echo KV_ENDPOINTS=http://127.0.0.1:8480 > /etc/kvstore/agent.env")
     machine.run("echo KV_LISTEN=127.0.0.1:8480 > /etc/kvstore/n1.env")
     machine.run("systemctl daemon-reload; systemctl enable --now kvstore@n1 kv-agent")
@@ -64,18 +64,22 @@ def test_services_keep_their_processes_whatever_becomes_of_the_agent(machine: Ma
         return output.count("1/1") == 2
 
     wait_for(healthy)
-    before = machine.run(SERVICES)
+    before = machine.run(LIST_SERVICE_PIDS)
     assert len(before.split()) == 4
-    for what, becomes in (
+    for action, expected_state in (
         ("restart", "active"),
         ("kill --kill-who=main --signal=KILL", "active"),
         ("stop", "inactive"),
         ("start", "active"),
     ):
-        was = agent(machine)
-        machine.run(f"systemctl {what} kv-agent")
-        wait_for(lambda was=was, becomes=becomes: agent(machine) != was and agent(machine)[0] == becomes)
-        assert machine.run(SERVICES) == before, what
+        previous = agent_state(machine)
+        machine.run(f"systemctl {action} kv-agent")
+        wait_for(
+            lambda previous=previous, expected_state=expected_state: (
+                agent_state(machine) != previous and agent_state(machine)[0] == expected_state
+            )
+        )
+        assert machine.run(LIST_SERVICE_PIDS) == before, action
     wait_for(healthy)
     machine.run("systemctl reload kvstore@n1; systemctl restart kvstore@n1; systemctl is-active kvstore@n1")
     wait_for(lambda: "leader n1" in machine.run("/opt/kvstore/bin/kv status", code=None))

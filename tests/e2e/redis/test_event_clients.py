@@ -1,5 +1,4 @@
-"""Programs that know nothing of kvstore share events and send them: FastStream over the Redis protocol, and
-`cloudevents` by HTTP, to the store and from its webhooks."""
+"""Third-party event libraries work unchanged: FastStream over the Redis protocol, and `cloudevents` over HTTP."""
 
 import json
 import subprocess
@@ -18,10 +17,10 @@ from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
 
-EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
-ORDERS = 300
+INSTALL_EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
+ORDER_COUNT = 300
 
-WORKER = """
+WORKER_SCRIPT = """
 import asyncio, sys
 from faststream import FastStream
 from faststream.redis import RedisBroker, StreamSub
@@ -35,14 +34,14 @@ async def bill(order: int) -> int:
         await asyncio.sleep(3600)
     return order
 
-for idle_ms in (None, 1_000):  # new ones, and what others have left
+for idle_ms in (None, 1_000):  # new events, and those abandoned by other consumers
     sub = StreamSub("orders", group="billing", consumer=name, polling_interval=100, min_idle_time=idle_ms)
     broker.subscriber(stream=sub)(broker.publisher(stream="invoices")(bill))
 
 asyncio.run(FastStream(broker).run())
 """
 
-SHOP = """
+PRODUCER_SCRIPT = """
 import asyncio, sys
 from faststream.redis import RedisBroker
 
@@ -54,18 +53,19 @@ async def main():
 asyncio.run(main())
 """
 
-SENDER = """
+CLOUDEVENTS_SENDER_SCRIPT = """
 import sys, urllib.request
 from cloudevents.core.bindings.http import to_binary_event, to_structured_event
 from cloudevents.core.v1.event import CloudEvent
 
-for way in (to_binary_event, to_structured_event):
-    told = {"type": "order.created", "source": "/shop", "id": way.__name__, "subject": "7 \\u20ac", "tries": "1"}
-    message = way(CloudEvent(told | {"datacontenttype": "application/json"}, {"id": 7}))
+for encode in (to_binary_event, to_structured_event):
+    attributes = {"type": "order.created", "source": "/shop", "id": encode.__name__}
+    attributes |= {"subject": "7 \\u20ac", "tries": "1"}
+    message = encode(CloudEvent(attributes | {"datacontenttype": "application/json"}, {"id": 7}))
     urllib.request.urlopen(urllib.request.Request(sys.argv[1], message.body, message.headers)).read()
 """
 
-READER = """
+CLOUDEVENTS_READER_SCRIPT = """
 import json, sys
 from cloudevents.core.bindings.http import HTTPMessage, from_binary_event, from_structured_event
 
@@ -78,10 +78,10 @@ for line in sys.stdin:
 
 
 @pytest.fixture(scope="module")
-def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Python with these libraries."""
+def extras_python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A Python interpreter that has these libraries installed."""
     directory = tmp_path_factory.mktemp("extras")
-    subprocess.run([EXTRAS, "--events", directory], check=True, timeout=600, stdout=subprocess.DEVNULL)
+    subprocess.run([INSTALL_EXTRAS, "--events", directory], check=True, timeout=600, stdout=subprocess.DEVNULL)
     return directory / "bin/python"
 
 
@@ -93,32 +93,32 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         cluster.kill(name)
 
 
-def test_faststream_loses_nothing_when_a_worker_and_a_node_die(python: Path, cluster: Cluster) -> None:
+def test_faststream_loses_nothing_when_a_worker_and_a_node_die(extras_python: Path, cluster: Cluster) -> None:
     urls = [f"redis://{cluster.topology.node(name).redis}" for name in ("n1", "n2", "n3")]
 
     def start(program: str, *arguments: object) -> "subprocess.Popen[str]":
-        command = [python, "-c", program, *map(str, arguments)]
+        command = [extras_python, "-c", program, *map(str, arguments)]
         return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
-    first = start(WORKER, urls[0], "first", ORDERS // 3)
+    first = start(WORKER_SCRIPT, urls[0], "first", ORDER_COUNT // 3)
     second: subprocess.Popen[str] | None = None
     try:
         with Client([cluster.topology.node("n3").http]) as kv:
             wait_for(lambda: kv.streams("orders"))
-        assert start(SHOP, urls[1], ORDERS).wait(PATIENCE_S) == 0
+        assert start(PRODUCER_SCRIPT, urls[1], ORDER_COUNT).wait(PATIENCE_S) == 0
         assert first.stdout is not None
         assert any(line == "stopped\n" for line in first.stdout)
         first.kill()
-        second = start(WORKER, urls[2], "second", -1)
+        second = start(WORKER_SCRIPT, urls[2], "second", -1)
         with Client([cluster.topology.node("n3").http]) as kv:
-            wait_for(lambda: kv.stream("invoices")["events"] > ORDERS // 2)
+            wait_for(lambda: kv.stream("invoices")["events"] > ORDER_COUNT // 2)
             cluster.kill("n1")
-            wait_for(lambda: kv.stream("invoices")["events"] >= ORDERS)
+            wait_for(lambda: kv.stream("invoices")["events"] >= ORDER_COUNT)
             wait_for(lambda: [group["pending"] for group in kv.stream("orders")["groups"]] == [0])
-            billed = kv.events("invoices", after="0", limit=2 * ORDERS)
-            # What a worker had done and not acknowledged when it died, another one does again.
-            done = {event.fields["__data__"].partition(b"application/json")[2] for event in billed}
-            assert done == {b"%d" % order for order in range(ORDERS)}
+            billed = kv.events("invoices", after="0", limit=2 * ORDER_COUNT)
+            # An order that the killed worker had not acknowledged is billed again by the other.
+            billed_orders = {event.fields["__data__"].partition(b"application/json")[2] for event in billed}
+            assert billed_orders == {b"%d" % order for order in range(ORDER_COUNT)}
     finally:
         for each in (first, second):
             if each is not None:
@@ -127,12 +127,12 @@ def test_faststream_loses_nothing_when_a_worker_and_a_node_die(python: Path, clu
         cluster.start("n1")
 
 
-class Taken(BaseHTTPRequestHandler):
-    got: list[tuple[dict[str, str], str]] = []
+class WebhookReceiver(BaseHTTPRequestHandler):
+    received: list[tuple[dict[str, str], str]] = []
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
-        self.got.append(({name.lower(): value for name, value in self.headers.items()}, body.decode()))
+        self.received.append(({name.lower(): value for name, value in self.headers.items()}, body.decode()))
         self.send_response(204)
         self.end_headers()
 
@@ -140,21 +140,26 @@ class Taken(BaseHTTPRequestHandler):
         pass
 
 
-def test_cloudevents_reads_what_it_has_sent(python: Path, cluster: Cluster, tmp_path: Path) -> None:
+def test_cloudevents_reads_what_it_has_sent(extras_python: Path, cluster: Cluster, tmp_path: Path) -> None:
     host = Host("web", tmp_path, cluster.topology.node("n2").http, '[agent]\nlisten = "127.0.0.1:0"\nevents = true\n')
-    server = HTTPServer(("127.0.0.1", 0), Taken)
+    server = HTTPServer(("127.0.0.1", 0), WebhookReceiver)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     host.start()
     try:
-        for name, way in (("plain", []), ("whole", ["--structured"])):
+        for name, flags in (("plain", []), ("whole", ["--structured"])):
             url = f"http://127.0.0.1:{server.server_port}/{name}"
-            host.run("events", "webhook", "add", name, "shop", url, *way)
-        subprocess.run([python, "-c", SENDER, f"{cluster.topology.node('n3').http}/v1/streams/shop"], check=True)
-        wait_for(lambda: len(Taken.got) == 4)
+            host.run("events", "webhook", "add", name, "shop", url, *flags)
+        subprocess.run(
+            [extras_python, "-c", CLOUDEVENTS_SENDER_SCRIPT, f"{cluster.topology.node('n3').http}/v1/streams/shop"],
+            check=True,
+        )
+        wait_for(lambda: len(WebhookReceiver.received) == 4)
     finally:
         host.end()
         server.shutdown()
         server.server_close()
-    lines = "".join(json.dumps(each) + "\n" for each in Taken.got)
-    output = subprocess.run([python, "-c", READER], input=lines, capture_output=True, text=True, check=True).stdout
+    lines = "".join(json.dumps(each) + "\n" for each in WebhookReceiver.received)
+    output = subprocess.run(
+        [extras_python, "-c", CLOUDEVENTS_READER_SCRIPT], input=lines, capture_output=True, text=True, check=True
+    ).stdout
     assert [json.loads(line) for line in output.splitlines()] == [["order.created", "/shop", "7 €", {"id": 7}]] * 4

@@ -1,6 +1,7 @@
 """Job queue libraries on a real cluster, set up as docs/guides/jobs.md recommends.
 
-KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is how long faults go on.
+KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is the length of the fault
+phase.
 """
 
 import json
@@ -26,14 +27,14 @@ from tests.support.programs.job_libraries import APPS, WORKERS, Application, Fau
 pytestmark = pytest.mark.long
 
 PATIENCE_S = 300
-FAULTS_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
+FAULT_PHASE_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
 NODE_FAULTS = ("kill", "pause", "cut")
 # RQ's workers hold these while they look for abandoned jobs. One that is interrupted leaves them for up to 15 minutes.
 RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 
 
 @pytest.fixture(scope="module")
-def programs(tmp_path_factory):
+def libraries_bin(tmp_path_factory):
     pytest.importorskip("lupa")
     folder = install(Path(os.environ.get("KV_TEST_JOBS") or tmp_path_factory.mktemp("libraries")))
     if folder is None:
@@ -50,11 +51,11 @@ def cluster(tmp_path):
 
 
 @pytest.fixture
-def apps(programs, cluster, tmp_path):
+def apps(libraries_bin, cluster, tmp_path):
     """Each library has a database of its own, and each node serves two libraries."""
     addresses = [node.redis for node in cluster.topology.nodes]
     apps = {
-        library: Application(library, programs, f"redis://{addresses[number % 3]}/{number}", tmp_path / library)
+        library: Application(library, libraries_bin, f"redis://{addresses[number % 3]}/{number}", tmp_path / library)
         for number, library in enumerate(WORKERS, 1)
     }
     yield apps
@@ -62,7 +63,7 @@ def apps(programs, cluster, tmp_path):
         app.close()
 
 
-def until(condition, step=lambda: None, explain=lambda: None):
+def poll_until(condition, step=lambda: None, explain=lambda: None):
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, explain()
@@ -89,7 +90,7 @@ class Nemesis:
 
     def wait(self, seconds):
         end = time.monotonic() + seconds
-        until(lambda: time.monotonic() >= end, self.supervise)
+        poll_until(lambda: time.monotonic() >= end, self.supervise)
 
     def run(self, seconds):
         """In each round one node fails, every other time the leader, and two workers are killed in a job."""
@@ -105,23 +106,23 @@ class Nemesis:
             self.wait(6)
 
     def _fail_node(self, kind, name):
-        cluster, names, begin = self.cluster, self.cluster.topology.names, time.monotonic()
+        cluster, names, started_at = self.cluster, self.cluster.topology.names, time.monotonic()
         others = ",".join(other for other in names if other != name)
-        cause, mend = {
+        inject, recover = {
             "kill": (cluster.kill, cluster.start),
             "pause": (cluster.pause, cluster.resume),
             "cut": (lambda _: partition(cluster.topology, f"{name}|{others}"), lambda _: heal(cluster.topology)),
         }[kind]
-        cause(name)
+        inject(name)
         self.wait(self._random.uniform(1, 13))  # below and above the timeouts of commands and of popped elements
-        mend(name)
+        recover(name)
         cluster.wait_ready(names, PATIENCE_S)
-        self.node_faults.append(Fault(kind, begin, time.monotonic()))
+        self.node_faults.append(Fault(kind, started_at, time.monotonic()))
 
     def finish(self):
         """Kill dramatiq's worker once more, because jobs whose fetch got no reply wait for its end; await all kills."""
         self.apps["dramatiq"].hang("in-job")
-        until(lambda: not any((app.folder / "in-job").exists() for app in self.apps.values()), self.supervise)
+        poll_until(lambda: not any((app.folder / "in-job").exists() for app in self.apps.values()), self.supervise)
         self.wait(2)
 
 
@@ -129,12 +130,12 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
     nemesis = Nemesis(cluster, apps)
     for app in apps.values():
         app.produce("result")
-        until(lambda app=app: app.producer.poll() is not None, app.supervise)
+        poll_until(lambda app=app: app.producer.poll() is not None, app.supervise)
         assert (app.log("producer").split()[-1], app.starts) == ("42", 1), app.log("producer")
     for app in apps.values():
         app.produce(1_000_000, 1)  # also after the faults: taskiq looks for abandoned jobs only when it gets a new one
     nemesis.wait(10)
-    nemesis.run(FAULTS_S)
+    nemesis.run(FAULT_PHASE_S)
     nemesis.finish()
     (tmp_path / "faults.json").write_text(json.dumps([nemesis.node_faults, nemesis.worker_kills]))
     with Redis.from_url(apps["rq"].url) as redis:
@@ -146,7 +147,7 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
         jobs = {name: acknowledged[name] - app.jobs("ran") - app.jobs("dropped") for name, app in apps.items()}
         return {library: sorted(each) for library, each in jobs.items() if each}
 
-    until(lambda: not missing(), nemesis.supervise, missing)
+    poll_until(lambda: not missing(), nemesis.supervise, missing)
     print(f"\nfaults of nodes: {dict(Counter(fault.name for fault in nemesis.node_faults))}")
     unexplained = {}
     for library, app in apps.items():
@@ -157,26 +158,26 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
             f"{len(app.events('ran')) - len(ran)} repeated; {len(kills)} workers killed, {app.starts} started"
         )
         assert kills
-        assert len(acknowledged[library]) >= FAULTS_S / 4
+        assert len(acknowledged[library]) >= FAULT_PHASE_S / 4
         unexplained[library] = unexplained_repetitions(app.events(), nemesis.node_faults + kills)
     assert not any(unexplained.values()), unexplained
 
 
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 @pytest.mark.parametrize(("library", "place"), [("huey", "in-job"), ("celery", "on-receipt")])
-def test_jobs_that_a_library_loses_are_lost_with_redis_too(library, place, programs, tmp_path):
+def test_jobs_that_a_library_loses_are_lost_with_redis_too(library, place, libraries_bin, tmp_path):
     """When the worker stops there, Redis has no copy of its job."""
     socket = tmp_path / "socket"
     command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
     scheme = "redis+socket" if library == "celery" else "unix"
-    app = Application(library, programs, f"{scheme}://{socket}", tmp_path / library)
+    app = Application(library, libraries_bin, f"{scheme}://{socket}", tmp_path / library)
     app.environment["JOBS_PLAIN_HUEY"] = "1"
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as server:
         try:
-            until(socket.exists)
+            poll_until(socket.exists)
             app.hang(place)
             app.produce(1, 0)
-            until(lambda: app.jobs("hanging") and app.jobs("acknowledged"), app.supervise)
+            poll_until(lambda: app.jobs("hanging") and app.jobs("acknowledged"), app.supervise)
             app.kill_worker()
             with Redis(unix_socket_path=str(socket)) as redis:
                 assert [key for key in redis.scan_iter() if not key.startswith(b"_kombu.binding")] == []
@@ -193,24 +194,24 @@ def node(tmp_path):
     cluster.kill("n1")
 
 
-def kv_jobs(node):
+def list_job_queues(node):
     command = [sys.executable, "-m", "kvcli", "jobs", "-o", "json"]
     printed = subprocess.check_output(command, env={**os.environ, "KV_ENDPOINTS": node.http}, timeout=PATIENCE_S)
     return json.loads(printed)["queues"]
 
 
 @pytest.mark.parametrize("library", WORKERS)
-def test_kv_jobs_counts_the_waiting_and_running_jobs(library, programs, node, tmp_path):
-    app = Application(library, programs, f"redis://{node.redis}/2", tmp_path / library)
+def test_kv_jobs_counts_the_waiting_and_running_jobs(library, libraries_bin, node, tmp_path):
+    app = Application(library, libraries_bin, f"redis://{node.redis}/2", tmp_path / library)
     try:
         app.produce(3, 0)
         assert app.producer.wait(PATIENCE_S) == 0
-        (queue,) = kv_jobs(node)
+        (queue,) = list_job_queues(node)
         assert (queue["database"], queue["library"], queue["waiting"], queue["running"] or 0) == (2, library, 3, 0)
         app.hang("in-job")
-        until(lambda: app.jobs("hanging"), app.supervise)
+        poll_until(lambda: app.jobs("hanging"), app.supervise)
         app.kill_worker()
-        (queue,) = kv_jobs(node)
+        (queue,) = list_job_queues(node)
         if library in ("huey", "rq"):
             assert (queue["waiting"], queue["running"]) == (2, 1)
         else:  # the worker may have prefetched the other jobs, or run them
@@ -219,39 +220,39 @@ def test_kv_jobs_counts_the_waiting_and_running_jobs(library, programs, node, tm
         app.close()
 
 
-def test_plain_huey_runs_scheduled_and_queued_jobs(programs, node, tmp_path):
-    with closing(Application("huey", programs, f"redis://{node.redis}/1", tmp_path / "huey")) as app:
+def test_plain_huey_runs_scheduled_and_queued_jobs(libraries_bin, node, tmp_path):
+    with closing(Application("huey", libraries_bin, f"redis://{node.redis}/1", tmp_path / "huey")) as app:
         app.environment["JOBS_PLAIN_HUEY"] = "1"
         app.produce("result")
-        until(lambda: app.producer.poll() is not None, app.supervise)
+        poll_until(lambda: app.producer.poll() is not None, app.supervise)
         assert app.log("producer").split() == ["42"]
         app.produce(10, 0)
-        until(lambda: len(app.jobs("ran")) == 11, app.supervise)
+        poll_until(lambda: len(app.jobs("ran")) == 11, app.supervise)
 
 
 @pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM], ids=lambda stop: stop.name)
 @pytest.mark.parametrize("worker_type", ["thread", "process"])
-def test_reliable_huey_repeats_the_job_of_a_stopped_consumer(worker_type, stop, programs, node, tmp_path):
+def test_reliable_huey_repeats_the_job_of_a_stopped_consumer(worker_type, stop, libraries_bin, node, tmp_path):
     command = f"{WORKERS['huey']} --workers 2 --worker-type {worker_type}"
-    with closing(Application("huey", programs, f"redis://{node.redis}/1", tmp_path / "huey")) as app:
+    with closing(Application("huey", libraries_bin, f"redis://{node.redis}/1", tmp_path / "huey")) as app:
         app.environment["JOBS_TIMEOUT"] = "2"
         app.hang("in-job")
         app.produce(3, 0)
-        until(lambda: app.jobs("hanging") and len(app.jobs("ran")) >= 2, lambda: app.supervise(command))
+        poll_until(lambda: app.jobs("hanging") and len(app.jobs("ran")) >= 2, lambda: app.supervise(command))
         os.killpg(app.worker.pid, stop)
         app.worker.wait(PATIENCE_S)
-        until(lambda: len(app.jobs("ran")) == 3, lambda: app.supervise(command))
+        poll_until(lambda: len(app.jobs("ran")) == 3, lambda: app.supervise(command))
 
 
-def test_every_strategy_of_limits_works(programs, node):
-    command = [programs / "python", APPS / "limits_app.py", f"redis://{node.redis}/1"]
+def test_every_strategy_of_limits_works(libraries_bin, node):
+    command = [libraries_bin / "python", APPS / "limits_app.py", f"redis://{node.redis}/1"]
     decisions = [[True, True, False], 0, True, True, True]
     strategies = dict.fromkeys(("fixed-window", "moving-window", "sliding-window-counter"), decisions)
     assert json.loads(subprocess.check_output(command, timeout=PATIENCE_S)) == {"check": True, **strategies, "reset": 3}
 
 
-def test_bullmq_runs_delayed_retried_and_dependent_jobs(programs, node):
-    modules = programs.parent / "node_modules"
+def test_bullmq_runs_delayed_retried_and_dependent_jobs(libraries_bin, node):
+    modules = libraries_bin.parent / "node_modules"
     if not (modules / "bullmq").exists():
         pytest.skip("BullMQ is not installed: cluster/install-extras.sh --jobs DIR needs npm for it")
     command = ["node", APPS / "bullmq_app.cjs", node.redis.rpartition(":")[2]]
@@ -262,4 +263,4 @@ def test_bullmq_runs_delayed_retried_and_dependent_jobs(programs, node):
         **{"plain": 2, "delayed": 4, "urgent": 6, "retried": 8, "failed": "it failed", "flow": 42, "bulk": 2_450},
         "counts": {"completed": 57, "failed": 1, "waiting": 1, "delayed": 1},
     }
-    assert [[*queue.values()] for queue in kv_jobs(node)] == [[1, "bullmq", "numbers", 1, 0, 1, 1]]
+    assert [[*queue.values()] for queue in list_job_queues(node)] == [[1, "bullmq", "numbers", 1, 0, 1, 1]]

@@ -16,7 +16,7 @@ MIB = 1 << 20
 CAP_BYTES = limits.BUFFER_BYTES_MIN * 2 + 64 * MIB
 
 
-def command(*words):
+def encode_command(*words):
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words)
 
 
@@ -27,17 +27,17 @@ def status_bytes(pid, name):
 
 def open_transactions(send, client):
     for _ in range(150):
-        send("redis", command(b"MULTI") + command(b"SET", b"k", bytes(40_000)) * 100)
+        send("redis", encode_command(b"MULTI") + encode_command(b"SET", b"k", bytes(40_000)) * 100)
 
 
 def unread_lists(send, client):
     for _ in range(20):
-        send("redis", command(b"LRANGE", b"list", b"0", b"-1"))
+        send("redis", encode_command(b"LRANGE", b"list", b"0", b"-1"))
 
 
 def unread_values(send, client):
     for _ in range(300):
-        send("redis", command(b"GET", b"value") * 20)
+        send("redis", encode_command(b"GET", b"value") * 20)
 
 
 def unread_http_responses(send, client):
@@ -47,7 +47,7 @@ def unread_http_responses(send, client):
 
 def stuck_subscribers(send, client):
     for number in range(50):
-        send("redis", command(b"PSUBSCRIBE", b"news" + b"*" * (1 + number))).recv(1)
+        send("redis", encode_command(b"PSUBSCRIBE", b"news" + b"*" * (1 + number))).recv(1)
     for _ in range(120):
         client.publish("news", bytes(100_000))
 

@@ -22,36 +22,36 @@ from kvstore import limits
 from kvstore.redis.replies import MEANINGS
 from tests.support.steady import STEADY, wait_for
 
-NEVER = Retry(NoBackoff(), 0)
+NO_RETRY = Retry(NoBackoff(), 0)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """One for all tests; those that break it leave it whole."""
+    """A cluster shared by all tests. A test that stops nodes restarts them."""
     cluster = bring_up(tmp_path_factory.mktemp("redis") / "cluster", 3, env=STEADY, redis=True)
     yield cluster
     for name in cluster.topology.processes:
         cluster.kill(name)
 
 
-def address(cluster: Cluster, name: str) -> tuple[str, int]:
+def redis_address(cluster: Cluster, name: str) -> tuple[str, int]:
     host, port = (cluster.topology.node(name).redis or "").split(":")
     return host, int(port)
 
 
 def connect(cluster: Cluster, name: str, **options: object) -> redis.Redis:
-    host, port = address(cluster, name)
-    return redis.Redis(host=host, port=port, retry=NEVER, **options)  # type: ignore[arg-type]
+    host, port = redis_address(cluster, name)
+    return redis.Redis(host=host, port=port, retry=NO_RETRY, **options)  # type: ignore[arg-type]
 
 
-def program(name: str) -> str:
-    found = shutil.which(name)
-    if found is None:
+def require_program(name: str) -> str:
+    path = shutil.which(name)
+    if path is None:
         pytest.skip(f"{name} is not installed (Debian: redis-tools; cluster/install-extras.sh)")
-    return found
+    return path
 
 
-def test_every_node_takes_every_command_and_all_see_it(cluster: Cluster) -> None:
+def test_writes_at_any_node_are_visible_at_all_nodes(cluster: Cluster) -> None:
     clients = [connect(cluster, name) for name in cluster.topology.names]
     for number, client in enumerate(clients):
         assert client.set(f"every:{number}", number)
@@ -65,7 +65,7 @@ def test_every_node_takes_every_command_and_all_see_it(cluster: Cluster) -> None
     assert local.get("every:2") == b"2"
 
 
-def test_pipelines_and_transactions_of_redis_py(cluster: Cluster) -> None:
+def test_redis_py_pipelines_and_transactions_work(cluster: Cluster) -> None:
     client = connect(cluster, "n2", protocol=3)
     with client.pipeline(transaction=False) as pipe:
         for number in range(100):
@@ -97,7 +97,7 @@ def test_pipelines_and_transactions_of_redis_py(cluster: Cluster) -> None:
 async def test_counters_are_exact_from_all_nodes_at_once(cluster: Cluster) -> None:
     clients = []
     for name in cluster.topology.names:
-        host, port = address(cluster, name)
+        host, port = redis_address(cluster, name)
         clients.append(redis.asyncio.Redis(host=host, port=port, retry=None, protocol=3))  # type: ignore[arg-type]
 
     async def count(client: redis.asyncio.Redis) -> None:
@@ -117,19 +117,19 @@ async def test_hot_key_on_one_node_does_not_starve_other_nodes(cluster: Cluster)
 
     async def hammer() -> None:
         nonlocal counted
-        host, port = address(cluster, leader)
+        host, port = redis_address(cluster, leader)
         async with redis.asyncio.Redis(host=host, port=port, retry=None) as client:  # type: ignore[arg-type]
-            while not done.is_set():
+            while not stop.is_set():
                 await client.incr("hot")
                 counted += 1
 
-    done = asyncio.Event()
+    stop = asyncio.Event()
     hammering = [asyncio.create_task(hammer()) for _ in range(16)]
-    host, port = address(cluster, other)
+    host, port = redis_address(cluster, other)
     async with redis.asyncio.Redis(host=host, port=port, retry=None) as client:  # type: ignore[arg-type]
         for _ in range(10):
             await client.incr("hot")
-        done.set()
+        stop.set()
         await asyncio.gather(*hammering)
         assert int(await client.get("hot") or 0) == counted + 10
     assert counted > 10
@@ -137,40 +137,40 @@ async def test_hot_key_on_one_node_does_not_starve_other_nodes(cluster: Cluster)
 
 def test_key_expires_after_its_ttl(cluster: Cluster) -> None:
     client, other = connect(cluster, "n1"), connect(cluster, "n3")
-    listening = other.pubsub()
-    listening.subscribe("__keyspace@0__:short")
-    assert listening.get_message(timeout=30) is not None
+    subscriber = other.pubsub()
+    subscriber.subscribe("__keyspace@0__:short")
+    assert subscriber.get_message(timeout=30) is not None
     assert client.set("long", 1, px=60_000)
     assert 0 < other.pttl("long") <= 60_000
     with client.pipeline() as pipe:  # one transaction: the key cannot expire between the two commands
         written, remaining_ms = pipe.set("short", 1, px=100).pttl("short").execute()
     assert written
     assert 0 < remaining_ms <= limits.LEASE_TTL_MS_MIN
-    messages = [listening.get_message(timeout=10) for _ in range(2)]
+    messages = [subscriber.get_message(timeout=10) for _ in range(2)]
     assert [each and each["data"] for each in messages] == [b"set", b"del"]
     assert client.get("short") is None
     assert client.ttl("short") == -2
     assert client.set("lock", "a", nx=True, ex=100)
     assert not connect(cluster, "n2").set("lock", "b", nx=True, ex=100)
-    listening.close()
+    subscriber.close()
 
 
 def test_changes_on_one_node_are_published_on_all_others(cluster: Cluster) -> None:
-    listening = connect(cluster, "n3", protocol=3).pubsub()
-    listening.psubscribe("__keyspace@0__:told:*")
-    assert listening.get_message(timeout=30) is not None
+    subscriber = connect(cluster, "n3", protocol=3).pubsub()
+    subscriber.psubscribe("__keyspace@0__:event:*")
+    assert subscriber.get_message(timeout=30) is not None
     writer = connect(cluster, "n1")
     with writer.pipeline(transaction=False) as pipe:
         for number in range(500):
-            pipe.set(f"told:{number}", number)
-        pipe.delete("told:0")
+            pipe.set(f"event:{number}", number)
+        pipe.delete("event:0")
         pipe.execute()
-    messages = [listening.get_message(timeout=30) for _ in range(501)]
+    messages = [subscriber.get_message(timeout=30) for _ in range(501)]
     assert [(each["channel"], each["data"]) for each in messages if each] == [
-        *((f"__keyspace@0__:told:{number}".encode(), b"set") for number in range(500)),
-        (b"__keyspace@0__:told:0", b"del"),
+        *((f"__keyspace@0__:event:{number}".encode(), b"set") for number in range(500)),
+        (b"__keyspace@0__:event:0", b"del"),
     ]
-    listening.close()
+    subscriber.close()
 
 
 def test_keys_can_be_scanned(cluster: Cluster) -> None:
@@ -186,9 +186,9 @@ def test_keys_can_be_scanned(cluster: Cluster) -> None:
     assert client.dbsize() >= 300
 
 
-def test_redis_cli(cluster: Cluster) -> None:
-    host, port = address(cluster, "n1")
-    cli = [program("redis-cli"), "-h", host, "-p", str(port)]
+def test_redis_cli_works(cluster: Cluster) -> None:
+    host, port = redis_address(cluster, "n1")
+    cli = [require_program("redis-cli"), "-h", host, "-p", str(port)]
 
     def run(*words: str, text: str = "") -> str:
         return subprocess.run([*cli, *words], input=text, capture_output=True, text=True, timeout=20, check=True).stdout
@@ -203,12 +203,12 @@ def test_redis_cli(cluster: Cluster) -> None:
     assert run("COMMAND", "DOCS", "GET").split("\n")[:3] == ["get", "summary", "The value of a key."]
 
 
-def test_redis_benchmark(cluster: Cluster) -> None:
-    host, port = address(cluster, "n1")
+def test_redis_benchmark_runs_without_errors(cluster: Cluster) -> None:
+    host, port = redis_address(cluster, "n1")
     tests = "ping_inline,ping_mbulk,set,get,incr,mset"
     options = ["-n", "500", "-c", "20", "-r", "1000", "-P", "4", "--csv"]
     done = subprocess.run(
-        [program("redis-benchmark"), "-h", host, "-p", str(port), "-t", tests, *options],
+        [require_program("redis-benchmark"), "-h", host, "-p", str(port), "-t", tests, *options],
         capture_output=True,
         text=True,
         timeout=60,
@@ -220,10 +220,10 @@ def test_redis_benchmark(cluster: Cluster) -> None:
 
 
 def test_many_connections_and_partial_commands_do_no_harm(cluster: Cluster) -> None:
-    where = address(cluster, "n2")
-    ends = [socket.create_connection(where) for _ in range(300)]
-    for number, end in enumerate(ends):
-        end.sendall(
+    where = redis_address(cluster, "n2")
+    connections = [socket.create_connection(where) for _ in range(300)]
+    for number, connection in enumerate(connections):
+        connection.sendall(
             (b"*2\r\n$3\r\nGET\r\n$100\r\nhalf", b"*1000000000\r\n", b"\x00\xff\r\n", b"*1\r\n$4\r\nPING\r\n")[
                 number % 4
             ]
@@ -233,14 +233,14 @@ def test_many_connections_and_partial_commands_do_no_harm(cluster: Cluster) -> N
     assert client.set("harm", 1)
     assert client.get("harm") == b"1"
     assert time.monotonic() - began < 5
-    for end in ends[3::4]:
-        end.settimeout(10)
-        assert end.recv(100) == b"+PONG\r\n"
-    for end in ends[1::4]:
-        end.settimeout(10)
-        assert end.recv(1_000).startswith(b"-TOOLARGE ")
-    for end in ends:
-        end.close()
+    for connection in connections[3::4]:
+        connection.settimeout(10)
+        assert connection.recv(100) == b"+PONG\r\n"
+    for connection in connections[1::4]:
+        connection.settimeout(10)
+        assert connection.recv(1_000).startswith(b"-TOOLARGE ")
+    for connection in connections:
+        connection.close()
 
 
 def test_redis_port_is_at_the_advertised_address(cluster: Cluster) -> None:
@@ -253,38 +253,38 @@ def test_a_restart_of_the_leader_fails_no_write_at_another_node(cluster: Cluster
     leader = cluster.wait_leader()
     follower = next(name for name in cluster.topology.names if name != leader)
     stop = threading.Event()
-    done = 0
-    words: set[str] = set()
+    acknowledged = 0
+    error_prefixes: set[str] = set()
 
     def write() -> None:
-        nonlocal done
+        nonlocal acknowledged
         client = connect(cluster, follower, socket_timeout=20)
         while not stop.is_set():
             try:
-                client.set("rolling", done + 1)
-                done += 1
+                client.set("rolling", acknowledged + 1)
+                acknowledged += 1
             except redis.RedisError as refused:
-                words.add(str(refused).split()[0])
+                error_prefixes.add(str(refused).split()[0])
 
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        wait_for(lambda: done > 10)
+        wait_for(lambda: acknowledged > 10)
         cluster.restart(leader)
-        restarted = done
-        wait_for(lambda: done > restarted + 10)
+        restarted = acknowledged
+        wait_for(lambda: acknowledged > restarted + 10)
     finally:
         stop.set()
         writer.join()
-    assert words == set()
-    assert int(connect(cluster, leader).get("rolling") or 0) == done  # type: ignore[arg-type]
+    assert error_prefixes == set()
+    assert int(connect(cluster, leader).get("rolling") or 0) == acknowledged  # type: ignore[arg-type]
 
 
 def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster) -> None:
     stop = threading.Event()
     acknowledged: dict[str, int] = {}
     added, unknown = Counter[str](), Counter[str]()
-    words: set[str] = set()
+    error_prefixes: set[str] = set()
 
     def write(name: str, prefix: str) -> None:
         number = 0
@@ -299,10 +299,10 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster
                     client.incr(f"{prefix}:count")
                     added[prefix] += 1
             except redis.ConnectionError:
-                unknown[prefix] += 1  # the node was killed: what was under way is unknown
+                unknown[prefix] += 1  # the node was killed, so the outcome is unknown
                 stop.wait(0.05)
             except redis.RedisError as refused:
-                words.add(str(refused).split()[0])
+                error_prefixes.add(str(refused).split()[0])
                 unknown[prefix] += str(refused).startswith("UNKNOWNOUTCOME")
 
     writers = [
@@ -321,10 +321,10 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(cluster: Cluster
         stop.set()
         for writer in writers:
             writer.join()
-    assert words <= set(MEANINGS)
+    assert error_prefixes <= set(MEANINGS)
     client = connect(cluster, "n1")
     for key, number in acknowledged.items():
-        # A later write of the same key may have been applied, too, although nobody was told.
+        # A later write of the same key may have been applied without an acknowledgement.
         assert int(client.get(key) or 0) >= number, key  # type: ignore[arg-type]
     for prefix in "abc":
         counted = int(client.get(f"{prefix}:count") or 0)  # type: ignore[arg-type]
@@ -339,17 +339,17 @@ def test_lost_majority_gives_an_error_prefix_and_level_one_continues(cluster: Cl
     cluster.kill("n3")
     disconnects = 0
     for call in (lambda: last.set("k", 2), lambda: last.get("k"), lambda: last.incr("k")):
-        words = set()
+        error_prefixes = set()
         for _ in range(3):
             with pytest.raises(redis.RedisError) as refused:
                 call()
             if isinstance(refused.value, redis.ConnectionError):
                 disconnects += 1
             else:
-                words.add(str(refused.value).split()[0])
-        assert words <= {"NOQUORUM", "NOLEADER", "UNKNOWNOUTCOME", "TIMEOUT"}
+                error_prefixes.add(str(refused.value).split()[0])
+        assert error_prefixes <= {"NOQUORUM", "NOLEADER", "UNKNOWNOUTCOME", "TIMEOUT"}
     assert disconnects <= 1  # a node that is cut off closes its connections once, so that clients look for another
-    assert "NOQUORUM" in words
+    assert "NOQUORUM" in error_prefixes
     one = connect(cluster, "n1", single_connection_client=True)
     assert one.execute_command("KV.LEVEL", "one") == b"OK"
     assert one.set("k", 3)

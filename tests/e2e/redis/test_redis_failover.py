@@ -1,7 +1,7 @@
 """Redis clients fail over with the settings of docs/guides/redis-failover.md.
 
-KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is how long faults go on.
-With KV_TEST_TIMED=1, for an otherwise idle machine, each library must also resume within RESUME_S_MAX.
+KV_TEST_JOBS names a folder in which the libraries' environment is kept. KV_TEST_JOBS_SECONDS is the length of the fault
+phase. With KV_TEST_TIMED=1, for an otherwise idle machine, each library must also resume within RESUME_S_MAX.
 """
 
 import os
@@ -33,7 +33,7 @@ from tests.support.steady import wait_for
 pytestmark = pytest.mark.long
 
 PATIENCE_S = 300
-FAULTS_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
+FAULT_PHASE_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
 RESUME_S_MAX = {"kill": 3, "freeze": 10}
 CACHE_BYTES_MAX = 500_000  # ten of Django's pages
 PASSWORD = "a-password-for-the-test"
@@ -44,7 +44,7 @@ RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 
 
 @pytest.fixture(scope="module")
-def programs(tmp_path_factory):
+def libraries_bin(tmp_path_factory):
     pytest.importorskip("lupa")
     folder = install(Path(os.environ.get("KV_TEST_JOBS") or tmp_path_factory.mktemp("libraries")))
     if folder is None or not (folder.parent / "node_modules" / "ioredis").exists():
@@ -53,18 +53,18 @@ def programs(tmp_path_factory):
 
 
 @pytest.fixture
-def start_fleet(programs, tmp_path):
+def start_fleet(libraries_bin, tmp_path):
     with ExitStack() as stack:
 
         def start(cluster, **settings):
             settings["REDIS_NODES"] = ",".join(node.redis for node in cluster.topology.nodes)
-            apps = (SentinelApplication(library, programs, settings, tmp_path / library) for library in WORKERS)
-            return Fleet({app.library: stack.enter_context(closing(app)) for app in apps})
+            apps = (SentinelApplication(library, libraries_bin, settings, tmp_path / library) for library in WORKERS)
+            return WorkerFleet({app.library: stack.enter_context(closing(app)) for app in apps})
 
         yield start
 
 
-class Fleet:
+class WorkerFleet:
     def __init__(self, apps):
         self.apps = apps
 
@@ -84,15 +84,15 @@ class Fleet:
         for app in self.apps.values():
             assert app.log("producer").split()[-1] == "42", app.log("producer")
 
-    def resume(self, since):
+    def wait_until_resumed(self, since):
         """Wait until each library has run a job that was sent after `since`, and return how long each took."""
         self.wait_until_none(lambda app: app.resumed_after_s(since) is None)
         return {library: app.resumed_after_s(since) for library, app in self.apps.items()}
 
 
 @pytest.fixture
-def through_sentinel(tmp_path, monkeypatch):
-    """A function that returns the guide's client of redis-py, with more patience."""
+def sentinel_client(tmp_path, monkeypatch):
+    """A function that returns the redis-py Sentinel client of the guide, with longer timeouts."""
 
     def connect(cluster, db=1):
         write_guide_files(tmp_path)
@@ -129,13 +129,13 @@ def test_every_library_fails_over_with_tls_and_auth(steady_cluster, start_fleet)
     fleet.check_results()
     for app in fleet.apps.values():
         app.produce(1_000_000, 1)
-    fleet.resume(0)
+    fleet.wait_until_resumed(0)
     cluster.kill(leader)
-    fleet.resume(time.monotonic())
+    fleet.wait_until_resumed(time.monotonic())
 
 
 def test_a_fleet_resumes_during_each_fault_of_the_leader_and_loses_no_acknowledged_job(
-    kv_cluster, start_fleet, through_sentinel
+    kv_cluster, start_fleet, sentinel_client
 ):
     cluster = kv_cluster(3, redis=True, proxy=True, timeout_s=PATIENCE_S)
     names, fleet = cluster.topology.names, start_fleet(cluster)
@@ -153,23 +153,23 @@ def test_a_fleet_resumes_during_each_fault_of_the_leader_and_loses_no_acknowledg
         assert done.returncode == 0, done.stderr
     for app in fleet.apps.values():
         app.produce(1_000_000, 0.75 if app.library == "rq" else 0.25)  # RQ forks for each job
-    fleet.resume(0)
-    gaps, end = defaultdict(list), time.monotonic() + FAULTS_S
+    fleet.wait_until_resumed(0)
+    gaps, end = defaultdict(list), time.monotonic() + FAULT_PHASE_S
     for kind in cycle(faults):
         if len(gaps) == len(faults) and time.monotonic() >= end:
             break
-        (cause, mend), leader = faults[kind], cluster.wait_leader(PATIENCE_S)
-        cause(leader)
-        gaps[kind].append(fleet.resume(time.monotonic()))
+        (inject, recover), leader = faults[kind], cluster.wait_leader(PATIENCE_S)
+        inject(leader)
+        gaps[kind].append(fleet.wait_until_resumed(time.monotonic()))
         print(f"{kind} of {leader}:", ", ".join(f"{library} {gap:.1f} s" for library, gap in gaps[kind][-1].items()))
-        mend(leader)
+        recover(leader)
         cluster.wait_ready(names, PATIENCE_S)
-        fleet.resume(time.monotonic() + 2)
+        fleet.wait_until_resumed(time.monotonic() + 2)
 
     healed = time.monotonic()
     acknowledged = {library: app.jobs("acknowledged") for library, app in fleet.apps.items()}
     fleet.apps["dramatiq"].kill_worker()  # jobs whose fetch got no reply wait for the end of their worker
-    with through_sentinel(cluster, db=2) as client:
+    with sentinel_client(cluster, db=2) as client:
         client.delete(*RQ_LOCKS)
         assert 0 < client.info("keyspace")["db5"]["keys"] < len(acknowledged["django"]) / 2
     print(f"\nfaults: { {kind: len(each) for kind, each in gaps.items()} }")
@@ -195,7 +195,7 @@ def test_a_fleet_resumes_during_each_fault_of_the_leader_and_loses_no_acknowledg
 
 
 @pytest.fixture
-def through_haproxy(tmp_path):
+def start_haproxy(tmp_path):
     """A function that starts HAProxy with the shipped file, and returns its port."""
     if HAPROXY is None:
         pytest.skip("needs haproxy")
@@ -214,17 +214,17 @@ def through_haproxy(tmp_path):
         yield start
 
 
-@pytest.mark.parametrize("way", ["sentinel", "haproxy"])
-def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections(way, steady_cluster, request):
-    cluster, done = steady_cluster(3, redis=True), Event()
-    if way == "sentinel":
-        client = request.getfixturevalue("through_sentinel")(cluster)
+@pytest.mark.parametrize("failover", ["sentinel", "haproxy"])
+def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections(failover, steady_cluster, request):
+    cluster, stop = steady_cluster(3, redis=True), Event()
+    if failover == "sentinel":
+        client = request.getfixturevalue("sentinel_client")(cluster)
     else:
-        client = Redis(HOST, request.getfixturevalue("through_haproxy")(cluster), retry=RETRY)
+        client = Redis(HOST, request.getfixturevalue("start_haproxy")(cluster), retry=RETRY)
 
     def work(key):
         number = 0
-        while not done.wait(0.005):
+        while not stop.wait(0.005):
             number += 1
             client.set(key, number)
             assert client.get(key) == b"%d" % number
@@ -237,17 +237,17 @@ def test_a_rolling_restart_shows_no_error_to_clients_that_retry_lost_connections
             for name in [*cluster.topology.names, None]:
                 cluster.restart(name or cluster.wait_leader(PATIENCE_S), PATIENCE_S)
         finally:
-            done.set()
+            stop.set()
         assert all(worker.result() for worker in workers)
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault, steady_cluster, through_haproxy):
+def test_haproxy_moves_a_blocked_client_without_a_timeout_to_another_node(fault, steady_cluster, start_haproxy):
     cluster = steady_cluster(3, redis=True)
     other = Redis.from_url(f"redis://{cluster.topology.nodes[1].redis}", retry=RETRY)
     with (
         other,
-        Redis(HOST, through_haproxy(cluster), retry=RETRY, socket_timeout=None) as client,
+        Redis(HOST, start_haproxy(cluster), retry=RETRY, socket_timeout=None) as client,
         ThreadPoolExecutor() as pool,
     ):
         other.sadd("first", "collection")  # that needs all members

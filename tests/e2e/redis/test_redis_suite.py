@@ -14,16 +14,16 @@ import pytest
 from kvcluster.lifecycle import bring_up
 from kvcluster.topology import free_ports
 
-SOURCE = os.environ.get("KV_TEST_REDIS_SOURCE")
+REDIS_SOURCE = os.environ.get("KV_TEST_REDIS_SOURCE")
 pytestmark = [
     pytest.mark.long,
-    pytest.mark.skipif(not SOURCE or not shutil.which("tclsh"), reason="needs tclsh and KV_TEST_REDIS_SOURCE"),
+    pytest.mark.skipif(not REDIS_SOURCE or not shutil.which("tclsh"), reason="needs tclsh and KV_TEST_REDIS_SOURCE"),
 ]
 
 UNITS = ["type/list", "type/hash", "type/set", "type/zset", "multi", "pubsub", "scripting"]
 
 # Between tests the suite tunes encodings, resets statistics and measures memory. That is not sent.
-WITHOUT_TUNING = """
+SKIP_TUNING_SCRIPT = """
 rename ::redis::__dispatch__ ::redis::__send__
 proc ::redis::__dispatch__ {id method args} {
     switch -glob -- [string tolower "$method [lindex $args 0]"] {
@@ -37,7 +37,7 @@ proc ::redis::__dispatch__ {id method args} {
 
 # A client blocks, and is served, some time after the command that causes it; these tests of lists expect it at once.
 # (test, start of a line in it, the number of blocked clients to wait for after that line)
-WAITS = [
+EXTRA_WAITS = [
     ("Linked LMOVEs", "r rpush", 0),
     ("Circular BRPOPLPUSH", "r rpush", 0),
     ("PUSH resulting from BRPOPLPUSH affect WATCH", "r lpush", 0),
@@ -46,7 +46,7 @@ WAITS = [
 ]
 
 # Reason -> patterns of the names of the tests that are skipped for it.
-SKIPPED = {
+SKIPPED_TESTS = {
     "the command is not supported": [
         "ZUNION|ZINTER|ZDIFF|ZRANGESTORE|zunionInterDiff|SORT|SWAPDB|HINCRBYFLOAT.*replic",
         "client unblock|CLIENT REPLY|ziplist of various|MULTI with (SAVE|SHUTDOWN|config)",
@@ -86,16 +86,16 @@ def address(tmp_path_factory):
 
 
 def copy_suite(tests: Path) -> None:
-    shutil.copytree(Path(SOURCE) / "tests", tests)
+    shutil.copytree(Path(REDIS_SOURCE) / "tests", tests)
     with (tests / "support" / "redis.tcl").open("a") as client:
-        client.write(WITHOUT_TUNING)
+        client.write(SKIP_TUNING_SCRIPT)
     with (tests / "support" / "util.tcl").open("a") as util:  # suites that run at once would choose the same port
         util.write(f"\nproc find_available_port args {{ return {free_ports(1)[0]} }}\n")
     scripting = tests / "unit" / "scripting.tcl"  # runs its tests with FCALL, and again with EVAL
     scripting.write_text(scripting.read_text().replace("foreach is_eval {0 1}", "foreach is_eval {1}"))
     lists = tests / "unit" / "type" / "list.tcl"
     text = lists.read_text()
-    for name, line, blocked in WAITS:
+    for name, line, blocked in EXTRA_WAITS:
         at = text.index("\n", text.index(line, text.index(f'test "{name}"')))
         text = f"{text[:at]}\nwait_for_blocked_clients_count {blocked} 3000{text[at:]}"
     lists.write_text(text)
@@ -104,7 +104,9 @@ def copy_suite(tests: Path) -> None:
 @pytest.mark.parametrize("unit", UNITS)
 def test_a_unit_of_the_suite_passes(unit, address, tmp_path):
     copy_suite(tmp_path / "tests")
-    skips = [word for patterns in SKIPPED.values() for pattern in patterns for word in ("--skiptest", f"/{pattern}")]
+    skips = [
+        word for patterns in SKIPPED_TESTS.values() for pattern in patterns for word in ("--skiptest", f"/{pattern}")
+    ]
     command = [
         *("tclsh", "tests/test_helper.tcl", "--host", address[0], "--port", address[1], "--single", f"unit/{unit}"),
         *("--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--clients", "1", "--timeout", "60"),

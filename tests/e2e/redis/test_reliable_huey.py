@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 
 PATIENCE_S = 120
 TIMEOUT_S = 3_600
-LATER = datetime(2999, 1, 1)
+FAR_FUTURE = datetime(2999, 1, 1)
 
 
 @pytest.fixture(scope="module")
@@ -34,10 +34,10 @@ class App:
         self.storage, self.now, self.runs = self.huey.storage, 0, []
         self.record = self.huey.task(name="record")(lambda value: self.runs.append(value))
 
-    def work(self, timestamp=None):
+    def run_worker_once(self, timestamp=None):
         Worker(self.huey, threading.Event(), 0, 0, 1).loop(timestamp)
 
-    def check(self, after_s=0):
+    def run_scheduler(self, after_s=0):
         """Run the scheduler once `after_s` have passed, and return the number of waiting jobs."""
         self.now += after_s
         self.storage.conn.delete(self.storage.checked_key)
@@ -57,7 +57,7 @@ def app(url, monkeypatch):
     app.storage.pool.disconnect()
 
 
-def disconnected(*_):
+def raise_connection_error(*_):
     raise exceptions.ConnectionError
 
 
@@ -67,9 +67,9 @@ def test_abandoned_jobs_return_to_the_head_of_the_queue_after_the_timeout(app, b
     for number in range(3):
         app.record(number)
     assert [app.huey.dequeue().args for _ in range(2)] == [(0,), (1,)]
-    assert [app.check(), app.check(TIMEOUT_S - 1), app.check(1)] == [1, 1, 3]
+    assert [app.run_scheduler(), app.run_scheduler(TIMEOUT_S - 1), app.run_scheduler(1)] == [1, 1, 3]
     for _ in range(3):
-        app.work()
+        app.run_worker_once()
     assert app.runs == [0, 1, 2]
     assert app.holds_no_job()
 
@@ -77,19 +77,19 @@ def test_abandoned_jobs_return_to_the_head_of_the_queue_after_the_timeout(app, b
 def test_only_one_scheduler_checks_in_an_interval(app):
     app.record(1)
     app.huey.dequeue()
-    app.check()
+    app.run_scheduler()
     app.now += TIMEOUT_S
     app.huey.read_schedule()
-    assert (app.huey.pending_count(), app.check()) == (0, 1)
+    assert (app.huey.pending_count(), app.run_scheduler()) == (0, 1)
 
 
 def test_more_abandoned_and_due_jobs_than_fit_into_one_reply_are_enqueued(app):
     for _ in range(18):
-        app.record.schedule((bytes(limits.VALUE_BYTES_MAX - 1_000),), eta=LATER)
-        app.work()
-    app.huey.read_schedule(LATER)
+        app.record.schedule((bytes(limits.VALUE_BYTES_MAX - 1_000),), eta=FAR_FUTURE)
+        app.run_worker_once()
+    app.huey.read_schedule(FAR_FUTURE)
     assert all(app.huey.dequeue() for _ in range(18))
-    assert [app.check(), app.check(TIMEOUT_S)] == [0, 18]
+    assert [app.run_scheduler(), app.run_scheduler(TIMEOUT_S)] == [0, 18]
 
 
 def test_a_job_that_runs_longer_than_the_timeout_is_not_repeated(app, monkeypatch):
@@ -104,18 +104,18 @@ def test_a_job_that_runs_longer_than_the_timeout_is_not_repeated(app, monkeypatc
 
     @app.huey.task()
     def slow():
-        app.check()
+        app.run_scheduler()
         app.now += 10 * TIMEOUT_S
-        return extensions.acquire(timeout=PATIENCE_S), app.check()
+        return extensions.acquire(timeout=PATIENCE_S), app.run_scheduler()
 
     monkeypatch.setattr(app.storage, "touch", observed)
     result, threads = slow(), set(threading.enumerate())
-    app.work()
+    app.run_worker_once()
     assert result() == (True, 0)
     for thread in set(threading.enumerate()) - threads:
         thread.join(PATIENCE_S)
         assert not thread.is_alive()
-    app.check()
+    app.run_scheduler()
     assert app.holds_no_job()
 
 
@@ -123,25 +123,25 @@ def test_a_job_that_runs_longer_than_the_timeout_is_not_repeated(app, monkeypatc
 def test_a_job_runs_again_if_the_connection_is_lost_before_its_acknowledgement(app, monkeypatch, step):
     app.record(1)
     with monkeypatch.context() as patch:
-        patch.setattr(app.storage, step, disconnected)
-        app.work()
+        patch.setattr(app.storage, step, raise_connection_error)
+        app.run_worker_once()
     app.runs.clear()
-    assert [app.check(), app.check(TIMEOUT_S)] == [0, 1]
-    app.work()
+    assert [app.run_scheduler(), app.run_scheduler(TIMEOUT_S)] == [0, 1]
+    app.run_worker_once()
     assert app.runs == [1]
     assert app.holds_no_job()
 
 
 def test_a_due_job_survives_a_scheduler_that_fails_to_enqueue_it(app, monkeypatch):
-    app.record.schedule((1,), eta=LATER)
-    app.work()
-    assert (app.check(), app.huey.scheduled_count()) == (0, 1)
+    app.record.schedule((1,), eta=FAR_FUTURE)
+    app.run_worker_once()
+    assert (app.run_scheduler(), app.huey.scheduled_count()) == (0, 1)
     with monkeypatch.context() as patch:
-        patch.setattr(app.storage, "enqueue", disconnected)
+        patch.setattr(app.storage, "enqueue", raise_connection_error)
         with pytest.raises(exceptions.ConnectionError):
-            app.huey.read_schedule(LATER)
-    assert [app.check(), app.check(TIMEOUT_S)] == [0, 1]
-    app.work(LATER)
+            app.huey.read_schedule(FAR_FUTURE)
+    assert [app.run_scheduler(), app.run_scheduler(TIMEOUT_S)] == [0, 1]
+    app.run_worker_once(FAR_FUTURE)
     assert app.runs == [1]
     assert app.holds_no_job()
 
@@ -156,7 +156,7 @@ def test_the_acknowledgement_of_a_job_leaves_its_equal_retry_alone(app):
     app.huey.execute(first)
     assert app.huey.dequeue().receipt == first.receipt
     app.huey.ack(first)
-    assert [app.check(), app.check(TIMEOUT_S)] == [0, 1]
+    assert [app.run_scheduler(), app.run_scheduler(TIMEOUT_S)] == [0, 1]
 
 
 def test_revoked_expired_and_failed_jobs_are_finished(app):
@@ -166,28 +166,28 @@ def test_revoked_expired_and_failed_jobs_are_finished(app):
     app.huey.task(name="unpicklable")(lambda: threading.Lock())()
     app.huey.task(name="too large")(lambda: bytes(2 * limits.VALUE_BYTES_MAX))()
     for _ in range(6):
-        app.work()
+        app.run_worker_once()
     assert app.runs == []
     assert app.holds_no_job()
 
 
 def test_a_job_of_an_unknown_task_is_kept_for_another_worker(app, url):
-    app.record.schedule((1,), eta=LATER)
-    app.work()
+    app.record.schedule((1,), eta=FAR_FUTURE)
+    app.run_worker_once()
     app.record(2)
     older = ReliableHuey("jobs", url=url)
     with pytest.raises(HueyException, match="not found"):
         older.dequeue()
-    app.check()
-    older.read_schedule(LATER)
+    app.run_scheduler()
+    older.read_schedule(FAR_FUTURE)
     older.storage.pool.disconnect()
-    assert [app.check(), app.check(TIMEOUT_S)] == [0, 2]
+    assert [app.run_scheduler(), app.run_scheduler(TIMEOUT_S)] == [0, 2]
 
 
 def test_flush_removes_running_jobs(app):
     app.record(1)
     app.huey.dequeue()
-    app.check()
+    app.run_scheduler()
     app.huey.flush()
     assert app.holds_no_job()
 
@@ -195,8 +195,8 @@ def test_flush_removes_running_jobs(app):
 def test_immediate_mode_uses_no_server(app):
     app.huey.immediate = True
     app.record(1)
-    app.record.schedule((2,), eta=LATER)
-    assert (app.runs, [task.args for task in app.huey.read_schedule(LATER)]) == ([1], [(2,)])
+    app.record.schedule((2,), eta=FAR_FUTURE)
+    assert (app.runs, [task.args for task in app.huey.read_schedule(FAR_FUTURE)]) == ([1], [(2,)])
     assert app.holds_no_job()
 
 

@@ -18,8 +18,8 @@ def cluster(kv_cluster: ClusterFactory) -> Cluster:
     return kv_cluster(1)
 
 
-async def written(cluster: Cluster) -> Ledger:
-    """Twenty keys put, the last one deleted again, and two writes refused."""
+async def write_sample_keys(cluster: Cluster) -> Ledger:
+    """Put twenty keys, delete the last, and make two writes that are refused; return the ledger."""
     ledger = Ledger()
     async with RecordingClient(cluster.topology.endpoints, ledger) as client:
         for key in KEYS:
@@ -33,46 +33,46 @@ async def written(cluster: Cluster) -> Ledger:
     return ledger
 
 
-async def both(cluster: Cluster, ledger: Ledger) -> list[Audit]:
+async def run_both_audits(cluster: Cluster, ledger: Ledger) -> list[Audit]:
     nodes = {node.name: node.http for node in cluster.topology.nodes}
     return [await audit(ledger, nodes), await audit_by_range(ledger, nodes, [b"audit/"])]
 
 
-def kinds(audit: Audit) -> dict[bytes, str]:
-    """What was found at each key, which both levels must agree on."""
+def finding_kinds(audit: Audit) -> dict[bytes, str]:
+    """The kind of finding for each key. Both read levels must have found it."""
     assert len(audit.findings) == 2 * len({finding.key for finding in audit.findings})
     return {finding.key: finding.kind for finding in audit.findings}
 
 
 async def test_acknowledged_writes_are_found_at_every_level(cluster: Cluster) -> None:
-    for done in await both(cluster, await written(cluster)):
-        assert done.findings == []
-        assert done.reads == 2 * len(KEYS)
+    for report in await run_both_audits(cluster, await write_sample_keys(cluster)):
+        assert report.findings == []
+        assert report.reads == 2 * len(KEYS)
 
 
 async def test_changes_that_bypass_the_ledger_are_detected(cluster: Cluster) -> None:
-    ledger = await written(cluster)
+    ledger = await write_sample_keys(cluster)
     async with AsyncClient(cluster.topology.endpoints) as client:
         await client.delete(KEYS[3])
         await client.put(KEYS[5], b"another value")
         await client.put(b"audit/stranger", b"")
-    one_by_one, by_range = await both(cluster, ledger)
-    assert kinds(one_by_one) == {KEYS[3]: "lost", KEYS[5]: "altered"}
-    assert kinds(by_range) == {KEYS[3]: "lost", KEYS[5]: "altered", b"audit/stranger": "invented"}
+    one_by_one, by_range = await run_both_audits(cluster, ledger)
+    assert finding_kinds(one_by_one) == {KEYS[3]: "lost", KEYS[5]: "altered"}
+    assert finding_kinds(by_range) == {KEYS[3]: "lost", KEYS[5]: "altered", b"audit/stranger": "invented"}
 
 
 async def test_node_that_lost_its_data_is_detected(cluster: Cluster) -> None:
-    ledger = await written(cluster)
+    ledger = await write_sample_keys(cluster)
     cluster.kill("n1")
     shutil.rmtree(cluster.topology.data_dir("n1"))
     cluster.restart("n1")
-    for done in await both(cluster, ledger):
-        assert kinds(done) == dict.fromkeys(KEYS[:-1], "lost")
+    for report in await run_both_audits(cluster, ledger):
+        assert finding_kinds(report) == dict.fromkeys(KEYS[:-1], "lost")
 
 
 async def test_unresponsive_node_fails_the_audit(cluster: Cluster) -> None:
-    ledger = await written(cluster)
+    ledger = await write_sample_keys(cluster)
     cluster.kill("n1")
-    one_by_one, by_range = await both(cluster, ledger)
+    one_by_one, by_range = await run_both_audits(cluster, ledger)
     assert {finding.kind for finding in one_by_one.findings} == {"unreadable"}
     assert {finding.kind for finding in by_range.findings} == {"unreadable"}

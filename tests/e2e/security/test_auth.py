@@ -58,7 +58,7 @@ def test_auth_is_enabled_used_and_disabled(
     assert "you are app" in run("auth", "status")
     run("user", "list", code=6)
 
-    # Each node by itself: the same answer. A user whom one node has forgotten is forgotten on all.
+    # Every node enforces the same permissions, and a revocation applies on all of them.
     with Client(cluster.endpoints, user="root", password=ROOT_PASSWORD) as root:
         root.put(b"other/2", b"", level="all")  # a node may refuse what a change allows until it has applied it
         for node in cluster.topology.nodes:
@@ -85,67 +85,67 @@ def test_auth_is_enabled_used_and_disabled(
             with Client([node.http], token=token) as app, pytest.raises(Unauthenticated):
                 app.get(b"app/1")
         assert root.get_value(b"app/1") == b"mine"
-        digests = wait_for(lambda: digests_of_all(root))
+        digests = wait_for(lambda: member_digests(root))
         assert len(digests) == 1
-        shown = all_that_is_shown(cluster, root.get_token("root", ROOT_PASSWORD)[0])
+        responses = all_get_responses(cluster, root.get_token("root", ROOT_PASSWORD)[0])
         root.disable_auth()
         root.put(b"other/2", b"", level="all")
     run("get", "other/1")
 
-    # Passwords and tokens are nowhere at all, signing keys and hashes in the data of nodes only.
+    # Passwords and tokens are never stored; signing keys and hashes only in the nodes' data.
     run("snapshot", "save", str(tmp_path / "backup"))
     auth = verify(OsDisk(), str(tmp_path / "backup"))[1].auth
     secrets = [each for _, key in auth.keys for each in secret_encodings(key)]
     secrets += [each for user in auth.users.values() for each in secret_encodings(user.password)]
-    anywhere = [b"MARKER", token.encode(), token.rpartition(".")[2].encode()]
+    never_stored = [b"MARKER", token.encode(), token.rpartition(".")[2].encode()]
     logs = 0
     for path in cluster.topology.directory.rglob("*"):
         if path.is_file():
             logs += path.name == "log"
             private = "log" not in path.name
-            found = b""
+            content = b""
             with suppress(FileNotFoundError):  # the nodes are running, and replace files
-                found = path.read_bytes()
-            assert not [each for each in (anywhere if private else anywhere + secrets) if each in found], path
+                content = path.read_bytes()
+            assert not [each for each in (never_stored if private else never_stored + secrets) if each in content], path
     assert logs == 3
     wait_for(lambda: (tmp_path / "audit.log").read_bytes().count(b"login") > 3)
     audit = (tmp_path / "audit.log").read_bytes()
     assert b"app/1" in audit
     metrics = [urllib.request.urlopen(f"{node.http}/metrics").read() for node in cluster.topology.nodes]
-    # What kv token prints is the one place where a token is meant to be.
-    said = [each for each in kv.output if each.strip() != token.encode()]
-    assert len(said) == len(kv.output) - 1
+    # The output of `kv token` is the only place where a token may appear.
+    outputs = [each for each in kv.output if each.strip() != token.encode()]
+    assert len(outputs) == len(kv.output) - 1
     processes = filter(None, map(cluster.process, cluster.topology.names))
     arguments = [Path(f"/proc/{process.pid}/cmdline").read_bytes() for process in processes]
     assert sum(b"serve" in each and str(cluster.topology.directory).encode() in each for each in arguments) == 3
-    assert len(shown) > 40
-    for each in (audit, *metrics, *said, *shown, *arguments):
-        assert not [secret for secret in anywhere + secrets if secret in each]
+    assert len(responses) > 40
+    for each in (audit, *metrics, *outputs, *responses, *arguments):
+        assert not [secret for secret in never_stored + secrets if secret in each]
 
 
-def digests_of_all(client: Client) -> set[str]:
+def member_digests(client: Client) -> set[str]:
     """The digests of all members at one index; empty if a member has reported none."""
     digests = [member.digest for member in client.cluster().members]
     return {digest["value"] for digest in digests if digest} if all(digests) else set()
 
 
-def all_that_is_shown(cluster: Cluster, token: str) -> list[bytes]:
-    """What every node answers to root on all routes that take nothing from a path but a backup's, and on some that are
-    often found where nobody meant them to be.
+def all_get_responses(cluster: Cluster, token: str) -> list[bytes]:
+    """Every node's responses to root: on all GET routes without path parameters except snapshot and watch, and on
+    common debug paths.
     """
     paths = [route.path for route in ROUTES if route.method == "GET" and "{" not in route.path]
     paths = [path for path in paths if path not in ("/v1/snapshot", "/v1/watch")]
     paths += ["/debug", "/debug/pprof", "/debug/vars", "/v1/debug", "/v1/auth/users/app", "/v1/auth/roles/apps", "/env"]
-    shown = []
+    responses = []
     for node in cluster.topology.nodes:
         for path in paths:
             request = urllib.request.Request(f"{node.http}{path}", headers={"Authorization": f"Bearer {token}"})
             try:
                 with urllib.request.urlopen(request, timeout=10) as answer:
-                    shown.append(answer.read())
+                    responses.append(answer.read())
             except urllib.error.HTTPError as refused:
-                shown.append(refused.read())
-    return shown
+                responses.append(refused.read())
+    return responses
 
 
 async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: ClusterFactory) -> None:
@@ -161,7 +161,7 @@ async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: Clust
         await root.grant_role("w", "writers")
         token, _ = await root.get_token("w", APP_PASSWORD)
         await root.put(b"granted", b"", level="all")  # a node may refuse the token until it has applied the grant
-        writers = [asyncio.create_task(write(cluster, number, token)) for number in range(3)]
+        writers = [asyncio.create_task(write_until_forbidden(cluster, number, token)) for number in range(3)]
         async with asyncio.timeout(30):
             for number in range(3):
                 while (await root.range(prefix=b"w/%d/" % number)).count < 20:
@@ -176,8 +176,8 @@ async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: Clust
         assert newest < mark.revision
 
 
-async def write(cluster: Cluster, number: int, token: str) -> list[int]:
-    """The revisions that were acknowledged, until it is forbidden."""
+async def write_until_forbidden(cluster: Cluster, number: int, token: str) -> list[int]:
+    """Write until a write is forbidden, and return the acknowledged revisions."""
     revisions: list[int] = []
     async with AsyncClient([cluster.topology.nodes[number].http], token=token, timeout_s=10.0) as client:
         for count in range(100_000):

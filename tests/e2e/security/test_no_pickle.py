@@ -1,4 +1,4 @@
-"""A live cluster in which nothing can be unpickled: every way to do it is an error in every node."""
+"""A cluster never unpickles anything: it runs normally although every way to unpickle raises an error in its nodes."""
 
 import asyncio
 import os
@@ -18,9 +18,8 @@ from kvstore.limits import SEGMENT_BYTES, VALUE_BYTES_MAX
 ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = 30.0
 
-# Run by Python itself at the start of every process that has it on its path. Each process leaves a file that says that
-# the trap was set, and one that says what fell into it.
-TRAP = """
+# A sitecustomize module. Each process leaves a file `set-PID`, and `used-PID` with a stack trace if it unpickles.
+PICKLE_TRAP = """
 import _pickle
 import os
 import pickle
@@ -54,9 +53,9 @@ open(os.path.join(HERE, f"set-{os.getpid()}"), "w").close()
 
 
 def set_trap(directory: Path) -> dict[str, str]:
-    """Settings of the nodes with the trap in `directory`, and so little log that segments are cut."""
+    """Write the trap to `directory`. Returns node settings that load it, and that compact the log early."""
     directory.mkdir()
-    (directory / "sitecustomize.py").write_text(TRAP)
+    (directory / "sitecustomize.py").write_text(PICKLE_TRAP)
     roots = [directory, *(ROOT / folder for folder in (".", "cli", "cluster", "jepsen-like"))]
     return {
         "PYTHONPATH": os.pathsep.join(map(str, roots)),
@@ -81,16 +80,16 @@ def set_trap(directory: Path) -> dict[str, str]:
 def test_trap_detects_use_of_pickle(tmp_path: Path, unpickling: str) -> None:
     environment = os.environ | set_trap(tmp_path / "trap")
     program = f"import io; data = b'I1\\n.'; file = io.BytesIO(data); {unpickling}; print('unpickled')"
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False
     )
-    assert "something is unpickled" in ended.stderr
-    assert ended.stdout == ""
+    assert "something is unpickled" in result.stderr
+    assert result.stdout == ""
     assert len(list((tmp_path / "trap").glob("used-*"))) == 1
 
 
-async def first_segment_is_gone(cluster: Cluster, name: str) -> None:
-    """Wait until the log of `name` begins behind its first segment, so that only a snapshot leads to it."""
+async def wait_until_log_is_compacted(cluster: Cluster, name: str) -> None:
+    """Wait until the node has deleted its first segment, so that a lagging follower needs a snapshot."""
     journal = cluster.topology.data_dir(name) / "journal"
     deadline = time.monotonic() + PATIENCE_S
     while "0000000000000001.seg" in {path.name for path in journal.glob("*.seg")}:
@@ -107,8 +106,8 @@ async def test_writes_membership_snapshots_and_restart_never_use_pickle(
     assert leader is not None
     lagging, other = (name for name in cluster.topology.names if name != leader)
     pids = {process.pid for name in cluster.topology.names if (process := cluster.process(name)) is not None}
-    staying = [cluster.topology.node(name).http for name in (leader, other)]
-    async with AsyncClient(staying, timeout_s=20) as client:
+    endpoints = [cluster.topology.node(name).http for name in (leader, other)]
+    async with AsyncClient(endpoints, timeout_s=20) as client:
         await client.put(b"first", b"1", level="all")
         await client.add_member("n4", f"{HOST}:{free_ports(1)[0]}")
         await client.remove_member("n4")
@@ -116,7 +115,7 @@ async def test_writes_membership_snapshots_and_restart_never_use_pickle(
         for number in range(2 * SEGMENT_BYTES // VALUE_BYTES_MAX + 4):
             await client.put(b"large-%d" % (number % 4), bytes(VALUE_BYTES_MAX))
         for name in (leader, other):
-            await first_segment_is_gone(cluster, name)
+            await wait_until_log_is_compacted(cluster, name)
         cluster.restart(lagging)
         await client.put(b"last", b"2", level="all")
         assert list((cluster.topology.data_dir(lagging) / "snapshots").glob("*.snap"))

@@ -24,14 +24,14 @@ from kvstore.client import AsyncClient
 from kvstore.errors import Divergence
 from tests.support.steady import put_everywhere
 
-LEADER_SHARE = 0.3
-SLOW_MS = 20
-MOMENT_S_MAX = 0.25
+PAUSE_LEADER_SHARE = 0.3
+LINK_DELAY_MS = 20
+PAUSE_DELAY_S_MAX = 0.25
 WRITE_MS = 2_500
 PATIENCE_S = 30.0
 
-# What the nodes may hold in the end, by the outcome that was told.
-HELD = {"committed": {b"after"}, "not_applied": {b"before"}, "unknown": {b"before", b"after"}}
+# The values that the nodes may have in the end, by the reported outcome.
+POSSIBLE_VALUES = {"committed": {b"after"}, "not_applied": {b"before"}, "unknown": {b"before", b"after"}}
 
 
 @pytest.mark.parametrize("times", [2, pytest.param(100, marks=pytest.mark.long)])
@@ -44,37 +44,35 @@ async def test_a_write_at_all_is_not_acknowledged_without_a_voter(kv_cluster: Cl
             leader = await wait_for_leader(client, topology.names)
             await put_everywhere(client, key, b"before")
         followers = [name for name in topology.names if name != leader]
-        sleeper = leader if rng.random() < LEADER_SHARE else rng.choice(followers)
-        port = topology.node(rng.choice([name for name in topology.names if name != sleeper])).http_port
+        paused = leader if rng.random() < PAUSE_LEADER_SHARE else rng.choice(followers)
+        port = topology.node(rng.choice([name for name in topology.names if name != paused])).http_port
         if number % 2:
-            status, body = await put_while_it_falls_asleep(cluster, sleeper, port, key, rng.uniform(0, MOMENT_S_MAX))
+            status, body = await put_and_pause(cluster, paused, port, key, rng.uniform(0, PAUSE_DELAY_S_MAX))
         else:
-            await asyncio.to_thread(cluster.pause, sleeper)
-            status, body = await put(port, key)
+            await asyncio.to_thread(cluster.pause, paused)
+            status, body = await put_at_all(port, key)
             assert status != 200
-        assert status == 200 or body["outcome"] != "committed" or sleeper in body["missing"], body
-        await asyncio.to_thread(cluster.resume, sleeper)
+        assert status == 200 or body["outcome"] != "committed" or paused in body["missing"], body
+        await asyncio.to_thread(cluster.resume, paused)
         if status == 200:
-            assert await value_at(cluster, sleeper, key, "one") == b"after"
+            assert await value_at(cluster, paused, key, "one") == b"after"
         await asyncio.to_thread(heal, topology)
         await asyncio.to_thread(cluster.wait_ready, topology.names, PATIENCE_S)
-        held = {await value_at(cluster, name, key, "quorum") for name in topology.names}
-        assert len(held) == 1, (body, held)
-        assert held <= HELD[body["outcome"]], (body, held)
+        values = {await value_at(cluster, name, key, "quorum") for name in topology.names}
+        assert len(values) == 1, (body, values)
+        assert values <= POSSIBLE_VALUES[body["outcome"]], (body, values)
     await wait_converged(cluster)
 
 
-async def put_while_it_falls_asleep(
-    cluster: Cluster, sleeper: str, asked: int, key: bytes, moment_s: float
-) -> tuple[int, Any]:
-    await asyncio.to_thread(delay, cluster.topology, None, SLOW_MS)
-    writing = asyncio.create_task(put(asked, key))
-    await asyncio.wait([writing], timeout=moment_s)
-    await asyncio.to_thread(cluster.pause, sleeper)
+async def put_and_pause(cluster: Cluster, paused: str, port: int, key: bytes, delay_s: float) -> tuple[int, Any]:
+    await asyncio.to_thread(delay, cluster.topology, None, LINK_DELAY_MS)
+    writing = asyncio.create_task(put_at_all(port, key))
+    await asyncio.wait([writing], timeout=delay_s)
+    await asyncio.to_thread(cluster.pause, paused)
     return await writing
 
 
-async def put(port: int, key: bytes) -> tuple[int, Any]:
+async def put_at_all(port: int, key: bytes) -> tuple[int, Any]:
     """Status and body of one write over plain HTTP, so that no library retries it."""
     connection = await Connection.open(port)
     try:
@@ -100,21 +98,21 @@ async def test_altered_replica_raises_an_alarm_and_is_never_served(steady_cluste
             await client.put(bad, b"value", level="all")
             await asyncio.to_thread(send_command, cluster, altered, alter=bad.decode())
             for node in cluster.topology.nodes:
-                async with AsyncClient([node.http]) as through:
-                    assert await through.get_value(b"good", level="all") == b"value"
+                async with AsyncClient([node.http]) as node_client:
+                    assert await node_client.get_value(b"good", level="all") == b"value"
                     with pytest.raises(Divergence) as raised:
-                        await through.get(bad, level="all")
+                        await node_client.get(bad, level="all")
                     assert (raised.value.status, raised.value.code) == (500, "divergence")
                     assert altered in raised.value.detail
-                    # Whoever asks has it, and the level below does not look.
-                    assert (await through.get_value(bad, level="one")) in (b"value", b"walue")
+                    # A read at level ONE does not compare replicas, so it may return either value.
+                    assert (await node_client.get_value(bad, level="one")) in (b"value", b"walue")
             for node in cluster.topology.nodes:
-                async with AsyncClient([node.http]) as through:
-                    alarms = (await through.cluster()).alarms
+                async with AsyncClient([node.http]) as node_client:
+                    alarms = (await node_client.cluster()).alarms
                 assert {alarm["code"] for alarm in alarms} == {"divergence"}, node
                 assert any(bad.decode() in alarm["detail"] for alarm in alarms)
                 assert (probe.metric(node, 'kv_alarms{code="divergence"}') or 0) >= 1
-            # The next write of the key ends the difference, but not the alarm: somebody has to look.
+            # Overwriting the key repairs the replica, but the alarm stays for an operator to see.
             await client.put(bad, b"value again", level="all")
             assert await client.get_value(bad, level="all") == b"value again"
             assert (await client.cluster()).alarms

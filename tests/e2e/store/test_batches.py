@@ -33,13 +33,13 @@ async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_clus
         for number in range(1, INCREMENTS + 1):
             revision = (await client.put(key, b"%d" % number, if_revision=revision)).revision
 
-    async def batches(client: AsyncClient, stem: bytes) -> None:
-        keys = [stem + b"/%d" % number for number in range(300)]
+    async def batches(client: AsyncClient, prefix: bytes) -> None:
+        keys = [prefix + b"/%d" % number for number in range(300)]
         revisions: list[int | None] = [None] * len(keys)
-        for turn in range(10):
+        for iteration in range(10):
             results = await client.batch(
                 [
-                    Put(key, b"%d" % turn, if_revision=revision, if_absent=revision is None)
+                    Put(key, b"%d" % iteration, if_revision=revision, if_absent=revision is None)
                     for key, revision in zip(keys, revisions, strict=True)
                 ]
             )
@@ -65,8 +65,8 @@ async def test_increments_in_batches_count_once_while_leaders_are_killed(kv_clus
         done.set()
         await killing
         assert automatic.retries + explicit.retries > 0
-        found = await explicit.batch([Get(key, "all") for key in [*keys, b"blocking"]])
-        versions = [each.version for each in found if isinstance(each, Record)]
+        records = await explicit.batch([Get(key, "all") for key in [*keys, b"blocking"]])
+        versions = [each.version for each in records if isinstance(each, Record)]
         assert versions == [INCREMENTS + 1] * 17
-        found = await explicit.batch([Get(b"batch/%d" % number) for number in range(300)])
-        assert [each.version for each in found if isinstance(each, Record)] == [10] * 300
+        records = await explicit.batch([Get(b"batch/%d" % number) for number in range(300)])
+        assert [each.version for each in records if isinstance(each, Record)] == [10] * 300

@@ -15,7 +15,7 @@ from kvstore.client.txn import Delete, DeleteRange, Get, Put, Range, Txn, exists
 from kvstore.errors import Compacted, KvError, LeaseLost, LeaseNotFound
 
 PATIENCE_S = 30.0
-# Of leases whose time to live a test waits out. Two thirds of it cover a stall and an election.
+# The TTL of leases that a test outlasts. Two thirds of it cover a stall and an election.
 TTL_S = 6
 
 
@@ -25,19 +25,19 @@ async def kill_leader(cluster: Cluster) -> None:
     await asyncio.to_thread(cluster.restart, leader)
 
 
-def test_everything_through_the_blocking_client(steady_cluster: ClusterFactory) -> None:
+def test_blocking_client_supports_transactions_history_and_leases(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     with Client(cluster.topology.endpoints, timeout_s=PATIENCE_S, balance="round_robin") as client:
         first = client.put(b"k/\xff", b"\x80", if_absent=True)
         assert first.revision
-        done = client.txn(
+        result = client.txn(
             [value(b"k/\xff") == b"\x80", ~exists(b"k/2"), version(b"k/\xff") < 2, mod_revision(b"none") == 0],
             [Put(b"k/2", b"two"), Get(b"k/\xff"), Range(prefix=b"l"), Delete(b"m"), Txn(then=[DeleteRange(b"n")])],
             [Get(b"k/2")],
         )
-        assert done.succeeded
-        assert done.revision == first.revision + 1
-        put, got, ranged, deleted, nested = done.results
+        assert result.succeeded
+        assert result.revision == first.revision + 1
+        put, got, ranged, deleted, nested = result.results
         assert isinstance(put, txn.PutDone)
         assert put.version == 1
         assert isinstance(got, txn.GetDone)
@@ -56,8 +56,8 @@ def test_everything_through_the_blocking_client(steady_cluster: ClusterFactory) 
         assert [key for key, _ in old.records] == [b"k/\xff"]
         assert client.get(b"k/2", revision=first.revision) is None
         assert client.delete_range(prefix=b"k/", dry_run=True).deleted == 2
-        gone = client.delete_range(start=b"k/", end=b"k0")
-        assert (gone.deleted, gone.revision) == (2, done.revision + 1)
+        range_deleted = client.delete_range(start=b"k/", end=b"k0")
+        assert (range_deleted.deleted, range_deleted.revision) == (2, result.revision + 1)
 
         with client.watch(prefix=b"k/", start=first.revision, previous=True) as watch:
             events = [next(watch) for _ in range(4)]
@@ -73,14 +73,14 @@ def test_everything_through_the_blocking_client(steady_cluster: ClusterFactory) 
             b"two",
             b"\x80",
         ]
-        assert client.compact(done.revision) == done.revision
-        for endpoint in cluster.topology.endpoints:  # which has applied it, once it has answered that
-            with Client([endpoint], timeout_s=PATIENCE_S) as one, pytest.raises(Compacted) as compacted:
-                one.get(b"k/2", revision=first.revision)
-            assert compacted.value.revision == done.revision + 1
+        assert client.compact(result.revision) == result.revision
+        for endpoint in cluster.topology.endpoints:  # each node applies the compaction before it responds
+            with Client([endpoint], timeout_s=PATIENCE_S) as node_client, pytest.raises(Compacted) as compacted:
+                node_client.get(b"k/2", revision=first.revision)
+            assert compacted.value.revision == result.revision + 1
         with pytest.raises(Compacted) as compacted, client.watch(prefix=b"", start=1):
             pass
-        assert compacted.value.revision == done.revision + 1
+        assert compacted.value.revision == result.revision + 1
 
         lease = client.grant(30)
         client.put(b"leased", b"v", lease=lease)
@@ -96,7 +96,7 @@ def test_everything_through_the_blocking_client(steady_cluster: ClusterFactory) 
         assert client.get(b"leased") is None
 
 
-def test_the_blocking_locks_and_elections(kv_cluster: ClusterFactory) -> None:
+def test_blocking_client_supports_locks_and_elections(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1)
     with Client(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
         with client.lock("l", ttl_seconds=30) as lock:
@@ -107,12 +107,12 @@ def test_the_blocking_locks_and_elections(kv_cluster: ClusterFactory) -> None:
                 waiting.acquire(wait_s=0.1)
             guard, token = lock.guard, lock.token
         assert not client.txn([guard], [Put(b"guarded", b"late")]).succeeded
-        with client.elect("e", b"one") as leading:
-            assert client.elect("e").leader() == Leader(b"one", leading.key, leading.token)
-            leading.proclaim(b"uno")
+        with client.elect("e", b"one") as election:
+            assert client.elect("e").leader() == Leader(b"one", election.key, election.token)
+            election.proclaim(b"uno")
             observed = client.elect("e").observe()
-            assert next(observed) == Leader(b"uno", leading.key, leading.token)
-            assert leading.token > token
+            assert next(observed) == Leader(b"uno", election.key, election.token)
+            assert election.token > token
         assert next(observed) is None
         assert client.leases() == []
         lease = client.lease(ttl_seconds=TTL_S)
@@ -124,9 +124,9 @@ def test_the_blocking_locks_and_elections(kv_cluster: ClusterFactory) -> None:
         # A watch that waits is ended from another thread.
         watch = client.watch(prefix=b"")
         with watch, ThreadPoolExecutor(1) as pool:
-            nothing = pool.submit(list, watch)
+            events = pool.submit(list, watch)
             watch.close()
-            assert nothing.result(10) == []
+            assert events.result(10) == []
 
 
 async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFactory) -> None:
@@ -136,28 +136,28 @@ async def test_a_watch_a_lease_and_a_lock_outlive_leaders(kv_cluster: ClusterFac
 
         async def follow(watch: AsyncClient) -> None:
             async with watch.watch(prefix=b"w/") as events:
-                began.set()
+                watching.set()
                 async for event in events:
                     seen.append(event)
                     if event.key == b"w/end":
                         return
 
-        began = asyncio.Event()
+        watching = asyncio.Event()
         following = asyncio.create_task(follow(client))
-        await began.wait()
+        await watching.wait()
         revisions = []
         async with client.lease(ttl_seconds=TTL_S) as lease, client.lock("busy", ttl_seconds=TTL_S) as lock:
             outlived = asyncio.create_task(asyncio.sleep(TTL_S))
             await client.put(b"leased", b"v", lease=lease.id)
-            for turn in range(2):
+            for iteration in range(2):
                 killing = asyncio.create_task(kill_leader(cluster))
-                revisions += [(await client.put(b"w/%d" % (n % 7), b"%d" % turn)).revision for n in range(100)]
+                revisions += [(await client.put(b"w/%d" % (n % 7), b"%d" % iteration)).revision for n in range(100)]
                 await killing
-                if turn == 1:
+                if iteration == 1:
                     await outlived  # only keepalives have kept them so long
                 assert not lease.lost
                 assert not lock.lost
-                assert (await client.txn([lock.guard], [Put(b"count", b"%d" % turn)])).succeeded
+                assert (await client.txn([lock.guard], [Put(b"count", b"%d" % iteration)])).succeeded
                 assert await client.get_value(b"leased") == b"v"
         assert await client.get_value(b"leased") is None
         revisions.append((await client.put(b"w/end", b"")).revision)
@@ -189,7 +189,7 @@ async def test_keepalive_stream_survives_leader_failures(steady_cluster: Cluster
             writer.write(b"%x\r\n%b\r\n" % (len(line), line))
             size = int(await asyncio.wait_for(reader.readline(), PATIENCE_S), 16)
             answer = json.loads((await reader.readexactly(size + 2))[:-2])
-            assert answer.get("gone", []) == []  # kept, or a problem: never gone
+            assert answer.get("gone", []) == []  # renewed or an error, but never expired
             killing = killing or asyncio.create_task(kill_and_outlast_the_ttl())
             await asyncio.sleep(0.2)  # as a client paces itself
         await killing
@@ -208,8 +208,8 @@ async def test_unread_watch_continues_from_the_history(steady_cluster: ClusterFa
             ids = (int(line[4:]) for line in raw if line.startswith(b"id: "))
             seen = await asyncio.to_thread(lambda: {*takewhile(lambda revision: revision < revisions[-1], ids)})
         assert seen >= set(revisions[:-1])
-        found = [(await asyncio.wait_for(anext(watch), PATIENCE_S)).revision for _ in revisions]
-        assert found == revisions
+        received = [(await asyncio.wait_for(anext(watch), PATIENCE_S)).revision for _ in revisions]
+        assert received == revisions
 
 
 async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: ClusterFactory) -> None:
@@ -222,20 +222,20 @@ async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: Clust
         dead = dying.lock("queue", ttl_seconds=4)
         await dead.acquire()
 
-        async def wants(number: int) -> None:
+        async def contend(number: int) -> None:
             async with client.lock("queue", ttl_seconds=30) as lock:
                 order.append(number)
                 tokens.append(lock.token)
 
         waiting = []
         for number in range(5):
-            # What joins the queue may be faster than a watch from now on is open.
+            # Watch from a known revision: the waiter may join the queue before the watch is open.
             before = (await client.range(prefix=b"queue/", limit=1)).revision
-            waiting.append(asyncio.create_task(wants(number)))
+            waiting.append(asyncio.create_task(contend(number)))
             async with client.watch(prefix=b"queue/", start=before + 1) as watch:
                 await asyncio.wait_for(anext(watch), PATIENCE_S)
         assert not order
-        # As if its process had died: its lease is not kept alive any more.
+        # Simulate a crash of the holder by stopping its keepalives.
         assert dead._lease._keeping is not None
         dead._lease._keeping.cancel()
         await kill_leader(cluster)

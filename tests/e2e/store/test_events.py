@@ -1,4 +1,4 @@
-"""docs/guides/events.md, run as it stands: a store, an agent that sends events and looks at schedules."""
+"""The commands of docs/guides/events.md work unchanged, against a store and an agent that handles events."""
 
 import json
 import os
@@ -22,12 +22,12 @@ pytestmark = pytest.mark.long
 PAGE = "docs/guides/events.md"
 
 
-class Hook(BaseHTTPRequestHandler):
-    got: list[tuple[str, bytes]] = []
+class WebhookReceiver(BaseHTTPRequestHandler):
+    received: list[tuple[str, bytes]] = []
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
-        self.got.append((self.headers["ce-type"], body))
+        self.received.append((self.headers["ce-type"], body))
         self.send_response(204)
         self.end_headers()
 
@@ -36,8 +36,8 @@ class Hook(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def hook() -> Iterator[str]:
-    server = HTTPServer(("127.0.0.1", 0), Hook)
+def webhook_url() -> Iterator[str]:
+    server = HTTPServer(("127.0.0.1", 0), WebhookReceiver)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield f"http://127.0.0.1:{server.server_port}/hook"
     server.shutdown()
@@ -56,7 +56,7 @@ def endpoints(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[str]:
     host.end()
 
 
-def test_documented_commands_work(endpoints: str, hook: str, tmp_path: Path) -> None:
+def test_documented_commands_work(endpoints: str, webhook_url: str, tmp_path: Path) -> None:
     environment = {**os.environ, "KV_ENDPOINTS": endpoints, "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"}
     (tmp_path / "backup.sh").write_text("#!/bin/sh\necho done\n")
     (tmp_path / "backup.sh").chmod(0o755)
@@ -69,7 +69,9 @@ def test_documented_commands_work(endpoints: str, hook: str, tmp_path: Path) -> 
         return done.stdout
 
     shells = [
-        block.text.replace("https://billing.example/hook", hook) for block in blocks(PAGE) if block.language == "sh"
+        block.text.replace("https://billing.example/hook", webhook_url)
+        for block in blocks(PAGE)
+        if block.language == "sh"
     ]
     output = run("sh", "-ec", shells[0])
     assert "type=order.created" in output
@@ -80,7 +82,7 @@ def test_documented_commands_work(endpoints: str, hook: str, tmp_path: Path) -> 
     for shell in shells[1:]:
         run("sh", "-ec", shell)
     run("kv", "events", "publish", "orders", "{}", "--type", "order.paid")
-    wait_for(lambda: Hook.got)
-    assert Hook.got == [("order.paid", b"{}")]
+    wait_for(lambda: WebhookReceiver.received)
+    assert WebhookReceiver.received == [("order.paid", b"{}")]
     rows: list[dict[str, Any]] = json.loads(run("kv", "schedule", "list", "-o", "json"))
     assert [row["name"] for row in rows] == ["backup", "tick"]

@@ -23,14 +23,14 @@ from tests.support.cli.kv_command import Captured, Kv
 
 PATIENCE_S = 30.0
 
-# What runs or breaks whole clusters has tests of its own, and so has what is about this machine only.
-NOT_ABOUT_DATA = {"serve", "cluster", "demo", "chaos", "odds", "cert", "keyring"} | {
+# Commands that manage whole clusters or only local files have their own tests.
+COMMANDS_TESTED_ELSEWHERE = {"serve", "cluster", "demo", "chaos", "odds", "cert", "keyring"} | {
     name for name, entry in COMMANDS.items() if entry.group == "Services"
 }
 
 
-class Http:
-    """Raw requests to one node; `seen` has the routes that were taken."""
+class RouteRecorder:
+    """Sends raw requests to one node, and records the routes that they matched in `seen`."""
 
     def __init__(self, endpoint: str) -> None:
         self._address = urlsplit(endpoint).netloc
@@ -55,118 +55,118 @@ class Http:
         return json.loads(payload) if "json" in answer.headers.get("Content-Type", "") else payload
 
 
-def test_every_route(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
+def test_every_http_route_works(steady_cluster: ClusterFactory, tmp_path: Path) -> None:
     cluster = steady_cluster(3)
     follower = next(node.http for node in cluster.topology.nodes if node.name != cluster.leader())
-    ask = Http(follower)
-    assert ask("PUT", "/v1/kv/a", b"1")["revision"] == 1
-    assert ask("GET", "/v1/kv/a") == b"1"
-    assert [each["key"] for each in ask("GET", "/v1/kv?prefix=")["records"]] == ["a"]
-    results = ask("POST", "/v1/batch", {"ops": [{"op": "put", "key": "b", "value": "2"}]})["results"]
+    request = RouteRecorder(follower)
+    assert request("PUT", "/v1/kv/a", b"1")["revision"] == 1
+    assert request("GET", "/v1/kv/a") == b"1"
+    assert [each["key"] for each in request("GET", "/v1/kv?prefix=")["records"]] == ["a"]
+    results = request("POST", "/v1/batch", {"ops": [{"op": "put", "key": "b", "value": "2"}]})["results"]
     assert results[0]["revision"] == 2
-    done = ask("POST", "/v1/txn", {"compare": [], "then": [{"op": "put", "key": "c", "value": "3"}], "else": []})
-    assert done["succeeded"]
-    lease = ask("POST", "/v1/leases", {"ttl_seconds": 30}, code=201)["id"]
-    assert ask("GET", "/v1/leases")["leases"] == [lease]
-    assert ask("GET", f"/v1/leases/{lease}")["ttl_seconds"] == 30
-    assert ask("POST", f"/v1/leases/{lease}/keepalive")["id"] == lease
-    assert ask("POST", "/v1/leases/keepalive", {"ids": [lease]})["gone"] == []
-    assert ask("DELETE", f"/v1/leases/{lease}")["deleted"] == 0
-    receipt = ask("PUT", "/v1/kv/d?level=one", b"4", code=202)["receipt"]
-    assert ask("GET", f"/v1/receipts/{receipt}")["state"] in ("pending", "committed")
-    session = ask("POST", "/v1/sessions", code=201)["session"]
-    assert ask("DELETE", f"/v1/sessions/{session}")["session"] == session
-    assert ask("GET", "/v1/watch?prefix=&from=1").startswith(b": from revision 1 on\n")
-    assert ask("DELETE", "/v1/kv/b")["revision"] > 3
-    assert ask("DELETE", "/v1/kv?prefix=c")["deleted"] == 1
-    assert ask("GET", "/v1/revision?at_ms=1") == {"revision": 0}
-    assert ask("POST", "/v1/compact", {"revision": 2})
-    assert len(ask("GET", "/v1/snapshot")) > 500
-    assert ask("GET", "/v1/jobs?database=1") == {"queues": []}
-    assert ask("GET", "/v1/settings")["feature_level"] == 1
-    assert ask("PUT", "/v1/settings/leases_max", {"value": 5_000})["settings"]["leases_max"]["value"] == 5_000
-    assert len(ask("GET", "/v1/cluster")["members"]) == 3
-    assert ask("POST", "/v1/cluster/members", {"name": "n4", "peer": f"{HOST}:{free_ports(1)[0]}"})
-    assert ask("DELETE", "/v1/cluster/members/n4?force=true")["lost_writes"] == 0
+    result = request("POST", "/v1/txn", {"compare": [], "then": [{"op": "put", "key": "c", "value": "3"}], "else": []})
+    assert result["succeeded"]
+    lease = request("POST", "/v1/leases", {"ttl_seconds": 30}, code=201)["id"]
+    assert request("GET", "/v1/leases")["leases"] == [lease]
+    assert request("GET", f"/v1/leases/{lease}")["ttl_seconds"] == 30
+    assert request("POST", f"/v1/leases/{lease}/keepalive")["id"] == lease
+    assert request("POST", "/v1/leases/keepalive", {"ids": [lease]})["gone"] == []
+    assert request("DELETE", f"/v1/leases/{lease}")["deleted"] == 0
+    receipt = request("PUT", "/v1/kv/d?level=one", b"4", code=202)["receipt"]
+    assert request("GET", f"/v1/receipts/{receipt}")["state"] in ("pending", "committed")
+    session = request("POST", "/v1/sessions", code=201)["session"]
+    assert request("DELETE", f"/v1/sessions/{session}")["session"] == session
+    assert request("GET", "/v1/watch?prefix=&from=1").startswith(b": from revision 1 on\n")
+    assert request("DELETE", "/v1/kv/b")["revision"] > 3
+    assert request("DELETE", "/v1/kv?prefix=c")["deleted"] == 1
+    assert request("GET", "/v1/revision?at_ms=1") == {"revision": 0}
+    assert request("POST", "/v1/compact", {"revision": 2})
+    assert len(request("GET", "/v1/snapshot")) > 500
+    assert request("GET", "/v1/jobs?database=1") == {"queues": []}
+    assert request("GET", "/v1/settings")["feature_level"] == 1
+    assert request("PUT", "/v1/settings/leases_max", {"value": 5_000})["settings"]["leases_max"]["value"] == 5_000
+    assert len(request("GET", "/v1/cluster")["members"]) == 3
+    assert request("POST", "/v1/cluster/members", {"name": "n4", "peer": f"{HOST}:{free_ports(1)[0]}"})
+    assert request("DELETE", "/v1/cluster/members/n4?force=true")["lost_writes"] == 0
     other = next(name for name in cluster.topology.names if name != cluster.leader())
-    assert ask("POST", "/v1/cluster/leader", {"name": other})["leader"] == other
-    assert ask("GET", "/livez") == ask("GET", "/readyz") == b"ok\n"
-    assert ask("GET", "/openapi.json")["openapi"].startswith("3.1")
-    assert ask("GET", "/docs").startswith(b"<!doctype html>")
-    assert ask("GET", "/debug/trace?limit=1")["seq"] == 1
-    assert ask("GET", "/ui").startswith(b"<!doctype html>")
-    assert b"import" in ask("GET", "/ui/app.js")
-    assert [row["majority"] for row in ask("GET", "/v1/odds?nodes=3,4&p=0.1")["rows"]] == [2, 3]
-    assert ask("GET", "/v1/reports") == {"configured": False, "reports": []}
-    assert ask("GET", "/v1/reports/a/report.html", code=404)["code"] == "route_not_found"
-    assert b"kv_raft_term" in ask("GET", "/metrics")
-    share(ask)
-    all_types(ask)
-    guard(ask)
-    assert ask("GET", "/") == ask("GET", "/ui")
-    assert ask("GET", "/v1/metrics/recent")
-    assert {(route.method, route.path) for route in ROUTES} - ask.seen == set()
+    assert request("POST", "/v1/cluster/leader", {"name": other})["leader"] == other
+    assert request("GET", "/livez") == request("GET", "/readyz") == b"ok\n"
+    assert request("GET", "/openapi.json")["openapi"].startswith("3.1")
+    assert request("GET", "/docs").startswith(b"<!doctype html>")
+    assert request("GET", "/debug/trace?limit=1")["seq"] == 1
+    assert request("GET", "/ui").startswith(b"<!doctype html>")
+    assert b"import" in request("GET", "/ui/app.js")
+    assert [row["majority"] for row in request("GET", "/v1/odds?nodes=3,4&p=0.1")["rows"]] == [2, 3]
+    assert request("GET", "/v1/reports") == {"configured": False, "reports": []}
+    assert request("GET", "/v1/reports/a/report.html", code=404)["code"] == "route_not_found"
+    assert b"kv_raft_term" in request("GET", "/metrics")
+    exercise_stream_routes(request)
+    exercise_key_type_routes(request)
+    exercise_auth_routes(request)
+    assert request("GET", "/") == request("GET", "/ui")
+    assert request("GET", "/v1/metrics/recent")
+    assert {(route.method, route.path) for route in ROUTES} - request.seen == set()
 
 
-def share(ask: Http) -> None:
-    """Events of a stream, in a group."""
-    event = ask("POST", "/v1/streams/s", {"fields": {"f": "v"}}, code=201)["id"]
-    assert [each["id"] for each in ask("GET", "/v1/streams/s?after=0")["events"]] == [event]
-    ask("POST", "/v1/streams/s/groups", {"group": "g", "after": "0"}, code=201)
-    ask("PUT", "/v1/streams/s/groups", {"group": "g", "after": "0"})
-    assert [each["id"] for each in ask("POST", "/v1/streams/s/consume", {"group": "g", "consumer": "c"})["events"]]
-    assert ask("POST", "/v1/streams/s/acknowledge", {"group": "g", "ids": [event]})["events"] == 1
-    ask("PUT", "/v1/streams/s/bounds", {"events": 5})
-    assert ask("GET", "/v1/streams/s/info")["groups"][0]["pending"] == 0
-    ask("DELETE", "/v1/streams/s/groups?group=g")
-    assert [each["stream"] for each in ask("GET", "/v1/streams")["streams"]] == ["s"]
-    ask("DELETE", "/v1/streams/s")
+def exercise_stream_routes(request: RouteRecorder) -> None:
+    """Call the routes of streams and consumer groups."""
+    event = request("POST", "/v1/streams/s", {"fields": {"f": "v"}}, code=201)["id"]
+    assert [each["id"] for each in request("GET", "/v1/streams/s?after=0")["events"]] == [event]
+    request("POST", "/v1/streams/s/groups", {"group": "g", "after": "0"}, code=201)
+    request("PUT", "/v1/streams/s/groups", {"group": "g", "after": "0"})
+    assert [each["id"] for each in request("POST", "/v1/streams/s/consume", {"group": "g", "consumer": "c"})["events"]]
+    assert request("POST", "/v1/streams/s/acknowledge", {"group": "g", "ids": [event]})["events"] == 1
+    request("PUT", "/v1/streams/s/bounds", {"events": 5})
+    assert request("GET", "/v1/streams/s/info")["groups"][0]["pending"] == 0
+    request("DELETE", "/v1/streams/s/groups?group=g")
+    assert [each["stream"] for each in request("GET", "/v1/streams")["streams"]] == ["s"]
+    request("DELETE", "/v1/streams/s")
 
 
-def all_types(ask: Http) -> None:
-    """Keys of every type."""
-    ask("POST", "/v1/restore", {"parts": [{"key": "t/list", "type": "list", "value": ["x"]}]})
-    assert [each["type"] for each in ask("GET", "/v1/keys?prefix=t/")["keys"]] == ["list"]
-    assert [each["value"] for each in ask("GET", "/v1/dump?prefix=t/")["parts"]] == [["x"]]
-    assert ask("GET", "/v1/usage?prefix=t/&largest=1")["largest"][0]["key"] == "t/list"
-    ask("DELETE", "/v1/keys?prefix=t/")
-    assert ask("GET", "/v1/keys?prefix=t/")["keys"] == []
+def exercise_key_type_routes(request: RouteRecorder) -> None:
+    """Call the routes that handle keys of every type."""
+    request("POST", "/v1/restore", {"parts": [{"key": "t/list", "type": "list", "value": ["x"]}]})
+    assert [each["type"] for each in request("GET", "/v1/keys?prefix=t/")["keys"]] == ["list"]
+    assert [each["value"] for each in request("GET", "/v1/dump?prefix=t/")["parts"]] == [["x"]]
+    assert request("GET", "/v1/usage?prefix=t/&largest=1")["largest"][0]["key"] == "t/list"
+    request("DELETE", "/v1/keys?prefix=t/")
+    assert request("GET", "/v1/keys?prefix=t/")["keys"] == []
 
 
-def guard(ask: Http) -> None:
-    """Users and roles; in the end auth is not enabled any more."""
-    assert not ask("GET", "/v1/auth")["enabled"]
-    assert ask("POST", "/v1/auth/roles", {"name": "r"})["auth_revision"] == 1
-    ask("POST", "/v1/auth/roles/r/grant", {"verbs": ["read"], "prefix": "a"})
-    assert ask("GET", "/v1/auth/roles/r")["permissions"] == [{"verbs": ["read"], "start": "a", "end": "b"}]
-    ask("POST", "/v1/auth/roles/r/revoke", {"verbs": ["read"], "prefix": "a"})
-    assert ask("GET", "/v1/auth/roles")["roles"] == [{"name": "r", "permissions": []}]
-    ask("POST", "/v1/auth/users", {"name": "u"})
-    ask("POST", "/v1/auth/users/u/grant", {"role": "r"})
-    assert ask("GET", "/v1/auth/users/u")["roles"] == ["r"]
-    ask("POST", "/v1/auth/users/u/revoke", {"role": "r"})
-    ask("PUT", "/v1/auth/users/u/password", {"password": "long enough"})
-    ask("DELETE", "/v1/auth/roles/r")
-    ask("POST", "/v1/auth/enable", {"password": "long enough"})
-    ask("GET", "/v1/kv/a", code=401)
-    token = ask("POST", "/v1/auth/token", {"user": "root", "password": "long enough"})["token"]
+def exercise_auth_routes(request: RouteRecorder) -> None:
+    """Call the routes of users and roles. Auth is disabled again at the end."""
+    assert not request("GET", "/v1/auth")["enabled"]
+    assert request("POST", "/v1/auth/roles", {"name": "r"})["auth_revision"] == 1
+    request("POST", "/v1/auth/roles/r/grant", {"verbs": ["read"], "prefix": "a"})
+    assert request("GET", "/v1/auth/roles/r")["permissions"] == [{"verbs": ["read"], "start": "a", "end": "b"}]
+    request("POST", "/v1/auth/roles/r/revoke", {"verbs": ["read"], "prefix": "a"})
+    assert request("GET", "/v1/auth/roles")["roles"] == [{"name": "r", "permissions": []}]
+    request("POST", "/v1/auth/users", {"name": "u"})
+    request("POST", "/v1/auth/users/u/grant", {"role": "r"})
+    assert request("GET", "/v1/auth/users/u")["roles"] == ["r"]
+    request("POST", "/v1/auth/users/u/revoke", {"role": "r"})
+    request("PUT", "/v1/auth/users/u/password", {"password": "long enough"})
+    request("DELETE", "/v1/auth/roles/r")
+    request("POST", "/v1/auth/enable", {"password": "long enough"})
+    request("GET", "/v1/kv/a", code=401)
+    token = request("POST", "/v1/auth/token", {"user": "root", "password": "long enough"})["token"]
     root = {"Authorization": f"Bearer {token}"}
-    assert ask("GET", "/v1/auth", **root)["user"] == "root"
-    assert len(ask("GET", "/v1/auth/users", **root)["users"]) == 2
-    ask("POST", "/v1/auth/keys", {}, **root)
-    ask("DELETE", "/v1/auth/users/u", **root)
-    ask("POST", "/v1/auth/disable", **root)
+    assert request("GET", "/v1/auth", **root)["user"] == "root"
+    assert len(request("GET", "/v1/auth/users", **root)["users"]) == 2
+    request("POST", "/v1/auth/keys", {}, **root)
+    request("DELETE", "/v1/auth/users/u", **root)
+    request("POST", "/v1/auth/disable", **root)
 
 
-def test_every_command(
+def test_every_cli_command_works(
     steady_cluster: ClusterFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: Captured
 ) -> None:
     cluster = steady_cluster(3)
     kv, used = Kv(cluster.endpoints, monkeypatch, capfdbinary), set()
 
-    def run(*arguments: str, **how: Any) -> Any:
+    def run(*arguments: str, **options: Any) -> Any:
         used.add(arguments[0])
-        return (kv.json if how.pop("shape", False) else kv)(*arguments, **how)
+        return (kv.json if options.pop("shape", False) else kv)(*arguments, **options)
 
     run("put", "a", "1")
     assert run("get", "a") == "1"
@@ -182,8 +182,8 @@ def test_every_command(
     run("lease", "show", lease)
     run("lease", "revoke", lease)
     run("put", "for a time", "1", "--ttl", "30")
-    (own,) = run("lease", "list", shape=True)["leases"]
-    assert run("lease", "show", str(own), shape=True)["keys"] == [{"key": "for a time"}]
+    (ttl_lease,) = run("lease", "list", shape=True)["leases"]
+    assert run("lease", "show", str(ttl_lease), shape=True)["keys"] == [{"key": "for a time"}]
     run("put", "for a time", "1")
     assert run("lease", "list", shape=True)["leases"] == []
     assert run("lock", "l", "--", "sh", "-c", "exit 0") == ""
@@ -223,10 +223,10 @@ def test_every_command(
     assert "_kv_completion" in run("completion", "bash")
     assert "KV_ENDPOINTS" in run("help", "options")
     assert run("bench", "put", "--count", "20", "--keys", "5", "--warmup", "0", shape=True)["operations"] == 20
-    assert set(COMMANDS) - NOT_ABOUT_DATA - used == set()
+    assert set(COMMANDS) - COMMANDS_TESTED_ELSEWHERE - used == set()
 
 
-class Seen:
+class MethodRecorder:
     """Wraps a client, and records which of its attributes were used."""
 
     def __init__(self, client: Any) -> None:
@@ -238,15 +238,15 @@ class Seen:
         return getattr(self._client, name)
 
 
-def offered(kind: type) -> set[str]:
-    """Its methods, without the constructors `from_env` and the like, which have tests of their own."""
+def public_methods(kind: type) -> set[str]:
+    """The public methods of a client class, except the `from_*` constructors, which have their own tests."""
     return {name for name in dir(kind) if not name.startswith(("_", "from_"))}
 
 
-def test_every_method_of_the_blocking_client(steady_cluster: ClusterFactory) -> None:
+def test_every_method_of_the_blocking_client_works(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     with Client(cluster.endpoints, timeout_s=PATIENCE_S) as plain:
-        client = Seen(plain)
+        client = MethodRecorder(plain)
         client.put(b"a", b"1")
         assert client.get(b"a").value == client.get_value(b"a") == b"1"
         assert client.batch([Put(b"b", b"2"), Get(b"a")])[0].revision == 2
@@ -321,13 +321,13 @@ def test_every_method_of_the_blocking_client(steady_cluster: ClusterFactory) -> 
         assert len(client.endpoints) == 3
         assert client.retries >= 0
         client.close()
-        assert offered(Client) - client.names == set()
+        assert public_methods(Client) - client.names == set()
 
 
-async def test_every_method_of_the_asynchronous_client(steady_cluster: ClusterFactory) -> None:
+async def test_every_method_of_the_async_client_works(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S) as plain:
-        client = Seen(plain)
+        client = MethodRecorder(plain)
         await client.put(b"a", b"1")
         assert (await client.get(b"a")).value == await client.get_value(b"a") == b"1"
         assert (await client.batch([Put(b"b", b"2"), Get(b"a")]))[0].revision == 2
@@ -401,10 +401,10 @@ async def test_every_method_of_the_asynchronous_client(steady_cluster: ClusterFa
         assert len(client.endpoints) == 3
         assert client.retries >= 0
         await client.close()
-        assert offered(AsyncClient) - client.names == set()
+        assert public_methods(AsyncClient) - client.names == set()
 
 
-KEYS = 5_000
+IMPORTED_KEYS = 5_000
 
 
 async def test_import_and_scan_survive_leader_failures(
@@ -413,7 +413,7 @@ async def test_import_and_scan_survive_leader_failures(
     cluster = kv_cluster(3)
     kv = Kv(cluster.endpoints, monkeypatch, capfdbinary)
     lines = tmp_path / "lines"
-    lines.write_text("".join(f'{{"key": "k{number:06d}", "value": "{number}"}}\n' for number in range(KEYS)))
+    lines.write_text("".join(f'{{"key": "k{number:06d}", "value": "{number}"}}\n' for number in range(IMPORTED_KEYS)))
     # Through a pipe, so that the import cannot end before the leader does.
     importing = kv.start("import", "-", "--timeout", "60", stdin=subprocess.PIPE)
     text = lines.read_text()
@@ -421,7 +421,7 @@ async def test_import_and_scan_survive_leader_failures(
     await asyncio.to_thread(importing.stdin.write, text[: len(text) // 2])
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S) as client:
         async with asyncio.timeout(PATIENCE_S):
-            while (await client.range(prefix=b"k", limit=1)).count < KEYS // 10:
+            while (await client.range(prefix=b"k", limit=1)).count < IMPORTED_KEYS // 10:
                 await asyncio.sleep(0.01)
         assert importing.poll() is None
         leader = cluster.wait_leader()
@@ -430,24 +430,24 @@ async def test_import_and_scan_survive_leader_failures(
             asyncio.to_thread(importing.communicate, text[len(text) // 2 :]), asyncio.to_thread(cluster.restart, leader)
         )
         assert importing.returncode == 0, stderr
-        found: dict[bytes, bytes] = {}
+        scanned: dict[bytes, bytes] = {}
         async for key, record in client.scan(prefix=b"k"):
-            found[key] = record.value
-            if len(found) == KEYS // 2:
-                killing = asyncio.create_task(asyncio.to_thread(replace_leader, cluster))
+            scanned[key] = record.value
+            if len(scanned) == IMPORTED_KEYS // 2:
+                killing = asyncio.create_task(asyncio.to_thread(restart_leader, cluster))
         await killing
-        assert found == {b"k%06d" % number: b"%d" % number for number in range(KEYS)}
+        assert scanned == {b"k%06d" % number: b"%d" % number for number in range(IMPORTED_KEYS)}
     exporting = kv.start("export", str(tmp_path / "exported"), "--timeout", "60")
     while exporting.poll() is None and not list(tmp_path.glob("exported.*.partial")):
         await asyncio.sleep(0.005)
-    await asyncio.to_thread(replace_leader, cluster)
+    await asyncio.to_thread(restart_leader, cluster)
     _, stderr = await asyncio.to_thread(exporting.communicate)
     assert exporting.returncode == 0, stderr
     assert (tmp_path / "exported").read_text() == lines.read_text()
 
 
-def replace_leader(cluster: Cluster) -> None:
-    """Kill it, and start it again."""
+def restart_leader(cluster: Cluster) -> None:
+    """Kill the leader, and start it again."""
     leader = cluster.wait_leader()
     cluster.kill(leader)
     cluster.restart(leader)

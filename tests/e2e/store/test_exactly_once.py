@@ -1,4 +1,6 @@
-"""Level ONE exactly once: batches lost on their way, a directory put back from a copy, one key given to two nodes."""
+"""Writes at level ONE apply exactly once, despite lost batches, a restored data directory, or a repeated idempotency
+key.
+"""
 
 import asyncio
 import random
@@ -20,7 +22,7 @@ from tests.support.store.hint_ledger import HintLedger
 PATIENCE_S = 30.0
 
 
-class Hanging:
+class LostBatchScenario:
     """Writers at one follower whose batches to the leader, or the replies to them, are stalled and then dropped."""
 
     WRITERS = 6
@@ -40,7 +42,7 @@ class Hanging:
         async with AsyncClient(self._cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
             for number in range(times):
                 await asyncio.sleep(self._rng.uniform(0, 0.2))
-                self.lost += await self._lose(await self._leader(client, another=number % 10 == 1))
+                self.lost += await self._drop_in_flight(await self._leader(client, another=number % 10 == 1))
         self._stop.set()
         await asyncio.gather(*writers)
 
@@ -64,17 +66,17 @@ class Hanging:
                 another, leader = False, await wait_for_leader(client, self._cluster.topology.names)
         return leader
 
-    async def _lose(self, leader: str) -> bool:
-        """Whether something was thrown away while writes waited behind it."""
-        topology, way = self._cluster.topology, self._rng.choice(("there", "back", "both"))
-        groups = f"{leader}|{self._follower.name}" if way == "back" else f"{self._follower.name}|{leader}"
-        await asyncio.to_thread(partition, topology, groups, one_way=way != "both")
-        hung = await self._hangs()
-        await asyncio.to_thread(partition, topology, groups, one_way=way != "both", reset=True)
+    async def _drop_in_flight(self, leader: str) -> bool:
+        """Stall the link to the leader, then reset it. Returns whether writes were waiting behind the dropped data."""
+        topology, direction = self._cluster.topology, self._rng.choice(("there", "back", "both"))
+        groups = f"{leader}|{self._follower.name}" if direction == "back" else f"{self._follower.name}|{leader}"
+        await asyncio.to_thread(partition, topology, groups, one_way=direction != "both")
+        stalled = await self._handoff_is_stalled()
+        await asyncio.to_thread(partition, topology, groups, one_way=direction != "both", reset=True)
         await asyncio.to_thread(heal, topology)
-        return hung
+        return stalled
 
-    async def _hangs(self) -> bool:
+    async def _handoff_is_stalled(self) -> bool:
         """Whether writes wait at the follower while no batch gets through; checked twice, a moment apart."""
         deadline = time.monotonic() + self.HANG_S_MAX
         before = None
@@ -93,23 +95,23 @@ async def test_lost_batch_or_reply_is_retried_and_applied_once(kv_cluster: Clust
     cluster = kv_cluster(3, proxy=True)
     leader = cluster.wait_leader()
     follower = next(name for name in cluster.topology.names if name != leader)
-    hanging = Hanging(cluster, follower, times)
-    await hanging.run(times)
+    scenario = LostBatchScenario(cluster, follower, times)
+    await scenario.run(times)
     await wait_converged(cluster)
-    assert await hanging.ledger.findings(cluster) == []
-    assert 2 * hanging.lost >= times
-    assert sum(1 for _ in hanging.ledger.level_one_writes()) > times
+    assert await scenario.ledger.findings(cluster) == []
+    assert 2 * scenario.lost >= times
+    assert sum(1 for _ in scenario.ledger.level_one_writes()) > times
 
 
-async def ones(cluster: Cluster, name: str, ledger: HintLedger, stem: str, count: int) -> None:
-    """Writes at level ONE at one node, each on two keys: one of its own and one that all share."""
+async def write_at_one(cluster: Cluster, name: str, ledger: HintLedger, prefix: str, count: int) -> None:
+    """Write at level ONE through one node, alternating between a shared key and new ones."""
     async with AsyncClient([cluster.topology.node(name).http], timeout_s=PATIENCE_S) as client:
         for number in range(count):
-            for key in (b"shared", f"{stem}/{number}".encode()):
-                await ledger.write(client, key, f"{stem} {number}".encode())
+            for key in (b"shared", f"{prefix}/{number}".encode()):
+                await ledger.write(client, key, f"{prefix} {number}".encode())
 
 
-async def drained(cluster: Cluster, key: bytes) -> None:
+async def wait_for_handoff(cluster: Cluster, key: bytes) -> None:
     """Return once every voter has handed over the writes it acknowledged; a read at ALL waits for that."""
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
         await client.get(key, level="all")
@@ -125,22 +127,22 @@ async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes
     directory = cluster.topology.data_dir(name)
     copy = directory.with_name("copy")
     for number in range(times):
-        await ones(cluster, name, ledger, f"before {number}", 5)
-        await drained(cluster, b"shared")
+        await write_at_one(cluster, name, ledger, f"before {number}", 5)
+        await wait_for_handoff(cluster, b"shared")
         await asyncio.to_thread(cluster.kill, name)
         shutil.copytree(directory, copy)
         await asyncio.to_thread(cluster.restart, name)
-        await ones(cluster, name, ledger, f"after {number}", 5)
-        await drained(cluster, b"shared")
+        await write_at_one(cluster, name, ledger, f"after {number}", 5)
+        await wait_for_handoff(cluster, b"shared")
         await asyncio.to_thread(cluster.kill, name)
         shutil.rmtree(directory)
         copy.rename(directory)
         await asyncio.to_thread(cluster.start, name)
         # At once, while the node knows nothing of what it did since the copy was made.
-        await ones(cluster, name, ledger, f"restored {number}", 5)
+        await write_at_one(cluster, name, ledger, f"restored {number}", 5)
         await asyncio.to_thread(cluster.wait_ready, [name], PATIENCE_S)
-        await ones(cluster, name, ledger, f"caught up {number}", 5)
-        # Now, because what a restored node had to give another epoch it knows by its receipt until it ends.
+        await write_at_one(cluster, name, ledger, f"caught up {number}", 5)
+        # Settle now: a restored node maps old receipts to its new epoch only until it exits.
         async with AsyncClient(cluster.topology.endpoints) as client:
             assert await ledger.settle(client, PATIENCE_S) == []
     await wait_converged(cluster)
@@ -156,13 +158,13 @@ async def test_one_idempotency_key_given_to_two_nodes_has_one_effect(steady_clus
         AsyncClient([cluster.topology.node(third).http], timeout_s=PATIENCE_S) as three,
     ):
         partition(cluster.topology, f"{first}|{second}|{third}")
-        # Nobody can know what the others have taken.
+        # No node can know which writes the others have accepted.
         same = [await each.put(b"same", b"v", level="one", idempotency_key="same") for each in (one, two)]
         differs = [
             await one.put(b"differs", b"1", level="one", idempotency_key="differs"),
             await two.put(b"differs", b"2", level="one", idempotency_key="differs"),
         ]
-        # Its own node knows both at once.
+        # The node that accepted the write recognizes a repetition and a conflict at once.
         again = await one.put(b"same", b"v", level="one", idempotency_key="same")
         assert again.receipt == same[0].receipt
         with pytest.raises(IdempotencyConflict) as refused:

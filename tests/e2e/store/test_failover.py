@@ -6,9 +6,9 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvstore import limits
 from tests.support.commands import kv
 
-# Not the goal, which a busy machine may miss, but an order of magnitude that only a broken election would.
+# A loose bound that only a broken election exceeds, even on a busy machine.
 GAP_S_MAX = 5.0
-# One that waits for a silent node, at two endpoints after each other.
+# A client may wait for a paused node twice, at two endpoints in a row.
 CLIENT_GAP_S_MAX = GAP_S_MAX + 2 * limits.WRITE_ATTEMPT_S_MAX
 
 

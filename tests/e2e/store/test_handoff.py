@@ -17,25 +17,25 @@ from tests.support.store.hint_ledger import HintLedger
 PATIENCE_S = 30.0
 
 
-class LastNode:
-    """The last node alive of three: killed as soon as it has acknowledged a write at level ONE, and started again.
+class LastNodeScenario:
+    """Repeatedly kills the last live node of three right after it acknowledges a write at level ONE.
 
-    Now and then the others come back: then writes at QUORUM are made on the same keys while the last node is dead with
-    what it has not handed over, and it is killed once more while it hands over.
+    Every few kills the other nodes return. They accept QUORUM writes to the same keys while the last node is down with
+    pending hints, and it is then killed again during its handoff.
     """
 
     WRITERS = 4
     KEYS_PER_WRITER = 8
     DELETE_SHARE = 0.1
-    BACK_EVERY = 3
+    REJOIN_EVERY_KILLS = 3
     ACKNOWLEDGED_BETWEEN_KILLS = (1, 1, 10, 50)
-    # Whatever happens, a writer keeps at its write until it is acknowledged: the ledger knows no unknown ones.
+    # A writer retries until its write is acknowledged, because the ledger cannot record unknown outcomes.
     WRITE_S_MAX = 120.0
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.ledger = HintLedger()
         self.kills = 0
-        self.handing_over = 0  # how often it was killed in the middle of that
+        self.kills_during_handoff = 0
         self._cluster = cluster
         self._rng = random.Random(seed)
         self._last = self._rng.choice(cluster.topology.names)
@@ -45,7 +45,7 @@ class LastNode:
         self._locks: dict[bytes, asyncio.Lock] = {}
 
     async def run(self, kills: int) -> None:
-        """All nodes are up again in the end."""
+        """Kill the node `kills` times. All nodes are running again afterwards."""
         for name in self._others:
             await asyncio.to_thread(self._cluster.kill, name)
         async with AsyncExitStack() as stack:
@@ -58,7 +58,7 @@ class LastNode:
             try:
                 while self.kills < kills:
                     await self._kill_after_a_202()
-                    if self.kills % self.BACK_EVERY == 0:
+                    if self.kills % self.REJOIN_EVERY_KILLS == 0:
                         await self._kill_while_the_others_come_back()
                     await asyncio.to_thread(self._cluster.start, self._last)
             finally:
@@ -68,11 +68,11 @@ class LastNode:
 
     async def _kill_after_a_202(self) -> None:
         for _ in range(self._rng.choice(self.ACKNOWLEDGED_BETWEEN_KILLS)):
-            await self._another_202()
+            await self._wait_for_202()
         await asyncio.to_thread(self._cluster.kill, self._last)
         self.kills += 1
 
-    async def _another_202(self) -> None:
+    async def _wait_for_202(self) -> None:
         async with self._acknowledged:
             await self._acknowledged.wait()
 
@@ -84,10 +84,10 @@ class LastNode:
         await asyncio.to_thread(self._cluster.wait_ready, self._others, PATIENCE_S)
         await self._write_newer()
         await asyncio.to_thread(self._cluster.start, self._last)
-        await self._another_202()
+        await self._wait_for_202()
         await asyncio.sleep(self._rng.uniform(0, 0.3))
         await self._kill_after_a_202()
-        self.handing_over += 1
+        self.kills_during_handoff += 1
         for name in self._others:
             await asyncio.to_thread(self._cluster.kill, name)
 
@@ -102,7 +102,7 @@ class LastNode:
 
     async def _write(self, number: int, client: AsyncClient) -> None:
         rng, written = random.Random(f"{number}/{self._last}"), 0
-        keys = [b"handoff/%d/%d" % (number, place) for place in range(self.KEYS_PER_WRITER)]
+        keys = [b"handoff/%d/%d" % (number, index) for index in range(self.KEYS_PER_WRITER)]
         self._locks |= {key: asyncio.Lock() for key in keys}
         while not self._stop:
             key, written = rng.choice(keys), written + 1
@@ -118,19 +118,18 @@ async def test_killing_the_last_node_after_202_loses_and_duplicates_nothing(
     kv_cluster: ClusterFactory, kills: int
 ) -> None:
     cluster = kv_cluster(3, env=NODE_ENV)
-    last = LastNode(cluster, kills)
-    await last.run(kills)
+    scenario = LastNodeScenario(cluster, kills)
+    await scenario.run(kills)
     await wait_converged(cluster)
-    assert await last.ledger.findings(cluster) == []
-    assert sum(1 for _ in last.ledger.level_one_writes()) >= 2 * last.kills
-    assert last.handing_over > 0
+    assert await scenario.ledger.findings(cluster) == []
+    assert sum(1 for _ in scenario.ledger.level_one_writes()) >= 2 * scenario.kills
+    assert scenario.kills_during_handoff > 0
 
 
-# What a node takes at level ONE while it is cut off, and what the others take at QUORUM: below, before or after each
-# other, and no side can know of the other. Stamps alone decide, so the later write wins, and receipts say so. For each
-# key the writes in their order, and how many of those at ONE are superseded.
+# For each key: the writes in order, at ONE on the isolated node and at QUORUM on the majority; and how many of those at
+# ONE are superseded. Timestamps decide, so the later write wins.
 ONE, QUORUM = "one", "quorum"
-LATER_WINS = {
+CONFLICTING_WRITES = {
     b"older": ([(ONE, b"late"), (QUORUM, b"other")], 1),
     b"deleted": ([(ONE, b"late"), (QUORUM, None)], 1),  # it is not resurrected
     b"newer": ([(QUORUM, b"other"), (ONE, b"last")], 0),
@@ -141,35 +140,33 @@ LATER_WINS = {
 
 
 @pytest.mark.parametrize("times", [2, pytest.param(30, marks=pytest.mark.long)])
-async def test_on_the_wrong_side_of_a_partition_the_later_write_wins(
-    steady_cluster: ClusterFactory, times: int
-) -> None:
+async def test_later_write_wins_after_a_partition(steady_cluster: ClusterFactory, times: int) -> None:
     cluster = steady_cluster(3, proxy=True)
     topology, rng = cluster.topology, random.Random(times)
     for number in range(times):
         leader = cluster.wait_leader()
-        alone = leader if number % 2 else rng.choice([name for name in topology.names if name != leader])
-        others = [name for name in topology.names if name != alone]
+        isolated = leader if number % 2 else rng.choice([name for name in topology.names if name != leader])
+        others = [name for name in topology.names if name != isolated]
         ledger = HintLedger()
         async with (
-            AsyncClient([topology.node(alone).http], timeout_s=PATIENCE_S) as minority,
+            AsyncClient([topology.node(isolated).http], timeout_s=PATIENCE_S) as minority,
             AsyncClient([topology.node(name).http for name in others], timeout_s=PATIENCE_S) as majority,
         ):
-            for kind in LATER_WINS:
+            for kind in CONFLICTING_WRITES:
                 await ledger.write(majority, kind + b"/%d" % number, b"before", "all")
-            await asyncio.to_thread(partition, topology, f"{alone}|{','.join(others)}", reset=rng.random() < 0.5)
+            await asyncio.to_thread(partition, topology, f"{isolated}|{','.join(others)}", reset=rng.random() < 0.5)
             await wait_for_leader(majority, others)
             for turn in range(3):
-                for kind, (writes, _) in LATER_WINS.items():
+                for kind, (writes, _) in CONFLICTING_WRITES.items():
                     if turn < len(writes):
                         level, value = writes[turn]
                         client = minority if level == ONE else majority
                         await ledger.write(client, kind + b"/%d" % number, value, level)
-                # Clocks are those of one machine: "later" is what is done later here, by some milliseconds.
+                # All nodes share this machine's clock, so a short pause orders the timestamps.
                 await asyncio.sleep(0.005)
             await asyncio.to_thread(heal, topology)
             assert await ledger.settle(majority) == []
         await wait_converged(cluster)  # the findings come from reads at ONE on every node
         assert await ledger.findings(cluster) == []
-        for kind, (_, superseded) in LATER_WINS.items():
-            assert sum(made.superseded for made in ledger.writes_of(kind + b"/%d" % number)) == superseded, kind
+        for kind, (_, superseded) in CONFLICTING_WRITES.items():
+            assert sum(write.superseded for write in ledger.writes_of(kind + b"/%d" % number)) == superseded, kind

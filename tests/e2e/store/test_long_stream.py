@@ -1,4 +1,4 @@
-"""A range of a million keys as ndjson, while others write: at one revision, in memory that does not grow with it."""
+"""A million keys are streamed as ndjson during writes: at one revision, and in constant memory."""
 
 import asyncio
 import itertools
@@ -10,9 +10,9 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvstore.client import AsyncClient, Put, WriteResult
 
 KEYS = 1_000_000
-AT_ONCE = 5_000
+BATCH_SIZE = 5_000
 PATIENCE_S = 120.0
-MORE_KIB_MAX = 64 << 10
+GROWTH_KIB_MAX = 64 << 10
 
 
 def peak_kib(pid: int) -> int:
@@ -30,18 +30,20 @@ async def test_a_million_keys_are_streamed_in_constant_memory(kv_cluster: Cluste
     assert process is not None
     pid = process.pid
     async with AsyncClient([node.http], timeout_s=PATIENCE_S) as client:
-        for first in range(0, KEYS, AT_ONCE):
-            results = await client.batch([Put(b"%08d" % n, b"x" * 100) for n in range(first, first + AT_ONCE)])
+        for first in range(0, KEYS, BATCH_SIZE):
+            results = await client.batch([Put(b"%08d" % n, b"x" * 100) for n in range(first, first + BATCH_SIZE)])
             assert all(isinstance(each, WriteResult) for each in results)
         host, port = node.http.removeprefix("http://").split(":")
         reader, writer = await asyncio.open_connection(host, int(port), limit=1 << 20)
-        Path(f"/proc/{pid}/clear_refs").write_text("5")  # the peak is counted anew
+        Path(f"/proc/{pid}/clear_refs").write_text("5")  # reset the peak
         before = peak_kib(pid)
         writer.write(
             b"GET /v1/kv?prefix=0&timeout_ms=600000 HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson\r\n\r\n"
         )
         await reader.readuntil(b"\r\n\r\n")
-        writing = asyncio.create_task(_write(client))  # the head has told the revision: nothing of this is in it
+        writing = asyncio.create_task(
+            _overwrite_last_keys(client)
+        )  # the revision is fixed now, so these writes must not appear
         expected = b'{"key":"%08d","value":"' + b"x" * 100 + b'"}'
         count, size, rest = 0, 0, b""
         while length := int(await asyncio.wait_for(reader.readline(), PATIENCE_S), 16):
@@ -52,14 +54,14 @@ async def test_a_million_keys_are_streamed_in_constant_memory(kv_cluster: Cluste
                 count += 1
         await reader.readline()
         writing.cancel()
-        more = peak_kib(pid) - before
+        growth_kib = peak_kib(pid) - before
         writer.close()
-    print(f"{count:,} keys, {size:,} bytes, the node's peak rose by {more:,} KiB from {before:,} KiB")
+    print(f"{count:,} keys, {size:,} bytes, the node's peak rose by {growth_kib:,} KiB from {before:,} KiB")
     assert (count, rest) == (KEYS, b"")
-    assert more < MORE_KIB_MAX < size >> 10
+    assert growth_kib < GROWTH_KIB_MAX < size >> 10
 
 
-async def _write(client: AsyncClient) -> None:
+async def _overwrite_last_keys(client: AsyncClient) -> None:
     """Change keys that the stream has not reached yet; the stream must not show the changes."""
     for n in itertools.count(1):
         await client.put(b"%08d" % (KEYS - 1 - n % 1_000), b"later")

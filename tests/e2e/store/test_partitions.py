@@ -49,8 +49,8 @@ async def put_once(endpoint: str, timeout_ms: int) -> tuple[int, str, float]:
     return answer.status, payload.get("code", payload["outcome"]), time.monotonic() - started
 
 
-async def read_when_back(endpoint: str, key: bytes) -> bytes | None:
-    """What one node answers as soon as it has dialed a majority again."""
+async def read_after_healing(endpoint: str, key: bytes) -> bytes | None:
+    """Read a key at one node, retrying until that node reaches a majority again."""
     deadline = time.monotonic() + PATIENCE_S
     async with AsyncClient([endpoint]) as client:
         while True:
@@ -61,18 +61,20 @@ async def read_when_back(endpoint: str, key: bytes) -> bytes | None:
                 await asyncio.sleep(0.02)
 
 
-async def whole(cluster: Cluster, ledger: Ledger) -> None:
+async def assert_converged_and_intact(cluster: Cluster, ledger: Ledger) -> None:
     await wait_converged(cluster)
-    found = await audit(ledger, {node.name: node.http for node in cluster.topology.nodes})
-    assert found.findings == []
+    report = await audit(ledger, {node.name: node.http for node in cluster.topology.nodes})
+    assert report.findings == []
 
 
 def endpoints_without(cluster: Cluster, name: str) -> list[str]:
     return [node.http for node in cluster.topology.nodes if node.name != name]
 
 
-@pytest.mark.parametrize("how", ["stalled", pytest.param("reset", marks=pytest.mark.long)])
-async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(kv_cluster: ClusterFactory, how: str) -> None:
+@pytest.mark.parametrize("fault", ["stalled", pytest.param("reset", marks=pytest.mark.long)])
+async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(
+    kv_cluster: ClusterFactory, fault: str
+) -> None:
     cluster = kv_cluster(3, proxy=True)
     old = cluster.wait_leader()
     others = ",".join(name for name in cluster.topology.names if name != old)
@@ -81,8 +83,8 @@ async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(kv_clus
         load(cluster.topology.endpoints, ledger, seed=3, keys_per_writer=20),
         AsyncClient(endpoints_without(cluster, old), timeout_s=PATIENCE_S) as majority,
     ):
-        faults.partition(cluster.topology, f"{old}|{others}", reset=how == "reset")
-        # Until it has noticed: the outcome of what it appended is unknown, or nothing was appended.
+        faults.partition(cluster.topology, f"{old}|{others}", reset=fault == "reset")
+        # Before it notices the partition, a write has an unknown outcome or is refused.
         status, code, seconds = await put_once(cluster.topology.node(old).http, 1_000)
         assert (status, code) in ((504, "timeout"), (503, "no_quorum"), (503, "no_leader"))
         assert seconds < REFUSAL_S_MAX
@@ -95,16 +97,16 @@ async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(kv_clus
         assert (status, code) == (503, "no_quorum")
         assert seconds < REFUSAL_S_MAX
         faults.heal(cluster.topology)
-        assert await read_when_back(cluster.topology.node(old).http, b"other-side") == b"1"
+        assert await read_after_healing(cluster.topology.node(old).http, b"other-side") == b"1"
         await eventually(lambda: ledger.acknowledged > 50)
-    await whole(cluster, ledger)
+    await assert_converged_and_intact(cluster, ledger)
 
 
 async def test_one_way_partitions_converge_on_one_leader(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3, proxy=True)
     ledger = Ledger()
     async with load(cluster.topology.endpoints, ledger, seed=4, keys_per_writer=20):
-        # A leader that hears everybody and reaches nobody must make way.
+        # A leader that receives messages but cannot send any must be replaced.
         mute = cluster.leader()
         assert mute is not None
         others = ",".join(name for name in cluster.topology.names if name != mute)
@@ -113,8 +115,8 @@ async def test_one_way_partitions_converge_on_one_leader(steady_cluster: Cluster
         async with AsyncClient(endpoints_without(cluster, mute), timeout_s=PATIENCE_S) as majority:
             assert (await majority.put(b"mute", b"1")).outcome == "committed"
         faults.heal(cluster.topology)
-        await converge_leader(cluster)
-        # A follower that reaches everybody and hears nobody must not unseat the leader (pre-vote).
+        await wait_for_common_leader(cluster)
+        # A follower that can send but not receive must not depose the leader (pre-vote).
         leader = cluster.leader()
         assert leader is not None
         deaf = next(name for name in cluster.topology.names if name != leader)
@@ -127,7 +129,7 @@ async def test_one_way_partitions_converge_on_one_leader(steady_cluster: Cluster
         assert cluster.leader() == leader
         faults.heal(cluster.topology)
         await eventually(lambda: ledger.acknowledged > 50)
-    await whole(cluster, ledger)
+    await assert_converged_and_intact(cluster, ledger)
 
 
 def ignored_vote_requests(cluster: Cluster, name: str, candidate: str) -> int:
@@ -137,17 +139,17 @@ def ignored_vote_requests(cluster: Cluster, name: str, candidate: str) -> int:
     return sum(event["event"] == "vote_ignored" and event["of"] == candidate for event in events)
 
 
-async def converge_leader(cluster: Cluster) -> None:
+async def wait_for_common_leader(cluster: Cluster) -> None:
     """Wait until every node names the same leader."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
-        named = set()
+        leaders = set()
         for node in cluster.topology.nodes:
             async with AsyncClient([node.http]) as client:
-                named.add((await client.cluster_document())["leader"])
-        if len(named) == 1 and None not in named:
+                leaders.add((await client.cluster_document())["leader"])
+        if len(leaders) == 1 and None not in leaders:
             return
-        assert time.monotonic() < deadline, named
+        assert time.monotonic() < deadline, leaders
         await asyncio.sleep(0.02)
 
 

@@ -29,71 +29,73 @@ from tests.support.steady import put_everywhere
 
 KEY = "paused"
 READS = 8
-DEAF_S = 0.15
-ANSWER_S_MAX = 15.0
+ISOLATION_S = 0.15
+RESPONSE_S_MAX = 15.0
 
 
 @pytest.mark.parametrize("times", [2, pytest.param(200, marks=pytest.mark.long)])
-async def test_a_woken_leader_answers_no_stale_read(kv_cluster: ClusterFactory, times: int) -> None:
+async def test_resumed_leader_serves_no_stale_read(kv_cluster: ClusterFactory, times: int) -> None:
     cluster, ledger, rng = kv_cluster(3, proxy=True), Ledger(), random.Random(times)
     answers, replaced = Counter[bytes | int | None](), 0
     async with load(cluster.topology.endpoints, ledger, times, writers=6, keys_per_writer=20):
         for number in range(times):
             await asyncio.sleep(rng.uniform(0, 0.3))
-            new, replies, deposed = await reads_of_a_woken_leader(cluster, number, "quorum", deaf=number % 2 == 0)
+            new, replies, deposed = await read_from_resumed_leader(cluster, number, "quorum", isolated=number % 2 == 0)
             assert {value for value in replies if isinstance(value, bytes)} <= {new}
             answers += Counter(replies)
             replaced += deposed
-        # The same instrument does find stale reads where they are allowed.
-        new, replies, _ = await reads_of_a_woken_leader(cluster, times, "one", deaf=True)
+        # Control: the same procedure does find stale reads at level ONE, where they are allowed.
+        new, replies, _ = await read_from_resumed_leader(cluster, times, "one", isolated=True)
         assert b"old %d" % times in replies
     await wait_converged(cluster)
     assert ledger.findings == []
-    assert replaced >= int(0.9 * times)  # a woken node may win the next election
+    assert replaced >= int(0.9 * times)  # a resumed node may win the next election
     assert any(isinstance(answer, bytes) for answer in answers), answers
 
 
-async def reads_of_a_woken_leader(
-    cluster: Cluster, number: int, level: str, *, deaf: bool
+async def read_from_resumed_leader(
+    cluster: Cluster, number: int, level: str, *, isolated: bool
 ) -> tuple[bytes, list[bytes | int | None], bool]:
-    """The value that was acknowledged while the leader slept, what it answered to each read that began after that (a
-    value, a status that is no 200, None for nothing), and whether another one leads now.
+    """Pause the leader, write a new value through its successor, then read from the old leader as it resumes.
+
+    Returns the new value, the result of each read (a value, an error status, or None without a response), and whether
+    another node leads now.
     """
     topology, new = cluster.topology, b"new %d" % number
     async with AsyncClient(topology.endpoints) as client:
         await put_everywhere(client, KEY.encode(), b"old %d" % number)  # whichever node leads next has it
-        sleeper = await wait_for_leader(client, topology.names)
-    awake = [name for name in topology.names if name != sleeper]
-    port, request = topology.node(sleeper).http_port, f"/v1/kv/{KEY}?level={level}"
-    async with AsyncClient([topology.node(name).http for name in awake]) as client:
-        # Connections from before the pause are kept by the sleeper's loop, those of the pause by its kernel.
+        paused = await wait_for_leader(client, topology.names)
+    others = [name for name in topology.names if name != paused]
+    port, request = topology.node(paused).http_port, f"/v1/kv/{KEY}?level={level}"
+    async with AsyncClient([topology.node(name).http for name in others]) as client:
+        # Half of the connections were accepted before the pause; the others wait in the kernel's backlog.
         reads = [await Connection.open(port) for _ in range(READS // 2)]
-        await asyncio.to_thread(cluster.pause, sleeper)
+        await asyncio.to_thread(cluster.pause, paused)
         try:
-            if deaf:
-                await asyncio.to_thread(partition, topology, f"{','.join(awake)}|{sleeper}", one_way=True)
-            await wait_for_leader(client, awake)
+            if isolated:
+                await asyncio.to_thread(partition, topology, f"{','.join(others)}|{paused}", one_way=True)
+            await wait_for_leader(client, others)
             await put_until_acknowledged(client, new)
             reads += [await Connection.open(port) for _ in range(READS // 2)]
             for read in reads:
                 read.send("GET", request)
         finally:
-            await asyncio.to_thread(cluster.resume, sleeper)
-        answers = [asyncio.create_task(answer(read)) for read in reads]
+            await asyncio.to_thread(cluster.resume, paused)
+        answers = [asyncio.create_task(read_response(read)) for read in reads]
         for _ in range(READS):
             read = await Connection.open(port)
             read.send("GET", request)
-            answers.append(asyncio.create_task(answer(read)))
+            answers.append(asyncio.create_task(read_response(read)))
             await asyncio.sleep(0.002)
-        if deaf:
-            await asyncio.sleep(DEAF_S)
+        if isolated:
+            await asyncio.sleep(ISOLATION_S)
             await asyncio.to_thread(heal, topology)
-        return new, await asyncio.gather(*answers), await wait_for_leader(client, topology.names) != sleeper
+        return new, await asyncio.gather(*answers), await wait_for_leader(client, topology.names) != paused
 
 
-async def answer(read: Connection) -> bytes | int | None:
+async def read_response(read: Connection) -> bytes | int | None:
     try:
-        async with asyncio.timeout(ANSWER_S_MAX):
+        async with asyncio.timeout(RESPONSE_S_MAX):
             reply = await read.read_response()
     except (OSError, EOFError, TimeoutError):
         return None
@@ -103,7 +105,7 @@ async def answer(read: Connection) -> bytes | int | None:
 
 
 async def put_until_acknowledged(client: AsyncClient, value: bytes) -> None:
-    """A repetition changes nothing: it is the same value."""
+    """Retry a put until it is acknowledged. It is idempotent, since the value is the same."""
     deadline = time.monotonic() + ELECTION_S_MAX
     while True:
         try:

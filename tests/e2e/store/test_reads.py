@@ -10,12 +10,12 @@ from kvstore.client import AsyncClient
 
 
 def metric(cluster: Cluster, node: str, name: str) -> float:
-    told = probe.metric(cluster.topology.node(node), name)
-    assert told is not None
-    return told
+    value = probe.metric(cluster.topology.node(node), name)
+    assert value is not None
+    return value
 
 
-async def read_at_once(cluster: Cluster, name: str, count: int) -> None:
+async def read_concurrently(cluster: Cluster, name: str, count: int) -> None:
     """`count` reads over connections of their own. The node is paused while they are sent, so they arrive together."""
     connections = [await Connection.open(cluster.topology.node(name).http_port) for _ in range(count)]
     for _ in range(5):
@@ -39,7 +39,7 @@ async def test_quorum_reads_on_a_follower_share_rounds_and_leave_the_log_alone(s
     async with AsyncClient(cluster.topology.endpoints, sessions=False) as client:
         await client.put(b"key", b"value", level="all")
     before = metric(cluster, leader, "kv_raft_last_index"), metric(cluster, leader, "kv_raft_term")
-    await read_at_once(cluster, follower, 64)
+    await read_concurrently(cluster, follower, 64)
     assert (metric(cluster, leader, "kv_raft_last_index"), metric(cluster, leader, "kv_raft_term")) == before
     reads = metric(cluster, follower, "kv_read_index_forwarded_total")
     questions = metric(cluster, follower, "kv_read_index_questions_total")

@@ -11,13 +11,13 @@ from kvstore.client import AsyncClient, AsyncWatch, Put, WatchEvent, WriteResult
 from kvstore.client.txn import Put as PutStep
 
 PATIENCE_S = 60.0
-WRITES_AT_ONCE = 100
+BATCH_SIZE = 100
 
 
 async def write(client: AsyncClient, count: int) -> dict[int, int]:
-    """`count` writes, some of them several at one revision; how many events each revision has."""
+    """Make `count` writes, some of them in one transaction. Returns the number of events at each revision."""
     expected: dict[int, int] = {}
-    keys = [b"w/%d" % number for number in range(WRITES_AT_ONCE)]
+    keys = [b"w/%d" % number for number in range(BATCH_SIZE)]
     written = 0
     while written < count:
         results = await client.batch([Put(key, b"%d" % written) for key in keys[:-3]])
@@ -27,11 +27,11 @@ async def write(client: AsyncClient, count: int) -> dict[int, int]:
             expected[each.revision] = expected.get(each.revision, 0) + 1
         several = await client.txn(then=[PutStep(key, b"%d" % written) for key in keys[-3:]])
         expected[several.revision] = 3
-        written += WRITES_AT_ONCE
+        written += BATCH_SIZE
     return expected
 
 
-async def follow(watch: AsyncWatch, seen: list[WatchEvent]) -> None:
+async def collect_events(watch: AsyncWatch, seen: list[WatchEvent]) -> None:
     async for event in watch:
         if event.key == b"w/end":
             return
@@ -60,7 +60,7 @@ async def kill_leaders(cluster: Cluster, times: int) -> None:
         await asyncio.sleep(0.5)
 
 
-async def run(cluster: Cluster, writes: int, cuts: int, kills: int) -> None:
+async def check_watch(cluster: Cluster, writes: int, cuts: int, kills: int) -> None:
     endpoints = cluster.topology.endpoints
     async with (
         AsyncClient(endpoints, timeout_s=PATIENCE_S) as writer,
@@ -69,12 +69,12 @@ async def run(cluster: Cluster, writes: int, cuts: int, kills: int) -> None:
         done = asyncio.Event()
         seen: list[WatchEvent] = []
         async with reader.watch(prefix=b"w/") as watch:
-            following = asyncio.create_task(follow(watch, seen))
+            following = asyncio.create_task(collect_events(watch, seen))
             cutting = asyncio.create_task(disconnect(watch, cuts, done))
             killing = asyncio.create_task(kill_leaders(cluster, kills))
             expected = await write(writer, writes)
             if not cutting.done():
-                # What is left of the cuts falls into quiet times: they must do no harm either.
+                # The remaining disconnections hit an idle watch, which must survive them too.
                 await asyncio.wait_for(cutting, PATIENCE_S)
             done.set()
             assert await cutting == cuts
@@ -87,10 +87,10 @@ async def run(cluster: Cluster, writes: int, cuts: int, kills: int) -> None:
     assert len({(event.revision, event.key) for event in seen}) == len(seen) == writes
 
 
-async def test_every_event_once_in_order(kv_cluster: ClusterFactory) -> None:
-    await run(kv_cluster(3), writes=2_000, cuts=10, kills=1)
+async def test_watch_delivers_every_event_once_in_order(kv_cluster: ClusterFactory) -> None:
+    await check_watch(kv_cluster(3), writes=2_000, cuts=10, kills=1)
 
 
 @pytest.mark.long
-async def test_every_event_once_in_order_over_a_hundred_disconnections(kv_cluster: ClusterFactory) -> None:
-    await run(kv_cluster(3), writes=50_000, cuts=100, kills=5)
+async def test_watch_delivers_every_event_once_across_100_disconnections(kv_cluster: ClusterFactory) -> None:
+    await check_watch(kv_cluster(3), writes=50_000, cuts=100, kills=5)

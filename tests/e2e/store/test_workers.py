@@ -21,18 +21,19 @@ from tests.support.steady import wait_for
 pytestmark = pytest.mark.long
 
 
-def logged(cluster: Cluster, event: str) -> list[dict]:
+def log_events(cluster: Cluster, event: str) -> list[dict]:
     lines = cluster.topology.log_path("n1").read_text().splitlines()
     return [json.loads(line) for line in lines if f'"event": "{event}"' in line and line.endswith("}")]
 
 
-def worker(cluster: Cluster, start: int = 1) -> processes.Process:
-    """The worker of n1 that was the `start`-th to serve, once it takes connections."""
+def wait_for_worker(cluster: Cluster, start: int = 1) -> processes.Process:
+    """Wait until the `start`-th worker of n1 accepts connections, and return its process."""
     node = cluster.topology.node("n1")
     wait_for(
-        lambda: len(logged(cluster, "worker_serving")) >= start and probe.metric(node, "kv_workers_ready"), within_s=120
+        lambda: len(log_events(cluster, "worker_serving")) >= start and probe.metric(node, "kv_workers_ready"),
+        within_s=120,
     )
-    return processes.identify(logged(cluster, "worker_serving")[start - 1]["pid"])
+    return processes.identify(log_events(cluster, "worker_serving")[start - 1]["pid"])
 
 
 def get(connection: http.client.HTTPConnection, path: str, token: str = "") -> tuple[int, bytes]:
@@ -54,17 +55,17 @@ def connection_to_worker(cluster: Cluster) -> http.client.HTTPConnection:
     return connection
 
 
-def test_a_worker_that_ends_is_replaced_by_one_with_all_data_and_users(kv_cluster: ClusterFactory) -> None:
+def test_replacement_worker_has_all_data_and_users(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_WORKERS": "1"}, timeout_s=120)
     with Client(cluster.endpoints, timeout_s=60) as client:
         client.put("before", "1")
         client.enable_auth("long enough")
-    for start, how in enumerate((signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP), 1):
+    for start, signum in enumerate((signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP), 1):
         with Client(cluster.endpoints, user="root", password="long enough", timeout_s=60) as root:
             token = root.get_token("root", "long enough")[0]
-        old = worker(cluster, start)
-        processes.send(old, how)
-        worker(cluster, start + 1)
+        old = wait_for_worker(cluster, start)
+        processes.send(old, signum)
+        wait_for_worker(cluster, start + 1)
         assert processes.state(old) == "dead"
         with closing(connection_to_worker(cluster)) as connection:
             assert get(connection, "/v1/kv/before", token) == (200, b"1")
@@ -72,29 +73,29 @@ def test_a_worker_that_ends_is_replaced_by_one_with_all_data_and_users(kv_cluste
             assert get(connection, "/v1/snapshot", token)[1].startswith(b"kvsnap")  # the next worker begins with it
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-def test_workers_end_with_their_main_process(kv_cluster: ClusterFactory, how: signal.Signals) -> None:
+@pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGTERM])
+def test_workers_end_with_their_main_process(kv_cluster: ClusterFactory, signum: signal.Signals) -> None:
     cluster = kv_cluster(1, env={"KV_WORKERS": "2"}, timeout_s=120)
-    workers, main = [worker(cluster, 1), worker(cluster, 2)], cluster.process("n1")
-    processes.send(main, how)
+    workers, main = [wait_for_worker(cluster, 1), wait_for_worker(cluster, 2)], cluster.process("n1")
+    processes.send(main, signum)
     assert all(processes.wait_dead(each, 60) for each in (main, *workers))
-    assert len(logged(cluster, "worker_stopped")) == (2 if how == signal.SIGTERM else 0)
+    assert len(log_events(cluster, "worker_stopped")) == (2 if signum == signal.SIGTERM else 0)
 
 
-def test_a_worker_does_tls_and_reads_its_certificates_at_sighup(kv_cluster: ClusterFactory) -> None:
+def test_worker_serves_tls_and_reloads_certificates_on_sighup(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(1, env={"KV_WORKERS": "1"}, tls=True, timeout_s=120)
     node = cluster.topology.node("n1")
-    worker(cluster)
+    wait_for_worker(cluster)
     for _ in range(4):
         with closing(http.client.HTTPSConnection("127.0.0.1", node.http_port)) as client, pytest.raises(ssl.SSLError):
-            client.request("GET", "/livez")  # it does not know the authority
+            client.request("GET", "/livez")  # this client does not trust the CA
     wait_for(lambda: probe.metric(node, 'kv_worker_connections{worker="1"}') == 1, 120)  # that of the scrape
     processes.send(cluster.process("n1"), signal.SIGHUP)
-    wait_for(lambda: len(logged(cluster, "certificates_looked_at")) == 2, within_s=120)
+    wait_for(lambda: len(log_events(cluster, "certificates_looked_at")) == 2, within_s=120)
 
 
 def test_every_guarantee_holds_while_workers_are_killed_paused_and_cut_off(tmp_path: Path) -> None:
     plan = read_scenario("workers", {"rate_hz": 100, "seconds": 20})
     result = run(plan, tmp_path / "out", log=print, faults_min=len(plan.faults))
     assert (result.verdict, result.document["problem"], result.document["vacuous"]) == ("passed", None, [])
-    assert {injury["fault"] for injury in result.document["faults"]} == set(plan.faults)
+    assert {fault["fault"] for fault in result.document["faults"]} == set(plan.faults)

@@ -135,13 +135,13 @@ class Fleet:
 
 
 @pytest.fixture
-def fleet(open_directory: Path) -> Iterator[Fleet]:
+def fleet(world_readable_dir: Path) -> Iterator[Fleet]:
     if why := skip_reason():
         pytest.skip(why)
     if shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None:
         pytest.skip("needs haproxy")
-    with Network(open_directory, [*HOSTS, "desk"]) as hosts:
-        index = open_directory / "wheels"
+    with Network(world_readable_dir, [*HOSTS, "desk"]) as hosts:
+        index = world_readable_dir / "wheels"
         index.mkdir()
         for minor in range(2):
             wheels.shop(index, f"1.{minor}")
@@ -155,5 +155,5 @@ def fleet(open_directory: Path) -> Iterator[Fleet]:
                 fleet.start_agent(host)
             yield fleet
         finally:
-            for log in sorted(open_directory.glob("*/*.log")):
-                print(f"== {log.relative_to(open_directory)}\n{log.read_text(errors='replace')[-2000:]}")
+            for log in sorted(world_readable_dir.glob("*/*.log")):
+                print(f"== {log.relative_to(world_readable_dir)}\n{log.read_text(errors='replace')[-2000:]}")

@@ -9,6 +9,7 @@ from typing import Any, Self
 
 import grpc
 
+from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST, free_ports
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
@@ -98,3 +99,8 @@ class Clients:
 
 class Missing(Exception):
     """A required program is missing and could not be installed."""
+
+
+def etcd_endpoints(cluster: Cluster) -> list[str]:
+    """The addresses of a cluster's etcd listeners."""
+    return [str(node.etcd) for node in cluster.topology.nodes]

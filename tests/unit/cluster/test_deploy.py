@@ -19,7 +19,7 @@ from prometheus_client import ProcessCollector
 from kvcli.exit_codes import Exit
 from kvstore.config import SETTINGS
 from kvstore.telemetry.metrics import AGENT_ROWS, ROWS
-from tests.alerts.rules import DEPLOY, ROOT, RULES, hastened, rules, seconds
+from tests.alerts.rules import DEPLOY, ROOT, RULES, accelerated_rules, duration_s, load_rules
 from tests.alerts.scenarios import SCENARIOS
 
 PROMTOOL = shutil.which("promtool")
@@ -51,7 +51,7 @@ def metrics_in(expression: str) -> set[str]:
 
 @needs_promtool
 def test_promtool_accepts_rules_their_tests_and_example_config() -> None:
-    assert f"{len(rules())} rules found" in promtool("check", "rules", "alerts.yml")
+    assert f"{len(load_rules())} rules found" in promtool("check", "rules", "alerts.yml")
     assert "SUCCESS" in promtool("test", "rules", "alerts_test.yml")
     assert "is valid" in promtool("check", "config", "prometheus.yml")
 
@@ -63,12 +63,12 @@ def test_promtool_accepts_dashboard_expressions_and_shortened_rules(tmp_path: Pa
     document = {"groups": [{"name": "dashboard", "rules": recorded}]}
     (tmp_path / "dashboard.yml").write_text(yaml.safe_dump(document))
     assert f"{len(recorded)} rules found" in promtool("check", "rules", "dashboard.yml", directory=tmp_path)
-    (tmp_path / "hastened.yml").write_text(hastened(60))
-    assert f"{len(rules())} rules found" in promtool("check", "rules", "hastened.yml", directory=tmp_path)
+    (tmp_path / "hastened.yml").write_text(accelerated_rules(60))
+    assert f"{len(load_rules())} rules found" in promtool("check", "rules", "hastened.yml", directory=tmp_path)
 
 
 def test_every_metric_that_is_named_is_exported() -> None:
-    for expression in [*(rule["expr"] for rule in rules()), *dashboard_expressions()]:
+    for expression in [*(rule["expr"] for rule in load_rules()), *dashboard_expressions()]:
         found = metrics_in(expression)
         assert found or "up{" in expression, expression
         assert found <= set(ROWS), (found - set(ROWS), expression)
@@ -76,7 +76,7 @@ def test_every_metric_that_is_named_is_exported() -> None:
 
 def test_labels_in_expressions_are_those_of_their_metrics() -> None:
     given = {"job", "instance", "le"}
-    for expression in [*(rule["expr"] for rule in rules()), *dashboard_expressions()]:
+    for expression in [*(rule["expr"] for rule in load_rules()), *dashboard_expressions()]:
         for name, matchers in re.findall(r"((?:kv|request)_[a-z0-9_]+)\{([^}]*)\}", expression):
             (metric,) = metrics_in(name)
             used = set(re.findall(r"(\w+)(?:=~|!~|!=|=)", re.sub(r'"[^"]*"', '""', matchers)))
@@ -88,8 +88,8 @@ def test_labels_in_expressions_are_those_of_their_metrics() -> None:
 
 def test_every_alert_has_description_and_runbook() -> None:
     index = (ROOT / "docs/runbooks/alerts.md").read_text(encoding="utf-8")
-    assert sorted(re.findall(r"\bKv[A-Z]\w+", index)) == sorted(rule["alert"] for rule in rules())
-    for rule in rules():
+    assert sorted(re.findall(r"\bKv[A-Z]\w+", index)) == sorted(rule["alert"] for rule in load_rules())
+    for rule in load_rules():
         assert rule["labels"] == {"severity": rule["labels"]["severity"]}
         assert rule["labels"]["severity"] in ("warning", "critical")
         annotations = rule["annotations"]
@@ -102,11 +102,11 @@ def test_every_alert_has_description_and_runbook() -> None:
         )
         assert len(annotations["description"]) > 80
         assert not annotations["summary"].endswith(".")
-        seconds(rule["for"])
+        duration_s(rule["for"])
 
 
 def test_every_alert_has_unit_tests_and_a_fault_scenario() -> None:
-    names = [rule["alert"] for rule in rules()]
+    names = [rule["alert"] for rule in load_rules()]
     tests = yaml.safe_load((RULES.parent / "alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
     struck = [alert for scenario in SCENARIOS for alert in scenario.alerts]
@@ -114,11 +114,11 @@ def test_every_alert_has_unit_tests_and_a_fault_scenario() -> None:
 
 
 def test_shortened_rules_differ_only_in_durations() -> None:
-    shorter = [rule for group in yaml.safe_load(hastened(60))["groups"] for rule in group["rules"]]
-    for rule, hasty in zip(rules(), shorter, strict=True):
+    shorter = [rule for group in yaml.safe_load(accelerated_rules(60))["groups"] for rule in group["rules"]]
+    for rule, hasty in zip(load_rules(), shorter, strict=True):
         assert re.sub(r"\[\w+\]", "[]", rule["expr"]) == re.sub(r"\[\w+\]", "[]", hasty["expr"])
         assert hasty | {"for": 0, "expr": 0} == rule | {"for": 0, "expr": 0}
-        assert seconds(hasty["for"]) <= 30
+        assert duration_s(hasty["for"]) <= 30
 
 
 # -- agents of hosts

@@ -18,12 +18,12 @@ async def main(host: str, port: str) -> None:
         assert [each.key for each in found] == [b"aetcd/2", b"aetcd/1", b"aetcd/0"]
         assert await client.replace(b"aetcd/1", b"-1", b"new")
         assert not await client.replace(b"aetcd/1", b"-1", b"newer")
-        held, answers = await client.transaction(
+        succeeded, answers = await client.transaction(
             compare=[client.transactions.value(b"aetcd/1") == b"new", client.transactions.version(b"aetcd/1") > 1],
             success=[client.transactions.get(b"aetcd/0"), client.transactions.delete(b"aetcd/0")],
             failure=[],
         )
-        assert held
+        assert succeeded
         assert answers[0][0][0] == b"0"
         seen = []
         async for event in watch:
@@ -44,10 +44,10 @@ async def main(host: str, port: str) -> None:
         first, second = client.lock(b"aetcd lock", ttl=30), client.lock(b"aetcd lock", ttl=30)
         assert await first.acquire()
         assert not await second.acquire(timeout=0)
-        waits = asyncio.create_task(second.acquire())
+        acquiring = asyncio.create_task(second.acquire())
         await asyncio.sleep(0.1)
         await first.release()
-        assert await waits
+        assert await acquiring
         await second.release()
 
         assert (await client.status()).version.startswith("3.5.")

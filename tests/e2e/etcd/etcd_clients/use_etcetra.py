@@ -27,12 +27,12 @@ async def main(host: str, port: str) -> None:
 
         ready = asyncio.Event()
 
-        async def watched() -> str:
+        async def next_event() -> str:
             async for event in client.watch_prefix("etcetra/", ready_event=ready):
                 return f"{event.event.name} {event.key}"
             return ""
 
-        watching = asyncio.create_task(watched())
+        watching = asyncio.create_task(next_event())
         await ready.wait()
         await client.delete("etcetra/a")
         assert await watching == "DELETE etcetra/a"
@@ -40,7 +40,7 @@ async def main(host: str, port: str) -> None:
     async with etcd.with_lock("etcetra lock", ttl=30):
         try:
             async with etcd.with_lock("etcetra lock", timeout=0.5, ttl=30):
-                raise AssertionError("two had one lock")
+                raise AssertionError("the lock was held twice")
         except TimeoutError:
             pass
     async with etcd.with_lock("etcetra lock", timeout=5) as client:
