@@ -10,7 +10,7 @@ cd "$KV_ROOT" || exit 1
 
 INSTALL_S_MAX=120
 # They run at low priority, so none of them may depend on real time.
-QUICK=(tests/unit/{client/test_client_{arguments,authorizing,choosing,data,discovery,retry,watch},util/test_cloudevents,server/test_config,state/test_streams,net/test_wire}.py)
+QUICK=(tests/unit/{client/test_client_{arguments,authorizing,balancing,data,discovery,retry,watch},util/test_cloudevents,server/test_config,state/test_streams,net/test_wire}.py)
 
 home=$KV_VENV/newest-python
 python=$home/venv/bin/python

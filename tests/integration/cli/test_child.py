@@ -133,8 +133,8 @@ async def test_command_ends_before_the_lease_can_expire() -> None:
 RUNNER_PROGRAM = """
 import asyncio, sys
 from kvcli.process.child import run_while_held
-from tests.support.fakes.held_lock import Held
-held = Held(float(sys.argv[1]), passing=sys.argv[1] != "60")
+from tests.support.fakes.held_lock import FakeHeldLock
+held = FakeHeldLock(float(sys.argv[1]), passing=sys.argv[1] != "60")
 sys.exit(asyncio.run(run_while_held(sys.argv[2:], {}, held, "the lock")))
 """
 READER_PROGRAM = """

@@ -25,15 +25,15 @@ ENDPOINT = ("http://127.0.0.1:8480",)
 
 
 class TestPlan:
-    def test_a_seed_decides_values_keys_and_operations_of_each_client(self) -> None:
-        def drawn(seed: int, client: int) -> tuple[object, ...]:
+    def test_seed_determines_values_keys_and_operations_of_each_client(self) -> None:
+        def draw(seed: int, client: int) -> tuple[object, ...]:
             plan = Plan("mixed", ENDPOINT, reads_percent=50, seed=seed)
             number, operation = plan.key_numbers(client), plan.operations(client)
             return plan.value(), [number() for _ in range(50)], [operation() for _ in range(50)]
 
-        assert drawn(1, 0) == drawn(1, 0)
-        assert drawn(1, 0)[1:] != drawn(1, 1)[1:]
-        assert all(one != other for one, other in zip(drawn(1, 0), drawn(2, 0), strict=True))
+        assert draw(1, 0) == draw(1, 0)
+        assert draw(1, 0)[1:] != draw(1, 1)[1:]
+        assert all(one != other for one, other in zip(draw(1, 0), draw(2, 0), strict=True))
 
     def test_two_runs_never_share_a_key(self) -> None:
         one, other = Plan("put", ENDPOINT, keys=5), Plan("put", ENDPOINT, keys=5)
@@ -115,7 +115,7 @@ class TestTally:
         assert (tally.total, tally.rate(), list(tally.headline_s())) == (3, (0.1, [30.0]), [0.02] * 3)
 
 
-def made_up(cpu_s: float = 1.0) -> Run:
+def sample_run(cpu_s: float = 1.0) -> Run:
     """A mixed run of two seconds."""
     run = Run(Plan("mixed", ENDPOINT, reads_percent=40, seed=7, seconds=2, stem="bench/00000000/"))
     run.nodes, run.leader = 3, "n2"
@@ -129,14 +129,14 @@ def made_up(cpu_s: float = 1.0) -> Run:
 
 class TestOutput:
     def test_json_report_matches_the_golden_file(self) -> None:
-        check_golden("bench_json", json.dumps(document.document(made_up()), indent=1) + "\n")
+        check_golden("bench_json", json.dumps(document.document(sample_run()), indent=1) + "\n")
 
     def test_manual_names_every_field_of_the_json_report(self) -> None:
         page = (Path(__file__).parents[3] / "docs/reference/benchmarks.md").read_text(encoding="utf-8")
-        assert [name for name in document.document(made_up()) if f"`{name}`" not in page] == []
+        assert [name for name in document.document(sample_run()) if f"`{name}`" not in page] == []
 
     def test_text_report_matches_the_golden_file(self, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-        write_rows(["what", "value"], document.rows(document.document(made_up())), Mode.SIMPLE)
+        write_rows(["what", "value"], document.rows(document.document(sample_run())), Mode.SIMPLE)
         check_golden("bench", capfdbinary.readouterr().out.decode())
 
     def test_a_run_without_success_has_nulls_and_shows_its_errors(self) -> None:
@@ -150,7 +150,7 @@ class TestOutput:
 
     @pytest.mark.parametrize(("cpu_s", "limit"), [(1.79, False), (1.81, True)])
     def test_report_warns_when_the_generator_was_the_bottleneck(self, cpu_s: float, limit: bool) -> None:
-        report = document.document(made_up(cpu_s))
+        report = document.document(sample_run(cpu_s))
         assert report["client"]["bottleneck"] is limit
         assert (document.bottleneck(report) is not None) is limit
         assert document.rows(report)[-1][1].endswith("(the bottleneck)") is limit
@@ -174,7 +174,7 @@ class TestOutput:
 
 class TestCommand:
     @pytest.mark.parametrize(
-        ("arguments", "says"),
+        ("arguments", "message"),
         [
             (["put", "--clients", "300"], "at most 256 with --protocol http"),
             (["put", "--clients", "1025", "--protocol", "batch"], "not a whole number from 1 to 1,024"),
@@ -190,10 +190,10 @@ class TestCommand:
         ],
     )
     def test_unbounded_load_is_a_usage_error(
-        self, arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]
+        self, arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert kv(["bench", *arguments]) == Exit.USAGE
-        assert says in " ".join(capsys.readouterr().err.split())
+        assert message in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.parametrize(("protocol", "callers"), [("http", 2), ("batch", 2), ("redis", 5), ("etcd", 5)])
@@ -208,8 +208,8 @@ def test_a_protocol_opens_a_caller_for_each_endpoint_or_for_each_client(protocol
         etcd_endpoints=("127.0.0.1:1", "127.0.0.1:2"),
     )
 
-    async def opened() -> int:
+    async def count_callers() -> int:
         async with open_callers(plan) as found:
             return len(found)
 
-    assert asyncio.run(opened()) == callers
+    assert asyncio.run(count_callers()) == callers

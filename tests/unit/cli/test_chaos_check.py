@@ -17,7 +17,7 @@ from tests.support.harness.histories import history, op
 ROOT = Path(__file__).parents[3]
 
 
-class Clock:
+class TickingClock:
     """A clock that advances by a millisecond on each reading."""
 
     def __init__(self) -> None:
@@ -29,53 +29,53 @@ class Clock:
 
 
 @pytest.fixture
-def bad(tmp_path: Path) -> Path:
-    """Two keys: one stale read among other operations, and a key that fails too."""
+def violating_history(tmp_path: Path) -> Path:
+    """A history in which two keys are not linearizable; one of them has a stale read among other operations."""
     path = tmp_path / "bad.jsonl"
     with path.open("wb") as sink:
-        recorder = Recorder(sink, Clock())
+        recorder = Recorder(sink, TickingClock())
 
-        def done(
-            process: int, f: str, value: Any = None, *, key: str = "accounts/7", shown: Any = None, **told: Any
+        def complete(
+            process: int, f: str, value: Any = None, *, key: str = "accounts/7", read_value: Any = None, **fields: Any
         ) -> None:
             line = recorder.invoke(process, f, key=key, value=value, client=f"c{process}", node=f"n{process % 3 + 1}")
-            recorder.ok(line, **({"value": shown} if f == "read" else {}), **told)
+            recorder.ok(line, **({"value": read_value} if f == "read" else {}), **fields)
 
-        done(0, "write", "old", revision=3, version=1)
+        complete(0, "write", "old", revision=3, version=1)
         long = recorder.invoke(3, "write", key="accounts/7", value="lost\n", client="c3", node="n1", level="all")
-        done(1, "cas", ["old", "new"], revision=4, version=2)
+        complete(1, "cas", ["old", "new"], revision=4, version=2)
         recorder.fault("partition", [["n1"], ["n2", "n3"]])
-        done(2, "read", shown="new", revision=4, version=2)
+        complete(2, "read", read_value="new", revision=4, version=2)
         refused = recorder.invoke(4, "write", key="accounts/7", value="x", client="c4", node="n2", revision=3)
         recorder.fail(refused, "precondition_failed")
         recorder.info(long, "timeout")
-        done(5, "read", shown="old", revision=3, version=1)
-        done(5, "read", shown="never written", key="b", revision=9)
-        done(5, "write", 1, key="c", revision=10)
+        complete(5, "read", read_value="old", revision=3, version=1)
+        complete(5, "read", read_value="never written", key="b", revision=9)
+        complete(5, "write", 1, key="c", revision=10)
     return path
 
 
-def test_violation_window_is_printed_as_text(bad: Path) -> None:
-    done = kv("chaos", "check", str(bad))
-    assert (done.returncode, done.stdout) == (1, "not-linearizable\n")
-    check_golden("chaos_check", done.stderr)
+def test_violation_window_is_printed_as_text(violating_history: Path) -> None:
+    complete = kv("chaos", "check", str(violating_history))
+    assert (complete.returncode, complete.stdout) == (1, "not-linearizable\n")
+    check_golden("chaos_check", complete.stderr)
 
 
-def test_table_output(bad: Path) -> None:
-    done = kv("chaos", "check", str(bad), "-o", "table")
-    assert done.returncode == 1
-    check_golden("chaos_check_table", done.stdout)
+def test_violation_window_is_printed_as_a_table(violating_history: Path) -> None:
+    complete = kv("chaos", "check", str(violating_history), "-o", "table")
+    assert complete.returncode == 1
+    check_golden("chaos_check_table", complete.stdout)
 
 
-def test_json_output(bad: Path) -> None:
-    done = kv("chaos", "check", str(bad), "-o", "json", "--model", "register")
-    assert (done.returncode, done.stderr) == (1, "")
-    check_golden("chaos_check_json", done.stdout)
+def test_result_is_printed_as_json(violating_history: Path) -> None:
+    complete = kv("chaos", "check", str(violating_history), "-o", "json", "--model", "register")
+    assert (complete.returncode, complete.stderr) == (1, "")
+    check_golden("chaos_check_json", complete.stdout)
 
 
-def test_quiet_output_is_only_the_verdict(bad: Path) -> None:
-    done = kv("chaos", "check", str(bad), "-o", "raw")
-    assert (done.returncode, done.stdout, done.stderr) == (1, "not-linearizable\n", "")
+def test_quiet_output_is_only_the_verdict(violating_history: Path) -> None:
+    complete = kv("chaos", "check", str(violating_history), "-o", "raw")
+    assert (complete.returncode, complete.stdout, complete.stderr) == (1, "not-linearizable\n", "")
 
 
 def test_linearizable_history_passes(tmp_path: Path) -> None:
@@ -83,8 +83,8 @@ def test_linearizable_history_passes(tmp_path: Path) -> None:
     with path.open("wb") as sink:
         recorder = Recorder(sink)
         recorder.ok(recorder.invoke(1, "write", key="a", value=1), revision=1)
-    done = kv("chaos", "check", str(path))
-    assert (done.returncode, done.stdout, done.stderr) == (0, "linearizable\n", "")
+    complete = kv("chaos", "check", str(path))
+    assert (complete.returncode, complete.stdout, complete.stderr) == (0, "linearizable\n", "")
     document = json.loads(kv("chaos", "check", str(path), "-o", "json").stdout)
     assert document == {"verdict": "linearizable", "model": "kv", "keys": 1, "ops": 1, "witness": None}
 
@@ -102,9 +102,9 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
         last = [recorder.invoke(200 + value, "read", key="hard") for value in range(2)]
         for value in range(2):
             recorder.ok(last[value], value=value)
-    done = kv("chaos", "check", str(path), "--seconds-per-key", "0.2")
-    assert (done.returncode, done.stdout) == (5, "unknown\n")
-    assert done.stderr == "kv: key hard: not decided within 0.2 s\n"
+    complete = kv("chaos", "check", str(path), "--seconds-per-key", "0.2")
+    assert (complete.returncode, complete.stdout) == (5, "unknown\n")
+    assert complete.stderr == "kv: key hard: not decided within 0.2 s\n"
     assert json.loads(kv("chaos", "check", str(path), "--seconds-per-key", "0.2", "-o", "json").stdout) == {
         "verdict": "unknown",
         "model": "kv",
@@ -115,7 +115,7 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "says"),
+    ("arguments", "code", "message"),
     [
         (["nowhere.jsonl"], 7, "nowhere.jsonl: No such file or directory"),
         ([str(ROOT / "Makefile")], 7, "Makefile:1: JSON is malformed"),
@@ -134,32 +134,32 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
         ([], 2, "Missing argument 'HISTORY'"),
     ],
 )
-def test_uncheckable_input_gives_a_message_and_no_traceback(arguments: list[str], code: int, says: str) -> None:
-    done = kv("chaos", "check", *arguments)
-    assert (done.returncode, done.stdout) == (code, "")
-    assert says in done.stderr
-    assert "Traceback" not in done.stderr
+def test_uncheckable_input_gives_a_message_and_no_traceback(arguments: list[str], code: int, message: str) -> None:
+    complete = kv("chaos", "check", *arguments)
+    assert (complete.returncode, complete.stdout) == (code, "")
+    assert message in complete.stderr
+    assert "Traceback" not in complete.stderr
 
 
 class TestWindow:
     def test_many_keys_are_counted(self) -> None:
-        made = history(*(op("read", 1, (2 * n, 2 * n + 1), key=f"k{n}") for n in range(30)))
-        window = windows.explain(made, check(made))
+        operations = history(*(op("read", 1, (2 * n, 2 * n + 1), key=f"k{n}") for n in range(30)))
+        window = windows.explain(operations, check(operations))
         assert window.problem == "key k0: this operation of 1 cannot be linearized"
         assert window.notes == ["29 more keys fail of 30: k1, k2, k3, k4, k5, k6, k7, k8, k9, k10, ..."]
         undecided = tuple((f"k{n}", "too much") for n in range(12))
         result = Linearizability(Verdict.UNKNOWN, "kv", 30, 30, undecided=undecided)
-        notes = windows.explain(made, result).notes
+        notes = windows.explain(operations, result).notes
         assert (len(notes), notes[0], notes[-1]) == (11, "key k0: too much", "12 of 30 keys are undecided")
 
     def test_unprintable_characters_are_escaped(self) -> None:
         key = b"\xff\n".decode("utf-8", "surrogateescape")
-        made = history(op("read", "\x1b[31m" + "x" * 100, (0, 1), key=key))
-        result = check(made)
-        window = windows.explain(made, result)
-        shown = "".join([window.problem or "", *window.rows[0]])
-        assert shown.isprintable()
-        assert "x" * 50 not in shown
+        operations = history(op("read", "\x1b[31m" + "x" * 100, (0, 1), key=key))
+        result = check(operations)
+        window = windows.explain(operations, result)
+        read_value = "".join([window.problem or "", *window.rows[0]])
+        assert read_value.isprintable()
+        assert "x" * 50 not in read_value
         assert windows.to_json(result)["witness"] == {"key_base64": "/wo=", "ops": [0]}
 
     def test_formats_without_times_name_lines(self) -> None:

@@ -84,10 +84,10 @@ async def test_unrelated_errors_trigger_no_diagnosis(error: errors.KvError | err
 
 
 async def test_recovered_majority_suggests_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def asked(*_: object) -> dict[str, ClusterView | Exception]:
+    async def fake_query(*_: object) -> dict[str, ClusterView | Exception]:
         return {"http://127.0.0.1:1": view("n2", "n1", "n1 n2 n3"), "http://127.0.0.1:2": errors.CannotConnect("x")}
 
-    monkeypatch.setattr("kvcli.help.cluster_diagnosis.cluster_views", asked)
+    monkeypatch.setattr("kvcli.help.cluster_diagnosis.cluster_views", fake_query)
     error = errors.NoQuorum("1 of 3 voters is reachable")
     await diagnose(error, Settings(("http://127.0.0.1:1",), None, 1.0), Credentials())
     assert diagnosis_of(error) == ["all nodes are up now, and n1 is the leader: try again"]
@@ -103,26 +103,26 @@ async def test_failed_status_query_adds_no_diagnosis(monkeypatch: pytest.MonkeyP
 async def test_status_ignores_the_stale_view_of_a_removed_member(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def told_by(node: str, leader: str | None, names: str) -> dict[str, Any]:
+    def status_from(node: str, leader: str | None, names: str) -> dict[str, Any]:
         return cluster_body(view(node, leader, names, names=names))
 
-    before, now = told_by("n1", None, "n1 n2 n3"), told_by("n3", "n2", "n2 n3")
-    answers = {"http://n1:1": before, "http://n2:1": errors.CannotConnect("x"), "http://n3:1": now}
+    before, now = status_from("n1", None, "n1 n2 n3"), status_from("n3", "n2", "n2 n3")
+    responses = {"http://n1:1": before, "http://n2:1": errors.CannotConnect("x"), "http://n3:1": now}
 
-    async def asked(*_: object) -> dict[str, Any]:
-        return answers
+    async def fake_query(*_: object) -> dict[str, Any]:
+        return responses
 
     class Client:
         async def cluster_document(self) -> dict[str, Any]:
             return before
 
-    monkeypatch.setattr("kvcli.commands.status.query_all", asked)
-    assert await _fetch_status(Client(), Settings(tuple(answers), None, 1.0)) == now  # type: ignore[arg-type]
+    monkeypatch.setattr("kvcli.commands.status.query_all", fake_query)
+    assert await _fetch_status(Client(), Settings(tuple(responses), None, 1.0)) == now  # type: ignore[arg-type]
     assert "n1 is not a member of the cluster" in capsys.readouterr().err
-    answers["http://n3:1"] = now | {"cluster_id": "another"}
-    assert await _fetch_status(Client(), Settings(tuple(answers), None, 1.0)) == before  # type: ignore[arg-type]
-    answers["http://n3:1"] = errors.CannotConnect("x")  # nobody knows a leader: it says what it sees
-    assert await _fetch_status(Client(), Settings(tuple(answers), None, 1.0)) == before  # type: ignore[arg-type]
+    responses["http://n3:1"] = now | {"cluster_id": "another"}
+    assert await _fetch_status(Client(), Settings(tuple(responses), None, 1.0)) == before  # type: ignore[arg-type]
+    responses["http://n3:1"] = errors.CannotConnect("x")  # no node knows a leader, so it reports its own view
+    assert await _fetch_status(Client(), Settings(tuple(responses), None, 1.0)) == before  # type: ignore[arg-type]
     assert capsys.readouterr().err == ""
 
 

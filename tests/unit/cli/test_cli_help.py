@@ -23,19 +23,19 @@ GOLDEN = ROOT / "tests" / "golden" / "cli"
 
 @cache
 def help_of(path: str) -> str:
-    code, shown = kv(*path.split(), "--help")
+    code, output = kv(*path.split(), "--help")
     assert code == Exit.OK
-    return shown
+    return output
 
 
 class TestEveryCommand:
     @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_fits_a_screen(self, path: str) -> None:
-        shown = help_of(path)
-        lines = shown.splitlines()
+        output = help_of(path)
+        lines = output.splitlines()
         assert max(map(len, lines)) <= COLUMNS
         assert len(lines) <= LINES_MAX
-        check_golden(f"help_{(path or 'kv').replace(' ', '_')}", shown)
+        check_golden(f"help_{(path or 'kv').replace(' ', '_')}", output)
 
     @pytest.mark.parametrize("path", COMMAND_TREE)
     def test_command_help_begins_with_examples(self, path: str) -> None:
@@ -54,16 +54,16 @@ class TestEveryCommand:
         for name in ("data.ndjson", "backup.kvsnap", "conf/a", "old/n1/a"):
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).touch()
-        calls = [words for words in commands_of(text) if words[0] == "kv"]
+        calls = [words for words in split_commands(text) if words[0] == "kv"]
         assert calls
-        shown = [parsed(words[1:]) for words in calls]
-        # It shows the command; that of a group shows one of its own, or what goes with them.
-        assert isinstance(COMMAND_TREE[path], Group) or path in shown
+        output = [command_path(words[1:]) for words in calls]
+        # A command's example uses that command. A group's example uses a subcommand or a related command.
+        assert isinstance(COMMAND_TREE[path], Group) or path in output
 
-    def test_every_command_has_its_group_and_its_line(self) -> None:
+    def test_every_command_has_a_group_and_a_summary(self) -> None:
         assert set(EXAMPLES) == set(COMMAND_TREE)
         groups = [entry.group for entry in COMMANDS.values()]
-        assert sorted(groups, key=groups.index) == groups  # each group stands together
+        assert sorted(groups, key=groups.index) == groups  # each group is contiguous
 
     @pytest.mark.parametrize("name", COMMANDS)
     def test_command_list_matches_each_command_summary(self, name: str) -> None:
@@ -79,8 +79,8 @@ class TestEveryCommand:
             assert any(isinstance(each, Common) and each.name == "output" for each in COMMAND_TREE[path].params)
 
 
-def commands_of(text: str) -> list[list[str]]:
-    """The commands in a line of a shell, without what they read from and write to."""
+def split_commands(text: str) -> list[list[str]]:
+    """The commands in a shell line, without their redirections."""
     inner = text.replace("$(", " ; ").replace(")", " ").replace('eval "', "eval ").rstrip('" ')
     lexer = shlex.shlex(inner, posix=True, punctuation_chars="|<>;")
     lexer.whitespace_split = True
@@ -93,8 +93,8 @@ def commands_of(text: str) -> list[list[str]]:
     return [words[: next((n for n, w in enumerate(words) if w in ("<", ">")), len(words))] for words in found if words]
 
 
-def parsed(words: list[str]) -> str:
-    """The path of the command that `words` call. Raises click.UsageError if they cannot be read."""
+def command_path(words: list[str]) -> str:
+    """The path of the command that `words` invoke. Raises click.UsageError if they cannot be parsed."""
     ctx = main.cli.make_context("kv", list(words))
     path: list[str] = []
     while isinstance(ctx.command, Group):
@@ -111,17 +111,17 @@ def parsed(words: list[str]) -> str:
 class TestTopics:
     @pytest.mark.parametrize("topic", ["options", "exit-codes", "levels", "output"])
     def test_help_topic_is_printed(self, topic: str) -> None:
-        code, shown = kv("help", topic)
+        code, output = kv("help", topic)
         assert code == Exit.OK
-        assert max(map(len, shown.splitlines())) <= COLUMNS
-        check_golden(f"help_topic_{topic}", shown)
+        assert max(map(len, output.splitlines())) <= COLUMNS
+        check_golden(f"help_topic_{topic}", output)
 
     def test_settings_topic_lists_every_setting(self) -> None:
         from kvstore.config import SETTINGS
 
-        code, shown = kv("help", "settings")
+        code, output = kv("help", "settings")
         assert code == Exit.OK
-        text = " ".join(shown.split())
+        text = " ".join(output.split())
         for setting in SETTINGS:
             assert f"{setting.flag}" in text
             assert " ".join(setting.help.split()) in text
@@ -138,9 +138,9 @@ class TestTopics:
         assert "Did you mean 'put'" in capsys.readouterr().err
 
 
-class TestSlips:
+class TestTypos:
     @pytest.mark.parametrize(
-        ("arguments", "meant"),
+        ("arguments", "suggestion"),
         [
             (["staus"], "'status'"),
             (["lease", "gant", "5"], "'grant'"),
@@ -152,11 +152,11 @@ class TestSlips:
         ],
     )
     def test_error_suggests_the_intended_name(
-        self, arguments: list[str], meant: str, capsys: pytest.CaptureFixture[str]
+        self, arguments: list[str], suggestion: str, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert main.run(arguments) == Exit.USAGE
         stderr = capsys.readouterr().err
-        assert f"Did you mean {meant}" in stderr
+        assert f"Did you mean {suggestion}" in stderr
 
     def test_typo_in_the_config_file_suggests_the_setting(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -174,17 +174,17 @@ class TestSlips:
 
 
 def test_reference_page_matches_the_commands() -> None:
-    """docs/reference/cli.md: python -m kvcli.reference > docs/reference/cli.md"""
+    """To regenerate the page: python -m kvcli.reference > docs/reference/cli.md"""
     assert (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8") == reference.page()
 
 
-def test_every_file_of_help_belongs_to_a_command() -> None:
-    wanted = {f"help_{(path or 'kv').replace(' ', '_')}.txt" for path in COMMAND_TREE}
+def test_every_golden_help_file_belongs_to_a_command() -> None:
+    expected = {f"help_{(path or 'kv').replace(' ', '_')}.txt" for path in COMMAND_TREE}
     topics = {f"help_topic_{topic}.txt" for topic in ("options", "exit-codes", "levels", "output")}
-    assert {path.name for path in GOLDEN.glob("help_*.txt")} == wanted | topics
+    assert {path.name for path in GOLDEN.glob("help_*.txt")} == expected | topics
 
 
 def test_help_has_no_colour_and_no_control_characters() -> None:
     for path in COMMAND_TREE:
-        shown = help_of(path)
-        assert all(character.isprintable() or character == "\n" for character in shown)
+        output = help_of(path)
+        assert all(character.isprintable() or character == "\n" for character in output)

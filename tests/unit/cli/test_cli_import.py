@@ -27,7 +27,7 @@ from kvstore.model.primitives import Level
 
 
 class FakeClient:
-    """Keeps what is put; `fails(key, try number)` may return an error instead. `slow`: answers come after so long."""
+    """Stores puts in memory, after a delay of `slow` seconds. `fails(key, attempt)` may return an error instead."""
 
     retries = 0
 
@@ -36,11 +36,11 @@ class FakeClient:
     ) -> None:
         self.fails = fails
         self.slow = slow
-        self.tries: dict[bytes, int] = {}
+        self.attempts: dict[bytes, int] = {}
         self.stored: dict[bytes, bytes] = {}
         self.running: set[bytes] = set()
         self.batches: list[int] = []
-        self.most_requests = self.most_writes = self._requests = 0
+        self.peak_requests = self.peak_writes = self._requests = 0
         self.overlapped = False
 
     async def batch(self, ops: Sequence[Put]) -> list[WriteResult | Exception]:
@@ -49,8 +49,8 @@ class FakeClient:
         self.running.update(keys)
         self.batches.append(len(ops))
         self._requests += 1
-        self.most_requests = max(self.most_requests, self._requests)
-        self.most_writes = max(self.most_writes, len(self.running))
+        self.peak_requests = max(self.peak_requests, self._requests)
+        self.peak_writes = max(self.peak_writes, len(self.running))
         try:
             # Later batches are faster: without order they would overtake earlier ones.
             for _ in range(10 - len(self.batches) % 10):
@@ -61,8 +61,8 @@ class FakeClient:
             self._requests -= 1
 
     def _put(self, op: Put, key: bytes) -> WriteResult | Exception:
-        self.tries[key] = self.tries.get(key, 0) + 1
-        error = self.fails(key, self.tries[key])
+        self.attempts[key] = self.attempts.get(key, 0) + 1
+        error = self.fails(key, self.attempts[key])
         if error is not None:
             return error
         self.stored[key] = op.value  # type: ignore[assignment]
@@ -91,7 +91,7 @@ async def test_import_writes_concurrent_batches() -> None:
     summary, progress = await run(client, *items(5_000))
     assert client.stored == {item.key: item.value for item in items(5_000)}
     assert max(client.batches) == cli_limits.IMPORT_BATCH_OPS_MAX
-    assert (client.most_requests, client.most_writes) == (4, limits.CLIENT_SESSION_WRITES_MAX)
+    assert (client.peak_requests, client.peak_writes) == (4, limits.CLIENT_SESSION_WRITES_MAX)
     assert (summary.keys, summary.unknown, summary.exit_code) == (5_000, 0, Exit.OK)
     assert (progress.keys, progress.bytes) == (5_000, sum(len(item.value) for item in items(5_000)))
 
@@ -100,13 +100,13 @@ async def test_large_values_get_separate_requests_with_bounded_concurrency() -> 
     client = FakeClient()
     value = bytes(cli_limits.IMPORT_BATCH_BYTES_MAX)
     summary, _ = await run(client, *[Item(f"k{number}".encode(), value, "f") for number in range(20)], in_flight=8)
-    assert (set(client.batches), client.most_requests, summary.keys) == ({1}, 8, 20)
+    assert (set(client.batches), client.peak_requests, summary.keys) == ({1}, 8, 20)
 
 
 async def test_slow_input_is_written_as_it_arrives() -> None:
     client = FakeClient()
 
-    async def slowly() -> AsyncIterator[Item | Problem]:
+    async def slow_source() -> AsyncIterator[Item | Problem]:
         for item in items(3):
             yield item
             async with asyncio.timeout(5):
@@ -114,7 +114,7 @@ async def test_slow_input_is_written_as_it_arrives() -> None:
                     await asyncio.sleep(0)
 
     importer = Importer(client, level="quorum", in_flight=8, give_up_s=1.0, progress=Progress("imported"))  # type: ignore[arg-type]
-    assert (await importer.run(slowly())).keys == 3
+    assert (await importer.run(slow_source())).keys == 3
 
 
 @pytest.mark.parametrize(
@@ -127,14 +127,14 @@ async def test_slow_input_is_written_as_it_arrives() -> None:
         NoQuorum("lost"),
     ],
 )
-async def test_a_failed_write_is_written_again_until_it_is_acknowledged(error: Exception) -> None:
+async def test_failed_write_is_retried_until_it_is_acknowledged(error: Exception) -> None:
     client = FakeClient(lambda key, number: error if key == b"k3" and number <= 3 else None)
     summary, _ = await run(client, *items(10))
-    assert client.tries[b"k3"] == 4
+    assert client.attempts[b"k3"] == 4
     assert (summary.keys, summary.retries, summary.exit_code) == (10, 3, Exit.OK)
 
 
-async def test_a_key_that_comes_twice_keeps_its_last_value() -> None:
+async def test_duplicate_key_keeps_its_last_value() -> None:
     lines = [Item(b"same", f"{number}".encode(), "f") for number in range(20)]
     client = FakeClient(lambda key, number: ConnectionLost("reset") if number % 3 == 0 else None)
     summary, _ = await run(client, *lines)
@@ -146,7 +146,7 @@ async def test_a_key_that_comes_twice_keeps_its_last_value() -> None:
 async def test_permanently_refused_write_is_listed_and_import_continues() -> None:
     client = FakeClient(lambda key, number: BadRequest("no") if key == b"k3" else None)
     summary, _ = await run(client, *items(10))
-    assert (summary.keys, client.tries[b"k3"], summary.exit_code) == (9, 1, Exit.INVALID)
+    assert (summary.keys, client.attempts[b"k3"], summary.exit_code) == (9, 1, Exit.INVALID)
     assert summary.to_json()["failed"] == [{"where": "f:3", "reason": "no"}]
 
 
@@ -169,7 +169,7 @@ async def test_aborted_import_exits_with_the_code_of_its_cause(error: KvError | 
     assert summary.exit_code == error.exit_code
     assert summary.keys == 50
     assert summary.unknown == (950 if error.exit_code == Exit.UNKNOWN else 0)
-    assert len(client.tries) <= limits.CLIENT_SESSION_WRITES_MAX
+    assert len(client.attempts) <= limits.CLIENT_SESSION_WRITES_MAX
 
 
 async def test_full_disk_is_reported_once_and_import_resumes(
@@ -181,11 +181,11 @@ async def test_full_disk_is_reported_once_and_import_resumes(
     assert (summary.keys, summary.exit_code) == (20, Exit.OK)
     expected = "kv: a majority of the voters has no room on disk; retrying for up to 60 s\n"
     assert capsys.readouterr().err == expected
-    for failures, told in ((7, ""), (8, "kv: lost; retrying for up to 60 s\n")):
+    for failures, expected_stderr in ((7, ""), (8, "kv: lost; retrying for up to 60 s\n")):
         await run(
             FakeClient(lambda key, number, last=failures: NoQuorum("lost") if number <= last else None), *items(1)
         )
-        assert capsys.readouterr().err == told
+        assert capsys.readouterr().err == expected_stderr
 
 
 async def test_a_source_that_breaks_ends_the_import_with_its_own_error() -> None:
@@ -229,7 +229,7 @@ async def test_cancellation_counts_unanswered_writes_as_unknown(monkeypatch: pyt
     assert (importer.summary.keys, importer.summary.unknown) == (0, 100)
 
 
-async def test_a_fault_in_a_request_is_raised() -> None:
+async def test_unexpected_exception_in_a_request_propagates() -> None:
     def broken(key: bytes, number: int) -> Exception | None:
         raise ZeroDivisionError
 

@@ -16,12 +16,23 @@ from kvcli.commands.odds import _percent, duration
 from tests.support.harness.exact_odds import chance_that, is_served
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "cli" / "odds.txt"
-KEYS = ["n", "majority", "documented", "raft", "one", "quorum", "all", "nines", "downtime_s_per_year", "even_warning"]
+DOCUMENT_FIELDS = [
+    "n",
+    "majority",
+    "documented",
+    "raft",
+    "one",
+    "quorum",
+    "all",
+    "nines",
+    "downtime_s_per_year",
+    "even_warning",
+]
 YEAR_S = 365.25 * 24 * 3_600
 
 
 @pytest.fixture(autouse=True)
-def _clean(monkeypatch: pytest.MonkeyPatch) -> None:
+def _clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("KV_") and name != "KV_GOLDEN"]:
         monkeypatch.delenv(name)
 
@@ -37,8 +48,8 @@ def kv(*arguments: str) -> tuple[int, str, str]:
         sys.stdout, sys.stderr = stdout, stderr
 
 
-def test_output_in_each_mode() -> None:
-    shown = []
+def test_output_of_each_mode_matches_the_golden_file() -> None:
+    outputs = []
     for arguments in (
         "--nodes 1-9 --p 0.01",
         "--nodes 1-9 --p 0.01 -o table",
@@ -50,12 +61,12 @@ def test_output_in_each_mode() -> None:
         assert code == 0
         if out.startswith("{"):
             assert out == json.dumps(json.loads(out)) + "\n"
-            # The last digits of powers and logarithms are the processor's.
+            # The last digits of powers and logarithms depend on the processor.
             out = json.dumps(json.loads(out, parse_float=lambda text: float(f"{float(text):.12g}"))) + "\n"
-        shown.append(f"$ kv odds {arguments}\n{out}{err}\n")
+        outputs.append(f"$ kv odds {arguments}\n{out}{err}\n")
     if os.environ.get("KV_GOLDEN") == "write":
-        GOLDEN.write_text("".join(shown), encoding="utf-8")
-    assert GOLDEN.read_text(encoding="utf-8") == "".join(shown)
+        GOLDEN.write_text("".join(outputs), encoding="utf-8")
+    assert GOLDEN.read_text(encoding="utf-8") == "".join(outputs)
 
 
 def test_the_document_has_the_exact_odds() -> None:
@@ -65,17 +76,17 @@ def test_the_document_has_the_exact_odds() -> None:
     assert [row["n"] for row in document["rows"]] == [1, 2, 3, 4, 5, 6]
     assert [row["even_warning"] for row in document["rows"]] == [False, True] * 3
     for row in document["rows"]:
-        assert list(row) == KEYS
+        assert list(row) == DOCUMENT_FIELDS
         exact = {
             level: chance_that(is_served(level, False), row["n"], Fraction(1, 8)) for level in ("one", "quorum", "all")
         }
         exact["raft"] = exact["quorum"]
         exact["documented"] = 1 - chance_that(lambda up: 2 * up.count(False) > len(up), row["n"], Fraction(1, 8))
         assert set(row["nines"]) == set(row["downtime_s_per_year"]) == set(exact)
-        for name, chance in exact.items():
-            assert row[name] == pytest.approx(float(chance), rel=1e-14)
-            assert 10 ** -row["nines"][name] == pytest.approx(float(1 - chance), rel=1e-12)
-            assert row["downtime_s_per_year"][name] == pytest.approx(float(1 - chance) * YEAR_S, rel=1e-12)
+        for name, probability in exact.items():
+            assert row[name] == pytest.approx(float(probability), rel=1e-14)
+            assert 10 ** -row["nines"][name] == pytest.approx(float(1 - probability), rel=1e-12)
+            assert row["downtime_s_per_year"][name] == pytest.approx(float(1 - probability) * YEAR_S, rel=1e-12)
 
 
 def test_zero_loss_has_no_nines() -> None:
@@ -102,7 +113,7 @@ def test_nodes_option_selects_the_cluster_sizes(given: str, nodes: list[int]) ->
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["--nodes", "0"], "'0' is not within 1-999"),
         (["--nodes", "5-3"], "'5-3' is not within 1-999"),
@@ -121,21 +132,21 @@ def test_nodes_option_selects_the_cluster_sizes(given: str, nodes: list[int]) ->
     ],
 )
 def test_invalid_arguments_are_reported(
-    arguments: list[str], said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    arguments: list[str], message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     code, out, err = kv(*arguments)
     assert (code, out) == (2, "")
-    assert said in err
+    assert message in err
     assert list(tmp_path.iterdir()) == []
 
 
 class TestTarget:
-    def test_the_fewest_nodes_are_named(self) -> None:
+    def test_smallest_sufficient_cluster_is_reported(self) -> None:
         code, _, err = kv("--nodes", "1-99", "--p", "0.01", "--target", "0.9999", "-o", "json")
         assert (code, err) == (0, "kv: 99.99% at QUORUM needs at least n=5\n")
 
-    def test_a_target_that_is_just_met_is_met(self) -> None:
+    def test_exactly_met_target_counts_as_met(self) -> None:
         """1 - 0.99 in doubles is a little more than 0.01, and 1 - 0.9 a little less than 0.1."""
         for p, met, missed in (("0.01", "99%", "99.0001%"), ("0.1", "0.9", "0.9000001"), ("0.3", "70%", "70.01%")):
             assert kv("--nodes", "1", "--p", p, "--target", met)[0] == 0
@@ -150,7 +161,7 @@ class TestTarget:
 
 class TestCells:
     @pytest.mark.parametrize(
-        ("chance", "loss", "shown"),
+        ("probability", "loss", "outputs"),
         [
             (1.0, 0.0, "100%"),
             (0.0, 1.0, "0%"),
@@ -163,11 +174,11 @@ class TestCells:
             (1e-120, 1.0, "<0.00001%"),
         ],
     )
-    def test_percentages_keep_their_significant_digits(self, chance: float, loss: float, shown: str) -> None:
-        assert _percent(chance, loss) == shown
+    def test_percentages_keep_their_significant_digits(self, probability: float, loss: float, outputs: str) -> None:
+        assert _percent(probability, loss) == outputs
 
     @pytest.mark.parametrize(
-        ("seconds", "shown"),
+        ("seconds", "outputs"),
         [
             (0, "0"),
             (1e-9, "<1us"),
@@ -180,22 +191,22 @@ class TestCells:
             (YEAR_S, "365d"),
         ],
     )
-    def test_durations_are_short(self, seconds: float, shown: str) -> None:
-        assert duration(seconds) == shown
+    def test_durations_are_short(self, seconds: float, outputs: str) -> None:
+        assert duration(seconds) == outputs
 
 
-class TestPicture:
+class TestPlot:
     def test_plotted_curves_match_the_odds(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        drawn: list[Figure] = []
+        figures: list[Figure] = []
         save = Figure.savefig
 
-        def keep(figure: Figure, *arguments: object, **options: object) -> None:
-            drawn.append(figure)
+        def record_figure(figure: Figure, *arguments: object, **options: object) -> None:
+            figures.append(figure)
             save(figure, *arguments, **options)
 
-        monkeypatch.setattr(Figure, "savefig", keep)
+        monkeypatch.setattr(Figure, "savefig", record_figure)
         assert kv("--nodes", "1-6", "--p", "0.1", "--plot", str(tmp_path / "odds.png"))[0] == 0
-        (figure,) = drawn
+        (figure,) = figures
         axes = figure.axes[0]
         documented, exact = axes.lines
         half_fail = [0.1, 0.19, 0.028, 0.0523, 0.00856, 0.01585]
@@ -220,12 +231,14 @@ class TestPicture:
             assert kv("--nodes", nodes, "--plot", str(tmp_path / name))[0] == 0
             assert (tmp_path / name).read_bytes().startswith(start)
 
-    def test_same_command_draws_the_same_picture(self, tmp_path: Path) -> None:
+    def test_plot_is_deterministic(self, tmp_path: Path) -> None:
         for name in ("a.svg", "b.svg"):
             kv("--plot", str(tmp_path / name))
         assert (tmp_path / "a.svg").read_bytes() == (tmp_path / "b.svg").read_bytes()
 
-    def test_without_matplotlib_it_says_what_to_install(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_missing_matplotlib_error_says_what_to_install(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setitem(sys.modules, "matplotlib", None)
         code, out, err = kv("--plot", str(tmp_path / "odds.png"))
         assert (code, out) == (2, "")

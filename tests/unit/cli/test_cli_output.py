@@ -45,7 +45,7 @@ class TestHelp:
             " file=sys.stderr)"
         )
 
-        def loaded(*arguments: str) -> str:
+        def imported_modules(*arguments: str) -> str:
             done = subprocess.run(
                 [sys.executable, "-c", code, *arguments],
                 env={**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'cli'}", "KV_ENDPOINTS": "127.0.0.1:1"},
@@ -55,10 +55,10 @@ class TestHelp:
             )
             return done.stderr.splitlines()[-1]
 
-        assert loaded("--help") == "0 []"
-        assert loaded("put", "--help") == "0 []"
-        assert loaded("odds", "--help") == "0 []"
-        assert loaded("put", "k", "v") == "3 ['asyncio']"
+        assert imported_modules("--help") == "0 []"
+        assert imported_modules("put", "--help") == "0 []"
+        assert imported_modules("odds", "--help") == "0 []"
+        assert imported_modules("put", "k", "v") == "3 ['asyncio']"
 
 
 class TestOptions:
@@ -119,7 +119,7 @@ class TestOptions:
 
 class TestExitCodes:
     @pytest.mark.parametrize(
-        ("arguments", "code", "says"),
+        ("arguments", "code", "message"),
         [
             (["get", "k"], Exit.CANNOT_CONNECT, "Nothing was sent.\n    Is a node running there?"),
             (["put", "k", "v"], Exit.CANNOT_CONNECT, "Nothing was sent, so nothing was applied.\n    Is a node"),
@@ -146,13 +146,13 @@ class TestExitCodes:
             (["serve", "--heartbeat-ms", "200"], Exit.USAGE, "election_ms_min"),
         ],
     )
-    def test_exit_code_and_message(self, arguments: list[str], code: int, says: str) -> None:
+    def test_failure_gives_its_exit_code_and_message(self, arguments: list[str], code: int, message: str) -> None:
         done = kv(*arguments, env={"KV_ENDPOINTS": "127.0.0.1:1", "KV_TIMEOUT": "1"})
         assert (done.returncode, done.stdout) == (code, b"")
-        assert says in done.stderr.decode()
+        assert message in done.stderr.decode()
         assert "Traceback" not in done.stderr.decode()
 
-    def test_a_value_above_the_limit_on_standard_input(self) -> None:
+    def test_oversized_value_on_standard_input_is_refused(self) -> None:
         done = kv("put", "k", "-", stdin=bytes(limits.VALUE_BYTES_MAX + 1), env={"KV_ENDPOINTS": "127.0.0.1:1"})
         assert done.returncode == Exit.INVALID
         assert b"1,048,577 bytes" in done.stderr
@@ -174,7 +174,7 @@ class TestExitCodes:
         assert main.run(["put", "k", "v"]) == Exit.INTERRUPTED
         assert "may have taken effect" in capsys.readouterr().err
 
-    def test_every_error_has_its_code(self) -> None:
+    def test_every_error_class_has_an_exit_code(self) -> None:
         for error in (errors.NotFound("x"), errors.NoQuorum("x"), errors.DeadlineExceeded("x"), errors.TooLarge("x")):
             assert exit_codes.exit_code(error) == type(error).exit_code
             assert Exit(exit_codes.exit_code(error))
@@ -212,7 +212,7 @@ class TestExitCodes:
 def test_partial_writes_are_continued_until_complete(monkeypatch: pytest.MonkeyPatch) -> None:
     taken = bytearray()
 
-    class Slow(io.RawIOBase):
+    class PartialWriter(io.RawIOBase):
         def writable(self) -> bool:
             return True
 
@@ -220,7 +220,7 @@ def test_partial_writes_are_continued_until_complete(monkeypatch: pytest.MonkeyP
             taken.extend(data[:3])
             return min(3, len(data))
 
-    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(Slow(), write_through=True))
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(PartialWriter(), write_through=True))
     output.write_bytes(b"0123456789")
     assert taken == b"0123456789"
 
@@ -232,7 +232,7 @@ def test_every_listed_mutating_command_exists() -> None:
 E = TypeVar("E", errors.KvError, errors.LocalError)
 
 
-def told(error: E, level: str = "quorum") -> E:
+def as_write_error(error: E, level: str = "quorum") -> E:
     """`error` as a writing command raises it."""
     with pytest.raises(type(error)), idempotent(b"a key", level, "order-66"):
         raise error
@@ -258,7 +258,7 @@ def test_each_call_has_an_idempotency_key_of_its_own() -> None:
 
 
 def test_error_messages_match_the_golden_file() -> None:
-    """Each says what happened, whether it took effect, and what to do."""
+    """Each message says what happened, whether the operation took effect, and what to do next."""
     samples: list[errors.KvError | errors.LocalError] = [
         errors.CannotConnect("http://127.0.0.1:8480: connection refused"),
         errors.ConnectionLost("http://127.0.0.1:8480: connection reset by peer"),
@@ -279,11 +279,13 @@ def test_error_messages_match_the_golden_file() -> None:
         errors.IdempotencyExpired("the session has expired"),
         errors.NotAVoter("n4 is no voter: its disk alone would promise nothing"),
         errors.Divergence("n1 and n2 hold different values", read=True),
-        told(errors.DeadlineExceeded("the write was not committed in time")),
-        told(errors.ConnectionLost("http://127.0.0.1:8480: connection reset by peer"), level="one"),
-        told(errors.DeadlineExceeded("not known to be on n3", outcome="committed", missing=("n3",)), level="all"),
-        told(errors.NoQuorum("1 of 3 voters is reachable")),
-        told(errors.CannotConnect("http://127.0.0.1:8480: connection refused")),
+        as_write_error(errors.DeadlineExceeded("the write was not committed in time")),
+        as_write_error(errors.ConnectionLost("http://127.0.0.1:8480: connection reset by peer"), level="one"),
+        as_write_error(
+            errors.DeadlineExceeded("not known to be on n3", outcome="committed", missing=("n3",)), level="all"
+        ),
+        as_write_error(errors.NoQuorum("1 of 3 voters is reachable")),
+        as_write_error(errors.CannotConnect("http://127.0.0.1:8480: connection refused")),
         errors.CorruptData("n1/journal/1.log", 4096, "a checksum is wrong", "Restore the node from the others."),
     ]
     check_golden("messages", "".join(f"{exit_codes.exit_code(error)} kv: {explain(error)}\n" for error in samples))
@@ -301,7 +303,7 @@ def test_lost_lock_and_vacuous_run_have_exit_codes() -> None:
     assert "vacuous" in exit_codes.MEANINGS[Exit.UNKNOWN]
 
 
-def test_a_write_says_how_many_were_needed(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+def test_write_reports_how_many_acknowledgements_were_required(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     for acked in (2, 3):
         output.write_write(WriteResult(b"k", 7, 1, Level.QUORUM, 2, acked, "committed", None), Mode.SIMPLE)
     output.flush()
@@ -311,25 +313,25 @@ def test_a_write_says_how_many_were_needed(capfdbinary: pytest.CaptureFixture[by
     )
 
 
-@pytest.mark.parametrize(("keys", "said"), [([], "0 keys"), ([b"a"], "1 key"), ([b"a", b"b"], "2 keys")])
-def test_keys_of_a_lease_are_counted_in_words(
-    keys: list[bytes], said: str, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
+@pytest.mark.parametrize(("keys", "count_text"), [([], "0 keys"), ([b"a"], "1 key"), ([b"a", b"b"], "2 keys")])
+def test_lease_key_count_is_pluralized(
+    keys: list[bytes], count_text: str, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     monkeypatch.setattr("kvcli.commands.lease.run_with_client", lambda _: LeaseView(7, 10.0, 9.5, keys))
     assert main.run(["lease", "show", "7"]) == Exit.OK
-    assert capfdbinary.readouterr().out.decode().splitlines()[0] == f"9.5 s of 10 s remaining; {said}"
+    assert capfdbinary.readouterr().out.decode().splitlines()[0] == f"9.5 s of 10 s remaining; {count_text}"
     monkeypatch.setattr("kvcli.commands.lease.run_with_client", lambda _: len(keys))
     assert main.run(["lease", "revoke", "7"]) == Exit.OK
-    assert capfdbinary.readouterr().out.decode() == f"revoked; {said} deleted\n"
+    assert capfdbinary.readouterr().out.decode() == f"revoked; {count_text} deleted\n"
 
 
 class TestValues:
     @pytest.mark.parametrize(
-        ("data", "shown"),
+        ("data", "expected"),
         [(b"plain", "plain"), (b"\xff\n", "\\xff\\n"), ("Tür\t".encode(), "Tür\\t"), (b"\x1b[31m", "\\x1b[31m")],
     )
-    def test_unprintable_characters_are_escaped(self, data: bytes, shown: str) -> None:
-        assert printable(data) == shown
+    def test_unprintable_characters_are_escaped(self, data: bytes, expected: str) -> None:
+        assert printable(data) == expected
 
     def test_long_values_are_cut(self) -> None:
         assert printable(b"x" * 100, 10) == "xxxxxxxxx…"
@@ -355,8 +357,8 @@ class TestValues:
 
     @pytest.mark.parametrize("terminal", [True, False])
     def test_control_sequences_do_not_reach_a_terminal(self, monkeypatch: pytest.MonkeyPatch, terminal: bool) -> None:
-        odd = "a\x7f\x9b2J\x1b[31m\b\rü\r\n\tb"
-        shown = "a\\x7f\\x9b2J\\x1b[31m\\x08\\rü\r\n\tb"
+        hostile = "a\x7f\x9b2J\x1b[31m\b\rü\r\n\tb"
+        expected = "a\\x7f\\x9b2J\\x1b[31m\\x08\\rü\r\n\tb"
         stdout, stderr = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", newline="") for _ in range(2))
         for name, stream in ("stdout", stdout), ("stderr", stderr):
             monkeypatch.setattr(stream, "isatty", lambda: terminal, raising=False)
@@ -369,16 +371,16 @@ class TestValues:
             stream.truncate()
             return found
 
-        output.write_value(odd.encode(), Mode.SIMPLE)
-        assert printed(stdout) == (f"{shown}\n" if terminal else odd)
-        output.write_value(odd.encode(), Mode.RAW)
-        assert printed(stdout) == odd
-        output.write_line(odd)
-        assert printed(stdout) == f"{shown if terminal else odd}\n"
+        output.write_value(hostile.encode(), Mode.SIMPLE)
+        assert printed(stdout) == (f"{expected}\n" if terminal else hostile)
+        output.write_value(hostile.encode(), Mode.RAW)
+        assert printed(stdout) == hostile
+        output.write_line(hostile)
+        assert printed(stdout) == f"{expected if terminal else hostile}\n"
         output.write_json({"key": "a\x7f\x9bü"})
         assert printed(stdout) == '{"key": "a%sü"}\n' % (r"\u007f\u009b" if terminal else "\x7f\x9b")
-        output.message(odd)
-        assert printed(stderr) == f"kv: {shown if terminal else odd}\n"
+        output.message(hostile)
+        assert printed(stderr) == f"kv: {expected if terminal else hostile}\n"
         output.write_rows(["key"], [["a\x9b\x1b]"]], Mode.TABLE)
         assert r"a\x9b\x1b]" in printed(stdout)
 

@@ -14,20 +14,20 @@ NAMES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "CONFIG")
 
 
 @pytest.fixture(autouse=True)
-def clean(monkeypatch: pytest.MonkeyPatch) -> None:
+def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in NAMES:
         monkeypatch.delenv(f"KV_{name}", raising=False)
     profile._read.cache_clear()
 
 
-def chosen(*arguments: str) -> Settings:
+def resolved_settings(*arguments: str) -> Settings:
     seen: list[Settings] = []
 
     @click.command()
     @click.argument("key")
     @global_options
     def command(key: str) -> None:
-        assert key == "the-key"  # which the flag of the same name leaves alone
+        assert key == "the-key"  # the --key flag does not affect an argument of the same name
         seen.append(settings())
 
     command.main(["the-key", *arguments], standalone_mode=False)
@@ -40,15 +40,15 @@ def test_flag_overrides_variable_and_variable_overrides_file(tmp_path: Path, mon
         '[serve]\nname = "n1"\n[client]\nendpoints = ["https://a:1", "https://b:2"]\n'
         'cacert = "file.pem"\ntimeout = 7\noutput = "json"\n'
     )
-    assert chosen().tls is None
+    assert resolved_settings().tls is None
     monkeypatch.setenv("KV_CONFIG", str(file))
-    from_file = chosen()
+    from_file = resolved_settings()
     assert from_file.endpoints == ("https://a:1", "https://b:2")
     assert (from_file.tls, from_file.timeout_s, from_file.output) == (Tls(str(tmp_path / "file.pem")), 7.0, "json")
     monkeypatch.setenv("KV_CACERT", "variable.pem")
-    assert chosen().tls == Tls("variable.pem")
-    assert chosen("--cacert", "flag.pem", "--cert", "c", "--key", "k").tls == Tls("flag.pem", "c", "k")
-    assert chosen("--endpoints", "https://c:3").endpoints == ("https://c:3",)
+    assert resolved_settings().tls == Tls("variable.pem")
+    assert resolved_settings("--cacert", "flag.pem", "--cert", "c", "--key", "k").tls == Tls("flag.pem", "c", "k")
+    assert resolved_settings("--endpoints", "https://c:3").endpoints == ("https://c:3",)
 
 
 def test_endpoints_from_the_file_count_as_explicit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,7 +61,7 @@ def test_endpoints_from_the_file_count_as_explicit(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
         ("[client]\nendpoint = 1\n", "no such setting: client.endpoint"),
         ("client = 1\n", "not a table"),
@@ -71,26 +71,26 @@ def test_endpoints_from_the_file_count_as_explicit(tmp_path: Path, monkeypatch: 
     ],
 )
 def test_a_file_that_cannot_be_used_is_named(
-    text: str | None, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    text: str | None, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "kv.toml"
     if text is not None:
         file.write_text(text)
     monkeypatch.setenv("KV_CONFIG", str(file))
-    with pytest.raises(click.UsageError, match="kv.toml") as wrong:
-        chosen()
-    assert says in str(wrong.value)
+    with pytest.raises(click.UsageError, match="kv.toml") as raised:
+        resolved_settings()
+    assert message in str(raised.value)
 
 
 def test_with_certificates_the_default_endpoint_is_tls_and_a_plain_one_is_refused() -> None:
-    assert chosen("--cacert", "ca").endpoints == ("https://127.0.0.1:8480",)
-    chosen("--cacert", "ca").check()
-    chosen().check()
+    assert resolved_settings("--cacert", "ca").endpoints == ("https://127.0.0.1:8480",)
+    resolved_settings("--cacert", "ca").check()
+    resolved_settings().check()
     with pytest.raises(click.UsageError, match="http://a:1 is not TLS. Use https://"):
-        chosen("--cacert", "ca", "--endpoints", "a:1").check()
+        resolved_settings("--cacert", "ca", "--endpoints", "a:1").check()
 
 
-@pytest.mark.parametrize("alone", ["--cert", "--key"])
-def test_a_certificate_without_its_key_is_wrong_usage(alone: str) -> None:
+@pytest.mark.parametrize("option", ["--cert", "--key"])
+def test_a_certificate_without_its_key_is_wrong_usage(option: str) -> None:
     with pytest.raises(click.UsageError, match="both cert and key"):
-        chosen(alone, "x")
+        resolved_settings(option, "x")

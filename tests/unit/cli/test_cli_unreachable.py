@@ -19,12 +19,12 @@ from kvcluster.topology import FILE_NAME, Topology, free_ports
 from kvstore import errors
 from kvstore.client.http_transport import _distrust
 
-DEFAULT = ("http://127.0.0.1:8480",)
+DEFAULT_ENDPOINTS = ("http://127.0.0.1:8480",)
 
 
 @pytest.fixture(autouse=True)
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty working directory, and no notes of other clusters' ports."""
+def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An empty working directory, without records of other clusters' ports."""
     for name in ("KV_CLUSTER_DIR", "KV_ENDPOINTS"):
         monkeypatch.delenv(name, raising=False)
     (tmp_path / "notes").mkdir()
@@ -33,8 +33,8 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def made(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
-    """A cluster of three; this process stands in for its nodes that run, the others were killed."""
+def fake_cluster(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
+    """A three-node cluster directory. This process stands in for the `running` nodes; the others appear killed."""
     directory.mkdir()
     topology = Topology.create(directory, 3)
     topology.save()
@@ -48,11 +48,11 @@ def made(directory: Path, *, running: tuple[str, ...] = ()) -> Topology:
 
 
 def test_default_endpoint_advice_explains_how_to_start_a_cluster() -> None:
-    assert advice(DEFAULT) == [
+    assert advice(DEFAULT_ENDPOINTS) == [
         'kv cluster up --nodes 3 --dir ./demo starts a cluster; then: eval "$(kv cluster env --dir ./demo)"',
         "For a single node, run 'kv serve'. For remote nodes, set --endpoints or KV_ENDPOINTS.",
     ]
-    assert advice(("https://127.0.0.1:8480",)) == advice(DEFAULT)
+    assert advice(("https://127.0.0.1:8480",)) == advice(DEFAULT_ENDPOINTS)
 
 
 def test_unknown_explicit_endpoints_suggest_kv_serve() -> None:
@@ -60,93 +60,97 @@ def test_unknown_explicit_endpoints_suggest_kv_serve() -> None:
     assert line.startswith("Is a node running there? Start one with 'kv serve'")
 
 
-def test_stopped_cluster_is_named_however_its_endpoints_were_given(place: Path) -> None:
-    topology = made(place / "a b")
+def test_stopped_cluster_is_named_however_its_endpoints_were_given(workdir: Path) -> None:
+    topology = fake_cluster(workdir / "a b")
     assert advice(topology.endpoints) == [
-        f"The cluster in {place}/a b is not running: kv cluster up --dir '{place}/a b'"
+        f"The cluster in {workdir}/a b is not running: kv cluster up --dir '{workdir}/a b'"
     ]
     assert advice([topology.endpoints[0].replace("127.0.0.1", "localhost")]) == advice(topology.endpoints)
 
 
-def test_variable_identifies_the_cluster_without_port_records(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    topology = made(place / "c")
-    monkeypatch.setattr(tempfile, "tempdir", str(place / "c"))
+def test_variable_identifies_the_cluster_without_port_records(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    topology = fake_cluster(workdir / "c")
+    monkeypatch.setattr(tempfile, "tempdir", str(workdir / "c"))
     assert "kv serve" in advice(topology.endpoints)[0]
-    monkeypatch.setenv("KV_CLUSTER_DIR", str(place / "c"))
-    assert advice(topology.endpoints)[0].startswith(f"The cluster in {place}/c is not running")
+    monkeypatch.setenv("KV_CLUSTER_DIR", str(workdir / "c"))
+    assert advice(topology.endpoints)[0].startswith(f"The cluster in {workdir}/c is not running")
 
 
-def test_foreign_port_records_are_ignored(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    topology = made(place / "c")
+def test_foreign_port_records_are_ignored(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    topology = fake_cluster(workdir / "c")
     uid = os.getuid()
-    (place / "notes" / f"kv-ports-{uid}").rename(place / "notes" / f"kv-ports-{uid + 1}")
+    (workdir / "notes" / f"kv-ports-{uid}").rename(workdir / "notes" / f"kv-ports-{uid + 1}")
     monkeypatch.setattr(os, "getuid", lambda: uid + 1)
     assert "kv serve" in advice(topology.endpoints)[0]
 
 
-def test_single_down_node_is_named(place: Path) -> None:
-    topology = made(place / "c", running=("n1", "n3"))
+def test_single_down_node_is_named(workdir: Path) -> None:
+    topology = fake_cluster(workdir / "c", running=("n1", "n3"))
     assert advice(topology.endpoints[1:2]) == [
-        f"n2 of the cluster in {place}/c is not running: kv cluster up --dir {place}/c"
+        f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c"
     ]
     assert advice(topology.endpoints[:1]) == [
-        f"The cluster in {place}/c is running; is it still starting? kv cluster status --dir {place}/c"
+        f"The cluster in {workdir}/c is running; is it still starting? kv cluster status --dir {workdir}/c"
     ]
 
 
-def test_paused_node_suggests_resume(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    topology = made(place / "c", running=("n1", "n2"))
+def test_paused_node_suggests_resume(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    topology = fake_cluster(workdir / "c", running=("n1", "n2"))
     monkeypatch.setattr(processes, "state", lambda process: "paused" if process.pid == os.getpid() else "dead")
     assert advice(topology.endpoints[:2]) == [
-        f"n1, n2 of the cluster in {place}/c are paused: kv cluster resume n1 n2 --dir {place}/c"
+        f"n1, n2 of the cluster in {workdir}/c are paused: kv cluster resume n1 n2 --dir {workdir}/c"
     ]
 
 
-def test_directory_without_endpoints_gets_advice_for_its_state(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_without_endpoints_gets_advice_for_its_state(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_CLUSTER_DIR", "c")
-    then = 'eval "$(kv cluster env --dir c)"'
-    assert advice(DEFAULT) == [f"There is no cluster in c: kv cluster up --dir c; then: {then}"]
-    topology = made(place / "c")
-    assert advice(DEFAULT) == [f"The cluster in c is not running: kv cluster up --dir c; then: {then}"]
+    follow_up = 'eval "$(kv cluster env --dir c)"'
+    assert advice(DEFAULT_ENDPOINTS) == [f"There is no cluster in c: kv cluster up --dir c; then: {follow_up}"]
+    topology = fake_cluster(workdir / "c")
+    assert advice(DEFAULT_ENDPOINTS) == [f"The cluster in c is not running: kv cluster up --dir c; then: {follow_up}"]
     me = processes.identify(os.getpid())
     topology.pid_path("n1").write_text(json.dumps(me))
-    assert advice(DEFAULT) == [f"The cluster in c is running, and has other endpoints: {then}"]
+    assert advice(DEFAULT_ENDPOINTS) == [f"The cluster in c is running, and has other endpoints: {follow_up}"]
 
 
-def test_default_cluster_directory_is_inspected(place: Path) -> None:
-    made(place / "kv-cluster")
-    assert advice(DEFAULT)[0].startswith("The cluster in kv-cluster is not running: kv cluster up --dir kv-cluster")
+def test_default_cluster_directory_is_inspected(workdir: Path) -> None:
+    fake_cluster(workdir / "kv-cluster")
+    assert advice(DEFAULT_ENDPOINTS)[0].startswith(
+        "The cluster in kv-cluster is not running: kv cluster up --dir kv-cluster"
+    )
 
 
-def test_variables_of_a_deleted_cluster_are_explained(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("KV_CLUSTER_DIR", f"{place}/gone")
+def test_variables_of_a_deleted_cluster_are_explained(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KV_CLUSTER_DIR", f"{workdir}/gone")
     monkeypatch.setenv("KV_ENDPOINTS", "127.0.0.1:41001,127.0.0.1:41002")
-    assert advice(("http://127.0.0.1:41001", "http://127.0.0.1:41002"))[0].startswith(f"There is no cluster in {place}")
+    assert advice(("http://127.0.0.1:41001", "http://127.0.0.1:41002"))[0].startswith(
+        f"There is no cluster in {workdir}"
+    )
     assert advice(("http://127.0.0.1:41003",))[0].startswith("Is a node running there?")  # by --endpoints
 
 
-@pytest.mark.parametrize("spoilt", [FILE_NAME, "n1/pid"])
-def test_unreadable_directory_causes_no_further_error(place: Path, spoilt: str) -> None:
-    topology = made(place / "c")
-    text = (place / "c" / FILE_NAME).read_text()
-    (place / "c" / spoilt).write_text(f"[{text}")
+@pytest.mark.parametrize("damaged", [FILE_NAME, "n1/pid"])
+def test_unreadable_directory_causes_no_further_error(workdir: Path, damaged: str) -> None:
+    topology = fake_cluster(workdir / "c")
+    text = (workdir / "c" / FILE_NAME).read_text()
+    (workdir / "c" / damaged).write_text(f"[{text}")
     assert advice(topology.endpoints)[0].startswith("Is a node running there?")
 
 
 def test_advice_accompanies_only_connection_failures() -> None:
     unreachable, refused = errors.CannotConnect("x"), errors.NotFound("x")
     for error in (unreachable, refused):
-        advise(error, DEFAULT)
-    assert diagnosis_of(unreachable) == advice(DEFAULT)
+        advise(error, DEFAULT_ENDPOINTS)
+    assert diagnosis_of(unreachable) == advice(DEFAULT_ENDPOINTS)
     assert diagnosis_of(refused) == []
 
 
-async def test_doctor_gives_advice_for_each_unreachable_endpoint(place: Path) -> None:
-    topology = made(place / "c", running=("n1",))
+async def test_doctor_gives_advice_for_each_unreachable_endpoint(workdir: Path) -> None:
+    topology = fake_cluster(workdir / "c", running=("n1",))
     evidence = await gather(Settings(tuple(topology.endpoints[1:]), None, 1.0))
     assert evidence.todos == {
-        topology.endpoints[1]: f"n2 of the cluster in {place}/c is not running: kv cluster up --dir {place}/c",
-        topology.endpoints[2]: f"n3 of the cluster in {place}/c is not running: kv cluster up --dir {place}/c",
+        topology.endpoints[1]: f"n2 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c",
+        topology.endpoints[2]: f"n3 of the cluster in {workdir}/c is not running: kv cluster up --dir {workdir}/c",
     }
 
 
@@ -154,9 +158,9 @@ def test_responding_node_is_not_advised_to_start() -> None:
     url = "http://127.0.0.1:1"
     assert "kv serve" in remedy_for(errors.CannotConnect("x"), url)
     assert "--user" in remedy_for(errors.Unauthenticated("auth is enabled", read=True), url)
-    wrong = ssl.SSLError("x")
-    wrong.reason = "CERTIFICATE_VERIFY_FAILED"
-    distrust = errors.CannotConnect(_distrust(wrong))
+    ssl_error = ssl.SSLError("x")
+    ssl_error.reason = "CERTIFICATE_VERIFY_FAILED"
+    distrust = errors.CannotConnect(_distrust(ssl_error))
     assert remedy_for(distrust, url) == remedy_for(errors.BadRequest("this port speaks TLS"), url) == ""
     advise(distrust, [url])
     assert diagnosis_of(distrust) == []

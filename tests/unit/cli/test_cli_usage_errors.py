@@ -12,7 +12,7 @@ Captured = pytest.CaptureFixture[str]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
         ("cluster up --nodes three", "'three' is not a whole number from 1 to 15"),
         ("cluster up --nodes 16", "'16' is not a whole number from 1 to 15"),
@@ -23,13 +23,13 @@ Captured = pytest.CaptureFixture[str]
         ("lease grant 0.01", "'0.01' is not a number from 1 to 31,622,400"),
     ],
 )
-def test_invalid_number_error_lists_the_valid_values(arguments: str, told: str, capsys: Captured) -> None:
+def test_invalid_number_error_lists_the_valid_values(arguments: str, message: str, capsys: Captured) -> None:
     assert main.run(arguments.split()) == Exit.USAGE
-    assert capsys.readouterr().err.splitlines()[-1].endswith(f": {told}")
+    assert capsys.readouterr().err.splitlines()[-1].endswith(f": {message}")
 
 
 @pytest.mark.parametrize(
-    ("kind", "given", "told"),
+    ("kind", "given", "message"),
     [
         (click.INT, "x", "'x' is not a whole number"),
         (click.FLOAT, "x", "'x' is not a number"),
@@ -38,18 +38,18 @@ def test_invalid_number_error_lists_the_valid_values(arguments: str, told: str, 
         (click.FloatRange(0.5, max_open=True, max=1), "1", "'1' is not a number of at least 0.5 and below 1"),
     ],
 )
-def test_bounds_are_described_in_words(kind: click.ParamType, given: str, told: str) -> None:
+def test_bounds_are_described_in_words(kind: click.ParamType, given: str, message: str) -> None:
     option = click.Option(["--n"], type=kind)
-    with pytest.raises(click.BadParameter) as wrong:
+    with pytest.raises(click.BadParameter) as error:
         kind.convert(given, option, None)
-    found = restated(wrong.value)
-    assert found.message == told
+    found = restated(error.value)
+    assert found.message == message
     assert "--n" in found.format_message()
 
 
 def test_usage_errors_raised_by_commands_are_unchanged() -> None:
-    wrong = click.BadParameter("5 is no prime", param=click.Option(["--n"], type=int))
-    assert restated(wrong) is wrong
+    error = click.BadParameter("5 is no prime", param=click.Option(["--n"], type=int))
+    assert restated(error) is error
 
 
 @pytest.mark.parametrize(
@@ -66,41 +66,41 @@ def test_shell_errors_name_help_in_shell_syntax(line: str, typed: str, capsys: C
     assert "Try 'kv" in capsys.readouterr().err
 
 
-KEY = "-----BEGIN PRIVATE KEY-----\nMIGHunter2\n-----END PRIVATE KEY-----"
+PRIVATE_KEY = "-----BEGIN PRIVATE KEY-----\nMIGHunter2\n-----END PRIVATE KEY-----"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "told"),
+    ("arguments", "message"),
     [
-        (["put", "k", KEY], "kv put KEY - < FILE"),
+        (["put", "k", PRIVATE_KEY], "kv put KEY - < FILE"),
         (["put", "k", "--hunter"], "kv put KEY - < FILE"),
         (["put", "k", "-ohunter2"], "kv put KEY - < FILE"),
         (["put", "k", "my", "hunter2"], "One argument too many: kv put takes KEY VALUE. Quote a value"),
         (["put", "k"], "read it from standard input: kv put KEY - < FILE"),
-        (["put", "k", "v", "--lease", KEY], "'…' is not a whole number of at least 1"),
-        (["put", "k", "v", f"--lease={KEY}"], "'…' is not a whole number of at least 1"),
-        (["put", "k", "v", "--level", KEY], "'…' is not one of"),
-        (["elect", "n", KEY], "kv elect NAME -- CMD ARGUMENT..."),
+        (["put", "k", "v", "--lease", PRIVATE_KEY], "'…' is not a whole number of at least 1"),
+        (["put", "k", "v", f"--lease={PRIVATE_KEY}"], "'…' is not a whole number of at least 1"),
+        (["put", "k", "v", "--level", PRIVATE_KEY], "'…' is not one of"),
+        (["elect", "n", PRIVATE_KEY], "kv elect NAME -- CMD ARGUMENT..."),
         (["elect", "n", "v", "hunter2"], "kv elect NAME -- CMD ARGUMENT..."),
         (["user", "add", "ann", "--hunter"], "Unknown option"),
         (["user", "add", "ann", "hunter2"], "--new-password-file FILE"),
         (["user", "add", "ann", "--new-password-file", "hunter2"], "it takes the name of a file"),
         (["get", "k", "--user", "ann", "--password-file", "hunter2"], "it takes the name of a file"),
         (["get", "k", "--endpoints", "http://ann:hunter2@host:1"], "without a user and a password"),
-        (["import", f'{{"key": "k", "value": "{KEY}"}}'], "File '…' does not exist"),
-        ([KEY], "Unknown option"),
+        (["import", f'{{"key": "k", "value": "{PRIVATE_KEY}"}}'], "File '…' does not exist"),
+        ([PRIVATE_KEY], "Unknown option"),
         (["hunter2 --rest"], "No such command."),
     ],
 )
-def test_error_messages_never_reveal_a_value(arguments: list[str], told: str, capsys: Captured) -> None:
+def test_error_messages_never_reveal_a_value(arguments: list[str], message: str, capsys: Captured) -> None:
     assert main.run(arguments) == Exit.USAGE
     stderr = capsys.readouterr().err
-    assert told in stderr
+    assert message in stderr
     assert "hunter" not in stderr.lower()
 
 
 @pytest.mark.parametrize(
-    ("line", "meant"),
+    ("line", "suggestion"),
     [
         ("set a b", "Did you mean 'put'?"),
         ("ls", "Did you mean 'get --prefix'?"),
@@ -135,19 +135,21 @@ def test_error_messages_never_reveal_a_value(arguments: list[str], told: str, ca
         ("status n1", "One argument too many: kv status takes options only."),
     ],
 )
-def test_foreign_syntax_and_omitted_arguments_get_hints(line: str, meant: str, capsys: Captured) -> None:
+def test_foreign_syntax_and_omitted_arguments_get_hints(line: str, suggestion: str, capsys: Captured) -> None:
     assert main.run(line.split()) == Exit.USAGE
-    assert meant in capsys.readouterr().err.splitlines()[-1]
+    assert suggestion in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_hints_name_only_existing_commands_and_options() -> None:
     tree = {path: command for path, command, _ in reference.walk()}
     names = {word for path in tree for word in path.split()}
-    for meant in {each for several in CALLED_ELSEWHERE.values() for each in several}:
-        words, _, option = meant.partition(" --")
-        if not meant.startswith("--"):
+    for suggestion in {each for alternatives in CALLED_ELSEWHERE.values() for each in alternatives}:
+        words, _, option = suggestion.partition(" --")
+        if not suggestion.startswith("--"):
             assert words in tree or words in names
         if option:
             assert any(f"--{option}" in each.opts for each in tree[words].params)
     options = {name for command in tree.values() for each in command.params for name in each.opts}
-    assert {meant.split()[0] for several in OPTIONS_ELSEWHERE.values() for meant in several} <= options
+    assert {
+        suggestion.split()[0] for alternatives in OPTIONS_ELSEWHERE.values() for suggestion in alternatives
+    } <= options

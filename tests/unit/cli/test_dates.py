@@ -12,7 +12,7 @@ NOW = datetime(2026, 3, 30, 9, 30)  # a Monday, the day after clocks in Berlin w
 
 
 @pytest.fixture(autouse=True)
-def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def berlin_time_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
     time.tzset()
     yield
@@ -21,7 +21,7 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("text", "means"),
+    ("text", "expected"),
     [
         ("now", "2026-03-30T09:30:00+02:00"),
         ("yesterday 17:00", "2026-03-29T17:00:00+02:00"),
@@ -41,8 +41,8 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("2026-03-27T17:00:00Z", "2026-03-27T18:00:00+01:00"),
     ],
 )
-def test_common_date_formats_are_parsed(text: str, means: str) -> None:
-    assert parse_past(text, NOW).isoformat() == means
+def test_common_date_formats_are_parsed(text: str, expected: str) -> None:
+    assert parse_past(text, NOW).isoformat() == expected
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ NOW_S = 1_800_000_000.0
 DAY_S = 86_400.0
 GIB = 1 << 30
 
-HEALTHY: dict[str, float] = {
+HEALTHY_METRICS: dict[str, float] = {
     "kv_event_loop_lag_recent_max_seconds": 0.004,
     "kv_disk_free_bytes": 50 * GIB,
     "kv_disk_size_bytes": 100 * GIB,
@@ -71,7 +71,7 @@ def metrics(
     **changes: float | None,
 ) -> Samples:
     """The metrics of a healthy node, with `changes` applied; None omits a metric."""
-    values = {**HEALTHY, **changes}
+    values = {**HEALTHY_METRICS, **changes}
     lines = [f"# TYPE {name} gauge\n{name} {value}" for name, value in values.items() if value is not None]
     lines.append(f'# TYPE kv_node_info gauge\nkv_node_info{{version="{version}",features="{features}"}} 1')
     lines.append("# TYPE kv_clock_offset_seconds gauge")
@@ -82,49 +82,53 @@ def metrics(
     return read("\n".join(lines) + "\n")
 
 
-def told(of: ClusterView, seen: Samples | Exception | None = None) -> Scrape:
-    well = metrics(clocks={"n1": 0.0, "n2": 0.001, "n3": -0.002} if of.node == of.leader else None)
-    return Scrape(f"http://{of.node}:1", of.node, of, well if seen is None else seen, 1.0)
+def scrape_of(cluster_view: ClusterView, samples: Samples | Exception | None = None) -> Scrape:
+    healthy = metrics(
+        clocks={"n1": 0.0, "n2": 0.001, "n3": -0.002} if cluster_view.node == cluster_view.leader else None
+    )
+    return Scrape(
+        f"http://{cluster_view.node}:1", cluster_view.node, cluster_view, healthy if samples is None else samples, 1.0
+    )
 
 
-THREE = [member("n1", "leader", digest=(9, 5)), member("n2", digest=(9, 5)), member("n3", digest=(9, 5))]
+THREE_MEMBERS = [member("n1", "leader", digest=(9, 5)), member("n2", digest=(9, 5)), member("n3", digest=(9, 5))]
 NAMES = ("n1", "n2", "n3")
 
 
-def cluster(of: Mapping[str, Samples] | None = None, members: list[MemberView] = THREE) -> list[Scrape]:
-    """Three healthy nodes; `of` overrides what some of them report."""
-    return [told(view(name, "n1", members), (of or {}).get(name)) for name in NAMES]
+def cluster(overrides: Mapping[str, Samples] | None = None, members: list[MemberView] = THREE_MEMBERS) -> list[Scrape]:
+    """Three healthy nodes; `overrides` overrides what some of them report."""
+    return [scrape_of(view(name, "n1", members), (overrides or {}).get(name)) for name in NAMES]
 
 
 def codes(report: Report) -> list[str]:
     return [finding.code for finding in report.findings]
 
 
-def look(*seen: Scrape, **settings: int) -> Report:
-    return examine(Evidence(seen, settings, 1, NOW_S))
+def diagnose(*scrapes: Scrape, **settings: int) -> Report:
+    return examine(Evidence(scrapes, settings, 1, NOW_S))
 
 
-def silent(endpoint: str = "http://e:1", *, given: bool = True) -> Scrape:
+def unreachable_scrape(endpoint: str = "http://e:1", *, given: bool = True) -> Scrape:
     failed = errors.CannotConnect(f"{endpoint}: connection refused")
     return Scrape(endpoint, None, failed, failed, given=given)
 
 
-def test_a_healthy_cluster_is_fine() -> None:
-    report = look(*cluster())
+def test_healthy_cluster_has_no_findings() -> None:
+    report = diagnose(*cluster())
     assert (report.exit_code, codes(report)) == (Exit.OK, [])
     assert {result.verdict for result in report.results} == {"ok"}
     assert [result.name for result in report.results] == list(CHECKS)
 
 
-def test_no_endpoint_responds() -> None:
-    report = look(silent())
+def test_unresponsive_endpoints_are_a_problem() -> None:
+    report = diagnose(unreachable_scrape())
     assert (report.exit_code, codes(report)) == (Exit.CANNOT_CONNECT, ["endpoint_unreachable"])
     assert [result.verdict for result in report.results].count("skipped") == len(CHECKS) - 1
 
 
 def test_endpoint_remedy_comes_from_its_diagnosis() -> None:
     known = {"http://e:1": "kv cluster up --dir ./demo"}
-    report = examine(Evidence([silent(), silent("http://f:1")], {}, 1, NOW_S, known))
+    report = examine(Evidence([unreachable_scrape(), unreachable_scrape("http://f:1")], {}, 1, NOW_S, known))
     assert [finding.todo for finding in report.findings] == [
         "kv cluster up --dir ./demo",
         "start the node there (kv serve), or name others with --endpoints",
@@ -140,7 +144,7 @@ class TestProduction:
             ({"kv_backup_interval_seconds": None}, "no_backups"),
         ],
     )
-    def test_a_gap_is_advice_and_fails_in_production(self, changes: dict[str, Any], code: str) -> None:
+    def test_missing_safeguard_is_advice_but_fails_in_production(self, changes: dict[str, Any], code: str) -> None:
         scrapes = cluster(dict.fromkeys(NAMES, metrics(**changes)))
         for production, exit_code in ((False, Exit.OK), (True, Exit.ABSENT)):
             report = examine(Evidence(scrapes, now_s=NOW_S, production=production))
@@ -151,7 +155,7 @@ class TestProduction:
         scrapes = [
             Scrape("http://localhost:1", "n1", alone, metrics(kv_auth_enabled=0, kv_backup_interval_seconds=None))
         ]
-        assert codes(look(*scrapes)) == ["single_node"]
+        assert codes(diagnose(*scrapes)) == ["single_node"]
         report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
         assert [each.code for each in report.findings if each.exit_code] == [
             "single_node",
@@ -161,14 +165,14 @@ class TestProduction:
 
     def test_a_healthy_cluster_passes_and_one_without_metrics_does_not(self) -> None:
         assert examine(Evidence(cluster(), now_s=NOW_S, production=True)).exit_code == Exit.OK
-        blind = [told(view(name, "n1", THREE), errors.Forbidden("no")) for name in NAMES]
-        assert examine(Evidence(blind, now_s=NOW_S, production=True)).exit_code == Exit.ABSENT
+        without_metrics = [scrape_of(view(name, "n1", THREE_MEMBERS), errors.Forbidden("no")) for name in NAMES]
+        assert examine(Evidence(without_metrics, now_s=NOW_S, production=True)).exit_code == Exit.ABSENT
 
 
 class TestCluster:
-    def test_one_node_down(self) -> None:
+    def test_down_node_is_reported(self) -> None:
         members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)]
-        report = look(*[each for each in cluster(members=members) if each.name != "n3"], silent())
+        report = diagnose(*[each for each in cluster(members=members) if each.name != "n3"], unreachable_scrape())
         assert (report.exit_code, codes(report)) == (
             Exit.ABSENT,
             ["endpoint_unreachable", "member_unreachable", "no_margin"],
@@ -180,8 +184,8 @@ class TestCluster:
             if own is not None:
                 away = member("n1", reachable=False)._replace(refusal=theirs)
                 own = own._replace(members=[away, member("n3")])
-            seen = [told(view(name, "n1", members)) for name in ("n1", "n2")]
-            report = look(*seen, *([] if own is None else [told(own)]))
+            seen = [scrape_of(view(name, "n1", members)) for name in ("n1", "n2")]
+            report = diagnose(*seen, *([] if own is None else [scrape_of(own)]))
             (problem,) = (each for each in report.findings if each.code == "member_unreachable")
             assert "leader_not_agreed" not in codes(report)
             return problem
@@ -203,68 +207,70 @@ class TestCluster:
 
     def test_removed_member_that_still_runs_is_reported(self) -> None:
         two = [member("n1", "leader"), member("n2")]
-        report = look(told(view("n3", None, THREE)), *[told(view(name, "n1", two)) for name in ("n1", "n2")])
+        report = diagnose(
+            scrape_of(view("n3", None, THREE_MEMBERS)), *[scrape_of(view(name, "n1", two)) for name in ("n1", "n2")]
+        )
         assert codes(report)[0] == "no_member"
         assert "leader_not_agreed" not in codes(report)
 
     def test_unreachable_member_outside_the_given_endpoints_is_advice(self) -> None:
-        report = look(cluster()[0], silent(given=False))
+        report = diagnose(cluster()[0], unreachable_scrape(given=False))
         assert (report.exit_code, codes(report)) == (Exit.OK, ["nodes_unseen"])
         assert "n2, n3" in report.findings[0].detail
 
-    def test_no_quorum(self) -> None:
+    def test_lost_quorum_is_reported(self) -> None:
         members = [member("n1"), member("n2", reachable=False), member("n3", reachable=False)]
-        report = look(told(view("n1", None, members)))
+        report = diagnose(scrape_of(view("n1", None, members)))
         assert report.exit_code == Exit.REFUSED
         assert {"no_leader", "no_quorum"} <= set(codes(report))
 
-    def test_an_isolated_node_does_not_speak_for_the_majority(self) -> None:
+    def test_isolated_nodes_view_does_not_override_the_majority(self) -> None:
         alone = [member("n1", reachable=False), member("n2", reachable=False), member("n3", "candidate")]
-        report = look(*cluster()[:2], told(view("n3", None, alone, term=7)))
+        report = diagnose(*cluster()[:2], scrape_of(view("n3", None, alone, term=7)))
         assert (report.exit_code, codes(report)) == (Exit.ABSENT, ["leader_not_agreed"])
 
-    def test_two_leaders_in_one_term(self) -> None:
-        report = look(*cluster()[::2], told(view("n2", "n2", THREE)))
+    def test_two_leaders_in_one_term_are_reported(self) -> None:
+        report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
         assert (report.exit_code, codes(report)) == (Exit.INTERNAL, ["two_leaders"])
 
     def test_even_size_is_advice(self) -> None:
-        four = [*THREE, member("n4")]
-        report = look(*[told(view(name, "n1", four)) for name in (*NAMES, "n4")])
+        four = [*THREE_MEMBERS, member("n4")]
+        report = diagnose(*[scrape_of(view(name, "n1", four)) for name in (*NAMES, "n4")])
         assert (report.exit_code, codes(report)) == (Exit.OK, ["even_size"])
 
     def test_a_single_node_is_advice(self) -> None:
-        report = look(told(view("n1", "n1", [member("n1", "leader")])))
+        report = diagnose(scrape_of(view("n1", "n1", [member("n1", "leader")])))
         assert (report.exit_code, codes(report)) == (Exit.OK, ["single_node"])
 
     def test_digests_are_compared_at_equal_indices_only(self) -> None:
         lagging = [member("n1", "leader", digest=(20, 1)), member("n2", digest=(10, 2)), member("n3")]
         differing = [member("n1", "leader", digest=(20, 1)), member("n2", digest=(20, 2)), member("n3")]
-        assert codes(look(*cluster(members=lagging))) == []
-        report = look(*cluster(members=differing))
+        assert codes(diagnose(*cluster(members=lagging))) == []
+        report = diagnose(*cluster(members=differing))
         assert (report.exit_code, codes(report)) == (Exit.INTERNAL, ["divergence"])
 
-    def test_different_clusters(self) -> None:
-        report = look(*cluster()[::2], told(view("n2", "n1", THREE, cluster_id="c2")))
+    def test_differing_cluster_ids_are_reported(self) -> None:
+        report = diagnose(*cluster()[::2], scrape_of(view("n2", "n1", THREE_MEMBERS, cluster_id="c2")))
         assert (report.exit_code, codes(report)) == (Exit.ABSENT, ["different_clusters"])
 
     def test_pending_handoff_writes_are_advice(self) -> None:
         members = [member("n1", "leader"), member("n2")._replace(intents_pending=1_200), member("n3")]
-        report = look(*cluster(members=members))
+        report = diagnose(*cluster(members=members))
         assert (report.exit_code, codes(report)) == (Exit.OK, ["writes_pending"])
         gone = [member("n1", "leader"), member("n2", reachable=False)._replace(intents_pending=9), member("n3")]
-        assert "writes_pending" not in codes(look(*cluster(members=gone)))
+        assert "writes_pending" not in codes(diagnose(*cluster(members=gone)))
 
     @pytest.mark.parametrize(("code", "expected"), [("divergence", Exit.INTERNAL), ("clock_drift", Exit.ABSENT)])
     def test_an_alarm_is_a_problem(self, code: str, expected: Exit) -> None:
         alarms = [{"code": code, "node": "n2", "detail": "so far"}]
-        report = look(*[told(view(name, "n1", THREE, alarms=alarms)) for name in NAMES])
+        report = diagnose(*[scrape_of(view(name, "n1", THREE_MEMBERS, alarms=alarms)) for name in NAMES])
         assert (report.exit_code, codes(report)) == (expected, ["alarm"])
         assert report.findings[0].todo
 
     def test_lagging_member_is_reported(self) -> None:
         members = [member("n1", "leader")._replace(applied_index=50_000), member("n2"), member("n3")]
         behind = [members[0], members[1]._replace(applied_index=10), members[2]._replace(applied_index=49_999)]
-        report = look(*[told(view(name, "n1", behind, commit_index=50_000)) for name in NAMES])
+        report = diagnose(*[scrape_of(view(name, "n1", behind, commit_index=50_000)) for name in NAMES])
         assert (report.exit_code, codes(report)) == (Exit.OK, ["lag"])
         assert "n2 is 49,990 entries behind" in report.findings[0].detail
 
@@ -295,28 +301,28 @@ class TestNodes:
     def test_finding_of_a_single_node_has_code_and_remedy(
         self, changes: dict[str, Any], code: str, expected: Exit
     ) -> None:
-        report = look(*cluster({"n2": metrics(**changes)}))
+        report = diagnose(*cluster({"n2": metrics(**changes)}))
         assert (report.exit_code, codes(report)) == (expected, [code])
         (found,) = report.findings
         assert found.todo
         assert "n2" in found.detail or code in ("growth", "bound_reached", "versions_differ")
 
-    def test_bounds_are_the_replicated_settings(self) -> None:
+    def test_usage_is_compared_with_the_replicated_limits(self) -> None:
         busy = cluster({"n1": metrics(kv_leases=4_900.0)})
-        assert codes(look(*busy)) == []
-        assert codes(look(*busy, leases_max=5_000)) == ["growth"]
-        full = look(*busy, leases_max=4_900)
+        assert codes(diagnose(*busy)) == []
+        assert codes(diagnose(*busy, leases_max=5_000)) == ["growth"]
+        full = diagnose(*busy, leases_max=4_900)
         assert (codes(full), full.exit_code) == (["bound_reached"], Exit.ABSENT)
 
     def test_metrics_that_cannot_be_read_are_advice(self) -> None:
         private = errors.Unauthenticated("a token is needed", read=True)
-        report = look(*cluster()[:2], told(view("n3", "n1", THREE), private))
+        report = diagnose(*cluster()[:2], scrape_of(view("n3", "n1", THREE_MEMBERS), private))
         assert (report.exit_code, codes(report)) == (Exit.OK, ["metrics_unreadable"])
         assert "token" in report.findings[0].todo
 
     def test_data_missing_from_an_older_node_is_skipped(self) -> None:
         old = read("# TYPE kv_raft_term gauge\nkv_raft_term 3\n")
-        report = look(*cluster(dict.fromkeys(NAMES, old)))
+        report = diagnose(*cluster(dict.fromkeys(NAMES, old)))
         assert (report.exit_code, codes(report)) == (Exit.OK, [])
         skipped = {result.name for result in report.results if result.verdict == "skipped"}
         assert skipped == {
@@ -335,14 +341,14 @@ class TestNodes:
         }
 
 
-def test_json_report() -> None:
-    members = [*THREE, member("n4")._replace(intents_pending=3)]
+def test_json_report_matches_the_golden_file() -> None:
+    members = [*THREE_MEMBERS, member("n4")._replace(intents_pending=3)]
     alarms = [
         {"code": "clock_drift", "node": "n2", "detail": "the clock of n2 is +2500 ms from the median"},
         {"code": "divergence", "node": "n3", "detail": "n1 and n3 hold different content at log index 1024"},
     ]
-    seen = [told(view(name, "n1", members, alarms=alarms)) for name in (*NAMES, "n4")]
-    text = json.dumps(look(*seen).to_json(), indent=1) + "\n"
+    seen = [scrape_of(view(name, "n1", members, alarms=alarms)) for name in (*NAMES, "n4")]
+    text = json.dumps(diagnose(*seen).to_json(), indent=1) + "\n"
     path = GOLDEN / "doctor_json.txt"
     if os.environ.get("KV_GOLDEN") == "write":
         path.write_text(text, encoding="utf-8")
@@ -350,21 +356,21 @@ def test_json_report() -> None:
 
 
 def test_recent_stall_of_the_event_loop_is_reported() -> None:
-    (finding,) = look(*cluster({"n2": metrics(kv_event_loop_lag_recent_max_seconds=0.4)})).findings
+    (finding,) = diagnose(*cluster({"n2": metrics(kv_event_loop_lag_recent_max_seconds=0.4)})).findings
     assert (finding.code, finding.detail.startswith("n2 stalled for 400")) == ("event_loop_lags", True)
 
 
-def test_a_disk_is_judged_by_its_recent_syncs() -> None:
+def test_disk_speed_check_uses_recent_syncs() -> None:
     recovered = metrics(sync_s=0.2, kv_journal_sync_recent_p99_seconds=0.001)
     degraded = metrics(sync_s=0.002, kv_journal_sync_recent_p99_seconds=0.25)
-    (finding,) = look(*cluster({"n2": recovered, "n3": degraded})).findings
+    (finding,) = diagnose(*cluster({"n2": recovered, "n3": degraded})).findings
     assert (finding.code, "n3" in finding.detail) == ("disk_slow", True)
 
 
 def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> None:
     recovered = metrics(kv_journal_sync_recent_p99_seconds=0.4, kv_journal_sync_latest_max_seconds=0.002)
     degraded = metrics(kv_journal_sync_recent_p99_seconds=0.001, kv_journal_sync_latest_max_seconds=1.0)
-    (finding,) = look(*cluster({"n2": recovered, "n3": degraded})).findings
+    (finding,) = diagnose(*cluster({"n2": recovered, "n3": degraded})).findings
     assert (finding.code, "syncs of n3" in finding.detail) == ("disk_slow", True)
 
 
@@ -373,7 +379,7 @@ def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> 
 )
 def test_the_progress_of_a_snapshot_is_shown_and_a_second_one_is_a_problem(installed, code, exit_code) -> None:
     catch_up = Backlog(100 << 20, 25 << 20, 3 << 20, installed)._asdict()
-    report = look(*cluster(members=[*THREE[:2], THREE[2]._replace(catch_up=catch_up)]))
+    report = diagnose(*cluster(members=[*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(catch_up=catch_up)]))
     assert (report.exit_code, codes(report)) == (exit_code, [code])
     assert "n3 is catching up: it has received 25.0 MiB of a snapshot of 100.0 MiB" in report.findings[0].detail
 
@@ -388,13 +394,13 @@ def test_the_progress_of_a_snapshot_is_shown_and_a_second_one_is_a_problem(insta
 )
 def test_a_refused_member_gets_the_remedy_for_its_cause(refusal: str, commit_index: int, remedy: str) -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)._replace(refusal=refusal)]
-    report = look(told(view("n1", "n1", members, commit_index=commit_index)))
+    report = diagnose(scrape_of(view("n1", "n1", members, commit_index=commit_index)))
     (finding,) = (each for each in report.findings if each.code == "member_unreachable")
     assert finding.todo.startswith(remedy)
 
 
 async def test_a_member_that_stalled_for_a_moment_is_scraped_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    stalled = [told(view("n1", "n1", [*THREE[:2], member("n3", reachable=False)])), *cluster()[1:]]
+    stalled = [scrape_of(view("n1", "n1", [*THREE_MEMBERS[:2], member("n3", reachable=False)])), *cluster()[1:]]
     monkeypatch.setattr("kvcli.metrics.scraping.Scraper.round", AsyncMock(side_effect=[stalled, cluster()]))
     monkeypatch.setattr(Settings, "client", Mock(side_effect=errors.CannotConnect("no settings")))
     evidence = await gather(Settings(("http://n1:1",), None, 1.0))

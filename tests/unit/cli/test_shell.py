@@ -23,7 +23,7 @@ def session() -> Session:
     return Session([], ("http://127.0.0.1:1",))
 
 
-class Script:
+class ScriptRunner:
     """Runs lines, with the commands replaced: `false` fails with 4, everything else succeeds."""
 
     def __init__(self, session: Session, patch: pytest.MonkeyPatch) -> None:
@@ -45,12 +45,12 @@ class Script:
 
 
 @pytest.fixture
-def script(session: Session, monkeypatch: pytest.MonkeyPatch) -> Script:
-    return Script(session, monkeypatch)
+def script(session: Session, monkeypatch: pytest.MonkeyPatch) -> ScriptRunner:
+    return ScriptRunner(session, monkeypatch)
 
 
 class TestScripts:
-    def test_lines_are_split_like_shell_words(self, script: Script) -> None:
+    def test_lines_are_split_like_shell_words(self, script: ScriptRunner) -> None:
         assert script("put 'a b' \"c d\"\n\n# nothing\nkv get 'a b'  # read it\n") == Exit.OK
         assert script.ran == [["put", "a b", "c d"], ["get", "a b"]]
 
@@ -68,49 +68,55 @@ class TestScripts:
             ("put k a # txn <<END", "a"),
         ],
     )
-    def test_a_comment_begins_where_a_word_begins(self, line: str, word: str, script: Script) -> None:
+    def test_a_comment_begins_where_a_word_begins(self, line: str, word: str, script: ScriptRunner) -> None:
         assert script(f"{line}\nget k\n") == Exit.OK
         assert script.ran == [["put", "k", word], ["get", "k"]]
 
-    def test_script_stops_at_the_first_failing_line(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_script_stops_at_the_first_failing_line(
+        self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         assert script("get a\nget false\nget b\n") == 4
         assert len(script.ran) == 2
         assert "line 2 failed with exit code 4" in capsys.readouterr().err
 
-    def test_continuing_script_exits_with_the_first_failure_code(self, script: Script) -> None:
+    def test_continuing_script_exits_with_the_first_failure_code(self, script: ScriptRunner) -> None:
         assert script(".continue on\nget false\nnonsense 'quote\nget b\n") == 4
         assert script.ran[-1] == ["get", "b"]
 
-    def test_commands_do_not_read_the_script(self, script: Script) -> None:
+    def test_commands_do_not_read_the_script(self, script: ScriptRunner) -> None:
         assert script("put k -\nget k\n") == Exit.OK
         assert script.read == [b"", b""]
 
-    def test_here_document_becomes_the_standard_input_of_a_command(self, script: Script) -> None:
+    def test_here_document_becomes_the_standard_input_of_a_command(self, script: ScriptRunner) -> None:
         assert script("txn <<END\nvalue('a') = 'b'\n\nEND\nget k\n") == Exit.OK
         assert script.ran == [["txn"], ["get", "k"]]
         assert script.read[0] == b"value('a') = 'b'\n\n"
 
-    def test_unterminated_here_document_is_reported(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_unterminated_here_document_is_reported(
+        self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         assert script("txn <<END\n\nput a b") == Exit.OK
         assert script.read == [b"\nput a b\n"]
         assert "add a line with only END" in capsys.readouterr().err
 
-    def test_leaving_the_shell_ends_the_script(self, script: Script) -> None:
+    def test_leaving_the_shell_ends_the_script(self, script: ScriptRunner) -> None:
         assert script("get a\n.exit\nget b\n") == Exit.OK
         assert len(script.ran) == 1
 
-    def test_endless_line_is_not_read_into_memory(self, script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_endless_line_is_not_read_into_memory(self, script: ScriptRunner, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "SHELL_LINE_BYTES_MAX", 100)
         assert script("get a\nput k " + "x" * 500) == Exit.INVALID
         assert len(script.ran) == 1
 
-    def test_unclosed_quote_is_an_error(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_unclosed_quote_is_an_error(self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]) -> None:
         assert script("get 'a\n") == Exit.USAGE
         assert "quote as in a shell" in capsys.readouterr().err
 
 
-class TestDots:
-    def test_the_level_goes_to_commands_that_take_it(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+class TestBuiltins:
+    def test_the_level_goes_to_commands_that_take_it(
+        self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         script(".level one\nget k\nlease list\ntxn\nbench put\n.level default\nget k\n")
         assert script.levels == [
             {"get": {"level": "one"}},
@@ -121,17 +127,17 @@ class TestDots:
         ]
         assert "txn does not support level one" in capsys.readouterr().err
 
-    def test_output_and_endpoints_stand_before_the_command(self, session: Session) -> None:
+    def test_output_and_endpoints_are_passed_as_global_options(self, session: Session) -> None:
         session.run(".output json")
         session.run(".endpoints a:1,b:2")
         assert session.arguments() == ["--endpoints", "http://a:1,http://b:2", "-o", Mode.JSON]
 
-    def test_timing_prints_milliseconds(self, script: Script, capsys: pytest.CaptureFixture[str]) -> None:
+    def test_timing_prints_milliseconds(self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]) -> None:
         script(".timing on\nget k\n")
         assert " ms\n" in capsys.readouterr().err
 
     @pytest.mark.parametrize(
-        ("line", "says"),
+        ("line", "message"),
         [
             (".levle one", "Did you mean '.level'?"),
             (".level onne", "Did you mean 'one'?"),
@@ -142,15 +148,15 @@ class TestDots:
         ],
     )
     def test_invalid_builtin_use_is_reported(
-        self, line: str, says: str, session: Session, capsys: pytest.CaptureFixture[str]
+        self, line: str, message: str, session: Session, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert session.run(line) == Exit.USAGE
-        assert says in capsys.readouterr().err
+        assert message in capsys.readouterr().err
 
     def test_help_lists_all_builtins(self, session: Session, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
         assert session.run(".help") == Exit.OK
-        shown = capsysbinary.readouterr().out.decode()
-        assert all(name in shown for name in session.dots)
+        output = capsysbinary.readouterr().out.decode()
+        assert all(name in output for name in session.dots)
 
     @pytest.mark.parametrize("line", [".exit", "exit", "quit"])
     def test_exit_commands_leave_the_shell(self, line: str, session: Session) -> None:
@@ -167,13 +173,13 @@ class TestDots:
             ("<<END", None),
         ],
     )
-    def test_here_documents(self, line: str, found: object) -> None:
+    def test_here_documents_are_parsed(self, line: str, found: object) -> None:
         assert here_document(line) == found
 
 
 class TestHistory:
     @pytest.mark.parametrize(
-        ("line", "kept"),
+        ("line", "is_saved"),
         [
             ("put a b", True),
             (" put a b", False),
@@ -183,8 +189,8 @@ class TestHistory:
             ("put app/SECRET x", False),
         ],
     )
-    def test_history_filters_lines(self, line: str, kept: bool) -> None:
-        assert history.worth_keeping(line) is kept
+    def test_history_filters_lines(self, line: str, is_saved: bool) -> None:
+        assert history.worth_keeping(line) is is_saved
 
     def test_history_file_is_private_and_bounded(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
@@ -229,7 +235,7 @@ class TestCompletion:
         assert capsys.readouterr() == ("", "")
 
 
-def test_without_its_library_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "prompt_toolkit", None)
     monkeypatch.delitem(sys.modules, "kvcli.shell.typed", raising=False)
     with pytest.raises(LocalError, match=r"pip install prompt-toolkit\. "):

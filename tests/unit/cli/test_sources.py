@@ -1,4 +1,4 @@
-"""What `kv import` reads: exports of others, files that people have saved, lines from pipes, directory trees."""
+"""The sources of `kv import`: exports of other systems, files saved by editors, pipes and directory trees."""
 
 import asyncio
 import base64
@@ -33,21 +33,21 @@ def text(data: bytes) -> str:
     return data.decode()
 
 
-def etcd(**over: Any) -> dict[str, Any]:
-    """As `etcdctl get --prefix '' -w json` prints it."""
+def etcd_export(**overrides: Any) -> dict[str, Any]:
+    """The keys as `etcdctl get --prefix '' -w json` prints them."""
     rows = [
         {"key": encoded(key), "create_revision": 2, "mod_revision": 2, "version": 1, "value": encoded(value)}
         for key, value in KEYS.items()
     ]
-    return {"header": {"cluster_id": 14841639068965178418, "revision": 4}, "kvs": rows, "count": len(rows), **over}
+    return {"header": {"cluster_id": 14841639068965178418, "revision": 4}, "kvs": rows, "count": len(rows), **overrides}
 
 
-CONSUL = [{"key": text(key), "flags": 0, "value": encoded(value)} for key, value in KEYS.items()]
+CONSUL_EXPORT = [{"key": text(key), "flags": 0, "value": encoded(value)} for key, value in KEYS.items()]
 CONSUL_API = [
     {"LockIndex": 0, "Key": text(key), "Flags": 0, "Value": encoded(value), "CreateIndex": 13, "ModifyIndex": 13}
     for key, value in KEYS.items()
 ]
-OURS = [{"key": text(key), "value": text(value)} for key, value in KEYS.items()]
+KV_EXPORT = [{"key": text(key), "value": text(value)} for key, value in KEYS.items()]
 RECORDS = {
     "revision": 4,
     "count": 3,
@@ -71,14 +71,14 @@ shop/motd='Grüße,
 Käthe'
 """
 SOURCES = {
-    "etcd": json.dumps(etcd()),
-    "etcd, laid out by jq": json.dumps(etcd(), indent=2),
-    "etcd, lines made by jq": lines(etcd()["kvs"]),
-    "Consul": json.dumps(CONSUL, indent="\t"),
-    "Consul, lines made by jq": lines(CONSUL),
+    "etcd": json.dumps(etcd_export()),
+    "etcd, laid out by jq": json.dumps(etcd_export(), indent=2),
+    "etcd, lines made by jq": lines(etcd_export()["kvs"]),
+    "Consul": json.dumps(CONSUL_EXPORT, indent="\t"),
+    "Consul, lines made by jq": lines(CONSUL_EXPORT),
     "Consul's HTTP API": json.dumps(CONSUL_API),
-    "lines": lines(OURS),
-    "a list": json.dumps(OURS, ensure_ascii=False, indent=2),
+    "lines": lines(KV_EXPORT),
+    "a list": json.dumps(KV_EXPORT, ensure_ascii=False, indent=2),
     "an object": json.dumps({text(key): text(value) for key, value in KEYS.items()}, ensure_ascii=False),
     "an object with a number": json.dumps(
         {**{text(key): text(value) for key, value in KEYS.items()}, "shop/port": 5432}
@@ -86,7 +86,7 @@ SOURCES = {
     "a list of kv get": json.dumps(RECORDS, indent=1),
     "dotenv": DOTENV,
 }
-SAVED: dict[str, Callable[[str], bytes]] = {
+FILE_ENCODINGS: dict[str, Callable[[str], bytes]] = {
     "UTF-8": str.encode,
     "with a mark": lambda text: codecs.BOM_UTF8 + text.encode(),
     "on Windows": lambda text: text.replace("\n", "\r\n").encode(),
@@ -98,18 +98,20 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 }
 
 
-async def read(data: bytes | str, form: str | None = None, **how: Any) -> tuple[dict[bytes, bytes], list[str]]:
+async def read(
+    data: bytes | str, file_format: str | None = None, **options: Any
+) -> tuple[dict[bytes, bytes], list[str]]:
     """The keys in `data`, and the problems reported for the rest."""
     source = io.BytesIO(data.encode() if isinstance(data, str) else data)
-    found = [item async for item in from_file(source, "f", form, **how)]
+    found = [item async for item in from_file(source, "f", file_format, **options)]
     keys = {item.key: item.value for item in found if isinstance(item, Item)}
     return keys, [f"{item.where}: {item.reason}" for item in found if isinstance(item, Problem)]
 
 
-@pytest.mark.parametrize("saved", SAVED)
+@pytest.mark.parametrize("encoding", FILE_ENCODINGS)
 @pytest.mark.parametrize("source", SOURCES)
-async def test_each_source_gives_the_same_keys_however_it_was_saved(source: str, saved: str) -> None:
-    assert await read(SAVED[saved](SOURCES[source])) == (KEYS, [])
+async def test_each_source_gives_the_same_keys_however_it_was_saved(source: str, encoding: str) -> None:
+    assert await read(FILE_ENCODINGS[encoding](SOURCES[source])) == (KEYS, [])
 
 
 @pytest.mark.parametrize("source", SOURCES)
@@ -120,14 +122,16 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("data", "says"),
+    ("data", "message"),
     [
         (
             lines([{"key": encoded(key), "value": encoded(value)} for key, value in KEYS.items()]),
             "1: all keys and values are base64. To decode them, use --format etcd",
         ),
         (
-            lines([{"key": "web/", "value": ""}, *({"key": row["key"], "value": row["value"]} for row in CONSUL)]),
+            lines(
+                [{"key": "web/", "value": ""}, *({"key": row["key"], "value": row["value"]} for row in CONSUL_EXPORT)]
+            ),
             "1: all values are base64. To decode them, use --format consul",
         ),
         ('{"a": {"b": 1}}', "1: 'a': its value is an object"),
@@ -140,7 +144,7 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
         ('["a", "b"]', "1: text where an object"),
         ('[{"key": "a", "value": "1"},\n{"key"', "2: not JSON"),
         ('[{"key": "a", "value": "1"}', "1: the list is not closed"),
-        (json.dumps(etcd(more=True)), "1: this is only one page of a longer list"),
+        (json.dumps(etcd_export(more=True)), "1: this is only one page of a longer list"),
         (json.dumps(RECORDS | {"cursor": "x"}), "1: this is only one page of a longer list"),
         ('{"key": "a", "flags": 0, "value": "green"}', '1: "value" is not base64, as consul exports require'),
         (
@@ -158,10 +162,10 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
         (b"kvsnap\r\n\x00\x00", "1: is a backup"),
     ],
 )
-async def test_ambiguous_or_unreadable_source_is_reported_once(data: bytes | str, says: str) -> None:
+async def test_ambiguous_or_unreadable_source_is_reported_once(data: bytes | str, message: str) -> None:
     _, problems = await read(data)
     assert len(problems) == 1
-    assert problems[0].startswith(f"f:{says}")
+    assert problems[0].startswith(f"f:{message}")
 
 
 @pytest.mark.parametrize(
@@ -224,7 +228,7 @@ async def test_an_empty_source_has_no_keys() -> None:
 
 async def test_keys_are_renamed() -> None:
     renaming = Renaming(b"shop/", b"copy/")
-    keys, _ = await read(lines([*OURS, {"key": "other", "value": "1"}]), renaming=renaming)
+    keys, _ = await read(lines([*KV_EXPORT, {"key": "other", "value": "1"}]), renaming=renaming)
     assert keys == {b"copy/" + key.removeprefix(b"shop/"): value for key, value in KEYS.items()}
 
 
@@ -348,7 +352,7 @@ class TestNdjson:
         assert isinstance(found[1], Problem)
         assert (len(found), found[1].where, found[1].by_rule) == (2, "f:2", False)
 
-    async def test_a_pipe_is_read_without_holding_up_the_loop(self) -> None:
+    async def test_pipe_is_read_without_blocking_the_event_loop(self) -> None:
         read, write = os.pipe()
         turns = 0
         with open(read, "rb") as source, open(write, "wb", buffering=0) as sink:

@@ -58,44 +58,44 @@ def view(node: str, up: str = "n1 n2") -> ClusterView:
     return ClusterView("c", node, "n1", 7, 100, 99, members, [{"code": "clock_drift", "node": "n2", "detail": "off"}])
 
 
-def told(node: str, at: float, samples: Samples | Exception) -> Scrape:
+def scrape(node: str, at: float, samples: Samples | Exception) -> Scrape:
     return Scrape(f"http://{node}:1", node, view(node), samples, at)
 
 
 @pytest.fixture
-def shown() -> Frame:
-    before = [told("n1", 10.0, metrics(100, 50)), told("n2", 10.0, metrics(0, 0))]
-    now = [told("n1", 12.0, metrics(300, 150, 4, others=50)), told("n2", 12.0, metrics(20, 0))]
+def second_frame() -> Frame:
+    before = [scrape("n1", 10.0, metrics(100, 50)), scrape("n2", 10.0, metrics(0, 0))]
+    now = [scrape("n1", 12.0, metrics(300, 150, 4, others=50)), scrape("n2", 12.0, metrics(20, 0))]
     refused = errors.CannotConnect("refused")
     return frame([*now, Scrape("http://n3:1", None, refused, refused)], before)
 
 
-def test_rates_are_computed_between_rounds(shown: Frame) -> None:
-    assert shown.seconds == 2.0
-    by_kind = {(load.kind, load.level): load for load in shown.loads}
+def test_rates_are_computed_between_rounds(second_frame: Frame) -> None:
+    assert second_frame.seconds == 2.0
+    by_kind = {(load.kind, load.level): load for load in second_frame.loads}
     assert by_kind["read", "one"].hz == 110.0
     assert by_kind["write", "quorum"].hz == 52.0
-    assert shown.statuses == {"200": 160.0, "503": 2.0}
-    assert [node.requests_hz for node in shown.nodes] == [152.0, 10.0, None]
-    assert [node.errors_hz for node in shown.nodes] == [2.0, 0.0, None]
+    assert second_frame.statuses == {"200": 160.0, "503": 2.0}
+    assert [node.requests_hz for node in second_frame.nodes] == [152.0, 10.0, None]
+    assert [node.errors_hz for node in second_frame.nodes] == [2.0, 0.0, None]
 
 
-def test_monitoring_requests_do_not_count_as_load(shown: Frame) -> None:
-    assert sum(load.hz for load in shown.loads) == pytest.approx(162.0)
+def test_monitoring_requests_do_not_count_as_load(second_frame: Frame) -> None:
+    assert sum(load.hz for load in second_frame.loads) == pytest.approx(162.0)
 
 
-def test_latencies_cover_only_requests_between_rounds(shown: Frame) -> None:
-    by_kind = {load.kind: load for load in shown.loads}
+def test_latencies_cover_only_requests_between_rounds(second_frame: Frame) -> None:
+    by_kind = {load.kind: load for load in second_frame.loads}
     p50, p99 = by_kind["read"].p50_s, by_kind["read"].p99_s
     assert p50 is not None
     assert p99 is not None
     assert 0.0005 < p50 < p99 <= 0.001
     assert by_kind["write"].p99_s == pytest.approx(0.01, rel=0.01)
-    assert shown.nodes[0].sync_p99_s == pytest.approx(0.00099)
+    assert second_frame.nodes[0].sync_p99_s == pytest.approx(0.00099)
 
 
 def test_outcomes_are_shown_when_nodes_report_them() -> None:
-    def told_outcomes(ok: int, refused: int) -> Samples:
+    def outcome_metrics(ok: int, refused: int) -> Samples:
         lines = ["# TYPE kv_request_seconds histogram"]
         for outcome, count in (("ok", ok), ("not_applied", refused)):
             labels = f'kind="write",level="all",outcome="{outcome}"'
@@ -107,7 +107,7 @@ def test_outcomes_are_shown_when_nodes_report_them() -> None:
         lines += [f"kv_http_request_seconds_count{{{labels}}} {ok + refused}"]
         return read("\n".join(lines) + "\n")
 
-    found = frame([told("n1", 12.0, told_outcomes(30, 4))], [told("n1", 10.0, told_outcomes(10, 0))])
+    found = frame([scrape("n1", 12.0, outcome_metrics(30, 4))], [scrape("n1", 10.0, outcome_metrics(10, 0))])
     assert [(load.kind, load.level, load.outcome, load.hz) for load in found.loads] == [
         ("write", "all", "ok", 10.0),
         ("write", "all", "not_applied", 2.0),
@@ -135,7 +135,7 @@ def test_redis_and_etcd_requests_count() -> None:
     counted.http_meter("GET", "/readyz").done(503, "", 0.001)
     now = read(counted.exposition("")[0].decode())
     assert now.total("kv_requests_total", protocol="http") == 0
-    found = frame([told("n1", 11.0, now)], [told("n1", 10.0, before)])
+    found = frame([scrape("n1", 11.0, now)], [scrape("n1", 10.0, before)])
     assert {(load.protocol, load.kind, load.outcome): load.hz for load in found.loads} == {
         ("redis", "write", "ok"): 100,
         ("redis", "write", "rejected"): 10,
@@ -150,29 +150,29 @@ def test_redis_and_etcd_requests_count() -> None:
     assert (found.nodes[0].requests_hz, found.nodes[0].errors_hz) == (132, 9)
 
 
-def test_lag_and_down_nodes_are_shown(shown: Frame) -> None:
-    assert [(node.name, node.reachable, node.lag) for node in shown.nodes] == [
+def test_lag_and_down_nodes_are_shown(second_frame: Frame) -> None:
+    assert [(node.name, node.reachable, node.lag) for node in second_frame.nodes] == [
         ("n1", True, 0),
         ("n2", True, 10),
         ("n3", False, None),
     ]
-    assert shown.silent == ["http://n3:1"]
+    assert second_frame.silent == ["http://n3:1"]
 
 
 def test_a_first_frame_has_no_rates() -> None:
-    found = frame([told("n1", 12.0, metrics(300, 150))], [])
+    found = frame([scrape("n1", 12.0, metrics(300, 150))], [])
     assert (found.seconds, list(found.loads), found.nodes[0].requests_hz) == (0.0, [], None)
 
 
 def test_restarted_node_counts_from_zero() -> None:
-    found = frame([told("n1", 12.0, metrics(10, 0))], [told("n1", 10.0, metrics(1_000, 50))])
+    found = frame([scrape("n1", 12.0, metrics(10, 0))], [scrape("n1", 10.0, metrics(1_000, 50))])
     assert found.nodes[0].requests_hz == 5.0
     assert all(load.hz >= 0 for load in found.loads)
 
 
-def test_the_picture_fits_eighty_columns_and_has_no_colour_without_a_terminal(shown: Frame) -> None:
+def test_display_fits_eighty_columns_and_has_no_colour_without_a_terminal(second_frame: Frame) -> None:
     out = io.StringIO()
-    Console(file=out, width=80, no_color=True, highlight=False).print(picture(shown))
+    Console(file=out, width=80, no_color=True, highlight=False).print(picture(second_frame))
     text = "".join(f"{line.rstrip()}\n" for line in out.getvalue().splitlines())
     assert "\x1b" not in text
     path = GOLDEN / "top.txt"
@@ -182,19 +182,19 @@ def test_the_picture_fits_eighty_columns_and_has_no_colour_without_a_terminal(sh
 
 
 @pytest.mark.parametrize("width", [40, 50, 60, 70])
-def test_a_narrow_terminal_gets_fewer_columns_and_whole_numbers(shown: Frame, width: int) -> None:
+def test_a_narrow_terminal_gets_fewer_columns_and_whole_numbers(second_frame: Frame, width: int) -> None:
     out = io.StringIO()
-    Console(file=out, width=width, no_color=True, highlight=False).print(picture(shown, width))
+    Console(file=out, width=width, no_color=True, highlight=False).print(picture(second_frame, width))
     assert "…" not in out.getvalue()
     assert {"NODE", "follower", "REQ/S", "152", "P99", "110"} <= set(out.getvalue().split())
 
 
 class TestBuckets:
-    def test_quantiles(self) -> None:
+    def test_quantiles_are_computed_from_buckets(self) -> None:
         buckets = Buckets(((1.0, 50.0), (2.0, 90.0), (float("inf"), 100.0)))
         assert buckets.quantile(0.25) == 0.5
         assert buckets.quantile(0.7) == 1.5
-        assert buckets.quantile(0.99) == 2.0  # the highest edge that there is
+        assert buckets.quantile(0.99) == 2.0  # the highest finite bucket edge
         assert Buckets(()).quantile(0.5) is None
         assert Buckets(((1.0, 0.0),)).quantile(0.5) is None
 

@@ -17,14 +17,17 @@ COMPARISONS = st.one_of(
     st.builds(txn.Comparison, st.sampled_from(["version", "lease", "mod_revision"]), KEYS, RELATIONS, st.integers(0)),
     st.builds(txn.Comparison, st.just("exists"), KEYS, st.just("="), st.booleans()),
 )
-PLAIN = st.one_of(
+SIMPLE_STEPS = st.one_of(
     st.builds(Put, KEYS, st.binary(max_size=4), st.integers(0, 9)),
     st.builds(Get, KEYS),
     st.builds(Delete, KEYS),
     st.builds(DeleteRange, st.none(), KEYS, KEYS),
     st.builds(Range, KEYS, st.none(), st.none(), st.integers(0, 5), st.booleans()),
 )
-STEPS = st.lists(st.one_of(PLAIN, st.builds(Txn, st.lists(COMPARISONS), st.lists(PLAIN), st.lists(PLAIN))), max_size=4)
+STEPS = st.lists(
+    st.one_of(SIMPLE_STEPS, st.builds(Txn, st.lists(COMPARISONS), st.lists(SIMPLE_STEPS), st.lists(SIMPLE_STEPS))),
+    max_size=4,
+)
 
 
 @given(st.lists(COMPARISONS, max_size=3), STEPS, STEPS)
@@ -59,7 +62,7 @@ get owner
 
 
 @pytest.mark.parametrize(
-    ("written", "meant"),
+    ("written", "expected"),
     [
         (r'"first\nsecond"', b"first\nsecond"),
         ('"first\nsecond"', b"first\nsecond"),
@@ -80,10 +83,10 @@ get owner
         (r'"it\'s"', rb"it\'s"),
     ],
 )
-def test_value_syntax(written: str, meant: bytes) -> None:
+def test_quoted_and_escaped_values_are_parsed(written: str, expected: bytes) -> None:
     assert parse(f"value(k) = {written} \r\n\r\nput k {written}\r\nget k\r\n") == (
-        [value(b"k") == meant],
-        [Put(b"k", meant), Get(b"k")],
+        [value(b"k") == expected],
+        [Put(b"k", expected), Get(b"k")],
         [],
     )
 
@@ -110,7 +113,7 @@ def test_an_empty_line_is_an_empty_block() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("value(a) ~ b", "line 1: a comparison is like"),
         ("mod(a) >= 5", "line 1: comparisons are =, !=, < and >"),
@@ -128,16 +131,16 @@ def test_an_empty_line_is_an_empty_block() -> None:
         ("\nget a --lease=x", "line 2: a lease is a whole number"),
     ],
 )
-def test_syntax_error_names_its_line(text: str, said: str) -> None:
-    with pytest.raises(ValueError, match=f"^{said}"):
+def test_syntax_error_names_its_line(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=f"^{message}"):
         parse(text)
 
 
 @pytest.mark.parametrize("text", ["value(k) = hunter2 x", "value(k hunter2", "\nput k hunter2 x", "\nput k 'hunter2"])
 def test_error_messages_never_reveal_a_value(text: str) -> None:
-    with pytest.raises(ValueError, match="line") as wrong:
+    with pytest.raises(ValueError, match="line") as raised:
         parse(text)
-    assert "hunter2" not in str(wrong.value)
+    assert "hunter2" not in str(raised.value)
 
 
 @pytest.mark.parametrize(

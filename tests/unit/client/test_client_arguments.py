@@ -16,7 +16,7 @@ RECORD = Record(b"v", 1, 3, 1, 0, ZERO_STAMP)
 EVENT = Event("5-0", 1, {})
 MINUTE = timedelta(minutes=1)
 
-MISTAKES = [
+INVALID_CALLS = [
     (lambda kv: kv.publish("s", "text"), TypeError, "'fields' must be a dict, not str. For example"),
     (lambda kv: kv.publish("s", {"n": 1}), TypeError, "field 'n' must be text or bytes, not int"),
     (lambda kv: kv.acknowledge("s", "g", None), TypeError, "'events' must be an event or its id"),
@@ -51,8 +51,8 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.parametrize(("call", "kind", "message"), MISTAKES, ids=[message for _, _, message in MISTAKES])
-async def test_a_mistake_names_the_argument_and_sends_nothing(call, kind, message) -> None:
+@pytest.mark.parametrize(("call", "kind", "message"), INVALID_CALLS, ids=[message for _, _, message in INVALID_CALLS])
+async def test_invalid_argument_is_named_and_nothing_is_sent(call, kind, message) -> None:
     net = ScriptedTransport(lambda *_: WRITTEN)
     with pytest.raises(kind, match=message):
         await call(client(net))
@@ -69,7 +69,7 @@ async def first_request(call) -> tuple[object, ...]:
     net = ScriptedTransport(lambda *_: WRITTEN)
     try:
         await call(client(net))
-    except KvError:  # the response fits few of the calls
+    except KvError:  # the scripted response has the wrong shape for most calls
         assert net.attempts
     request = net.attempts[0][1]
     body = json.loads(request.body) if request.body and request.body.startswith(b"{") else request.body
@@ -80,7 +80,7 @@ COMPARISON, STEP = txn.value("k") == "v", txn.Put("k", "w")
 
 
 @pytest.mark.parametrize(
-    ("short", "plain"),
+    ("shorthand", "explicit"),
     [
         (lambda kv: kv.put("k", "v", ttl=MINUTE), lambda kv: kv.put("k", "v", ttl=60)),
         (lambda kv: kv.put("k", "v", ttl="60", if_revision="3"), lambda kv: kv.put("k", "v", ttl=60, if_revision=3)),
@@ -101,8 +101,8 @@ COMPARISON, STEP = txn.value("k") == "v", txn.Put("k", "w")
         (lambda kv: kv.add_group("s", "g", start="0"), lambda kv: kv.add_group("s", "g", after="0")),
     ],
 )
-async def test_shorthand_sends_the_same_request_as_explicit_form(short, plain) -> None:
-    assert await first_request(short) == await first_request(plain)
+async def test_shorthand_sends_the_same_request_as_explicit_form(shorthand, explicit) -> None:
+    assert await first_request(shorthand) == await first_request(explicit)
 
 
 def test_bare_host_gets_default_port_and_url_does_not() -> None:

@@ -16,11 +16,11 @@ from tests.support.fakes.scripted_transport import RECORD, A, B, ScriptedTranspo
 Call = Callable[[AsyncClient, Any], Awaitable[object]]
 
 
-async def watched(client: AsyncClient, **what: Any) -> None:
-    await client.watch(**what).__aenter__()
+async def open_watch(client: AsyncClient, **arguments: Any) -> None:
+    await client.watch(**arguments).__aenter__()
 
 
-# Every method that takes a key, a bound or a value, with one of them left open.
+# Every method that takes a key, a range bound or a value, with one such argument as a parameter.
 CALLS: dict[str, Call] = {
     "put a key": lambda client, data: client.put(data, b"v"),
     "put a value": lambda client, data: client.put(b"k", data),
@@ -50,8 +50,8 @@ CALLS: dict[str, Call] = {
     "txn exists": lambda client, data: client.txn([~txn.exists(data)]),
     "txn version": lambda client, data: client.txn([txn.version(data) > 1]),
     "txn within": lambda client, data: client.txn(then=[txn.Txn(then=[txn.Put(b"k", data)])]),
-    "watch a key": lambda client, data: watched(client, key=data),
-    "watch a prefix": lambda client, data: watched(client, prefix=data),
+    "watch a key": lambda client, data: open_watch(client, key=data),
+    "watch a prefix": lambda client, data: open_watch(client, prefix=data),
     "lock": lambda client, data: client.lock(data, value=data).acquire(),
     "elect": lambda client, data: client.elect(data, data).campaign(),
     "grant": lambda client, data: client.grant_permission("role", ["read"], key=data),
@@ -59,7 +59,7 @@ CALLS: dict[str, Call] = {
 }
 
 
-class Net(ScriptedTransport):
+class RecordTransport(ScriptedTransport):
     """Responds to every request with a record, although that suits few of them, and fails every watch."""
 
     def __init__(self) -> None:
@@ -70,9 +70,9 @@ class Net(ScriptedTransport):
         raise RuntimeError("no watch")
 
 
-async def sent(call: Call, data: Any, **options: Any) -> list[tuple[str, str, bytes | None]]:
+async def sent_requests(call: Call, data: Any, **options: Any) -> list[tuple[str, str, bytes | None]]:
     """The requests that `call` sends for `data`."""
-    net = Net()
+    net = RecordTransport()
     client = AsyncClient([A], transport=net, sessions=False, **options)
     try:
         await call(client, data)
@@ -85,25 +85,25 @@ async def sent(call: Call, data: Any, **options: Any) -> list[tuple[str, str, by
 @pytest.mark.parametrize("name", CALLS)
 async def test_text_and_bytes_are_equivalent_and_other_types_refused(name: str) -> None:
     call = CALLS[name]
-    plain = await sent(call, "grüße/1".encode())
+    plain = await sent_requests(call, "grüße/1".encode())
     assert plain
     for other in ("grüße/1", bytearray("grüße/1".encode()), memoryview("grüße/1".encode())):
-        assert await sent(call, other) == plain, type(other)
+        assert await sent_requests(call, other) == plain, type(other)
     for invalid in (5, 5.0, {"x": 1}, ["a"], ("a", "b"), object()):
         with pytest.raises(TypeError, match=r"the \w+ must be text or bytes, not "):
-            await sent(call, invalid)
+            await sent_requests(call, invalid)
 
 
 @pytest.mark.parametrize("name", ["put a key", "put a value", "delete", "get", "get_value"])
 async def test_automatic_batching_validates_types_too(name: str) -> None:
-    assert await sent(CALLS[name], "a", batching=True) == await sent(CALLS[name], b"a", batching=True)
+    assert await sent_requests(CALLS[name], "a", batching=True) == await sent_requests(CALLS[name], b"a", batching=True)
     with pytest.raises(TypeError, match="must be text or bytes"):
-        await sent(CALLS[name], 5, batching=True)
+        await sent_requests(CALLS[name], 5, batching=True)
 
 
 async def test_batch_rejects_a_transaction_step_by_name() -> None:
     with pytest.raises(TypeError, match="not an operation of a batch; import Put, Delete and Get"):
-        await sent(lambda client, data: client.batch([data]), txn.Put(b"k", b"v"))
+        await sent_requests(lambda client, data: client.batch([data]), txn.Put(b"k", b"v"))
 
 
 def test_endpoints_are_a_list_or_one_text() -> None:
@@ -118,9 +118,9 @@ async def test_endpoints_default_to_the_environment_variable(monkeypatch: pytest
     monkeypatch.setenv("KV_ENDPOINTS", f"{A},{B}")
     named = AsyncClient(transport=net, pacing=pacing)
     assert named.endpoints == (A, B)
-    with pytest.raises(CannotConnect) as refused:
+    with pytest.raises(CannotConnect) as raised:
         await named.get("k")
-    assert "KV_ENDPOINTS" not in str(refused.value)
+    assert "KV_ENDPOINTS" not in str(raised.value)
     monkeypatch.setenv("KV_CACERT", "absent.pem")
     AsyncClient(A)
     with pytest.raises(BadCertificates, match=r"absent\.pem"):

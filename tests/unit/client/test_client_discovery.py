@@ -1,4 +1,4 @@
-"""A client follows its cluster to new members, and to nothing else."""
+"""A client discovers new members of its cluster, and never uses any other address."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ def address(name: str) -> str:
     return f"http://{name}:8480"
 
 
-class Network:
+class FakeCluster:
     """A fake cluster. `nodes` maps addresses to node names. A non-member has a stale member list and no leader."""
 
     def __init__(self, *members: str) -> None:
@@ -61,8 +61,8 @@ class Network:
         pass
 
 
-class Program:
-    def __init__(self, network: Network, *endpoints: str) -> None:
+class Application:
+    def __init__(self, network: FakeCluster, *endpoints: str) -> None:
         self.network = network
         self.transport = DiscoveringTransport(network, Members(endpoints))
         pacing = Pacing(now=lambda: 0.0, sleep=lambda _: asyncio.sleep(0))
@@ -75,84 +75,84 @@ class Program:
 
 @pytest.fixture(autouse=True)
 def _no_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The timer is off as well (tests/conftest.py): these tests refresh by hand."""
+    """Disables request timeouts. tests/conftest.py disables the timer, so these tests refresh explicitly."""
     monkeypatch.setattr(limits, "DISCOVERY_REQUEST_S_MAX", 3600.0)
 
 
-async def moved(network: Network, *endpoints: str) -> Program:
-    """A program that has seen n4 and n5 join, and has not yet seen the others leave."""
-    program = Program(network, *endpoints)
-    await program.transport.refresh()
+async def after_members_joined(network: FakeCluster, *endpoints: str) -> Application:
+    """An application that has seen n4 and n5 join, but has not yet seen the other members leave."""
+    application = Application(network, *endpoints)
+    await application.transport.refresh()
     network.change(*network.members, "n4", "n5")
-    await program.transport.refresh()
+    await application.transport.refresh()
     network.change("n4", "n5")
-    return program
+    return application
 
 
 @pytest.mark.parametrize("old_nodes", ["stopped", "running"])
 @pytest.mark.parametrize("given", [["n1"], ["n1", "n2", "n3"]])
 async def test_no_request_fails_when_every_member_is_replaced(given, old_nodes, caplog) -> None:
-    network = Network("n1", "n2", "n3")
-    program = await moved(network, *map(address, given))
+    network = FakeCluster("n1", "n2", "n3")
+    application = await after_members_joined(network, *map(address, given))
     if old_nodes == "stopped":
         network.nodes = {address(name): name for name in network.members}
-    assert await program.served_by() in (address("n4"), address("n5"))
+    assert await application.served_by() in (address("n4"), address("n5"))
     assert "The member at http://n1:8480 has left the cluster; using http://n" in caplog.text
     network.change("n4", "n5", "n6")
-    await program.transport.refresh()
+    await application.transport.refresh()
     network.change("n6")
-    assert await program.served_by() == address("n6")
+    assert await application.served_by() == address("n6")
 
 
-async def test_a_replacement_that_fails_is_replaced_in_turn() -> None:
-    network = Network("n1")
-    program = await moved(network, address("n1"))
-    del network.nodes[await program.served_by()]
-    assert await program.served_by() == address("n5")
+async def test_failed_replacement_endpoint_is_replaced_too() -> None:
+    network = FakeCluster("n1")
+    application = await after_members_joined(network, address("n1"))
+    del network.nodes[await application.served_by()]
+    assert await application.served_by() == address("n5")
     del network.nodes[address("n5")]
     with pytest.raises(CannotConnect, match="http://n1:8480: replaced by http://n5:8480: connection refused"):
-        await program.served_by()
+        await application.served_by()
 
 
 async def test_a_member_that_is_down_or_cut_off_is_not_bypassed() -> None:
-    network = Network("n1", "n2", "n3")
+    network = FakeCluster("n1", "n2", "n3")
     network.nodes["http://proxy:80"] = "n2"
-    pinned, proxied = Program(network, address("n1")), Program(network, "http://proxy:80")
-    for program in (pinned, proxied):
-        await program.transport.refresh()
+    pinned, proxied = Application(network, address("n1")), Application(network, "http://proxy:80")
+    for application in (pinned, proxied):
+        await application.transport.refresh()
     network.cut_off.add("n1")
     del network.nodes["http://proxy:80"]
-    for program, error in ((pinned, NoQuorum), (proxied, CannotConnect)):
+    for application, error in ((pinned, NoQuorum), (proxied, CannotConnect)):
         with pytest.raises(error):
-            await program.served_by()
-        await program.transport.refresh()
+            await application.served_by()
+        await application.transport.refresh()
         with pytest.raises(error):
-            await program.served_by()
+            await application.served_by()
 
 
 async def test_given_endpoint_is_reused_once_it_reaches_a_member() -> None:
-    network = Network("n1")
+    network = FakeCluster("n1")
     network.nodes["http://proxy:80"] = "n1"
-    program = await moved(network, "http://proxy:80")
-    assert await program.served_by() == address("n4")
+    application = await after_members_joined(network, "http://proxy:80")
+    assert await application.served_by() == address("n4")
     network.nodes["http://proxy:80"] = "n5"
     network.foreign.add("http://proxy:80")
-    await program.transport.refresh()
-    assert await program.served_by() == address("n4")
+    await application.transport.refresh()
+    assert await application.served_by() == address("n4")
     network.foreign.clear()
-    await program.transport.refresh()
-    assert await program.served_by() == "http://proxy:80"
+    await application.transport.refresh()
+    assert await application.served_by() == "http://proxy:80"
 
 
-@pytest.mark.parametrize("stranger", ["another cluster", "another member"])
-async def test_address_of_wrong_cluster_or_member_is_not_used(stranger: str) -> None:
-    network = Network("n1")
-    program = await moved(network, address("n1"))
-    if stranger == "another cluster":
+@pytest.mark.parametrize("wrong_node", ["another cluster", "another member"])
+async def test_address_of_wrong_cluster_or_member_is_not_used(wrong_node: str) -> None:
+    network = FakeCluster("n1")
+    application = await after_members_joined(network, address("n1"))
+    if wrong_node == "another cluster":
         network.foreign.add(address("n4"))
     else:
         network.nodes[address("n4")] = "n5"
-    assert await program.served_by() == address("n5")
+    assert await application.served_by() == address("n5")
 
 
 @pytest.mark.parametrize(
@@ -169,25 +169,25 @@ async def test_address_of_wrong_cluster_or_member_is_not_used(stranger: str) -> 
     ],
 )
 async def test_only_plausible_advertised_addresses_are_contacted(given, advertised, contacted) -> None:
-    network = Network("n1", "n4")
+    network = FakeCluster("n1", "n4")
     network.nodes, network.advertised = {given: "n1"}, {"n1": given, "n4": advertised}
-    program = Program(network, given)
+    application = Application(network, given)
     network.cut_off.add("n1")
-    await program.transport.refresh()
+    await application.transport.refresh()
     assert {endpoint for endpoint, _ in network.requests} - {given} == {contacted} - {None}
 
 
 @pytest.mark.parametrize("end", ["closed", "credentials refused"])
 async def test_timer_refreshes_members_after_the_first_response(end: str, monkeypatch) -> None:
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 0.0)
-    network = Network("n1")
-    program = Program(network, address("n1"))
+    network = FakeCluster("n1")
+    application = Application(network, address("n1"))
     assert network.requests == []
-    await program.served_by()
+    await application.served_by()
     for _ in range(20):
         await asyncio.sleep(0)
     if end == "closed":
-        await program.client.close()
+        await application.client.close()
     else:
         network.refuses = True
     for _ in range(20):

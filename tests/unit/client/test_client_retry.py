@@ -82,7 +82,7 @@ class TestWrites:
         await kv.put(b"k", b"v")
         assert net.visited == [A, B]
 
-    async def test_an_election_is_waited_for(self) -> None:
+    async def test_write_waits_for_an_election(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: problem(NoLeader("electing")) if number <= 20 else WRITTEN)
         await client(net).put(b"k", b"v")
         assert len(net.visited) == 21
@@ -127,21 +127,21 @@ class TestWrites:
     async def test_one_write_omits_automatic_key_when_table_is_full(self) -> None:
         full = Overloaded("too many names")
         full.names_full = True
-        named: list[bool] = []
+        had_key: list[bool] = []
 
-        def answer(_endpoint: str, _number: int) -> Step:
+        def respond(_endpoint: str, _number: int) -> Step:
             headers = net.attempts[-1][1].headers
-            named.append("Idempotency-Key" in headers)
-            return problem(full) if named[-1] else WRITTEN
+            had_key.append("Idempotency-Key" in headers)
+            return problem(full) if had_key[-1] else WRITTEN
 
-        net = ScriptedTransport(answer)
+        net = ScriptedTransport(respond)
         kv = client(net)
         for _ in range(3):
             await kv.put(b"k", b"v", level="one")
-        assert (named, net.pauses) == ([True, False, False, False], [])
+        assert (had_key, net.pauses) == ([True, False, False, False], [])
         net.clock_s += limits.RETRY_NAMES_S
         await kv.put(b"k", b"v", level="one")
-        assert named[4:] == [True, False]
+        assert had_key[4:] == [True, False]
         with pytest.raises(Overloaded):  # an explicit key is never dropped
             await kv.put(b"k", b"v", level="one", idempotency_key="mine")
 
@@ -150,7 +150,7 @@ class TestWrites:
         full.names_full = True
         sent: list[list[str]] = []
 
-        def answer(_endpoint: str, _number: int) -> Step:
+        def respond(_endpoint: str, _number: int) -> Step:
             ops = msgspec.msgpack.decode(net.attempts[-1][1].body)["ops"]
             sent.append(["named" if "idempotency_key" in op else "plain" for op in ops])
             pending = {"key": b"k", "level": "one", "required": 1, "acked": 1, "outcome": "pending", "receipt": "r"}
@@ -158,7 +158,7 @@ class TestWrites:
             results = [full.to_problem() if "idempotency_key" in op else pending for op in ops]
             return Reply(200, {"Content-Type": "application/msgpack"}, msgspec.msgpack.encode({"results": results}))
 
-        net = ScriptedTransport(answer)
+        net = ScriptedTransport(respond)
         ops = [Put(b"k", b"v", level="one"), Put(b"k", b"v", level="one", idempotency_key="mine")]
         for _ in range(2):
             written, refused = await client(net).batch(ops)
@@ -167,7 +167,7 @@ class TestWrites:
         assert sent == 2 * [["named", "named"], ["plain"]]
 
     async def test_no_attempt_begins_when_hardly_any_time_is_left(self) -> None:
-        """A write begun then would end as unknown instead of not applied."""
+        """A write that started so late would end as unknown instead of not applied."""
         net = ScriptedTransport(lambda endpoint, number: problem(NoLeader("electing")))
         with pytest.raises(NoLeader):
             await client(net).put(b"k", b"v")
@@ -187,7 +187,7 @@ class TestWrites:
         assert caught.value.outcome == "unknown"
 
 
-class TestRefusalsThatAreBelieved:
+class TestFailingEarly:
     async def test_refused_connections_fail_long_before_the_deadline(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: NotSent("connection refused"))
         with pytest.raises(CannotConnect) as caught:
@@ -212,7 +212,7 @@ class TestRefusalsThatAreBelieved:
         await client(net).put(b"k", b"v")
         assert net.visited == [A, B]
 
-    async def test_an_election_among_refusals_is_waited_for(self) -> None:
+    async def test_election_among_refusals_keeps_the_client_waiting(self) -> None:
         def script(endpoint: str, number: int) -> Step:
             if endpoint == A:
                 return NotSent("connection refused")
@@ -237,7 +237,7 @@ class TestReads:
         await client(net).get(b"k")
         assert net.clock_s == limits.READ_ATTEMPT_S_MAX
 
-    async def test_a_single_endpoint_gets_all_the_time(self) -> None:
+    async def test_single_endpoint_gets_the_whole_timeout(self) -> None:
         net = ScriptedTransport(by_endpoint(a=TimedOut("silence")))
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net, A).get(b"k")

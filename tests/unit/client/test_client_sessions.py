@@ -49,13 +49,13 @@ SESSION, KEY = "KV-Session", "Idempotency-Key"
 
 Write = Callable[[AsyncClient], Awaitable[WriteResult]]
 
-NAMED: dict[str, Write] = {
+IDEMPOTENT_WRITES: dict[str, Write] = {
     "session": lambda one: one.put(b"k", b"v", if_revision=3),
     "session_all": lambda one: one.delete(b"k", level="all"),
     "key": lambda one: one.put(b"k", b"v", idempotency_key="mine"),
     "one": lambda one: one.put(b"k", b"v", level="one"),
 }
-UNKNOWN: dict[str, Callable[[], Step]] = {
+UNKNOWN_OUTCOME_STEPS: dict[str, Callable[[], Step]] = {
     "broken": lambda: Broken("reset"),
     "silence": lambda: TimedOut("silence"),
     "timeout": lambda: problem(DeadlineExceeded("not committed in time")),
@@ -63,7 +63,7 @@ UNKNOWN: dict[str, Callable[[], Step]] = {
     "proxy": lambda: Reply(502, {"Content-Type": "text/html"}, b"<html>"),
     "not_json": lambda: Reply(500, {"Content-Type": "application/problem+json"}, b"{"),
 }
-NOT_APPLIED: dict[str, Callable[[], Step]] = {
+NOT_APPLIED_STEPS: dict[str, Callable[[], Step]] = {
     "refused": lambda: NotSent("connection refused"),
     "no_leader": lambda: problem(NoLeader("electing")),
     "no_quorum": lambda: problem(NoQuorum("lost")),
@@ -84,33 +84,33 @@ FAILURES: list[KvError] = [
 REFUSALS: list[KvError] = [BadRequest("no such level"), TooLarge("the body is larger than 10 bytes")]
 
 
-def then(*steps: Step) -> Callable[[str, int], Step]:
+def in_order(*steps: Step) -> Callable[[str, int], Step]:
     """A script that plays `steps` in order at any endpoint, and repeats the last one forever."""
     return lambda endpoint, number: steps[min(number, len(steps)) - 1]
 
 
-class HoldingTheFirst(ScriptedTransport):
-    """Holds back the response to the first write until `go_on` is set."""
+class HoldFirstWriteTransport(ScriptedTransport):
+    """Holds back the response to the first write until `release` is set."""
 
     def __init__(self, script: Callable[[str, int], Step]) -> None:
         super().__init__(script)
-        self.held, self.go_on = asyncio.Event(), asyncio.Event()
+        self.held, self.release = asyncio.Event(), asyncio.Event()
 
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         reply = await super().send(endpoint, request, total_s=total_s, idle_s=idle_s)
         if len(self.attempts) == 1 and not self.held.is_set():
             self.held.set()
-            await self.go_on.wait()
+            await self.release.wait()
         return reply
 
 
 class TestEveryFailure:
-    @pytest.mark.parametrize("name", NAMED)
-    @pytest.mark.parametrize("failure", UNKNOWN | NOT_APPLIED)
+    @pytest.mark.parametrize("name", IDEMPOTENT_WRITES)
+    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS | NOT_APPLIED_STEPS)
     async def test_idempotent_write_fails_over_with_the_same_token(self, name: str, failure: str) -> None:
-        answer = PENDING if name == "one" else WRITTEN
-        net = ScriptedTransport(then((UNKNOWN | NOT_APPLIED)[failure](), answer))
-        result = await NAMED[name](client(net))
+        response = PENDING if name == "one" else WRITTEN
+        net = ScriptedTransport(in_order((UNKNOWN_OUTCOME_STEPS | NOT_APPLIED_STEPS)[failure](), response))
+        result = await IDEMPOTENT_WRITES[name](client(net))
         assert result.outcome == ("pending" if name == "one" else "committed")
         assert net.visited == [A, B]
         header = SESSION if name.startswith("session") else KEY
@@ -118,61 +118,61 @@ class TestEveryFailure:
         assert first is not None
         assert first == second
 
-    @pytest.mark.parametrize("failure", NOT_APPLIED)
+    @pytest.mark.parametrize("failure", NOT_APPLIED_STEPS)
     async def test_plain_write_fails_over_if_not_applied(self, failure: str) -> None:
-        net = ScriptedTransport(then(NOT_APPLIED[failure](), WRITTEN))
+        net = ScriptedTransport(in_order(NOT_APPLIED_STEPS[failure](), WRITTEN))
         await client(net, sessions=False).put(b"k", b"v")
         assert net.visited == [A, B]
 
-    @pytest.mark.parametrize("failure", UNKNOWN)
+    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
     async def test_plain_write_with_unknown_outcome_is_sent_once(self, failure: str) -> None:
-        net = ScriptedTransport(then(UNKNOWN[failure](), WRITTEN))
+        net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), WRITTEN))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net, sessions=False).put(b"k", b"v")
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
         assert net.visited == [A]
         assert net.openings == 0
 
-    @pytest.mark.parametrize("name", NAMED)
-    @pytest.mark.parametrize("failure", UNKNOWN)
-    @pytest.mark.parametrize("after", NOT_APPLIED)
+    @pytest.mark.parametrize("name", IDEMPOTENT_WRITES)
+    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
+    @pytest.mark.parametrize("after", NOT_APPLIED_STEPS)
     async def test_unknown_outcome_survives_later_refusals(self, name: str, failure: str, after: str) -> None:
-        """The first attempt may have been applied, whatever becomes of those after it."""
-        net = ScriptedTransport(then(UNKNOWN[failure](), NOT_APPLIED[after]()))
+        """The first attempt may have been applied, regardless of the later attempts."""
+        net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), NOT_APPLIED_STEPS[after]()))
         with pytest.raises((KvError, ConnectionLost)) as caught:
-            await NAMED[name](client(net))
+            await IDEMPOTENT_WRITES[name](client(net))
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
         # The refusals may stop at any moment, so the client retries until the deadline.
         assert net.clock_s >= 4.9
 
-    @pytest.mark.parametrize("failure", UNKNOWN)
+    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
     @pytest.mark.parametrize("refusal", REFUSALS, ids=lambda error: type(error).__name__)
     async def test_rejected_retry_leaves_earlier_attempt_unknown(self, failure: str, refusal: KvError) -> None:
-        net = ScriptedTransport(then(UNKNOWN[failure](), problem(refusal)))
+        net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), problem(refusal)))
         with pytest.raises((KvError, ConnectionLost)) as caught:
             await client(net).put(b"k", b"v")
         assert isinstance(caught.value, ConnectionLost) or caught.value.outcome == "unknown"
         assert net.visited == [A, B]
 
-    @pytest.mark.parametrize("name", NAMED)
-    @pytest.mark.parametrize("fate", FAILURES, ids=lambda error: type(error).__name__)
-    @pytest.mark.parametrize("failure", UNKNOWN)
-    async def test_clusters_result_after_a_retry_is_final(self, name: str, fate: KvError, failure: str) -> None:
-        net = ScriptedTransport(then(UNKNOWN[failure](), problem(fate)))
-        with pytest.raises(type(fate)) as caught:
-            await NAMED[name](client(net))
-        assert caught.value.outcome == fate.outcome
+    @pytest.mark.parametrize("name", IDEMPOTENT_WRITES)
+    @pytest.mark.parametrize("final_error", FAILURES, ids=lambda error: type(error).__name__)
+    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
+    async def test_clusters_result_after_a_retry_is_final(self, name: str, final_error: KvError, failure: str) -> None:
+        net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), problem(final_error)))
+        with pytest.raises(type(final_error)) as caught:
+            await IDEMPOTENT_WRITES[name](client(net))
+        assert caught.value.outcome == final_error.outcome
         assert net.visited == [A, B]
 
     @pytest.mark.parametrize("refusal", [*FAILURES, *REFUSALS], ids=lambda error: type(error).__name__)
-    async def test_a_first_answer_is_final(self, refusal: KvError) -> None:
-        net = ScriptedTransport(then(problem(refusal)))
+    async def test_definite_first_response_is_not_retried(self, refusal: KvError) -> None:
+        net = ScriptedTransport(in_order(problem(refusal)))
         with pytest.raises(type(refusal)):
             await client(net).put(b"k", b"v")
         assert net.visited == [A]
 
     async def test_proxy_errors_everywhere_fail_before_the_deadline(self) -> None:
-        net = ScriptedTransport(then(UNKNOWN["proxy"]()))
+        net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS["proxy"]()))
         with pytest.raises(InternalError):
             await client(net).put(b"k", b"v", idempotency_key="mine")
         assert net.clock_s < 0.5
@@ -191,7 +191,7 @@ class TestEveryFailure:
         assert net.clock_s == limits.WRITE_ATTEMPT_S_MAX
         assert net.attempts[0][1].query == "level=quorum&timeout_ms=1800"
 
-    async def test_a_single_endpoint_gets_all_the_time(self) -> None:
+    async def test_single_endpoint_gets_the_whole_timeout(self) -> None:
         net = ScriptedTransport(by_endpoint(a=TimedOut("silence")))
         with pytest.raises(DeadlineExceeded) as caught:
             await client(net, A).put(b"k", b"v")
@@ -218,7 +218,7 @@ class TestSessions:
         assert sorted(int(str(header).split("/")[1]) for header in net.headers(SESSION)) == list(range(1, 21))
 
     async def test_other_writes_open_no_session(self) -> None:
-        net = ScriptedTransport(then(PENDING, WRITTEN))
+        net = ScriptedTransport(in_order(PENDING, WRITTEN))
         kv = client(net)
         await kv.put(b"k", b"v", level="one")
         await kv.put(b"k", b"v", idempotency_key="mine")
@@ -228,7 +228,7 @@ class TestSessions:
         assert net.headers(KEY)[1:] == ["mine", None]
 
     async def test_each_write_at_level_one_has_a_key_of_its_own(self) -> None:
-        net = ScriptedTransport(then(PENDING))
+        net = ScriptedTransport(in_order(PENDING))
         kv = client(net)
         results = [await kv.put(b"k", b"v", level="one"), await kv.delete(b"k", level="one")]
         assert [(result.outcome, result.revision, result.receipt) for result in results] == [
@@ -240,15 +240,15 @@ class TestSessions:
 
     @pytest.mark.parametrize("key", ["", " x", "x\n", "x" * 257, "a\x00b"])
     async def test_invalid_idempotency_key_is_never_sent(self, key: str) -> None:
-        net = ScriptedTransport(then(WRITTEN))
+        net = ScriptedTransport(in_order(WRITTEN))
         with pytest.raises(BadRequest):
             await client(net).put(b"k", b"v", idempotency_key=key)
         assert net.attempts == []
 
-    @pytest.mark.parametrize("failure", UNKNOWN)
+    @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
     async def test_opening_a_session_is_retried(self, failure: str) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":41}')
-        net = ScriptedTransport(then(WRITTEN), then(UNKNOWN[failure](), session))
+        net = ScriptedTransport(in_order(WRITTEN), in_order(UNKNOWN_OUTCOME_STEPS[failure](), session))
         await client(net).put(b"k", b"v")
         assert net.openings == 2
         assert net.headers(SESSION) == ["41/1/1"]
@@ -263,11 +263,11 @@ class TestSessions:
             (Broken("reset"), Unavailable),
             (TimedOut("silence"), Unavailable),
             (problem(DeadlineExceeded("late")), Unavailable),
-            (UNKNOWN["proxy"](), InternalError),
+            (UNKNOWN_OUTCOME_STEPS["proxy"](), InternalError),
         ],
     )
     async def test_write_is_not_applied_if_session_cannot_open(self, step: Step, expected: type[Exception]) -> None:
-        net = ScriptedTransport(then(WRITTEN), then(step))
+        net = ScriptedTransport(in_order(WRITTEN), in_order(step))
         kv = client(net)
         found = await asyncio.gather(*(kv.put(b"k", b"v") for _ in range(3)), return_exceptions=True)
         assert {type(error) for error in found} == {expected}
@@ -277,7 +277,7 @@ class TestSessions:
 
     async def test_after_a_failed_opening_the_next_write_tries_again(self) -> None:
         session = Reply(201, {"Content-Type": "application/json"}, b'{"session":5}')
-        net = ScriptedTransport(then(WRITTEN), then(*[problem(NoQuorum("lost"))] * 12, session))
+        net = ScriptedTransport(in_order(WRITTEN), in_order(*[problem(NoQuorum("lost"))] * 12, session))
         kv = client(net)
         with pytest.raises(NoQuorum):
             await kv.put(b"k", b"v")
@@ -285,24 +285,24 @@ class TestSessions:
         assert net.headers(SESSION) == ["5/1/1"]
 
     async def test_cancelled_write_does_not_abort_the_shared_opening(self) -> None:
-        net = ScriptedTransport(then(WRITTEN))
+        net = ScriptedTransport(in_order(WRITTEN))
         kv = client(net)
-        hasty, patient = (asyncio.create_task(kv.put(b"k", b"v")) for _ in range(2))
+        cancelled, patient = (asyncio.create_task(kv.put(b"k", b"v")) for _ in range(2))
         await asyncio.sleep(0)
-        hasty.cancel()
+        cancelled.cancel()
         assert (await patient).revision == 7
         assert net.headers(SESSION) == ["1/1/1"]
 
     async def test_unapplied_write_is_resent_in_a_new_session_after_expiry(self) -> None:
-        """A client that was idle for long: this attempt was the only one, and it was not carried out."""
-        net = ScriptedTransport(then(WRITTEN, problem(IdempotencyExpired("the session has expired")), WRITTEN))
+        """The session expired while the client was idle. The only attempt was not applied, so resending is safe."""
+        net = ScriptedTransport(in_order(WRITTEN, problem(IdempotencyExpired("the session has expired")), WRITTEN))
         kv = client(net)
         await kv.put(b"k", b"v")
         assert (await kv.put(b"k", b"w")).revision == 7
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
     async def test_expiry_after_an_unknown_attempt_is_unknown(self) -> None:
-        net = ScriptedTransport(then(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
+        net = ScriptedTransport(in_order(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
         kv = client(net)
         with pytest.raises(IdempotencyExpired) as caught:
             await kv.put(b"k", b"v")
@@ -311,21 +311,21 @@ class TestSessions:
         assert net.headers(SESSION) == ["1/1/1", "1/1/1", "2/1/1"]
 
     async def test_repeated_expiry_fails_after_one_new_session(self) -> None:
-        net = ScriptedTransport(then(problem(IdempotencyExpired("expired"))))
+        net = ScriptedTransport(in_order(problem(IdempotencyExpired("expired"))))
         with pytest.raises(IdempotencyExpired) as caught:
             await client(net).put(b"k", b"v")
         assert caught.value.outcome == "not_applied"
         assert net.openings == 2
 
     async def test_close_releases_the_session_once(self) -> None:
-        net = ScriptedTransport(then(WRITTEN))
+        net = ScriptedTransport(in_order(WRITTEN))
         async with client(net) as kv:
             await kv.put(b"k", b"v")
         await kv.close()
         assert net.closed == ["/v1/sessions/1"]
 
     async def test_close_keeps_unopened_or_busy_session_untouched(self) -> None:
-        net = HoldingTheFirst(then(WRITTEN))
+        net = HoldFirstWriteTransport(in_order(WRITTEN))
         async with client(net):
             pass
         busy = client(net)
@@ -333,18 +333,18 @@ class TestSessions:
         await net.held.wait()
         await busy.close()
         assert net.closed == []
-        net.go_on.set()
+        net.release.set()
         await writing
 
     async def test_close_aborts_a_pending_session_opening(self) -> None:
         held = asyncio.Event()
 
-        class Holding(ScriptedTransport):
+        class HangingTransport(ScriptedTransport):
             async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
                 await held.wait()
                 raise AssertionError
 
-        kv = client(Holding(then(WRITTEN)))
+        kv = client(HangingTransport(in_order(WRITTEN)))
         writing = asyncio.create_task(kv.put(b"k", b"v"))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -352,18 +352,18 @@ class TestSessions:
         with pytest.raises(Unavailable, match="the client was closed"):
             await writing
 
-    @pytest.mark.parametrize("answer", [problem(NoQuorum("lost")), Broken("reset"), TimedOut("silence")])
-    async def test_closing_never_takes_long_and_never_fails(self, answer: Step) -> None:
-        class Leaving(ScriptedTransport):
+    @pytest.mark.parametrize("response", [problem(NoQuorum("lost")), Broken("reset"), TimedOut("silence")])
+    async def test_closing_never_takes_long_and_never_fails(self, response: Step) -> None:
+        class FailingCloseTransport(ScriptedTransport):
             async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
                 if request.method == "DELETE":
-                    self.clock_s += min(total_s, idle_s) if isinstance(answer, TimedOut) else 0.0
-                    if isinstance(answer, AttemptFailed):
-                        raise answer
-                    return answer
+                    self.clock_s += min(total_s, idle_s) if isinstance(response, TimedOut) else 0.0
+                    if isinstance(response, AttemptFailed):
+                        raise response
+                    return response
                 return await super().send(endpoint, request, total_s=total_s, idle_s=idle_s)
 
-        net = Leaving(then(WRITTEN))
+        net = FailingCloseTransport(in_order(WRITTEN))
         async with client(net) as kv:
             await kv.put(b"k", b"v")
         assert net.clock_s <= limits.SESSION_CLOSE_S_MAX
@@ -401,7 +401,7 @@ class TestFloors:
         await asyncio.gather(*(call() for _ in range(200)))
         assert (session.outstanding, session.floor) == (0, 201)
 
-    async def test_a_call_whose_outcome_stayed_unknown_lets_the_floor_pass(self) -> None:
+    async def test_floor_advances_past_a_call_with_unknown_outcome(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: WRITTEN if number > 3 else TimedOut("silence"))
         kv = client(net)
         with pytest.raises(DeadlineExceeded):
@@ -409,8 +409,8 @@ class TestFloors:
         await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["1/1/1"] * 3 + ["1/2/2"]
 
-    async def test_a_cancelled_call_lets_the_floor_pass(self) -> None:
-        net = HoldingTheFirst(then(WRITTEN))
+    async def test_floor_advances_past_a_cancelled_call(self) -> None:
+        net = HoldFirstWriteTransport(in_order(WRITTEN))
         kv = client(net)
         stuck = asyncio.create_task(kv.put(b"k", b"v"))
         await net.held.wait()
@@ -472,14 +472,14 @@ class TestReceipts:
         return Reply(200, {"Content-Type": "application/json"}, body.encode())
 
     async def test_wait_receipt_polls_with_backoff_until_decided(self) -> None:
-        net = ScriptedTransport(then(*[self.receipt("pending")] * 4, self.receipt("committed", "12")))
+        net = ScriptedTransport(in_order(*[self.receipt("pending")] * 4, self.receipt("committed", "12")))
         found = await client(net).wait_receipt("n1.e1.1")
         assert (found.state, found.revision) == ("committed", 12)
         assert net.attempts[0][1].path == "/v1/receipts/n1.e1.1"
         assert net.pauses == [0.02, 0.04, 0.08, 0.16]
 
     async def test_wait_receipt_returns_pending_at_the_deadline(self) -> None:
-        net = ScriptedTransport(then(self.receipt("pending")))
+        net = ScriptedTransport(in_order(self.receipt("pending")))
         found = await client(net).wait_receipt("n1.e1.1", timeout_s=3)
         assert found.state == "pending"
         assert net.clock_s <= 3
@@ -489,13 +489,13 @@ class TestReceipts:
         away = problem(MembersUnreachable("only n1 can tell", read=True))
         net = ScriptedTransport(lambda endpoint, number: away if number < 40 else self.receipt("superseded"))
         assert (await client(net).wait_receipt("n1.e1.1", timeout_s=30)).state == "superseded"
-        net = ScriptedTransport(then(away))
+        net = ScriptedTransport(in_order(away))
         with pytest.raises(MembersUnreachable):
             await client(net).wait_receipt("n1.e1.1", timeout_s=2)
         assert net.clock_s <= 2.1
 
     async def test_receipt_returns_pending_without_waiting(self) -> None:
-        net = ScriptedTransport(then(self.receipt("pending")))
+        net = ScriptedTransport(in_order(self.receipt("pending")))
         assert (await client(net).receipt("a/b")).state == "pending"
         assert net.attempts[0][1].path == "/v1/receipts/a%2Fb"
 
@@ -506,10 +506,10 @@ class TestStamps:
         """The KV-Stamp header of each request, when the responses carry `stamps`."""
         headers = {"Content-Type": "application/json"}
         replies = [
-            RECORD_LESS._replace(headers=headers if stamp is None else {**headers, "KV-Stamp": stamp})
+            BARE_VALUE._replace(headers=headers if stamp is None else {**headers, "KV-Stamp": stamp})
             for stamp in stamps
         ]
-        net = ScriptedTransport(then(*replies))
+        net = ScriptedTransport(in_order(*replies))
         kv = client(net)
         for _ in stamps:
             await kv.get_value(b"k")
@@ -524,21 +524,25 @@ class TestStamps:
             "6.0.n1.0",
         ]
 
-    async def test_numbers_are_compared_as_numbers(self) -> None:
+    async def test_stamp_fields_are_compared_numerically(self) -> None:
         assert (await self.stamps_sent("9.0.n1.0", "10.0.n1.0", "9.9.n1.0"))[2] == "10.0.n1.0"
 
-    @pytest.mark.parametrize("odd", ["", "soon", "1.2.n1", "1.2.n1.x", "1" * 19 + ".0.n1.0", "1.0.n1.0\r\nEvil: 1"])
-    async def test_malformed_stamp_is_not_echoed(self, odd: str) -> None:
-        assert await self.stamps_sent(odd, None) == [None, None]
+    @pytest.mark.parametrize(
+        "malformed", ["", "soon", "1.2.n1", "1.2.n1.x", "1" * 19 + ".0.n1.0", "1.0.n1.0\r\nEvil: 1"]
+    )
+    async def test_malformed_stamp_is_not_echoed(self, malformed: str) -> None:
+        assert await self.stamps_sent(malformed, None) == [None, None]
 
     async def test_stamp_of_an_error_response_is_used_too(self) -> None:
         refusal = problem(NoLeader("electing"))
-        net = ScriptedTransport(then(refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"}), WRITTEN))
+        net = ScriptedTransport(
+            in_order(refusal._replace(headers={**refusal.headers, "KV-Stamp": "7.0.n1.0"}), WRITTEN)
+        )
         await client(net).put(b"k", b"v")
         assert net.headers("KV-Stamp") == [None, "7.0.n1.0"]
 
     async def test_stamps_can_be_disabled(self) -> None:
-        net = ScriptedTransport(then(RECORD_LESS._replace(headers={"KV-Stamp": "5.0.n1.0"})))
+        net = ScriptedTransport(in_order(BARE_VALUE._replace(headers={"KV-Stamp": "5.0.n1.0"})))
         quiet = AsyncClient([A, B, C], stamps=False, transport=net)
         for _ in range(2):
             await quiet.get_value(b"k")
@@ -547,12 +551,12 @@ class TestStamps:
     async def test_closing_reaches_the_transport(self) -> None:
         closed = []
 
-        class Closing(ScriptedTransport):
+        class CloseRecorder(ScriptedTransport):
             async def close(self) -> None:
                 closed.append(True)
 
-        await StampedTransport(Closing(then(WRITTEN))).close()
+        await StampedTransport(CloseRecorder(in_order(WRITTEN))).close()
         assert closed == [True]
 
 
-RECORD_LESS = Reply(200, {}, b"v")
+BARE_VALUE = Reply(200, {}, b"v")

@@ -6,25 +6,25 @@ from hypothesis import strategies as st
 
 from kvstore.client.watch import Event, Parser
 
-ENDS = st.sampled_from([b"\n", b"\r\n", b"\r"])
+LINE_ENDINGS = st.sampled_from([b"\n", b"\r\n", b"\r"])
 LINES = st.sampled_from(
     [b"", b"", b": comment", b"event: put", b"event:delete", b"data: {}", b"data:  two", b"data", b"id: 7", b"id:8"]
 )
 
 
-def parsed(chunks: list[bytes]) -> list[Event]:
+def parse_chunks(chunks: list[bytes]) -> list[Event]:
     parser = Parser()
     return [event for chunk in chunks for event in parser.feed(chunk)]
 
 
-def by_the_book(lines: list[bytes]) -> list[Event]:
+def reference_parse(lines: list[bytes]) -> list[Event]:
     """A reference parser that follows the standard, one whole line at a time."""
-    found, name, data, ident = [], "", [], None
+    found, name, data, event_id = [], "", [], None
     for line in lines:
         if line == b"":
             if data:
-                found.append(Event(name or "message", "\n".join(data), ident))
-            name, data, ident = "", [], None
+                found.append(Event(name or "message", "\n".join(data), event_id))
+            name, data, event_id = "", [], None
             continue
         field, _, text = line.decode().partition(":")
         text = text[1:] if text.startswith(" ") else text
@@ -33,11 +33,11 @@ def by_the_book(lines: list[bytes]) -> list[Event]:
         elif field == "event":
             name = text
         elif field == "id":
-            ident = text
+            event_id = text
     return found
 
 
-@given(st.lists(st.tuples(LINES, ENDS)), st.data())
+@given(st.lists(st.tuples(LINES, LINE_ENDINGS)), st.data())
 def test_any_chunks_give_the_same_events(lines: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
     # A CR before an empty line that ends with LF would be one line end, not two.
     lines = (
@@ -48,15 +48,15 @@ def test_any_chunks_give_the_same_events(lines: list[tuple[bytes, bytes]], data:
     whole = b"".join(line + end for line, end in lines)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(whole)), max_size=8)))
     chunks = [whole[a:b] for a, b in zip([0, *cuts], [*cuts, len(whole)], strict=True)]
-    expected = by_the_book([line for line, _ in lines])
-    assert parsed([whole]) == expected
-    assert parsed(chunks) == expected
-    assert parsed([whole[i : i + 1] for i in range(len(whole))]) == expected
+    expected = reference_parse([line for line, _ in lines])
+    assert parse_chunks([whole]) == expected
+    assert parse_chunks(chunks) == expected
+    assert parse_chunks([whole[i : i + 1] for i in range(len(whole))]) == expected
 
 
 def test_nodes_event_stream_is_parsed() -> None:
     text = b': from revision 3 on\n\nevent: put\ndata: {"key":"a"}\n\nid: 3\nevent: delete\ndata: {"key":"b"}\n\n'
-    assert parsed([text]) == [Event("put", '{"key":"a"}', None), Event("delete", '{"key":"b"}', "3")]
+    assert parse_chunks([text]) == [Event("put", '{"key":"a"}', None), Event("delete", '{"key":"b"}', "3")]
 
 
 @pytest.mark.parametrize("text", [b"data: " + b"x" * 200, b"data: x\n" * 200, b"x" * 200])

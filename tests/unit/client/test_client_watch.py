@@ -21,7 +21,7 @@ Chunk = bytes | AttemptFailed
 Script = KvError | AttemptFailed | Sequence[Chunk]
 
 
-class Line:
+class FakeStream:
     """A streaming response that yields its chunks and then ends."""
 
     def __init__(self, chunks: Sequence[Chunk], revision: int) -> None:
@@ -40,7 +40,7 @@ class Line:
         self.closed = True
 
 
-class Problem(Line):
+class ErrorStream(FakeStream):
     """An error response."""
 
     def __init__(self, error: KvError) -> None:
@@ -49,14 +49,14 @@ class Problem(Line):
         self.headers = {"Content-Type": "application/problem+json"}
 
 
-class Net:
-    """Plays one script per connection. `asked` records each connection's endpoint and start revision."""
+class WatchTransport:
+    """Plays one script per connection. `connections` records each connection's endpoint and start revision."""
 
     def __init__(self, *scripts: Script, now: int = 4) -> None:
         self._scripts = deque(scripts)
         self._now = now
-        self.asked: list[tuple[str, int | None]] = []
-        self.lines: list[Line] = []
+        self.connections: list[tuple[str, int | None]] = []
+        self.lines: list[FakeStream] = []
         self.clock_s = 0.0
         self.pauses = 0
 
@@ -65,14 +65,14 @@ class Net:
 
     async def open(self, endpoint: str, request: Request, *, begin_s: float, idle_s: float) -> Stream:
         start = parse_qs(request.query).get("from")
-        self.asked.append((endpoint, None if start is None else int(start[0])))
+        self.connections.append((endpoint, None if start is None else int(start[0])))
         self.clock_s += 0.01
         script = self._scripts.popleft() if len(self._scripts) > 1 else self._scripts[0]
         if isinstance(script, AttemptFailed):
             raise script
-        line = Problem(script) if isinstance(script, KvError) else Line(script, self._now)
-        self.lines.append(line)
-        return line
+        stream = ErrorStream(script) if isinstance(script, KvError) else FakeStream(script, self._now)
+        self.lines.append(stream)
+        return stream
 
     async def close(self) -> None:
         """There is nothing to release."""
@@ -104,27 +104,29 @@ async def take(watch: AsyncWatch, count: int) -> list[tuple[str, int]]:
 
 
 async def test_watch_resumes_elsewhere_after_last_delivered_revision() -> None:
-    net = Net([put("a", 5), put("b", 6), Broken("reset")], [put("c", 7)])
+    net = WatchTransport([put("a", 5), put("b", 6), Broken("reset")], [put("c", 7)])
     watch = net.watch()
     assert await take(watch, 3) == [("a", 5), ("b", 6), ("c", 7)]
-    assert net.asked == [(A, None), (B, 7)]
+    assert net.connections == [(A, None), (B, 7)]
     assert watch.revision == 7
     assert net.lines[0].closed
 
 
 async def test_partial_revision_is_dropped_and_received_again() -> None:
-    net = Net([put("a", 5, last=False), put("b", 5, last=False), END], [put("a", 5, last=False), put("b", 5)])
+    net = WatchTransport(
+        [put("a", 5, last=False), put("b", 5, last=False), END], [put("a", 5, last=False), put("b", 5)]
+    )
     assert await take(net.watch(), 2) == [("a", 5), ("b", 5)]
-    assert net.asked == [(A, None), (B, 5)]
+    assert net.connections == [(A, None), (B, 5)]
 
 
 async def test_duplicate_event_is_delivered_once() -> None:
-    net = Net([put("a", 5), END], [put("a", 5), put("b", 6)])
+    net = WatchTransport([put("a", 5), END], [put("a", 5), put("b", 6)])
     assert await take(net.watch(), 2) == [("a", 5), ("b", 6)]
 
 
 async def test_revision_advances_only_when_fully_delivered() -> None:
-    net = Net([put("a", 5, last=False) + put("b", 5)])
+    net = WatchTransport([put("a", 5, last=False) + put("b", 5)])
     watch = net.watch()
     await anext(watch)
     assert watch.revision == 4
@@ -133,54 +135,54 @@ async def test_revision_advances_only_when_fully_delivered() -> None:
 
 
 async def test_progress_advances_the_resume_revision() -> None:
-    net = Net([control("progress", 90), END], [put("a", 91)])
+    net = WatchTransport([control("progress", 90), END], [put("a", 91)])
     assert await take(net.watch(start=5), 1) == [("a", 91)]
-    assert net.asked == [(A, 5), (B, 91)]
+    assert net.connections == [(A, 5), (B, 91)]
 
 
 async def test_progress_does_not_skip_queued_events() -> None:
-    net = Net([put("a", 5) + control("progress", 9)])
+    net = WatchTransport([put("a", 5) + control("progress", 9)])
     watch = net.watch()
     await anext(watch)
     assert watch.revision == 5
 
 
-@pytest.mark.parametrize("why", ["lagged", "closed"])
-async def test_watch_ended_by_a_node_resumes_on_another(why: str) -> None:
-    net = Net([put("a", 5), control(why, 6)], [put("b", 6)])
+@pytest.mark.parametrize("reason", ["lagged", "closed"])
+async def test_watch_ended_by_a_node_resumes_on_another(reason: str) -> None:
+    net = WatchTransport([put("a", 5), control(reason, 6)], [put("b", 6)])
     assert await take(net.watch(), 2) == [("a", 5), ("b", 6)]
-    assert net.asked == [(A, None), (B, 6)]
+    assert net.connections == [(A, None), (B, 6)]
 
 
 @pytest.mark.parametrize("script", [Compacted.at(8, "gone"), [control("compacted", 8)]])
 async def test_compacted_error_carries_the_first_available_revision(script: Script) -> None:
-    net = Net(script)
-    with pytest.raises(Compacted) as gone:
+    net = WatchTransport(script)
+    with pytest.raises(Compacted) as raised:
         await anext(net.watch(start=3))
-    assert gone.value.revision == 8
-    assert net.asked == [(A, 3)]
+    assert raised.value.revision == 8
+    assert net.connections == [(A, 3)]
 
 
 async def test_watch_reconnects_after_timeouts_and_transient_errors() -> None:
-    net = Net([TimedOut("silence")], Overloaded("full"), NotSent("refused"), NoQuorum("lost"), [put("a", 5)])
+    net = WatchTransport([TimedOut("silence")], Overloaded("full"), NotSent("refused"), NoQuorum("lost"), [put("a", 5)])
     assert await take(net.watch(), 1) == [("a", 5)]
-    assert [endpoint for endpoint, _ in net.asked] == [A, B, A, B, A]
+    assert [endpoint for endpoint, _ in net.connections] == [A, B, A, B, A]
     assert net.pauses == 2
 
 
 async def test_bad_request_ends_the_watch() -> None:
-    net = Net(BadRequest("no"))
+    net = WatchTransport(BadRequest("no"))
     with pytest.raises(BadRequest):
         await anext(net.watch())
-    assert len(net.asked) == 1
+    assert len(net.connections) == 1
 
 
 async def test_only_an_established_watch_retries_indefinitely() -> None:
     with pytest.raises(NoQuorum):
-        await anext(Net(NoQuorum("lost")).watch())
-    patient = Net([put("a", 5), END], *[NoQuorum("lost")] * 500, [put("b", 6)])
+        await anext(WatchTransport(NoQuorum("lost")).watch())
+    patient = WatchTransport([put("a", 5), END], *[NoQuorum("lost")] * 500, [put("b", 6)])
     assert await take(patient.watch(), 2) == [("a", 5), ("b", 6)]
-    impatient = Net([put("a", 5), END], NoQuorum("lost"))
+    impatient = WatchTransport([put("a", 5), END], NoQuorum("lost"))
     watch = impatient.watch(patience_s=3.0)
     await anext(watch)
     with pytest.raises(NoQuorum):
@@ -189,7 +191,7 @@ async def test_only_an_established_watch_retries_indefinitely() -> None:
 
 
 async def test_empty_connections_are_retried_with_backoff() -> None:
-    net = Net(*[[END]] * 40, [put("a", 5)])
+    net = WatchTransport(*[[END]] * 40, [put("a", 5)])
     assert await take(net.watch(), 1) == [("a", 5)]
     assert net.pauses >= 19
 
@@ -197,11 +199,11 @@ async def test_empty_connections_are_retried_with_backoff() -> None:
 @pytest.mark.parametrize("garbage", [b"event: put\ndata: 5\n\n", b"event: put\ndata: {}\n\n", b"\xff\xfe\n\n"])
 async def test_malformed_event_is_an_internal_error(garbage: bytes) -> None:
     with pytest.raises(InternalError):
-        await anext(Net([garbage]).watch())
+        await anext(WatchTransport([garbage]).watch())
 
 
 async def test_closed_watch_stops_iterating() -> None:
-    net = Net([put("a", 5), put("b", 6)])
+    net = WatchTransport([put("a", 5), put("b", 6)])
     watch = net.watch()
     await anext(watch)
     watch.close()

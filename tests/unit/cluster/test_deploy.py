@@ -26,7 +26,7 @@ PROMTOOL = shutil.which("promtool")
 needs_promtool = pytest.mark.skipif(PROMTOOL is None, reason="promtool is not here: cluster/install-extras.sh")
 VARIABLES = {setting.env for setting in SETTINGS}
 DASHBOARD = DEPLOY / "grafana" / "kvstore.json"
-NAME = re.compile(r"\b((?:kv|request|process|python)_[a-z0-9_]+)\b(?=[{\[)\s]|$)")
+METRIC_NAME = re.compile(r"\b((?:kv|request|process|python)_[a-z0-9_]+)\b(?=[{\[)\s]|$)")
 
 
 def promtool(*arguments: str, directory: Path = RULES.parent) -> str:
@@ -43,7 +43,7 @@ def dashboard_expressions() -> Iterator[str]:
 
 def metrics_in(expression: str) -> set[str]:
     found = set()
-    for name in NAME.findall(expression):
+    for name in METRIC_NAME.findall(expression):
         base = re.sub(r"_(bucket|sum|count)$", "", name)
         found.add(base if ROWS.get(base, ROWS["kv_alarms"]).kind == "histogram" else name)
     return found
@@ -109,16 +109,16 @@ def test_every_alert_has_unit_tests_and_a_fault_scenario() -> None:
     names = [rule["alert"] for rule in load_rules()]
     tests = yaml.safe_load((RULES.parent / "alerts_test.yml").read_text())["tests"]
     assert [test["name"] for test in tests] == [f"{name} {how}" for name in names for how in ("fires", "does not fire")]
-    struck = [alert for scenario in SCENARIOS for alert in scenario.alerts]
-    assert sorted(struck) == sorted(names)
+    triggered = [alert for scenario in SCENARIOS for alert in scenario.alerts]
+    assert sorted(triggered) == sorted(names)
 
 
 def test_shortened_rules_differ_only_in_durations() -> None:
     shorter = [rule for group in yaml.safe_load(accelerated_rules(60))["groups"] for rule in group["rules"]]
-    for rule, hasty in zip(load_rules(), shorter, strict=True):
-        assert re.sub(r"\[\w+\]", "[]", rule["expr"]) == re.sub(r"\[\w+\]", "[]", hasty["expr"])
-        assert hasty | {"for": 0, "expr": 0} == rule | {"for": 0, "expr": 0}
-        assert duration_s(hasty["for"]) <= 30
+    for rule, shortened in zip(load_rules(), shorter, strict=True):
+        assert re.sub(r"\[\w+\]", "[]", rule["expr"]) == re.sub(r"\[\w+\]", "[]", shortened["expr"])
+        assert shortened | {"for": 0, "expr": 0} == rule | {"for": 0, "expr": 0}
+        assert duration_s(shortened["for"]) <= 30
 
 
 # -- agents of hosts
@@ -184,8 +184,8 @@ def test_systemd_analyze_accepts_the_units(tmp_path: Path, name: str, exposure: 
         text=True,
         check=False,
     )
-    about_ours = [line for line in done.stderr.splitlines() if "kvstore" in line]
-    assert (done.returncode, about_ours) == (0, []), done.stderr
+    our_lines = [line for line in done.stderr.splitlines() if "kvstore" in line]
+    assert (done.returncode, our_lines) == (0, []), done.stderr
     rated = subprocess.run(
         ["systemd-analyze", "security", "--offline=true", f"--threshold={exposure}", str(tmp_path / name)],
         capture_output=True,
@@ -195,7 +195,7 @@ def test_systemd_analyze_accepts_the_units(tmp_path: Path, name: str, exposure: 
     assert rated.returncode == 0, rated.stdout[-500:] + rated.stderr
 
 
-def instructions() -> list[tuple[str, str]]:
+def dockerfile_instructions() -> list[tuple[str, str]]:
     text = (DEPLOY / "docker" / "Dockerfile").read_text()
     joined = re.sub(r"\\\n", " ", re.sub(r"(?m)^#.*\n", "", text))
     return [(word, rest.strip()) for word, _, rest in (line.partition(" ") for line in joined.splitlines() if line)]
@@ -203,20 +203,20 @@ def instructions() -> list[tuple[str, str]]:
 
 def test_dockerfile_copies_existing_paths_and_runs_without_root() -> None:
     known = {"FROM", "WORKDIR", "COPY", "RUN", "ENV", "USER", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT"}
-    assert {word for word, _ in instructions()} <= known
-    for word, rest in instructions():
+    assert {word for word, _ in dockerfile_instructions()} <= known
+    for word, rest in dockerfile_instructions():
         if word == "COPY" and not rest.startswith("--from"):
             for source in rest.split()[:-1]:
                 assert (ROOT / source).exists(), source
-    dockerfile = dict(instructions())
+    dockerfile = dict(dockerfile_instructions())
     assert json.loads(dockerfile["ENTRYPOINT"]) == ["kv", "serve"]
     assert dockerfile["USER"].isdigit()
     assert dockerfile["USER"] != "0"
     assert set(re.findall(r"KV_[A-Z_]*[A-Z]", dockerfile["ENV"])) <= VARIABLES
-    wanted = re.search(r"packages = \[(.*)\]", (ROOT / "pyproject.toml").read_text())
-    assert wanted is not None
-    copied = {rest.split()[0] for word, rest in instructions() if word == "COPY"}
-    assert {name.split("/")[0] for name in re.findall(r'"([^"]+)"', wanted[1])} <= copied
+    packages = re.search(r"packages = \[(.*)\]", (ROOT / "pyproject.toml").read_text())
+    assert packages is not None
+    copied = {rest.split()[0] for word, rest in dockerfile_instructions() if word == "COPY"}
+    assert {name.split("/")[0] for name in re.findall(r'"([^"]+)"', packages[1])} <= copied
 
 
 def test_the_nodes_of_the_compose_file_are_each_others_peers() -> None:
@@ -274,9 +274,9 @@ def test_stateful_set_manifests_are_consistent() -> None:
     volumes = {volume["name"] for volume in pod["volumes"]}
     assert mounted == volumes | {claim["metadata"]["name"] for claim in spec["volumeClaimTemplates"]}
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
-        asked = container[probe]["httpGet"]
-        assert asked["port"] in ports
-        assert asked["path"] in ("/livez", "/readyz")
+        http_get = container[probe]["httpGet"]
+        assert http_get["port"] in ports
+        assert http_get["path"] in ("/livez", "/readyz")
     variables = {variable["name"]: variable.get("value", "") for variable in container["env"]}
     assert set(variables) <= VARIABLES
     assert variables["KV_LISTEN_PEER"] == f"$(KV_NAME).{spec['serviceName']}:{ports['peer']}"

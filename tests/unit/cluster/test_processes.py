@@ -19,14 +19,14 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
         started.kill()
 
 
-def identified(child: subprocess.Popen[bytes]) -> Process:
+def identify(child: subprocess.Popen[bytes]) -> Process:
     process = processes.identify(child.pid)
     assert process is not None
     return process
 
 
 def test_a_process_runs_is_paused_and_runs_again(child: subprocess.Popen[bytes]) -> None:
-    process = identified(child)
+    process = identify(child)
     assert processes.state(process) == "running"
     assert processes.send(process, signal.SIGSTOP)
     os.waitpid(child.pid, os.WUNTRACED)
@@ -37,7 +37,7 @@ def test_a_process_runs_is_paused_and_runs_again(child: subprocess.Popen[bytes])
 
 
 def test_unreaped_killed_process_is_dead(child: subprocess.Popen[bytes]) -> None:
-    process = identified(child)
+    process = identify(child)
     assert processes.send(process, signal.SIGKILL)
     assert processes.wait_dead(process, 5)
     assert processes.state(process) == "dead"
@@ -45,21 +45,21 @@ def test_unreaped_killed_process_is_dead(child: subprocess.Popen[bytes]) -> None
 
 
 def test_waiting_for_a_live_process_times_out(child: subprocess.Popen[bytes]) -> None:
-    assert not processes.wait_dead(identified(child), 0)
+    assert not processes.wait_dead(identify(child), 0)
 
 
 @pytest.mark.parametrize("change", [{"started": 1}, {"boot": "another"}])
 def test_a_reused_pid_is_never_signalled(child: subprocess.Popen[bytes], change: dict[str, int | str]) -> None:
-    process = identified(child)
-    stranger = Process(**(process._asdict() | change))
-    assert processes.state(stranger) == "dead"
-    assert not processes.send(stranger, signal.SIGKILL)
-    assert processes.wait_dead(stranger, 5)
+    process = identify(child)
+    unrelated = Process(**(process._asdict() | change))
+    assert processes.state(unrelated) == "dead"
+    assert not processes.send(unrelated, signal.SIGKILL)
+    assert processes.wait_dead(unrelated, 5)
     assert processes.state(process) == "running"
 
 
 def test_unused_pid_is_dead(child: subprocess.Popen[bytes]) -> None:
-    process = identified(child)
+    process = identify(child)
     child.kill()
     child.wait()
     assert processes.identify(child.pid) is None

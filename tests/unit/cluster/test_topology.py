@@ -132,17 +132,17 @@ def test_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, taken_port: int
 def test_stopped_clusters_ports_stay_reserved_until_it_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    there = Topology.create(tmp_path, 1)
-    there.save()
-    theirs, spare = there.nodes[0].peer_port, free_ports(1)[0]
-    monkeypatch.setattr(topology, "_candidate_ports", lambda: [theirs, spare])
-    assert port_is_free(theirs)
+    stopped = Topology.create(tmp_path, 1)
+    stopped.save()
+    reserved, spare = stopped.nodes[0].peer_port, free_ports(1)[0]
+    monkeypatch.setattr(topology, "_candidate_ports", lambda: [reserved, spare])
+    assert port_is_free(reserved)
     assert free_ports(1) == [spare]
     (tmp_path / topology.FILE_NAME).unlink()
-    assert free_ports(1) == [theirs]
+    assert free_ports(1) == [reserved]
 
 
-def test_no_candidate_left_takes_any_free_port(monkeypatch: pytest.MonkeyPatch, taken_port: int) -> None:
+def test_any_free_port_is_used_when_no_candidate_is_left(monkeypatch: pytest.MonkeyPatch, taken_port: int) -> None:
     monkeypatch.setattr(topology, "_candidate_ports", lambda: [taken_port])
     first, second = free_ports(2)
     assert len({first, second, taken_port}) == 3

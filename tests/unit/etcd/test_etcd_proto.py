@@ -15,16 +15,16 @@ ROOT = Path(__file__).resolve().parents[3]
 
 def test_generated_code_matches_the_proto_files(tmp_path: Path) -> None:
     subprocess.run([ROOT / ".ci/proto", str(tmp_path)], check=True, capture_output=True)
-    made = sorted(tmp_path.rglob("*_pb2.py*"))
-    assert len(made) == 12
+    generated = sorted(tmp_path.rglob("*_pb2.py*"))
+    assert len(generated) == 12
     assert [
-        path.name for path in made if path.read_bytes() != (ROOT / path.relative_to(tmp_path)).read_bytes()
+        path.name for path in generated if path.read_bytes() != (ROOT / path.relative_to(tmp_path)).read_bytes()
     ] == [], ".ci/proto"
 
 
-# As a client of etcd 3.5 puts them on the wire.
+# The bytes that an etcd 3.5 client sends.
 @pytest.mark.parametrize(
-    ("message", "wire"),
+    ("message", "encoded"),
     [
         (rpc.RangeRequest(key=b"a", limit=1, serializable=True), "0a016118013801"),
         (rpc.PutRequest(key=b"a", value=b"b", lease=7, ignore_lease=True), "0a016112016218073001"),
@@ -32,8 +32,8 @@ def test_generated_code_matches_the_proto_files(tmp_path: Path) -> None:
         (rpc.WatchResponse(watch_id=1, events=[{"type": "DELETE"}]), "10015a020801"),
     ],
 )
-def test_messages_use_etcds_field_numbers(message: object, wire: str) -> None:
-    assert message.SerializeToString().hex() == wire
+def test_messages_use_etcds_field_numbers(message: object, encoded: str) -> None:
+    assert message.SerializeToString().hex() == encoded
 
 
 def test_methods_are_found_by_the_names_of_etcd() -> None:

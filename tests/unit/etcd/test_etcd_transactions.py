@@ -38,14 +38,14 @@ class Store:
         stamp = Stamp(self.machine.applied_index, 0, "n1", 0)
         return self.machine.apply(self.machine.applied_index + 1, 1, Command(commands.KIND_OPS, [op], stamp))[0]
 
-    def put(self, key: bytes, value: bytes = b"v", **how: Any) -> int:
-        return self.apply(commands.put(key, value, **how)).revision + 1
+    def put(self, key: bytes, value: bytes = b"v", **options: Any) -> int:
+        return self.apply(commands.put(key, value, **options)).revision + 1
 
     def txn(self, *then: RequestOp, compare: tuple[Compare, ...] = (), otherwise: Any = ()) -> TxnResponse:
         plan = Plan(TxnRequest(compare=compare, success=then, failure=otherwise))
         result = self.apply(plan.transaction)
-        succeeded, answers = unpacked(result.detail)
-        done = TxnAnswer(succeeded, result.revision, Level.QUORUM, 1, 1, answers)
+        succeeded, results = unpacked(result.detail)
+        done = TxnAnswer(succeeded, result.revision, Level.QUORUM, 1, 1, results)
         return asyncio.run(plan.response(done, ResponseHeader(revision=result.revision + 1)))
 
 
@@ -66,7 +66,7 @@ def txn(*then: RequestOp, compare: tuple[Compare, ...] = (), otherwise: Any = ()
 
 
 def test_lock_transaction_reads_its_own_put() -> None:
-    """As `etcdctl lock` does it."""
+    """`etcdctl lock` sends this transaction."""
     store = Store()
     own = Compare(key=b"lock/2", target=Compare.CREATE, create_revision=0)
     first = read(b"lock/", b"lock0", sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND, limit=1)
@@ -123,16 +123,16 @@ def test_nested_transaction_compares_against_the_prior_state() -> None:
     """Patroni renews its leadership with such a transaction."""
     store = Store()
     store.put(b"leader", b"n1")
-    mine = Compare(key=b"leader", target=Compare.VALUE, value=b"n2")
+    is_leader = Compare(key=b"leader", target=Compare.VALUE, value=b"n2")
     free = Compare(key=b"leader", target=Compare.CREATE, create_revision=0)
     inner = txn(put(b"leader", b"n2"), compare=(free,), otherwise=[read(b"leader")])
-    response = store.txn(put(b"leader", b"n2"), compare=(mine,), otherwise=[put(b"seen"), inner, read(b"seen")])
+    response = store.txn(put(b"leader", b"n2"), compare=(is_leader,), otherwise=[put(b"seen"), inner, read(b"seen")])
     assert not response.succeeded
     nested = response.responses[1].response_txn
     assert (nested.succeeded, nested.responses[0].response_range.kvs[0].value) == (False, b"n1")
     assert response.responses[2].response_range.count == 1
     store.apply(commands.delete(b"leader"))
-    response = store.txn(compare=(mine,), otherwise=[inner, read(b"leader")])
+    response = store.txn(compare=(is_leader,), otherwise=[inner, read(b"leader")])
     assert response.responses[0].response_txn.succeeded
     assert response.responses[1].response_range.kvs[0].value == b"n2"
 
@@ -146,11 +146,11 @@ def test_nested_transaction_compares_against_the_prior_state() -> None:
         ("VERSION", "version", 2),
     ],
 )
-@pytest.mark.parametrize("there", [True, False])
-def test_comparisons_hold_for_etcds_numbers(target: str, member: str, present: int, there: bool) -> None:
+@pytest.mark.parametrize("key_exists", [True, False])
+def test_comparisons_hold_for_etcds_numbers(target: str, member: str, present: int, key_exists: bool) -> None:
     """Also for values that no key can have: negative ones, and those between zero and the first valid one."""
     store = Store()
-    if there:
+    if key_exists:
         store.apply(commands.grant(10_000))
         store.put(b"k")
         store.put(b"k", lease=1)
@@ -186,9 +186,9 @@ def test_every_value_comparison_on_absent_key_is_false() -> None:
     ],
 )
 def test_invalid_transaction_gets_etcds_error_text(requests: list[RequestOp], text: str) -> None:
-    with pytest.raises(EtcdError) as refused:
+    with pytest.raises(EtcdError) as raised:
         Plan(TxnRequest(success=requests))
-    assert refused.value.text == f"etcdserver: {text}"
+    assert raised.value.text == f"etcdserver: {text}"
 
 
 def test_both_branches_may_put_the_same_key() -> None:

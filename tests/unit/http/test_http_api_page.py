@@ -38,7 +38,7 @@ def test_every_parameter_is_documented(name: str) -> None:
     "header",
     sorted(
         {each.name for route in ROUTES for each in route.operation.headers}
-        | {each.name for route in ROUTES for answer in route.operation.answers.values() for each in answer.headers}
+        | {each.name for route in ROUTES for response in route.operation.answers.values() for each in response.headers}
         | {"Retry-After", "X-Request-Id"}
     ),
 )
@@ -47,10 +47,12 @@ def test_every_header_is_documented(header: str) -> None:
 
 
 # Which other subclasses exist depends on what has been imported; they never appear in a response.
-SENT = [cls for cls in _leaves(KvError) if cls.__module__ == KvError.__module__ and cls not in (KvError, Unavailable)]
+RESPONSE_ERRORS = [
+    cls for cls in _leaves(KvError) if cls.__module__ == KvError.__module__ and cls not in (KvError, Unavailable)
+]
 
 
-@pytest.mark.parametrize("error", SENT)
+@pytest.mark.parametrize("error", RESPONSE_ERRORS)
 def test_every_error_has_a_row_with_its_class_and_exit_code(error: type[KvError]) -> None:
     outcome = "null" if error is Divergence else error.default_outcome
     found = rf"(?m)^\| {error.status} \| {error.code} \| {outcome}\b.* \| `{error.__name__}` \| {error.exit_code} \|"

@@ -17,7 +17,7 @@ from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST
 from kvstore.model.primitives import Level, Stamp, prefix_end
 
 keys = st.binary(min_size=1, max_size=200)
-AT_M = parse.Cursor(b"m", 3, 9)
+CURSOR = parse.Cursor(b"m", 3, 9)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_broken_percent_encoding_is_refused(raw: str) -> None:
         parse.key_of(raw)
 
 
-def test_key_bounds() -> None:
+def test_key_length_is_limited() -> None:
     assert len(parse.key_of("k" * limits.KEY_BYTES_MAX)) == limits.KEY_BYTES_MAX
     assert len(parse.key_of("%61" * limits.KEY_BYTES_MAX)) == limits.KEY_BYTES_MAX
     for raw in ("k" * (limits.KEY_BYTES_MAX + 1), "%61" * (limits.KEY_BYTES_MAX + 1)):
@@ -108,9 +108,9 @@ def test_defaults_are_quorum_and_the_default_deadline() -> None:
 )
 def test_bad_parameters_are_refused_by_every_operation(query: str) -> None:
     for options in (parse.write_options, parse.read_options, parse.range_options):
-        with pytest.raises(BadRequest) as refused:
+        with pytest.raises(BadRequest) as raised:
             options(query)
-        refused.value.detail.encode()
+        raised.value.detail.encode()
 
 
 def test_read_at_revision_rejects_freshness_options() -> None:
@@ -175,7 +175,7 @@ def test_unsupported_level_combinations_are_refused() -> None:
         parse.range_options("level=all")
 
 
-def test_ranges_by_prefix_and_by_bounds() -> None:
+def test_range_is_given_by_prefix_or_bounds() -> None:
     assert parse.range_options("")[2:4] == (b"", None)
     assert parse.range_options("prefix=a%2F")[2:4] == (b"a/", b"a0")
     assert parse.range_options("prefix=%ff%ff")[2:4] == (b"\xff\xff", None)
@@ -199,11 +199,11 @@ def test_ranges_by_prefix_and_by_bounds() -> None:
         "cursor=!!!!",
         "cursor=Pg",
         "count_only=true&limit=1",
-        f"cursor={parse.cursor(AT_M, reverse=True)}",
-        f"cursor={parse.cursor(AT_M, reverse=False)}&reverse=true",
-        f"cursor={parse.cursor(AT_M, reverse=False)}&prefix=a",
-        f"cursor={parse.cursor(AT_M, reverse=False)}&end=m",
-        f"cursor={parse.cursor(AT_M, reverse=False)}&revision=4",
+        f"cursor={parse.cursor(CURSOR, reverse=True)}",
+        f"cursor={parse.cursor(CURSOR, reverse=False)}&reverse=true",
+        f"cursor={parse.cursor(CURSOR, reverse=False)}&prefix=a",
+        f"cursor={parse.cursor(CURSOR, reverse=False)}&end=m",
+        f"cursor={parse.cursor(CURSOR, reverse=False)}&revision=4",
         "cursor=" + "A" * (limits.CURSOR_CHARS_MAX + 1),
     ],
 )
@@ -245,7 +245,7 @@ def test_prefix_end_bounds_exactly_the_keys_with_the_prefix(prefix: bytes, key: 
     assert (prefix <= key and (end is None or key < end)) == key.startswith(prefix)
 
 
-def test_conditions() -> None:
+def test_conditional_headers_are_parsed() -> None:
     assert parse.write_condition([], []) is None
     assert parse.write_condition(['"42"'], []) == 42
     assert parse.write_condition(["*"], []) == MUST_EXIST
@@ -365,9 +365,9 @@ def test_idempotency_key_and_session_headers_are_parsed(
     ],
 )
 def test_invalid_idempotency_key_or_session_header_is_refused(keys: tuple[str, ...], sessions: tuple[str, ...]) -> None:
-    with pytest.raises(BadRequest) as refused:
+    with pytest.raises(BadRequest) as raised:
         parse.idempotency_token(keys, sessions)
-    assert refused.value.outcome == "not_applied"
+    assert raised.value.outcome == "not_applied"
 
 
 @pytest.mark.parametrize(

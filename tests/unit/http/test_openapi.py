@@ -53,7 +53,7 @@ def test_every_schema_is_valid_json_schema(name: str) -> None:
 
 def test_operation_is_defined_with_and_named_after_its_handler() -> None:
     for route in ROUTES:
-        if route.path != "/":  # the page, once more
+        if route.path != "/":  # "/" is a second route to the page
             module = sys.modules[route.handler.__module__]
             assert getattr(module, route.handler.__name__.upper()) is route.operation, route
 
@@ -73,7 +73,7 @@ def test_parameterized_path_matches_its_own_template() -> None:
 
 def test_every_reference_resolves() -> None:
     defined = {f"#/components/{kind}/{name}" for kind, parts in DOCUMENT["components"].items() for name in parts}
-    defined -= {"#/components/securitySchemes/token"}  # which is named, not referred to
+    defined -= {"#/components/securitySchemes/token"}  # it is used by name, not by $ref
     assert refs(DOCUMENT) == defined
     mapped = re.findall(r'"(#/components/[^"]+)"', json.dumps(DOCUMENT))
     assert set(mapped) <= refs(DOCUMENT)
@@ -94,7 +94,7 @@ def test_operation_ids_are_unique() -> None:
 def test_every_operation_has_summary_and_descriptions(operation: dict[str, Any]) -> None:
     assert operation["summary"]
     assert all(parameter["description"] for parameter in operation["parameters"])
-    assert all(answer.get("description") or answer["$ref"] for answer in operation["responses"].values())
+    assert all(response.get("description") or response["$ref"] for response in operation["responses"].values())
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
@@ -105,10 +105,10 @@ def test_path_parameters_are_declared(route: Route) -> None:
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_documented_query_parameters_match_the_handler(route: Route) -> None:
-    """The handlers parse the query before anything else, so that an unknown parameter is all that they see here."""
-    with pytest.raises(BadRequest) as refused:
+    """Handlers parse the query first, so here they fail on the unknown parameter before doing anything else."""
+    with pytest.raises(BadRequest) as raised:
         await route.handler(None, SimpleNamespace(headers={}), "1", "no_such_parameter=1")  # type: ignore[arg-type]
-    known = re.search(r"known here: (.*)$", refused.value.detail)
+    known = re.search(r"known here: (.*)$", raised.value.detail)
     parameters = DOCUMENT["paths"][route.path][route.method.lower()]["parameters"]
     assert sorted(each["name"] for each in parameters if each["in"] == "query") == (
         known[1].split(", ") if known else []
@@ -148,20 +148,20 @@ def test_documented_integer_bounds_match_the_parser() -> None:
 def test_every_error_of_the_tree_is_documented_somewhere() -> None:
     documented = {
         (problem["status"]["const"], code)
-        for answer in DOCUMENT["components"]["responses"].values()
-        if "content" in answer
-        for problem in [answer["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]]
+        for response in DOCUMENT["components"]["responses"].values()
+        if "content" in response
+        for problem in [response["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]]
         for code in problem["code"]["enum"]
     }
     # No route documents method_not_allowed.
-    routed = [cls for cls in _leaves(KvError) if cls is not KvError and cls.code not in _NO_ROUTE]
+    routed = [cls for cls in _leaves(KvError) if cls is not KvError and cls.code not in _CODES_WITHOUT_ROUTE]
     assert documented == {(cls.status, cls.code) for cls in routed}
 
 
-_NO_ROUTE = ("method_not_allowed",)
+_CODES_WITHOUT_ROUTE = ("method_not_allowed",)
 
-NAMES_FULL = Overloaded("without a name it would be taken")
-NAMES_FULL.names_full = True
+IDEMPOTENCY_TABLE_FULL = Overloaded("without a name it would be taken")
+IDEMPOTENCY_TABLE_FULL.names_full = True
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ NAMES_FULL.names_full = True
         Overloaded("later"),
         Unavailable("nobody", read=True, missing=("n1",), required=2, acked=1),
         Compacted.at(7, "gone"),
-        NAMES_FULL,
+        IDEMPOTENCY_TABLE_FULL,
     ],
 )
 def test_problem_body_matches_its_schema(error: KvError) -> None:

@@ -6,10 +6,10 @@ from html.parser import HTMLParser
 from kvstore.http import openapi
 from kvstore.http.routes import ROUTES
 
-VOID = {"meta", "br", "link"}
+VOID_ELEMENTS = {"meta", "br", "link"}
 
 
-class Page(HTMLParser):
+class PageParser(HTMLParser):
     def __init__(self, text: str) -> None:
         super().__init__()
         self.open: list[str] = []
@@ -20,7 +20,7 @@ class Page(HTMLParser):
         self.close()
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        if tag not in VOID:
+        if tag not in VOID_ELEMENTS:
             self.open.append(tag)
         attributes = dict(attrs)
         self.ids += [attributes["id"] or ""] if "id" in attributes else []
@@ -35,7 +35,7 @@ class Page(HTMLParser):
 
 def test_page_has_every_route_and_no_broken_links() -> None:
     text = openapi.reference_page().decode()
-    page = Page(text)
+    page = PageParser(text)
     assert page.open == []
     assert len(set(page.ids)) == len(page.ids)
     for route in ROUTES:

@@ -16,18 +16,18 @@ Row = tuple[str, dict[str, Any], bytes]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.parent.name)
-def told(request: pytest.FixtureRequest) -> dict[str, Any]:
+def recorded(request: pytest.FixtureRequest) -> dict[str, Any]:
     return json.loads(request.param.read_bytes())
 
 
-def rows(told: dict[str, Any], name: str) -> list[Row]:
-    found = [(kind, fields, bytes.fromhex(data)) for kind, fields, data in told[name]]
+def rows(recorded: dict[str, Any], name: str) -> list[Row]:
+    found = [(kind, fields, bytes.fromhex(data)) for kind, fields, data in recorded[name]]
     assert found
     return found
 
 
-def test_old_greetings_decode_and_are_a_prefix_of_ours(told: dict[str, Any]) -> None:
-    for kind, fields, data in rows(told, "greetings"):
+def test_old_greetings_decode_and_are_a_prefix_of_ours(recorded: dict[str, Any]) -> None:
+    for kind, fields, data in rows(recorded, "greetings"):
         greeting = messages.decode_greeting(data)
         assert type(greeting).__name__ == kind
         assert message_fields(greeting).items() >= fields.items()
@@ -35,25 +35,25 @@ def test_old_greetings_decode_and_are_a_prefix_of_ours(told: dict[str, Any]) -> 
         assert payload(messages.encode_greeting(greeting))[1:].startswith(data[1:])
 
 
-def test_old_messages_decode_and_encode_identically(told: dict[str, Any]) -> None:
-    for kind, fields, data in rows(told, "messages"):
+def test_old_messages_decode_and_encode_identically(recorded: dict[str, Any]) -> None:
+    for kind, fields, data in rows(recorded, "messages"):
         message = messages.decode_message(data)
         assert (type(message).__name__, message_fields(message)) == (kind, fields)
         assert payload(messages.encode_message(message)) == data
 
 
-def test_old_frames_are_split_and_decompressed(told: dict[str, Any]) -> None:
-    messages = rows(told, "messages")
+def test_old_frames_are_split_and_decompressed(recorded: dict[str, Any]) -> None:
+    messages = rows(recorded, "messages")
     flags = set()
-    for number, frame in told["frames"]:
+    for number, frame in recorded["frames"]:
         data = bytes.fromhex(frame)
         assert payload(data) == messages[number][2]
         flags.add(data[8])
     assert flags == {0, 1}
 
 
-def test_old_log_entries_decode_and_encode_identically(told: dict[str, Any]) -> None:
-    for _, fields, data in rows(told, "envelopes"):
+def test_old_log_entries_decode_and_encode_identically(recorded: dict[str, Any]) -> None:
+    for _, fields, data in rows(recorded, "envelopes"):
         assert envelope_fields(data) == fields
         command = commands.decode(data)
         operations.check_command(command)

@@ -22,11 +22,11 @@ async def echo(stream: Stream) -> None:
     await stream.send(body, head=HEAD, trailers=TRAILERS)
 
 
-async def never(stream: Stream) -> None:
+async def never_respond(stream: Stream) -> None:
     await asyncio.get_running_loop().create_future()
 
 
-async def test_a_request_is_answered_with_one_write():
+async def test_response_is_sent_in_one_write():
     client = FrameClient(server(echo))
     assert [frame.kind for frame in client.received_frames()] == [f.SETTINGS, f.WINDOW_UPDATE, f.SETTINGS]
     client.request(1, b"hello")
@@ -42,7 +42,7 @@ async def test_a_request_is_answered_with_one_write():
     assert (head.flags, body.flags, trailers.flags) == (f.END_HEADERS, 0, f.END_HEADERS | f.END_STREAM)
 
 
-async def test_frames_may_come_in_any_pieces():
+async def test_frames_may_be_split_at_any_byte():
     client = FrameClient(server(echo))
     sent = client.headers(1) + data(1, b"in pieces", ends=True)
     for at in range(len(sent)):
@@ -79,12 +79,12 @@ async def test_reading_a_long_body_opens_the_window():
 
 
 async def test_exceeding_stream_window_is_a_flow_control_error():
-    client = FrameClient(server(never))
+    client = FrameClient(server(never_respond))
     client.send(client.headers(1), *[data(1, bytes(f.FRAME_BYTES))] * 4)
     assert client.goaway() == (f.FLOW_CONTROL_ERROR, "more than the window of the stream allows")
 
 
-async def test_an_answer_waits_for_both_windows():
+async def test_response_waits_for_stream_and_connection_windows():
     client = FrameClient(server(echo), {f.INITIAL_WINDOW_SIZE: 10})
     client.request(1, b"0123456789abcdefghij")
     assert (await client.response(1))[1] == b"0123456789"
@@ -136,14 +136,14 @@ async def test_stalled_reader_is_cut_off(monkeypatch, blocked):
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
     ended = asyncio.Event()
 
-    async def tell(stream: Stream) -> None:
+    async def send_until_gone(stream: Stream) -> None:
         try:
             await stream.send(b"x", head=HEAD)
         except StreamGone:
             ended.set()
             raise
 
-    client = FrameClient(server(tell), {f.INITIAL_WINDOW_SIZE: 0} if blocked == "window" else {})
+    client = FrameClient(server(send_until_gone), {f.INITIAL_WINDOW_SIZE: 0} if blocked == "window" else {})
     if blocked == "socket":
         client.connection.pause_writing()
     client.request(1)
@@ -158,10 +158,10 @@ async def test_stalled_reader_is_cut_off(monkeypatch, blocked):
 
 
 async def test_complete_request_can_be_answered_without_a_task():
-    begun = []
+    inline_streams = []
 
     def begin(stream: Stream) -> bool:
-        begun.append(stream)
+        inline_streams.append(stream)
         return bytes(stream.body) != b"later"
 
     client = FrameClient(server(echo, begin), {f.INITIAL_WINDOW_SIZE: 10})
@@ -169,24 +169,24 @@ async def test_complete_request_can_be_answered_without_a_task():
     client.send(client.headers(5), data(5, b"half"))
     client.send(data(5, b"", ends=True))
     client.send(client.headers(7), f.rst_stream(7, f.CANCEL))
-    assert [stream.id for stream in begun] == [1, 3]  # 5 arrived in parts, and 7 was reset
+    assert [stream.id for stream in inline_streams] == [1, 3]  # 5 arrived in parts, and 7 was reset
     assert len(client.connection.running) == 3
-    begun[0].answer(b"1", head=HEAD, trailers=HEAD)
+    inline_streams[0].answer(b"1", head=HEAD, trailers=HEAD)
     fields, body = await client.response(1)
     assert (fields, body) == ({":status": "200"}, b"1")
     assert not client.connection.running
     # A response larger than the window is sent as the client opens it.
     client.request(9, b"two")
-    begun[-1].answer(bytes(25), head=HEAD, trailers=HEAD)
+    inline_streams[-1].answer(bytes(25), head=HEAD, trailers=HEAD)
     assert len((await client.response(9))[1]) == 10
     client.send(f.window_update(9, 100))
     assert (await client.response(9)) == ({":status": "200"}, bytes(15))
     # Nothing keeps running for a reset stream or a closed connection.
-    for number, leaves in ((11, lambda: client.send(f.rst_stream(11, f.CANCEL))), (13, client.transport.close)):
+    for number, disconnect in ((11, lambda: client.send(f.rst_stream(11, f.CANCEL))), (13, client.transport.close)):
         client.request(number, b"three")
-        leaves()
+        disconnect()
         await run_until_idle()
-        begun[-1].answer(b"3", head=HEAD, trailers=HEAD)
+        inline_streams[-1].answer(b"3", head=HEAD, trailers=HEAD)
     assert not client.connection.running
 
 
@@ -214,7 +214,7 @@ async def test_reset_or_disconnect_cancels_streams():
 async def test_malformed_request_resets_only_its_stream():
     client = FrameClient(server(echo))
     client.received_frames()
-    for number, asks in enumerate(
+    for number, pseudo_headers in enumerate(
         (
             REQUEST_HEADERS[1:],
             REQUEST_HEADERS[:2],
@@ -227,9 +227,9 @@ async def test_malformed_request_resets_only_its_stream():
             (("first", "x"), *REQUEST_HEADERS),
         )
     ):
-        client.send(client.headers(2 * number + 1, pseudo_headers=asks, ends=True))
+        client.send(client.headers(2 * number + 1, pseudo_headers=pseudo_headers, ends=True))
         assert client.received_frames() == [(f.RST_STREAM, 0, 2 * number + 1, f.PROTOCOL_ERROR.to_bytes(4, "big"))], (
-            asks
+            pseudo_headers
         )
     client.request(99, b"still here")
     assert (await client.response(99))[1] == b"still here"
@@ -298,12 +298,12 @@ async def test_graceful_shutdown_waits_for_the_last_response():
 
 
 async def test_silent_client_is_pinged_and_idle_one_closed():
-    client = FrameClient(server(never))
-    began = client.connection.received_at
+    client = FrameClient(server(never_respond))
+    started = client.connection.received_at
     client.received_frames()
-    check_liveness(client.connection, began + limits.HTTP2_PING_AFTER_S - 1)
+    check_liveness(client.connection, started + limits.HTTP2_PING_AFTER_S - 1)
     assert client.received_frames() == []
-    pinged_at = began + limits.HTTP2_PING_AFTER_S + 1
+    pinged_at = started + limits.HTTP2_PING_AFTER_S + 1
     check_liveness(client.connection, pinged_at)
     await run_until_idle()
     assert client.received_frames() == [(f.PING, 0, 0, bytes(8))]
@@ -312,8 +312,8 @@ async def test_silent_client_is_pinged_and_idle_one_closed():
     assert client.transport.closed == ""
     check_liveness(client.connection, pinged_at + limits.HTTP2_PING_ANSWER_S_MAX * 2 + 2)
     assert client.transport.closed == "aborted"
-    idle = FrameClient(server(never))
-    check_liveness(idle.connection, began + limits.HTTP2_IDLE_S_MAX + 1)
+    idle = FrameClient(server(never_respond))
+    check_liveness(idle.connection, started + limits.HTTP2_IDLE_S_MAX + 1)
     assert (idle.goaway(), idle.transport.closed) == ((f.NO_ERROR, ""), "closed")
 
 

@@ -14,12 +14,12 @@ from tests.support.fakes.http2_client import FrameClient, data, run_until_idle, 
 HEAD = encoded([(b":status", b"200")])
 
 
-async def never(stream: Stream) -> None:
+async def never_respond(stream: Stream) -> None:
     await asyncio.get_running_loop().create_future()
 
 
-async def count(stream: Stream) -> None:
-    """Answers with the size of the body, once that is whole."""
+async def respond_with_size(stream: Stream) -> None:
+    """Responds with the size of the body, once all of it has arrived."""
     size = 0
     while part := await stream.read(4 << 20):
         size += len(part)
@@ -49,7 +49,7 @@ def test_rate_is_counted_per_second():
 )
 async def test_floods_end_the_connection_that_sends_them(monkeypatch, bound, frame, text):
     monkeypatch.setattr(limits, bound, 20)
-    http2_server = server(count)
+    http2_server = server(respond_with_size)
     client, other = FrameClient(http2_server), FrameClient(http2_server)
     client.request(1)
     await run_until_idle()
@@ -66,7 +66,7 @@ async def test_floods_end_the_connection_that_sends_them(monkeypatch, bound, fra
 
 async def test_rapid_resets_are_bounded(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_RESETS_PER_S_MAX", 20)
-    client = FrameClient(server(never))
+    client = FrameClient(server(never_respond))
     for number in range(1, 101, 2):
         client.send(client.headers(number), f.rst_stream(number, f.CANCEL))
     assert client.goaway() == (f.ENHANCE_YOUR_CALM, "more than 20 resets in a second")
@@ -74,7 +74,7 @@ async def test_rapid_resets_are_bounded(monkeypatch):
 
 async def test_stream_limit_counts_reset_streams_still_running(monkeypatch):
     monkeypatch.setattr(limits, "HTTP2_STREAMS_MAX", 3)
-    client = FrameClient(server(never))
+    client = FrameClient(server(never_respond))
     client.received_frames()
     client.send(*[client.headers(number) for number in (1, 3, 5)])
     client.send(f.rst_stream(1, f.CANCEL), client.headers(7))
@@ -83,17 +83,17 @@ async def test_stream_limit_counts_reset_streams_still_running(monkeypatch):
 
 
 async def test_headers_are_bounded():
-    client = FrameClient(server(never))
+    client = FrameClient(server(never_respond))
     client.send(client.headers(1, ("long", "x" * limits.HTTP2_HEADERS_BYTES_MAX)))
     assert client.goaway()[0] == f.COMPRESSION_ERROR
     for parts in ([b""] * 1_000, [b"\0\x01a\x01b" * 3_000] * 5):
-        client = FrameClient(server(never))
+        client = FrameClient(server(never_respond))
         client.send(f.frame(f.HEADERS, 0, 1), *[f.frame(f.CONTINUATION, 0, 1, part) for part in parts])
         assert client.goaway() == (f.ENHANCE_YOUR_CALM, "a header block is too large")
 
 
 async def test_header_error_message_is_short():
-    client = FrameClient(server(never))
+    client = FrameClient(server(never_respond))
     client.send(f.frame(f.HEADERS, f.END_HEADERS, 1, b"\0\x7f" + b"\xff" * 16_000))
     code, text = client.goaway()
     assert code == f.COMPRESSION_ERROR
@@ -101,7 +101,7 @@ async def test_header_error_message_is_short():
 
 
 async def test_headers_in_several_frames_are_read():
-    client = FrameClient(server(count))
+    client = FrameClient(server(respond_with_size))
     frame = client.headers(1, ends=True)
     block = frame[f.HEAD_BYTES :]
     parts = [f.frame(f.HEADERS, f.END_STREAM, 1, block[:5]), f.frame(f.CONTINUATION, 0, 1, block[5:9])]
@@ -112,7 +112,7 @@ async def test_headers_in_several_frames_are_read():
 async def test_many_frames_take_several_turns(monkeypatch):
     """The loop serves others in between, and no frame is lost."""
     monkeypatch.setattr(limits, "HTTP2_FRAMES_AT_ONCE_MAX", 4)
-    client = FrameClient(server(count))
+    client = FrameClient(server(respond_with_size))
     client.send(client.headers(1), *[data(1, b"x")] * 20, data(1, b"", ends=True))
     assert not client.transport.reading
     assert (await client.response(1))[1] == b"20"
@@ -121,7 +121,7 @@ async def test_many_frames_take_several_turns(monkeypatch):
 
 async def test_largest_consumer_is_closed_when_memory_runs_out(monkeypatch):
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
-    http2_server = server(count)
+    http2_server = server(respond_with_size)
     greedy, modest = FrameClient(http2_server), FrameClient(http2_server)
     modest.send(modest.headers(1), data(1, bytes(10_000)))
     for number in range(1, 21, 2):
@@ -147,7 +147,7 @@ async def test_unread_responses_count_against_the_budget(monkeypatch):
 
 
 async def test_client_that_never_reads_is_aborted():
-    client = FrameClient(server(count))
+    client = FrameClient(server(respond_with_size))
     client.connection.pause_writing()
     client.transport.waiting = limits.HTTP2_WRITE_BUFFER_BYTES_MAX
     client.send(f.frame(f.PING, 0, 0, bytes(8)))

@@ -21,7 +21,7 @@ HELLO = messages.Hello(1, "cluster", "n1", "id1", 7, "http://127.0.0.1:8480")
 
 
 def frame(payload: bytes, flags: int = 0) -> bytes:
-    """A frame with a right checksum around any payload, written without the code under test."""
+    """A frame with a valid checksum around any payload, built without the code under test."""
     body = bytes((flags,)) + payload
     return struct.pack(">II", len(body), google_crc32c.value(body)) + body
 
@@ -37,7 +37,7 @@ def payloads(data: bytes, piece: int | None = None, **bounds: int) -> list[bytes
 
 
 def peak_bytes(call: Callable[[], Any]) -> int:
-    """The most memory that `call`, which must be refused, held at a time."""
+    """The peak memory use of `call`, which must raise BadMessage."""
     tracemalloc.start()
     try:
         with pytest.raises(BadMessage):
@@ -53,14 +53,14 @@ def test_frame_is_length_checksum_flags_and_msgpack() -> None:
 
 
 def test_frames_are_found_in_pieces_of_any_size() -> None:
-    several: list[Message] = [
+    batch: list[Message] = [
         TimeoutNow(1),
         Append(1, 2, 3, 1, 2, False, False, [(1, bytes(range(256)) * 40)]),
         TimeoutNow(2),
     ]
-    data = b"".join(messages.encode_message(message) for message in several)
+    data = b"".join(messages.encode_message(message) for message in batch)
     for piece in (1, 2, 3, 7, 8, 9, 100, len(data)):
-        assert [messages.decode_message(payload) for payload in payloads(data, piece)] == several
+        assert [messages.decode_message(payload) for payload in payloads(data, piece)] == batch
 
 
 def test_a_small_payload_is_not_compressed() -> None:
@@ -89,7 +89,7 @@ def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
             found = payloads(bytes(data))
         except messages.BadFrame:
             continue
-        assert found == []  # a longer length: the frame is not complete
+        assert found == []  # the length field grew, so the frame is incomplete
 
 
 @pytest.mark.parametrize(
@@ -147,7 +147,7 @@ def test_a_claimed_length_costs_nothing_until_bytes_arrive() -> None:
 
 
 def lz4_claiming(size: int, content: bytes) -> bytes:
-    """An LZ4 frame of `content` whose header claims `size`, with the header's checksum made right."""
+    """An LZ4 frame of `content` whose header claims `size` and has a valid checksum."""
     packed = bytearray(lz4.frame.compress(content))
     packed[6:14] = size.to_bytes(8, "little")
     for checksum in range(256):
@@ -219,7 +219,7 @@ def test_encoder_and_decoder_share_the_frame_size_limit() -> None:
         messages.encode_frame(noise)
 
 
-def test_greetings_survive_the_wire() -> None:
+def test_greetings_round_trip() -> None:
     for greeting in (HELLO, messages.Refusal("another cluster id")):
         (payload,) = payloads(messages.encode_greeting(greeting), frame_bytes_max=limits.HANDSHAKE_BYTES_MAX)
         assert messages.decode_greeting(payload) == greeting

@@ -33,7 +33,7 @@ def test_single_node_without_a_token_gets_a_unique_cluster_id() -> None:
     assert cluster_id({"n1": "h:1"}, "") != cluster_id({"n1": "h:1"}, "")
 
 
-def places(own: dict[str, Address], known: Configuration, *, fixed: bool = False) -> dict[str, list[str]]:
+def dialed_addresses(own: dict[str, Address], known: Configuration, *, fixed: bool = False) -> dict[str, list[str]]:
     dialed = addresses_to_dial(own, known, "n1", fixed=fixed)
     return {name: [str(address) for address in addresses] for name, addresses in dialed.items()}
 
@@ -41,15 +41,15 @@ def places(own: dict[str, Address], known: Configuration, *, fixed: bool = False
 def test_explicit_peer_address_takes_precedence_over_the_configured_one() -> None:
     own = {"n2": parse_address("127.0.0.1:7")}
     known = configuration(n1="127.0.0.1:1", n2="127.0.0.1:2", n3="127.0.0.1:3")
-    assert places(own, known) == {"n2": ["127.0.0.1:7", "127.0.0.1:2"], "n3": ["127.0.0.1:3"]}
-    assert places(own, known, fixed=True) == {"n2": ["127.0.0.1:7"], "n3": ["127.0.0.1:3"]}
+    assert dialed_addresses(own, known) == {"n2": ["127.0.0.1:7", "127.0.0.1:2"], "n3": ["127.0.0.1:3"]}
+    assert dialed_addresses(own, known, fixed=True) == {"n2": ["127.0.0.1:7"], "n3": ["127.0.0.1:3"]}
 
 
 def test_address_usable_only_by_its_owner_is_not_dialed() -> None:
-    assert places({"n2": parse_address("h:7")}, configuration(n1="h:1", n2="0.0.0.0:7")) == {"n2": ["h:7"]}
+    assert dialed_addresses({"n2": parse_address("h:7")}, configuration(n1="h:1", n2="0.0.0.0:7")) == {"n2": ["h:7"]}
 
 
 def test_readmitted_member_is_dialed_at_its_new_address() -> None:
     own = {"n2": parse_address("127.0.0.1:7")}
     addresses_to_dial(own, configuration(n1="127.0.0.1:1"), "n1")
-    assert places(own, configuration(n1="127.0.0.1:1", n2="127.0.0.1:9")) == {"n2": ["127.0.0.1:9"]}
+    assert dialed_addresses(own, configuration(n1="127.0.0.1:1", n2="127.0.0.1:9")) == {"n2": ["127.0.0.1:9"]}

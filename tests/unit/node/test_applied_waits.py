@@ -8,8 +8,8 @@ from kvstore.node.deadlines import AppliedWaits
 async def test_abandoned_waits_do_not_accumulate() -> None:
     waits = AppliedWaits()
     loop = asyncio.get_running_loop()
-    kept: asyncio.Future[None] = loop.create_future()
-    waits.add(5, kept)
+    live_wait: asyncio.Future[None] = loop.create_future()
+    waits.add(5, live_wait)
     for _ in range(1_000):
         future: asyncio.Future[None] = loop.create_future()
         waits.add(1 << 60, future)
@@ -17,4 +17,4 @@ async def test_abandoned_waits_do_not_accumulate() -> None:
         waits.forget()
         assert len(waits) <= 4
     waits.reached(5)
-    assert kept.done()
+    assert live_wait.done()

@@ -13,28 +13,28 @@ from kvstore.node.recovery.snapshots import Compaction
 from kvstore.state.machine import Machine
 
 
-async def in_place(do: Any) -> Any:
-    return do()
+async def run_inline(work: Any) -> Any:
+    return work()
 
 
-class _Broken:
+class _FailingSnapshotStore:
     """A snapshot store that fails to begin a snapshot."""
 
     def __init__(self) -> None:
-        self.tried = 0
+        self.attempts = 0
 
     def latest(self) -> None:
-        """There is none."""
+        """No snapshot exists."""
 
     open_stored = latest
 
     def writer(self, *_: Any) -> Any:
-        self.tried += 1
+        self.attempts += 1
         raise ZeroDivisionError("a fault")
 
 
 async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() -> None:
-    loop, snapshots = asyncio.get_running_loop(), _Broken()
+    loop, snapshots = asyncio.get_running_loop(), _FailingSnapshotStore()
     journal: Any = SimpleNamespace(entries=[(b"", 1, 0)], bytes_since=lambda _: 0)
     compaction = Compaction(
         loop=loop,
@@ -43,10 +43,10 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         snapshots=snapshots,  # type: ignore[arg-type]
         log_bytes=1,
         state_bytes=0,
-        offload=in_place,
+        offload=run_inline,
         configuration_at=lambda index: Configuration(index, ()),
         done=lambda _: None,
     )
     with pytest.raises(InternalError):
         await compaction.fresh(SimpleNamespace(machine=Machine()), loop.time() + 60)
-    assert (snapshots.tried, compaction.failed_total) == (1, 1)
+    assert (snapshots.attempts, compaction.failed_total) == (1, 1)

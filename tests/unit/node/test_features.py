@@ -41,18 +41,18 @@ def features(machine: Machine, **peers: int | None) -> Features:
     return Features(cast(NodeContext, SimpleNamespace(engine=engine, state=SimpleNamespace(machine=machine))))
 
 
-SET: Op = set_setting("history_revisions_max", 500)
+SET_SETTING: Op = set_setting("history_revisions_max", 500)
 
 
 def test_first_operation_that_needs_a_level_raises_it_once() -> None:
     machine = Machine()
     assert machine.feature_level == 1
     assert features(machine, n2=2, n3=LEVEL).level_change_for(put(b"k", b"v")) is None
-    before = features(machine, n2=2, n3=LEVEL).level_change_for(SET)
+    before = features(machine, n2=2, n3=LEVEL).level_change_for(SET_SETTING)
     assert before == set_setting(FEATURE_LEVEL, 2)
-    apply(machine, before, SET)
+    apply(machine, before, SET_SETTING)
     assert (machine.feature_level, machine.settings["history_revisions_max"]) == (2, 500)
-    assert features(machine, n2=1, n3=None).level_change_for(SET) is None
+    assert features(machine, n2=1, n3=None).level_change_for(SET_SETTING) is None
 
 
 def test_comparison_in_any_position_may_require_a_level() -> None:
@@ -65,11 +65,11 @@ def test_comparison_in_any_position_may_require_a_level() -> None:
 
 @pytest.mark.parametrize(("peers", "missing"), [({"n2": 1, "n3": 2}, ("n2",)), ({"n2": None, "n3": 1}, ("n3", "n2"))])
 def test_an_old_or_silent_member_is_named(peers: dict[str, int | None], missing: tuple[str, ...]) -> None:
-    with pytest.raises(UpgradeIncomplete) as refused:
-        features(Machine(), **peers).level_change_for(SET)
-    assert refused.value.missing == missing
-    assert (refused.value.outcome, refused.value.status) == ("not_applied", 503)
-    assert isinstance(from_problem(refused.value.to_problem()), UpgradeIncomplete)
+    with pytest.raises(UpgradeIncomplete) as raised:
+        features(Machine(), **peers).level_change_for(SET_SETTING)
+    assert raised.value.missing == missing
+    assert (raised.value.outcome, raised.value.status) == ("not_applied", 503)
+    assert isinstance(from_problem(raised.value.to_problem()), UpgradeIncomplete)
 
 
 def test_user_operations_raise_the_level_once_all_members_support_it() -> None:
@@ -87,14 +87,14 @@ def test_user_operations_raise_the_level_once_all_members_support_it() -> None:
     raised = features(machine, n2=LEVEL).level_change_for(grant)
     assert raised == set_setting(FEATURE_LEVEL, OF_USERS)
     apply(machine, raised)
-    features(machine, n2=None).check_leader("n2", owned)  # it is known to know it
+    features(machine, n2=None).check_leader("n2", owned)  # the cluster's level proves that it supports this
 
 
 def test_old_leader_is_not_sent_unsupported_operations() -> None:
     mixed = features(Machine(), n2=1)
     mixed.check_leader("n2", put(b"k", b"v"))
     with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
-        mixed.check_leader("n2", SET)
+        mixed.check_leader("n2", SET_SETTING)
 
 
 def test_level_never_falls_and_an_unsupported_level_stops_the_node() -> None:
@@ -112,7 +112,7 @@ def test_changeable_settings_exist_and_have_defaults_within_bounds() -> None:
         assert bounds.least <= defaults[name] <= bounds.most
         assert within_limits(set_setting(name, bounds.most))
         assert not within_limits(set_setting(name, bounds.least - 1))
-        assert is_well_formed(set_setting(name, bounds.most + 1))  # bounds may be other ones when the log is replayed
+        assert is_well_formed(set_setting(name, bounds.most + 1))  # the bounds may differ when the log is replayed
 
 
 @pytest.mark.parametrize(
@@ -120,10 +120,10 @@ def test_changeable_settings_exist_and_have_defaults_within_bounds() -> None:
 )
 def test_no_other_setting_can_be_changed(op: Any) -> None:
     assert not is_well_formed(op)
-    assert not within_limits(set_setting(FEATURE_LEVEL, 2))  # from no peer, only by the leader itself
+    assert not within_limits(set_setting(FEATURE_LEVEL, 2))  # only the leader itself may propose it, never a peer
 
 
-def test_a_smaller_history_is_cut_at_once() -> None:
+def test_lowering_the_history_limit_trims_it_at_once() -> None:
     machine = Machine()
     for number in range(300):
         apply(machine, put(b"%d" % number, b"v"))
@@ -132,7 +132,7 @@ def test_a_smaller_history_is_cut_at_once() -> None:
     assert (machine.compacted, machine.revision) == (200, 300)
 
 
-def test_a_handshake_without_a_level_is_that_of_an_old_version() -> None:
+def test_handshake_without_a_level_means_an_old_version() -> None:
     hello = messages.decode_greeting(messages._pack(OLD_HELLO))
     assert isinstance(hello, messages.Hello)
     assert hello.features == 1

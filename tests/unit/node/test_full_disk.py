@@ -16,7 +16,7 @@ def lab() -> Lab:
     return Lab("n1", "n2", "n3", segment_bytes=SEGMENT_BYTES)
 
 
-def fill(node: LabNode) -> None:
+def fill_disk(node: LabNode) -> None:
     """Leave no free space; space that is already preallocated can still be used."""
     node.disk.capacity_bytes = (1 << 40) - node.disk.free_bytes("/")
 
@@ -37,7 +37,7 @@ def write(lab: Lab, count: int, command: bytes = PUT) -> list[list[object]]:
 def test_one_full_follower_is_left_behind_and_catches_up_when_it_has_room(lab: Lab) -> None:
     leader = lab.elect()
     full = others(lab, leader)[0]
-    fill(full)
+    fill_disk(full)
     outcomes = write(lab, 60)
     assert all(outcome == [PUT] for outcome in outcomes)
     assert not leader.member.storage_full()
@@ -50,7 +50,7 @@ def test_one_full_follower_is_left_behind_and_catches_up_when_it_has_room(lab: L
 
 def test_a_full_leader_hands_over_to_one_with_room(lab: Lab) -> None:
     leader = lab.elect()
-    fill(leader)
+    fill_disk(leader)
     write(lab, 60)
     (new,) = lab.leaders()
     assert new is not leader
@@ -61,7 +61,7 @@ def test_a_full_leader_hands_over_to_one_with_room(lab: Lab) -> None:
 def test_full_majority_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
-        fill(node)
+        fill_disk(node)
     outcomes = write(lab, 60)
     (leader,) = lab.leaders()
     assert leader.member.storage_full()
@@ -89,17 +89,17 @@ def confirmed_reads(lab: Lab) -> int:
     return len(read)
 
 
-def refused(outcome: list[object]) -> bool:
+def is_storage_full(outcome: list[object]) -> bool:
     return len(outcome) == 1 and isinstance(outcome[0], StorageFull)
 
 
 def test_single_node_without_reserve_serves_only_reads_until_space_returns() -> None:
     alone = Lab("n1", segment_bytes=SEGMENT_BYTES)
     node = alone.elect()
-    fill(node)
+    fill_disk(node)
     outcomes = write(alone, 60, DELETE)
     assert outcomes[0] == [DELETE]
-    assert refused(outcomes[-1])
+    assert is_storage_full(outcomes[-1])
     assert confirmed_reads(alone) == 1
     assert node.error is None
     node.disk.capacity_bytes = 1 << 40
@@ -108,25 +108,25 @@ def test_single_node_without_reserve_serves_only_reads_until_space_returns() -> 
     assert all(len(outcome) == 1 for outcome in outcomes)
 
 
-def used_up(lab: Lab, delete: bytes = DELETE) -> None:
+def exhaust_disks(lab: Lab, delete: bytes = DELETE) -> None:
     """Fill all disks permanently, and use up the remaining space with deletes."""
     lab.elect()
     for node in lab.nodes.values():
-        fill(node)
-    assert refused(write(lab, 400_000 // len(delete), delete)[-1])
+        fill_disk(node)
+    assert is_storage_full(write(lab, 400_000 // len(delete), delete)[-1])
 
 
 def test_elections_and_reads_continue_when_all_disks_stay_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.limits.ENTRY_BYTES_MAX", 900)  # small deletes use up all that they may
+    monkeypatch.setattr("kvstore.limits.ENTRY_BYTES_MAX", 900)  # small deletes use their whole share of the reserve
     lab = Lab("n1", "n2", "n3", segment_bytes=SEGMENT_BYTES)
-    used_up(lab, b"delete" + bytes(800))
+    exhaust_disks(lab, b"delete" + bytes(800))
     terms = set()
     for _ in range(10):
         leader = lab.elect()
         lab.advance(1.0, leader.name)
         lab.advance(0.5)
         assert confirmed_reads(lab) == 1
-        assert refused(write(lab, 1, DELETE)[0])
+        assert is_storage_full(write(lab, 1, DELETE)[0])
         terms.add(lab.elect().member.term)
     assert len(terms) == 10
     for node in lab.nodes.values():
@@ -140,7 +140,7 @@ def test_elections_and_reads_continue_when_all_disks_stay_full(monkeypatch: pyte
 
 
 def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> None:
-    used_up(lab)
+    exhaust_disks(lab)
     stalled = False
     for _ in range(200):
         leader = next(iter(lab.leaders()), None)
@@ -159,19 +159,19 @@ def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> N
 def test_follower_with_an_exhausted_reserve_does_not_block_deletes(lab: Lab) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
-        fill(node)
+        fill_disk(node)
     outcomes = write(lab, 80, DELETE)
     assert outcomes[0] == [DELETE]
-    assert refused(outcomes[-1])
+    assert is_storage_full(outcomes[-1])
     assert all(len(outcome) == 1 for outcome in outcomes), "each is done or refused"
     (leader,) = lab.leaders()
     assert leader.journal.commit_index == leader.journal.entries[-1][1], "nothing is left that cannot be committed"
 
 
-def test_a_group_beyond_a_segment_has_room_only_if_the_disk_has(lab: Lab) -> None:
+def test_group_larger_than_a_segment_needs_free_disk_space(lab: Lab) -> None:
     node = lab.elect()
     size = 2 * SEGMENT_BYTES
-    fill(node)
+    fill_disk(node)
     assert node.journal.room(1_000)
     assert not node.journal.room(size)
     node.disk.capacity_bytes = 1 << 40
@@ -180,9 +180,7 @@ def test_a_group_beyond_a_segment_has_room_only_if_the_disk_has(lab: Lab) -> Non
     node.journal.sync()
 
 
-def test_followers_that_refuse_entries_get_them_again_at_heartbeats_only(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
         monkeypatch.setattr(node.journal, "fits_current_segment", lambda _size: False)
@@ -209,7 +207,7 @@ def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab:
     leader = lab.elect()
     write(lab, 1)
     follower = others(lab, leader)[0]
-    fill(follower)
+    fill_disk(follower)
     term, index = leader.member.term, leader.journal.entries[-1][1]
     chunk = wire.SnapshotChunk(term, 501, 50, term, 0, 1 << 30, bytes(100))
     heartbeat = wire.Append(term, 502, index, term, index, False, False, [])
@@ -227,17 +225,17 @@ def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab:
 def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # In production's proportion: a segment holds four of the largest entries.
+    # As in production, a segment holds four of the largest entries.
     monkeypatch.setattr("kvstore.limits.ENTRY_BYTES_MAX", SEGMENT_BYTES // 4)
     lab.elect()
     for node in lab.nodes.values():
-        fill(node)
+        fill_disk(node)
     outcomes = write(lab, 40)
     assert outcomes[0] == [PUT]
     assert outcomes[-1] == []
     leader = lab.elect()
     term = leader.member.term
-    assert term <= 3, "handing over to another full node helps nobody"
+    assert term <= 3, "handing over to another full node does not help"
     lab.advance(5.0, step=0.05)
     assert lab.leaders() == [leader]
     assert leader.member.term == term
@@ -247,9 +245,9 @@ def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(
 def test_puts_in_flight_beyond_the_reserve_cause_no_stall(lab: Lab) -> None:
     leader = lab.elect()
     for node in others(lab, leader):
-        fill(node)
+        fill_disk(node)
     for _ in range(45):
-        leader.propose(PUT)  # all of it before the first answer
+        leader.propose(PUT)  # all are proposed before the first result
     lab.advance(2.0)
     assert lab.leaders() == [leader]
     read: list[int] = []

@@ -11,20 +11,20 @@ from tests.support.store.hint_logs import ManualClock
 DRIFT_MS = 100
 
 
-def make(wall: int = 1_000) -> tuple[HybridClock, ManualClock]:
-    hand = ManualClock(wall)
-    return HybridClock(hand, "n1", lambda: DRIFT_MS), hand
+def new_clock(wall: int = 1_000) -> tuple[HybridClock, ManualClock]:
+    wall_clock = ManualClock(wall)
+    return HybridClock(wall_clock, "n1", lambda: DRIFT_MS), wall_clock
 
 
 def test_clock_follows_wall_time_and_counts_within_a_millisecond() -> None:
-    clock, wall = make()
+    clock, wall = new_clock()
     assert [clock.next(), clock.next(7)] == [Stamp(1_000, 0, "n1", 0), Stamp(1_000, 1, "n1", 7)]
     wall.wall = 1_001
     assert clock.next(8) == Stamp(1_001, 0, "n1", 8)
 
 
 def test_clock_does_not_follow_wall_time_backwards() -> None:
-    clock, wall = make()
+    clock, wall = new_clock()
     clock.next()
     wall.wall = 1
     assert clock.next() == Stamp(1_000, 1, "n1", 0)
@@ -32,7 +32,7 @@ def test_clock_does_not_follow_wall_time_backwards() -> None:
 
 
 def test_clock_passes_applied_stamps_however_far_ahead() -> None:
-    clock, _ = make()
+    clock, _ = new_clock()
     clock.resume(1_000_000, 5)
     assert clock.next() == Stamp(1_000_000, 6, "n1", 0)
     clock.resume(999_999, 900)
@@ -40,7 +40,7 @@ def test_clock_passes_applied_stamps_however_far_ahead() -> None:
 
 
 def test_remote_stamps_are_followed_only_up_to_the_drift_limit() -> None:
-    clock, _ = make()
+    clock, _ = new_clock()
     clock.observe(Stamp(1_000 + DRIFT_MS + 1, 0, "n9", 0))
     assert clock.next() == Stamp(1_000, 0, "n1", 0)
     clock.observe(Stamp(1_000 + DRIFT_MS, 3, "n9", 0))
@@ -62,16 +62,16 @@ STEPS = st.lists(
     st.tuples(st.just("wall"), MS)
     | st.tuples(st.just("next"), st.integers(0, 3))
     | st.tuples(st.just("resume"), MS, st.integers(0, 3))
-    | st.tuples(st.just("heard"), MS, st.integers(0, 3)),
+    | st.tuples(st.just("observed"), MS, st.integers(0, 3)),
     max_size=40,
 )
 
 
 @given(steps=STEPS)
 def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[Any, ...]]) -> None:
-    clock, wall = make()
+    clock, wall = new_clock()
     below = (0, 0)
-    given_out = []
+    issued = []
     for kind, *values in steps:
         before = clock.highest()
         if kind == "wall":
@@ -81,7 +81,7 @@ def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[An
             assert stamp[:2] > below
             assert stamp.ms >= wall.wall
             assert (stamp.node, stamp.sequence) == ("n1", values[0])
-            given_out.append(stamp)
+            issued.append(stamp)
             below = stamp[:2]
         elif kind == "resume":
             clock.resume(*values)
@@ -92,4 +92,4 @@ def test_every_stamp_exceeds_all_issued_and_observed_stamps(steps: list[tuple[An
                 below = max(below, tuple(values))
         assert clock.highest() >= before
         assert clock.highest()[:2] == below
-    assert given_out == sorted(set(given_out))
+    assert issued == sorted(set(issued))

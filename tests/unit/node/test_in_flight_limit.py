@@ -11,7 +11,7 @@ from kvstore.node.deadlines import Deadlines, Expired
 from kvstore.node.in_flight_limit import InFlightLimit
 
 
-def window(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]:
+def new_limit(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]:
     loop = asyncio.get_running_loop()
     context = SimpleNamespace(loop=loop, deadlines=Deadlines(loop, bucket_s=0.001))
     return InFlightLimit(cast(NodeContext, context), bytes_max), loop
@@ -23,59 +23,59 @@ async def settle() -> None:
 
 
 async def test_waiters_are_admitted_in_order_regardless_of_size() -> None:
-    bounded, loop = window(10)
+    limit, loop = new_limit(10)
     at = loop.time() + 60
-    await bounded.enter(6, at)
+    await limit.enter(6, at)
     order: list[int] = []
 
     async def wait(size: int) -> None:
-        await bounded.enter(size, at)
+        await limit.enter(size, at)
         order.append(size)
 
     tasks = [asyncio.create_task(wait(size)) for size in (8, 1, 2)]
     await settle()
     assert order == []
-    bounded.leave(6)
+    limit.leave(6)
     await settle()
     assert order == [8, 1]
-    bounded.leave(8)
+    limit.leave(8)
     await asyncio.gather(*tasks)
     assert order == [8, 1, 2]
-    assert bounded.used == 3
+    assert limit.used == 3
 
 
 async def test_oversized_request_is_admitted_alone() -> None:
-    bounded, loop = window(10)
-    await bounded.enter(99, loop.time() + 60)
+    limit, loop = new_limit(10)
+    await limit.enter(99, loop.time() + 60)
     with pytest.raises(Expired):
-        await bounded.enter(1, loop.time() + 0.005)
-    bounded.leave(99)
-    await bounded.enter(1, loop.time() + 60)
-    assert bounded.used == 1
+        await limit.enter(1, loop.time() + 0.005)
+    limit.leave(99)
+    await limit.enter(1, loop.time() + 60)
+    assert limit.used == 1
 
 
 async def test_cancelled_waiter_does_not_block_or_displace_others() -> None:
-    bounded, loop = window(10)
-    await bounded.enter(10, loop.time() + 60)
-    gone = asyncio.create_task(bounded.enter(10, loop.time() + 60))
-    late = asyncio.create_task(bounded.enter(10, loop.time() + 0.005))
-    patient = asyncio.create_task(bounded.enter(4, loop.time() + 60))
+    limit, loop = new_limit(10)
+    await limit.enter(10, loop.time() + 60)
+    gone = asyncio.create_task(limit.enter(10, loop.time() + 60))
+    late = asyncio.create_task(limit.enter(10, loop.time() + 0.005))
+    patient = asyncio.create_task(limit.enter(4, loop.time() + 60))
     await settle()
     gone.cancel()
     with pytest.raises(Expired):
         await late
-    bounded.leave(10)
+    limit.leave(10)
     await patient
-    assert bounded.used == 4
+    assert limit.used == 4
 
 
 async def test_slot_granted_to_a_cancelled_waiter_is_released() -> None:
-    bounded, loop = window(10)
-    await bounded.enter(10, loop.time() + 60)
-    waiting = asyncio.create_task(bounded.enter(10, loop.time() + 60))
+    limit, loop = new_limit(10)
+    await limit.enter(10, loop.time() + 60)
+    waiting = asyncio.create_task(limit.enter(10, loop.time() + 60))
     await settle()
-    bounded.leave(10)
+    limit.leave(10)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert bounded.used == 0
+    assert limit.used == 0

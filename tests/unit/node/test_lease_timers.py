@@ -15,7 +15,7 @@ from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
 
-class Loop:
+class ManualLoop:
     """A loop whose time is advanced by hand."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class Loop:
         self.now = end
 
 
-def timers_of(machine: Machine, loop: Loop, due: list[int]) -> LeaseTimers:
+def timers_of(machine: Machine, loop: ManualLoop, due: list[int]) -> LeaseTimers:
     def expire(leases: list[int]) -> None:
         due.extend(leases)
         timers.resume()
@@ -54,7 +54,7 @@ def timers_of(machine: Machine, loop: Loop, due: list[int]) -> LeaseTimers:
 
 
 async def test_lease_gains_only_the_length_of_a_stall() -> None:
-    machine, loop, due = Machine(), Loop(), []
+    machine, loop, due = Machine(), ManualLoop(), []
     timers = timers_of(machine, loop, due)
     apply(machine, grant(2_000), grant(3_000), grant(60_000))
     timers.granted()
@@ -73,7 +73,7 @@ async def test_lease_gains_only_the_length_of_a_stall() -> None:
 
 
 async def test_new_leader_starts_timers_in_slices() -> None:
-    machine, loop, due = Machine(), Loop(), []
+    machine, loop, due = Machine(), ManualLoop(), []
     count = 4 * limits.TURN_ITEMS_MAX
     apply(machine, *[grant(2_000)] * count)
     timers = timers_of(machine, loop, due)
@@ -100,7 +100,7 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
         return await future
 
     async def caught_up(_at: float) -> None:
-        """Without a turn of the loop."""
+        """Returns without yielding to the event loop."""
 
     engine = SimpleNamespace(leads=True, leader="n1", name="n1", status=lambda: SimpleNamespace(term=1))
     calls = SimpleNamespace(serve=lambda *_, **__: None)
@@ -112,14 +112,14 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
         in_s=lambda seconds: seconds,
         state=SimpleNamespace(machine=machine),
     )
-    ends: asyncio.Future[Any] = loop.create_future()
-    proposals: Any = SimpleNamespace(add=lambda _op: ends)
+    proposal: asyncio.Future[Any] = loop.create_future()
+    proposals: Any = SimpleNamespace(add=lambda _op: proposal)
     keeper = LeaseKeeper(context, proposals, None, lambda: 0, caught_up)
     apply(machine, grant(60_000))
     keeper.leadership_changed()
     await asyncio.sleep(0)
     keeper._expire([1])
-    ends.set_result(([OpResult(APPLIED, 1, 1)], NO_ENTRY))  # its callbacks have their turn later
+    proposal.set_result(([OpResult(APPLIED, 1, 1)], NO_ENTRY))  # its callbacks run in a later iteration
     apply(machine, revoke(1))
     assert await keeper._query_locally([1], 0.0, renew=True) == [(0, 0)]
     keeper.close()

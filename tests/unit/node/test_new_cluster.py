@@ -47,14 +47,14 @@ from tests.support.store.machines import apply, hint_put, load
 MEMBERS = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
 
 
-def opened(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> DataDirectory:
+def open_restored(directory: Path, name: str, members: dict[str, str] = MEMBERS) -> DataDirectory:
     found = open_directory(OsDisk(), str(directory), Bootstrap(name, members, "token"), random.Random(1))
     found.hints.close()
     found.journal.close()
     return found
 
 
-def made(path: str, target: Path, name: str = "n1", seed: int = 1, token: str = "token") -> None:
+def restore_into(path: str, target: Path, name: str = "n1", seed: int = 1, token: str = "token") -> None:
     restore(OsDisk(), path, str(target), Bootstrap(name, MEMBERS, token), random.Random(seed))
 
 
@@ -86,8 +86,8 @@ def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
 
 def test_restored_cluster_keeps_the_state_and_skips_far_ahead(tmp_path: Path) -> None:
     machine = busy_machine()
-    made(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
-    state = opened(tmp_path / "new", "n1").machine
+    restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
+    state = open_restored(tmp_path / "new", "n1").machine
     assert state.digest == machine.digest
     whole = machine.range(b"", None, limit=10_000, bytes_max=1 << 30)
     assert state.range(b"", None, limit=10_000, bytes_max=1 << 30) == whole
@@ -108,12 +108,15 @@ def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
     apply(machine, add, add, add, at=5)
     apply(machine, consume(CONSUME_NEW, b"s", b"g", b"a", 2, 1_000, 0), at=6)
     apply(machine, stream(GROUP_ACK, b"s", b"g", (event_id(5, 0),)))
-    made(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
-    state = opened(tmp_path / "new", "n1").machine
+    restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
+    state = open_restored(tmp_path / "new", "n1").machine
     assert state.digest == machine.digest
-    there = state.streams.get(b"s")
-    assert there is not None
-    assert (there.bounds.events, dict(there.groups[b"g"].pending)) == (100, {event_id(5, 1): (b"a", 6, 1)})
+    restored_stream = state.streams.get(b"s")
+    assert restored_stream is not None
+    assert (restored_stream.bounds.events, dict(restored_stream.groups[b"g"].pending)) == (
+        100,
+        {event_id(5, 1): (b"a", 6, 1)},
+    )
     claim = consume(CONSUME_IDLE, b"s", b"g", b"b", 0, FIRST_ID, 10, 0, 1_000)
     following = consume(CONSUME_NEW, b"s", b"g", b"b", 10, 1_000, 0)
     added, left, new = apply(state, add, claim, following, at=7)
@@ -127,35 +130,35 @@ def test_identifiers_issued_after_the_backup_are_never_reissued(tmp_path: Path) 
     path = write_backup(machine, tmp_path / "snapshots")
     later = load(machine.snapshot())
     lease, session = (result.revision for result in apply(later, grant(1_000), open_session()))
-    made(path, tmp_path / "new")
-    state = opened(tmp_path / "new", "n1").machine
+    restore_into(path, tmp_path / "new")
+    state = open_restored(tmp_path / "new", "n1").machine
     new_lease, new_session = (result.revision for result in apply(state, grant(1_000), open_session()))
     assert new_lease > lease + 1_000_000
     assert new_session > session + 1_000_000
 
 
 def test_restored_log_term_is_at_least_the_last_entry_term(tmp_path: Path) -> None:
-    made(write_backup(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
-    journal = opened(tmp_path / "new", "n1").journal
+    restore_into(write_backup(busy_machine(), tmp_path / "snapshots"), tmp_path / "new")
+    journal = open_restored(tmp_path / "new", "n1").journal
     assert journal.term == journal.entries[-1][2] == 4
     assert journal.voted_for is None
-    assert opened(tmp_path / "new", "n1").journal.term == 4
+    assert open_restored(tmp_path / "new", "n1").journal.term == 4
 
 
 def test_members_of_one_restore_agree_on_a_new_cluster(tmp_path: Path) -> None:
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     for number, name in enumerate(MEMBERS):
-        made(path, tmp_path / name, name, seed=number)
-    found = [opened(tmp_path / name, name) for name in MEMBERS]
-    fresh = opened(tmp_path / "fresh", "n1")
+        restore_into(path, tmp_path / name, name, seed=number)
+    found = [open_restored(tmp_path / name, name) for name in MEMBERS]
+    fresh = open_restored(tmp_path / "fresh", "n1")
     assert len({each.identity.cluster_id for each in found}) == 1
     assert len({each.identity.identity for each in found}) == 3
     assert found[0].identity.cluster_id != fresh.identity.cluster_id
     for each in found:
         assert each.journal.configuration.voters == ("n1", "n2", "n3")
         assert [member.identity for member in each.journal.configuration.members] == ["", "", ""]
-    made(path, tmp_path / "other", token="another")
-    assert opened(tmp_path / "other", "n1").identity.cluster_id != found[0].identity.cluster_id
+    restore_into(path, tmp_path / "other", token="another")
+    assert open_restored(tmp_path / "other", "n1").identity.cluster_id != found[0].identity.cluster_id
 
 
 def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
@@ -164,7 +167,7 @@ def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "new" / "mine").write_text("precious")
     for _ in range(2):
         with pytest.raises(NotEmpty, match="is not empty"):
-            made(path, tmp_path / "new")
+            restore_into(path, tmp_path / "new")
         (tmp_path / "new" / "unfinished").touch()
     (tmp_path / "new" / "unfinished").unlink()
     assert [entry.name for entry in (tmp_path / "new").iterdir()] == ["mine"]
@@ -173,10 +176,10 @@ def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
 def test_empty_volume_is_a_valid_restore_target(tmp_path: Path) -> None:
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "empty" / "lost+found").mkdir(parents=True)
-    there = (tmp_path / "empty").stat().st_ino
-    made(path, tmp_path / "empty")
-    assert len(opened(tmp_path / "empty", "n1").machine) == len(busy_machine())
-    assert (tmp_path / "empty").stat().st_ino == there, "a volume cannot be put in the place of another"
+    restored_stream = (tmp_path / "empty").stat().st_ino
+    restore_into(path, tmp_path / "empty")
+    assert len(open_restored(tmp_path / "empty", "n1").machine) == len(busy_machine())
+    assert (tmp_path / "empty").stat().st_ino == restored_stream, "a volume cannot be put in the place of another"
 
 
 class FullDisk(OsDisk):
@@ -209,56 +212,58 @@ def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) ->
             attempts += 1
         if attempts > 1:
             with pytest.raises(Unfinished, match="same command again"):
-                opened(new, "n1")
+                open_restored(new, "n1")
     assert attempts == 3, "the mark, the state and the identity are written"
-    assert opened(new, "n1").machine.digest == machine.digest
+    assert open_restored(new, "n1").machine.digest == machine.digest
 
 
 def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Root may write to every file but those of a read-only file system, which is what this pretends."""
+    """Simulates a read-only file system, because root can write to any other."""
     path = write_backup(busy_machine(), tmp_path / "snapshots")
-    old_member(tmp_path / "old")
-    kept = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
-    really_open, really_access = os.open, os.access
+    write_old_member(tmp_path / "old")
+    originals = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
+    real_open, real_access = os.open, os.access
 
-    def opens(file: str, flags: int, *rest: int, **more: int) -> int:
-        if Path(file) in kept and flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+    def read_only_open(file: str, flags: int, *rest: int, **more: int) -> int:
+        if Path(file) in originals and flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
             raise OSError(errno.EROFS, os.strerror(errno.EROFS), file)
-        return really_open(file, flags, *rest, **more)
+        return real_open(file, flags, *rest, **more)
 
-    monkeypatch.setattr(os, "open", opens)
-    monkeypatch.setattr(os, "access", lambda file, mode: Path(file) not in kept and really_access(file, mode))
+    monkeypatch.setattr(os, "open", read_only_open)
+    monkeypatch.setattr(os, "access", lambda file, mode: Path(file) not in originals and real_access(file, mode))
     assert verify(BackupDisk(), path)[0] == inspect(BackupDisk(), path)
-    made(path, tmp_path / "new")
+    restore_into(path, tmp_path / "new")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     with locked_or_copied(str(tmp_path / "old")) as left:
         assert examine(OsDisk(), left, alone, random.Random(1)).keys == 3
         recover(OsDisk(), left, str(tmp_path / "recovered"), alone, random.Random(2))
     assert not Path(left).exists()
-    assert {file: file.read_bytes() for file in kept} == kept
-    assert opened(tmp_path / "recovered", "n1", alone.members).machine.get(b"b").value == b"perhaps"
+    assert {file: file.read_bytes() for file in originals} == originals
+    assert open_restored(tmp_path / "recovered", "n1", alone.members).machine.get(b"b").value == b"perhaps"
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "empty", "text"])
 def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage: str) -> None:
     path = Path(write_backup(busy_machine(), tmp_path / "snapshots"))
     data = bytearray(path.read_bytes())
-    for place in range(0, len(data), 97) if damage == "flip" else [len(data) // 2]:
+    for offset in range(0, len(data), 97) if damage == "flip" else [len(data) // 2]:
         broken = bytearray(data)
-        broken[place] ^= 0x10
-        cut = {"flip": broken, "cut": data[:place], "empty": b"", "text": b"not a backup, but long enough " * 9}[damage]
+        broken[offset] ^= 0x10
+        cut = {"flip": broken, "cut": data[:offset], "empty": b"", "text": b"not a backup, but long enough " * 9}[
+            damage
+        ]
         path.write_bytes(cut)
-        for look in (inspect, verify):
+        for read_backup in (inspect, verify):
             with pytest.raises(CorruptData, match="cannot be used"):
-                look(OsDisk(), str(path))
+                read_backup(OsDisk(), str(path))
         with pytest.raises(CorruptData):
-            made(str(path), tmp_path / "new")
+            restore_into(str(path), tmp_path / "new")
         assert not (tmp_path / "new").exists()
 
 
-def old_member(directory: Path) -> None:
-    """A voter of three whose log has an entry that it does not know to be committed, and two writes of its own at level
-    ONE, of which the state has the first.
+def write_old_member(directory: Path) -> None:
+    """Writes the directory of one of three voters. Its log has an entry not known to be committed. It has two level ONE
+    writes, of which only the first is applied.
     """
     found = open_directory(OsDisk(), str(directory), Bootstrap("n1", MEMBERS, "token"), random.Random(1))
     journal = found.journal
@@ -279,13 +284,13 @@ def old_member(directory: Path) -> None:
 
 
 def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path: Path) -> None:
-    old_member(tmp_path / "old")
+    write_old_member(tmp_path / "old")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     left = examine(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
     assert (left.last_index, left.last_term, left.uncommitted, left.hints) == (5, 3, 1, 1)
     assert (left.revision, left.keys, left.voters) == (3, 3, ("n1", "n2", "n3"))
     recover(OsDisk(), str(tmp_path / "old"), str(tmp_path / "new"), alone, random.Random(2))
-    found = opened(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
+    found = open_restored(tmp_path / "new", "n1", {"n1": "127.0.0.1:7"})
     assert found.identity.cluster_id != left.identity.cluster_id
     assert found.identity.incarnation > left.identity.incarnation
     assert found.journal.configuration.voters == ("n1",)
@@ -303,7 +308,7 @@ def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
     with pytest.raises(CorruptData, match="not the data directory of a node"):
         examine(OsDisk(), str(tmp_path / "nobody"), alone, random.Random(1))
     assert list((tmp_path / "nobody").iterdir()) == []
-    old_member(tmp_path / "old")
+    write_old_member(tmp_path / "old")
     with pytest.raises(CorruptData, match="belongs to node 'n1'"):
         examine(OsDisk(), str(tmp_path / "old"), Bootstrap("n2", {"n2": "127.0.0.1:7"}, ""), random.Random(1))
 

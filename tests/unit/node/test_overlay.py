@@ -23,7 +23,7 @@ def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others()
     assert len(overlay) == 1
 
 
-def test_an_applied_write_uncovers_nothing_while_a_newer_one_of_its_key_is_pending() -> None:
+def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
     overlay, machine = Overlay(), Machine()
     overlay.add(b"k", pending(2, 10))
     overlay.add(b"k", pending(3, 11))
@@ -81,7 +81,7 @@ def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
 
 
 def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
-    """n2's deletion was applied, so that of n1 under the same idempotency key changes nothing, and its put is next."""
+    """n2's delete was applied, so n1's delete with the same idempotency key has no effect and n1's put is shown."""
     machine, overlay = Machine(), Overlay()
     overlay.add(b"k", pending(2, 10, b"mine"))
     overlay.add(b"k", OverlayEntry(3, Stamp(12, 0, "n1", 3), None, b"once"))

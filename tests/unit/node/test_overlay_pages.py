@@ -1,4 +1,4 @@
-"""Pages at level ONE: the applied state with the pending writes in their place, against a plain merge of two dicts."""
+"""Range pages at level ONE (applied state plus pending writes) are compared with a merge of two dicts."""
 
 import itertools
 from typing import NamedTuple
@@ -34,8 +34,8 @@ def with_overlay(
     return machine.range(start, end, limit=limit, after=after, bytes_max=bytes_max, reverse=reverse, shown=shown)
 
 
-class Case(NamedTuple):
-    """`merged` is what a range over everything has to show."""
+class OverlayCase(NamedTuple):
+    """A state and an overlay. `merged` is the expected result of a range over all keys."""
 
     machine: Machine
     overlay: Overlay
@@ -43,7 +43,7 @@ class Case(NamedTuple):
 
 
 @st.composite
-def cases(draw: st.DrawFn) -> Case:
+def cases(draw: st.DrawFn) -> OverlayCase:
     machine, overlay = Machine(), Overlay()
     merged: dict[bytes, bytes] = {}
     floors: dict[bytes, int] = {}
@@ -65,10 +65,12 @@ def cases(draw: st.DrawFn) -> Case:
             merged.pop(key, None)
         else:
             merged[key] = value
-    return Case(machine, overlay, merged)
+    return OverlayCase(machine, overlay, merged)
 
 
-def within(merged: dict[bytes, bytes], start: bytes, end: bytes | None, reverse: bool) -> list[tuple[bytes, bytes]]:
+def slice_range(
+    merged: dict[bytes, bytes], start: bytes, end: bytes | None, reverse: bool
+) -> list[tuple[bytes, bytes]]:
     found = sorted((key, value) for key, value in merged.items() if start <= key and (end is None or key < end))
     return found[::-1] if reverse else found
 
@@ -82,9 +84,9 @@ def within(merged: dict[bytes, bytes], start: bytes, end: bytes | None, reverse:
     reverse=st.booleans(),
 )
 def test_page_equals_a_plain_merge_of_state_and_overlay(
-    case: Case, start: bytes, end: bytes | None, limit: int, after: bytes | None, reverse: bool
+    case: OverlayCase, start: bytes, end: bytes | None, limit: int, after: bytes | None, reverse: bool
 ) -> None:
-    whole = within(case.merged, start, end, reverse)
+    whole = slice_range(case.merged, start, end, reverse)
     rest = [row for row in whole if after is None or (row[0] < after if reverse else row[0] > after)]
     page, count, following = with_overlay(case.machine, case.overlay, start, end, limit, after, reverse)
     assert [(key, record.value) for key, record in page] == rest[:limit]
@@ -101,7 +103,7 @@ def test_page_equals_a_plain_merge_of_state_and_overlay(
     reverse=st.booleans(),
 )
 def test_paging_visits_every_key_once_even_with_byte_limits(
-    case: Case, start: bytes, end: bytes | None, limit: int, bytes_max: int, reverse: bool
+    case: OverlayCase, start: bytes, end: bytes | None, limit: int, bytes_max: int, reverse: bool
 ) -> None:
     visited: list[tuple[bytes, bytes]] = []
     after = None
@@ -115,11 +117,11 @@ def test_paging_visits_every_key_once_even_with_byte_limits(
             break
     else:
         pytest.fail("the walk never ended")
-    assert visited == within(case.merged, start, end, reverse)
+    assert visited == slice_range(case.merged, start, end, reverse)
 
 
 @given(case=cases())
-def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: Case) -> None:
+def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: OverlayCase) -> None:
     page, _, _ = with_overlay(case.machine, case.overlay, b"", None, 100, None, False)
     for key, record in page:
         shown = case.overlay.visible_entry(case.machine, key)

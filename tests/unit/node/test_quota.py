@@ -1,4 +1,4 @@
-"""What is admitted at a bound on stored data: locks, protected keys and consumers, each within a reserve."""
+"""Admission at the limit on stored data: locks, protected keys and job consumers each have a reserve."""
 
 import pytest
 
@@ -11,16 +11,16 @@ from kvstore.node.quota import Quota
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
-QUEUE, CACHED = b"__db1__:queue", b"__db2__:cached"
+QUEUE, CACHE_KEY = b"__db1__:queue", b"__db2__:cached"
 POP = (steps.POP, (QUEUE,), steps.LIST, 0, 1, 10_000)
 
 
-def run(*to_apply, guards=()):
+def batch_op(*to_apply, guards=()):
     return commands.atomic_batch(guards, to_apply)
 
 
-def record(job, size=100, name=b"__db1__:unacked"):
-    return run((steps.SCORE, (name + b"_index",), (job, 1.0), 0), (steps.HASH_SET, (name,), (job, bytes(size)), 0))
+def record_job(job, size=100, name=b"__db1__:unacked"):
+    return batch_op((steps.SCORE, (name + b"_index",), (job, 1.0), 0), (steps.HASH_SET, (name,), (job, bytes(size)), 0))
 
 
 class FullStore:
@@ -28,13 +28,13 @@ class FullStore:
 
     def __init__(self):
         self.machine = Machine()
-        jobs = run((steps.PUSH, (QUEUE,), 1, (b"job",) * 10, 0))
+        jobs = batch_op((steps.PUSH, (QUEUE,), 1, (b"job",) * 10, 0))
         setup = (
             commands.grant(5_000),
             commands.put(b"held", b"", lease=1),
             commands.put(b"__protected__/config/", b""),
         )
-        apply(self.machine, *setup, jobs, commands.put(CACHED, bytes(50_000)), clock_ms=0)
+        apply(self.machine, *setup, jobs, commands.put(CACHE_KEY, bytes(50_000)), clock_ms=0)
         self.quota = Quota("n1", self, Alarms())
         self.quota.bytes_max = 40_000
 
@@ -60,14 +60,14 @@ def store(monkeypatch):
         transaction((), [(OP_PUT, b"lock", b"", 1)], ()),
         commands.checked(commands.put(b"config/x", bytes(9_000)), 1),
         commands.put(b"fleet/x", b""),
-        run((steps.PUT, (b"mutex",), b"token", 5_000), guards=[(b"mutex", 0, 99, b"")]),
-        run((steps.EXPIRE, (CACHED,), 5_000, steps.ALWAYS)),
-        run((steps.MOVE, (QUEUE, b"__db1__:working"), 0, 1)),
-        run(POP, (steps.SET_ADD, (b"__db1__:acks",), (b"job",))),
-        run((steps.PUBLISH, (b"events",), b"message")),
+        batch_op((steps.PUT, (b"mutex",), b"token", 5_000), guards=[(b"mutex", 0, 99, b"")]),
+        batch_op((steps.EXPIRE, (CACHE_KEY,), 5_000, steps.ALWAYS)),
+        batch_op((steps.MOVE, (QUEUE, b"__db1__:working"), 0, 1)),
+        batch_op(POP, (steps.SET_ADD, (b"__db1__:acks",), (b"job",))),
+        batch_op((steps.PUBLISH, (b"events",), b"message")),
     ],
 )
-def test_admitted_at_the_bound(store, op):
+def test_exempt_operations_are_admitted_at_the_limit(store, op):
     assert store.refusal(op) is None
 
 
@@ -79,28 +79,28 @@ def test_admitted_at_the_bound(store, op):
         commands.put(b"k", b"", lease=KEEP_LEASE),
         commands.put(b"k", bytes(5_000), lease=1),
         transaction((), [(OP_PUT, b"lock", b"", 1)], [(OP_PUT, b"k", b"", 0)]),
-        run((steps.PUT, (CACHED,), b"v", 5_000)),
-        run((steps.PUSH, (QUEUE,), 1, (b"job",), 0)),
-        run((steps.SCORE, (QUEUE,), (b"job", 1.0), 0)),
-        record(b"job", name=b"__db2__:hash"),
+        batch_op((steps.PUT, (CACHE_KEY,), b"v", 5_000)),
+        batch_op((steps.PUSH, (QUEUE,), 1, (b"job",), 0)),
+        batch_op((steps.SCORE, (QUEUE,), (b"job", 1.0), 0)),
+        record_job(b"job", name=b"__db2__:hash"),
     ],
 )
-def test_refused_at_the_bound_although_a_job_is_handed_out(store, op):
-    assert store.refusal(run(POP)) is None
+def test_other_writes_are_refused_at_the_limit_even_during_a_job(store, op):
+    assert store.refusal(batch_op(POP)) is None
     assert "'data_bytes_max'" in store.refusal(op)
 
 
 def test_job_is_recorded_only_after_a_pop_and_pops_end_with_the_reserve(store):
-    assert store.refusal(record(b"0")) is not None
+    assert store.refusal(record_job(b"0")) is not None
     taken = 0
-    while (refused := store.refusal(run(POP))) is None:
-        assert store.refusal(record(b"%d" % taken, 3_000)) is None
+    while (refused := store.refusal(batch_op(POP))) is None:
+        assert store.refusal(record_job(b"%d" % taken, 3_000)) is None
         taken += 1
     assert (taken, "the reserve for consumers is used up" in refused) == (3, True)
-    assert store.refusal(record(b"late", 3_000)) is None
+    assert store.refusal(record_job(b"late", 3_000)) is None
     assert store.refusal(commands.put(b"lock", b"", lease=1)) is None
-    assert store.refusal(run((steps.DELETE, (b"__db1__:unacked",)))) is None
-    assert store.refusal(run(POP)) is None
+    assert store.refusal(batch_op((steps.DELETE, (b"__db1__:unacked",)))) is None
+    assert store.refusal(batch_op(POP)) is None
 
 
 def test_locks_that_come_and_go_never_use_up_their_reserve(store):
@@ -110,7 +110,7 @@ def test_locks_that_come_and_go_never_use_up_their_reserve(store):
     refusals = [store.refusal(commands.put(b"lock%d" % number, bytes(1_000), lease=1)) for number in range(9)]
     assert refusals[:8] == [None] * 8
     assert "the reserve for locks is used up" in refusals[8]
-    assert store.refusal(run(POP)) is None
+    assert store.refusal(batch_op(POP)) is None
 
 
 def test_full_database_refuses_only_its_own_writes(store):
@@ -118,7 +118,7 @@ def test_full_database_refuses_only_its_own_writes(store):
     assert store.refusal(commands.set_setting("db2_bytes_max", 10_000)) is None
     assert "'db2_bytes_max'" in store.refusal(commands.put(b"__db2__:more", b""))
     assert "'db2_bytes_max'" in store.quota.put_refusal(b"__db2__:more", 0).detail
-    assert store.refusal(run((steps.PUSH, (QUEUE,), 1, (b"job",), 0))) is None
+    assert store.refusal(batch_op((steps.PUSH, (QUEUE,), 1, (b"job",), 0))) is None
     assert store.quota.put_refusal(b"k", 0) is None
-    assert store.refusal(commands.delete(CACHED)) is None
+    assert store.refusal(commands.delete(CACHE_KEY)) is None
     assert store.refusal(commands.put(b"__db2__:more", b"")) is None

@@ -21,7 +21,7 @@ from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 
 
-class _Follower:
+class _FakeFollower:
     """A stub of a follower's consensus state."""
 
     name = "n1"
@@ -29,7 +29,7 @@ class _Follower:
     leads = False
 
 
-class _Broken(Calls):
+class _FailingCalls(Calls):
     """Peer calls that raise an unexpected error."""
 
     async def call(self, *_: Any, **__: Any) -> Any:
@@ -37,27 +37,31 @@ class _Broken(Calls):
         raise ZeroDivisionError("a fault")
 
 
-def in_s(seconds: float) -> float:
+def deadline_in(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
 @pytest.fixture
 async def reads() -> Reads:
-    """Those of a follower that cannot ask its leader."""
+    """The read service of a follower whose calls to the leader fail."""
     loop = asyncio.get_running_loop()
-    deadlines, engine, fence = Deadlines(loop, bucket_s=0.001), cast(Engine, _Follower()), Fence("n1", loop, Alarms())
-    calls = _Broken(loop, deadlines, lambda _peer, _message: False, first_id=1)
+    deadlines, engine, fence = (
+        Deadlines(loop, bucket_s=0.001),
+        cast(Engine, _FakeFollower()),
+        Fence("n1", loop, Alarms()),
+    )
+    calls = _FailingCalls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
     context = NodeContext(loop, deadlines, engine, calls, leaders, fence, SimpleNamespace(machine=Machine()))
     status = SimpleNamespace(refusal=lambda *_, **__: None, serves_level_one=True, serves_from=0)
-    some: Any = None
+    unused: Any = None
     return Reads(
         context,
-        some,
+        unused,
         cast(Any, status),
         QuorumReads(context),
-        some,
-        some,
+        unused,
+        unused,
         AppliedWaits(),
         AppliedWaits(),
         int,
@@ -69,7 +73,7 @@ async def test_node_failure_is_reported_to_readers(reads: Reads, level: Level) -
     loop = asyncio.get_running_loop()
     waiting = [AwaitedFreshness(loop) for _ in range(3)]
     for each in waiting:
-        reads.wait(each, level, in_s(60))
+        reads.wait(each, level, deadline_in(60))
     with capture_logs() as logged:
         async with asyncio.timeout(5):
             results = await asyncio.gather(*(each.future for each in waiting), return_exceptions=True)

@@ -1,4 +1,4 @@
-"""A receipt's id: it names node, epoch and sequence, and is read back exactly or not at all."""
+"""A receipt id encodes node, epoch and sequence. It parses back exactly or is refused."""
 
 import pytest
 from hypothesis import given
@@ -14,7 +14,7 @@ NUMBERS = st.integers(1, (1 << 63) - 1)
 
 
 @given(node=NAMES, epoch=NUMBERS, sequence=NUMBERS)
-def test_an_id_is_read_back_as_it_was_written(node: str, epoch: int, sequence: int) -> None:
+def test_id_round_trips(node: str, epoch: int, sequence: int) -> None:
     found = ReceiptId(node, epoch, sequence)
     assert parse_receipt_id(str(found)) == found
 
@@ -61,9 +61,9 @@ def test_the_id_of_a_hint_names_its_node_epoch_and_sequence() -> None:
     ],
 )
 def test_malformed_id_is_refused(text: str) -> None:
-    with pytest.raises(BadRequest) as refused:
+    with pytest.raises(BadRequest) as raised:
         parse_receipt_id(text)
-    assert refused.value.outcome is None, "asking changes nothing"
+    assert raised.value.outcome is None, "asking changes nothing"
 
 
 @given(text=st.text(max_size=30) | st.from_regex(r"[n.0-9a-fx_ ]{1,20}"))

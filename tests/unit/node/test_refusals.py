@@ -14,7 +14,7 @@ from kvstore.state.machine import Machine
 from kvstore.workers.link import Link
 from tests.support.store.machines import apply, with_settings
 
-EVENT = (b"", pack_fields([b"f", b"v"]), None, 0)
+EVENT_ARGUMENTS = (b"", pack_fields([b"f", b"v"]), None, 0)
 
 
 @pytest.mark.parametrize(
@@ -29,8 +29,8 @@ EVENT = (b"", pack_fields([b"f", b"v"]), None, 0)
         (
             "streams_max",
             "streams",
-            commands.stream(STREAM_ADD, b"a", *EVENT),
-            commands.stream(STREAM_ADD, b"b", *EVENT),
+            commands.stream(STREAM_ADD, b"a", *EVENT_ARGUMENTS),
+            commands.stream(STREAM_ADD, b"b", *EVENT_ARGUMENTS),
         ),
     ],
 )
@@ -47,7 +47,7 @@ def test_refusal_by_an_older_leader_names_the_candidates():
 
 def test_result_of_a_step_stays_as_older_members_store_it():
     machine = with_settings(Machine(), streams_max=1)
-    apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT))
+    apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT_ARGUMENTS))
     (result,) = apply(machine, commands.atomic_batch((), [(steps.STREAM, (b"b",), STREAM_BOUND, (1, 0, 0, 0))]))
     assert steps.unpack_results(result.detail) == ((steps.NO_ERROR, (STREAM_FULL, 0, 0, b"")),)
 

@@ -12,35 +12,35 @@ from kvstore.node.deadlines import Deadlines
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply
 
-S = b"orders"
+STREAM = b"orders"
 
 
-async def waiting(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
-    """Some consumers of a group that has had every event."""
+async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.Future[bool]]]:
+    """Starts `count` waiting consumers of a group that has already received every event."""
     loop, machine = asyncio.get_running_loop(), Machine()
-    keeper = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine))
-    apply(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 1))
-    keeper.applied()
-    waiters = [asyncio.ensure_future(keeper.wait({S: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
+    waits = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine))
+    apply(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1))
+    waits.applied()
+    waiters = [asyncio.ensure_future(waits.wait({STREAM: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
     await asyncio.sleep(0)
-    return machine, keeper, waiters
+    return machine, waits, waiters
 
 
 async def test_new_event_wakes_one_waiter() -> None:
-    machine, keeper, waiters = await waiting(3)
-    apply(machine, stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0))
-    keeper.applied()
+    machine, waits, waiters = await start_waiters(3)
+    apply(machine, stream(STREAM_ADD, STREAM, b"", pack_fields([b"f", b"v"]), None, 0))
+    waits.applied()
     await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
     done, left = await asyncio.wait(waiters, timeout=0.05)
     assert (len(done), len(left)) == (1, 2)
-    keeper.wake_all()
+    waits.wake_all()
     await asyncio.gather(*waiters)
 
 
-@pytest.mark.parametrize("end", [stream(GROUP_DESTROY, S, b"g"), stream(STREAM_REMOVE, S)])
+@pytest.mark.parametrize("end", [stream(GROUP_DESTROY, STREAM, b"g"), stream(STREAM_REMOVE, STREAM)])
 async def test_group_deletion_wakes_all_waiters(end: Op) -> None:
-    machine, keeper, waiters = await waiting(5)
+    machine, waits, waiters = await start_waiters(5)
     apply(machine, end)
-    keeper.applied()
+    waits.applied()
     done, left = await asyncio.wait(waiters, timeout=20)
     assert (len(done), len(left)) == (5, 0)

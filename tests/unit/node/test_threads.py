@@ -9,17 +9,17 @@ from kvjepsen.run.observer import in_thread
 
 
 async def test_cancelled_call_waits_for_its_thread() -> None:
-    begun, may_end, ended = threading.Event(), threading.Event(), threading.Event()
+    started, release, ended = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
-        begun.set()
-        may_end.wait(10)
+        started.set()
+        release.wait(10)
         ended.set()
 
     task = asyncio.create_task(in_thread(work))
-    await asyncio.to_thread(begun.wait, 10)
+    await asyncio.to_thread(started.wait, 10)
     task.cancel()
-    asyncio.get_running_loop().call_later(0.05, may_end.set)
+    asyncio.get_running_loop().call_later(0.05, release.set)
     with pytest.raises(asyncio.CancelledError):
         await task
     assert ended.is_set()

@@ -20,7 +20,7 @@ from tests.support.turns import TurnMeter
 NEVER = 1e12
 
 
-class Store:
+class WatchedStore:
     def __init__(self):
         loop = asyncio.get_running_loop()
         self.machine = Machine()
@@ -30,7 +30,7 @@ class Store:
         apply(self.machine, *ops)
         self.watches.applied()
 
-    async def synced(self, watched):
+    async def synced_watch(self, watched):
         watch = self.watches.open(watched, self.machine.revision + 1)
         watch.wake()
         assert await watch.changes(NEVER) == []
@@ -47,9 +47,9 @@ async def read_until_current(watch):
 
 
 async def test_one_change_reaches_many_watches_in_slices_and_is_encoded_once():
-    store, encode = Store(), mock.Mock(return_value=b"encoded")
+    store, encode = WatchedStore(), mock.Mock(return_value=b"encoded")
     targets = [WatchTarget(b"config", False), WatchTarget(b"c", True), WatchTarget(b"", True, (b"a", b"d"))]
-    watches = [await store.synced(targets[number % 3]) for number in range(3_000)]
+    watches = [await store.synced_watch(targets[number % 3]) for number in range(3_000)]
     readers = [asyncio.ensure_future(watch.changes(NEVER)) for watch in watches]
     await asyncio.sleep(0)
     with TurnMeter() as meter:
@@ -63,7 +63,7 @@ async def test_one_change_reaches_many_watches_in_slices_and_is_encoded_once():
 
 
 async def test_watches_that_resume_together_share_one_scan():
-    store, keys, changes = Store(), 600, 6_000
+    store, keys, changes = WatchedStore(), 600, 6_000
     store.apply(*(put(b"%d" % (number % keys), b"") for number in range(changes)))
     watches = [store.watches.open(WatchTarget(b"%d" % number, False), 1 + number) for number in range(keys)]
     with (
@@ -79,7 +79,7 @@ async def test_watches_that_resume_together_share_one_scan():
 async def test_watch_that_catches_up_gets_its_scattered_changes_together(monkeypatch):
     monkeypatch.setattr(limits, "WATCH_SLICE_CHANGES_MAX", 2)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
-    store = Store()
+    store = WatchedStore()
     store.apply(*(put(b"%d" % (number % 20), b"") for number in range(100)))
     events = await store.watches.open(WatchTarget(b"0", False), 1).changes(NEVER)
     assert [event.revision for event in events] == [1, 21, 41, 61, 81]
@@ -88,7 +88,7 @@ async def test_watch_that_catches_up_gets_its_scattered_changes_together(monkeyp
 async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch):
     monkeypatch.setattr(limits, "WATCH_SLICE_CHANGES_MAX", 10)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
-    store = Store()
+    store = WatchedStore()
     store.apply(*(put(b"other", b"") for _ in range(100)), put(b"k", b""))
     first = asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(NEVER))
     later = []
@@ -100,16 +100,16 @@ async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch
 
 
 async def test_compaction_in_the_same_turn_does_not_end_a_synced_watch():
-    store = Store()
-    watch = await store.synced(WatchTarget(b"k", False))
+    store = WatchedStore()
+    watch = await store.synced_watch(WatchTarget(b"k", False))
     store.apply(put(b"k", b""))
     store.apply(compact(1))
     assert await read_until_current(watch) == [(1, b"k")]
 
 
 async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it():
-    store = Store()
-    behind = await store.synced(WatchTarget(b"k", False))
+    store = WatchedStore()
+    behind = await store.synced_watch(WatchTarget(b"k", False))
     future = store.watches.open(WatchTarget(b"k", False), 4)
     reading = asyncio.ensure_future(future.changes(NEVER))
     await asyncio.sleep(0)
@@ -122,17 +122,17 @@ async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it
 
 async def test_queue_holds_a_bounded_number_of_bytes(monkeypatch):
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", 2_500)
-    store = Store()
-    watch = await store.synced(WatchTarget(b"", True))
+    store = WatchedStore()
+    watch = await store.synced_watch(WatchTarget(b"", True))
     store.apply(*(put(b"%d" % number, bytes(1_000)) for number in range(7)))
     assert [len(await watch.changes(NEVER)) for _ in range(3)] == [3, 3, 1]
 
 
 async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_nothing():
-    store = Store()
+    store = WatchedStore()
     budget = store.watches.budget
     budget.bytes_max = 8 << 20
-    watches = [await store.synced(WatchTarget(b"", True)) for _ in range(20)]
+    watches = [await store.synced_watch(WatchTarget(b"", True)) for _ in range(20)]
     store.apply(*(put(b"%d" % number, bytes(10_000)) for number in range(100)))
     await eventually(lambda: store.watches.dispatched == 100)
     assert 0 < budget.usage()["watches"] < budget.bytes_max // 2
@@ -147,7 +147,7 @@ async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_no
 @pytest.mark.parametrize("seed", range(20))
 async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monkeypatch):
     """Tiny bounds make watches pause, scan and join in the middle of every kind of slice."""
-    rng, store = random.Random(seed), Store()
+    rng, store = random.Random(seed), WatchedStore()
     for name in ("TURN_ITEMS", "SLICE_ITEMS", "WATCH_QUEUE_CHANGES", "WATCH_SLICE_CHANGES", "WATCH_BACKLOG_CHANGES"):
         monkeypatch.setattr(limits, f"{name}_MAX", rng.choice((1, 3, 20, 200)))
     keys = [b"a", b"a1", b"a2", b"a3", b"b"]
@@ -171,8 +171,8 @@ async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monk
 
     readers, watches, written = [], [], False
     for _ in range(150):
-        several = transaction((), tuple((OP_PUT, key, b"", 0) for key in rng.sample(keys, 3)), ())
-        store.apply(rng.choice((put(rng.choice(keys), b""), delete(rng.choice(keys)), several)))
+        multi_put = transaction((), tuple((OP_PUT, key, b"", 0) for key in rng.sample(keys, 3)), ())
+        store.apply(rng.choice((put(rng.choice(keys), b""), delete(rng.choice(keys)), multi_put)))
         if rng.random() < 0.1:
             watched, start = rng.choice(list(targets)), rng.randint(1, store.machine.revision + 3)
             watches.append(store.watches.open(watched, start))

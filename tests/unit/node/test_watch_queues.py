@@ -12,7 +12,7 @@ from tests.support.steady import eventually
 from tests.support.store.machines import apply
 
 
-def in_s(seconds: float) -> float:
+def deadline_in(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
@@ -26,8 +26,8 @@ async def test_progress_request_during_catch_up_reports_the_revision_reached() -
     for _ in range(10):
         apply(machine, put(b"other", b""))
     watch = watches_of(machine).open(WatchTarget(b"k", False), 1)
-    reading = asyncio.ensure_future(watch.changes(in_s(60)))
-    await asyncio.sleep(0)  # it reads, and does not wait yet
+    reading = asyncio.ensure_future(watch.changes(deadline_in(60)))
+    await asyncio.sleep(0)  # it is catching up and not yet waiting
     watch.wake()
     async with asyncio.timeout(5):
         assert await reading == []
@@ -38,32 +38,32 @@ async def test_progress_request_during_dispatch_is_answered_next() -> None:
     machine = Machine()
     watches = watches_of(machine)
     watch = watches.open(WatchTarget(b"k", False), 1)
-    assert await watch.changes(in_s(0.001)) == []
+    assert await watch.changes(deadline_in(0.001)) == []
     apply(machine, put(b"k", b""))
     watches.applied()
-    assert len(await watch.changes(in_s(60))) == 1  # type: ignore[arg-type]
+    assert len(await watch.changes(deadline_in(60))) == 1  # type: ignore[arg-type]
     apply(machine, put(b"other", b""))
     watches.applied()
-    watch.wake()  # nobody waits just now
+    watch.wake()  # no reader is waiting
     async with asyncio.timeout(5):
-        assert await watch.changes(in_s(60)) == []
+        assert await watch.changes(deadline_in(60)) == []
     assert watch.revision == 2
-    assert await watch.changes(in_s(0.01)) == []
+    assert await watch.changes(deadline_in(0.01)) == []
 
 
 async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
     machine = Machine()
     watches = watches_of(machine)
     watch = watches.open(WatchTarget(b"k", False), 1)
-    assert await watch.changes(in_s(0.001)) == []
+    assert await watch.changes(deadline_in(0.001)) == []
     for _ in range(3):
         apply(machine, put(b"k", b""))
         watches.applied()
     await eventually(lambda: watches.dispatched == 3)
     watches.close()
-    changes = await watch.changes(in_s(60))
+    changes = await watch.changes(deadline_in(60))
     assert [change.revision for change in changes] == [1, 2, 3]  # type: ignore[union-attr]
-    assert await watch.changes(in_s(60)) == WatchEnd("closed", 4)
+    assert await watch.changes(deadline_in(60)) == WatchEnd("closed", 4)
 
 
 async def test_range_watch_delivers_nothing_outside_its_range() -> None:
@@ -71,9 +71,9 @@ async def test_range_watch_delivers_nothing_outside_its_range() -> None:
     watches = watches_of(machine)
     apply(machine, put(b"a0", b""), put(b"a1", b""), put(b"a2", b""))
     watch = watches.open(WatchTarget(b"a", True, (b"a1", b"a2")), 1)
-    changes = [await watch.changes(in_s(60))]
-    assert await watch.changes(in_s(0.001)) == []
+    changes = [await watch.changes(deadline_in(60))]
+    assert await watch.changes(deadline_in(0.001)) == []
     apply(machine, delete(b"a0"), delete(b"a1"), delete(b"a2"))
     watches.applied()
-    changes.append(await watch.changes(in_s(60)))
+    changes.append(await watch.changes(deadline_in(60)))
     assert [[change.key for change in some] for some in changes] == [[b"a1"], [b"a1"]]  # type: ignore[union-attr]

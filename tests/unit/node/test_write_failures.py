@@ -12,24 +12,24 @@ PAGE = Path(__file__).resolve().parents[3] / "docs/internals/consistency.md"
 
 
 def test_consistency_page_matches_the_table() -> None:
-    """After a change: put what `python -m kvstore.write_failures` prints into docs/internals/consistency.md."""
+    """After a change, put the output of `python -m kvstore.write_failures` into docs/internals/consistency.md."""
     assert write_failures.table() in PAGE.read_text(encoding="utf-8")
 
 
-def test_every_fate_of_the_module_stands_in_the_table() -> None:
+def test_every_failure_of_the_module_is_in_the_table() -> None:
     named = [value for value in vars(write_failures).values() if isinstance(value, WriteFailure)]
-    assert {fate.what for fate in FAILURES} == {fate.what for fate in named}
+    assert {failure.what for failure in FAILURES} == {failure.what for failure in named}
 
 
-@pytest.mark.parametrize("fate", FAILURES, ids=lambda fate: fate.what)
-def test_each_outcome_has_its_matching_status(fate: WriteFailure) -> None:
+@pytest.mark.parametrize("failure", FAILURES, ids=lambda failure: failure.what)
+def test_each_outcome_has_its_matching_status(failure: WriteFailure) -> None:
     """503, 507 and 429 promise that nothing was applied, so it may be sent again; 500 and 504 never do."""
-    error = write_failures.error(fate)
-    assert error.outcome == fate.outcome
-    if issubclass(fate.error, DeadlineExceeded | InternalError):
-        assert fate.outcome in ("unknown", "committed")
+    error = write_failures.error(failure)
+    assert error.outcome == failure.outcome
+    if issubclass(failure.error, DeadlineExceeded | InternalError):
+        assert failure.outcome in ("unknown", "committed")
         assert not error.retry_safe
     else:
-        assert fate.outcome == "not_applied"
+        assert failure.outcome == "not_applied"
         assert error.retry_safe
-    assert issubclass(fate.error, (DeadlineExceeded, InternalError, Unavailable)) or error.status in (429, 507)
+    assert issubclass(failure.error, (DeadlineExceeded, InternalError, Unavailable)) or error.status in (429, 507)

@@ -37,7 +37,7 @@ from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
 
 
-class _Stalled:
+class _StalledEngine:
     """A leader's engine that never takes proposals, as happens when its disk is full."""
 
     name = "n1"
@@ -46,17 +46,17 @@ class _Stalled:
     configuration = Configuration(1, (Member("n1", "", "", True, ""),))
 
     def kick(self) -> None:
-        """Nothing happens."""
+        """Does nothing."""
 
     def storage_full(self) -> bool:
         return False
 
 
 def stalled_writes() -> tuple[Writes, Proposals]:
-    """Writes of a leader that never gets to propose anything, and its queue."""
+    """The write service and proposal queue of a leader that never proposes anything."""
     loop = asyncio.get_running_loop()
     deadlines = Deadlines(loop, bucket_s=0.001)
-    engine = cast(Engine, _Stalled())
+    engine = cast(Engine, _StalledEngine())
     calls = Calls(loop, deadlines, lambda _peer, _message: False, first_id=1)
     fence = Fence("n1", loop, Alarms())
     leaders = LeaderTracker(loop, deadlines, engine, fence, patience_s=1.0)
@@ -67,12 +67,14 @@ def stalled_writes() -> tuple[Writes, Proposals]:
     ), proposals
 
 
-async def written(writes: Writes, ops: list[commands.Op], at: float, level: Level = Level.QUORUM) -> Sequence[Any]:
+async def submit_and_wait(
+    writes: Writes, ops: list[commands.Op], at: float, level: Level = Level.QUORUM
+) -> Sequence[Any]:
     """The result of each of `ops`, which are submitted together."""
     return (await submit_future(writes, ops, level, at))[0]
 
 
-def in_s(seconds: float) -> float:
+def deadline_in(seconds: float) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
@@ -80,7 +82,7 @@ async def test_abandoned_writes_do_not_stay_queued() -> None:
     writes, proposals = stalled_writes()
 
     async def give_up(number: int) -> None:
-        (refused,) = await written(writes, [commands.put(b"%d" % number, bytes(1_000))], in_s(0.001))
+        (refused,) = await submit_and_wait(writes, [commands.put(b"%d" % number, bytes(1_000))], deadline_in(0.001))
         assert isinstance(refused, Overloaded)
         assert "did not take it into its log" in refused.detail
         assert (refused.outcome, refused.level, refused.leader) == ("not_applied", Level.QUORUM, "n1")
@@ -93,7 +95,7 @@ async def test_abandoned_writes_do_not_stay_queued() -> None:
 async def test_abandoned_batches_do_not_stay_queued() -> None:
     writes, proposals = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
-    results = await asyncio.gather(*(written(writes, ops, in_s(0.005)) for _ in range(3)))
+    results = await asyncio.gather(*(submit_and_wait(writes, ops, deadline_in(0.005)) for _ in range(3)))
     assert {(type(each), each.outcome) for part in results for each in part if isinstance(each, KvError)} == {
         (Overloaded, "not_applied")
     }
@@ -108,7 +110,7 @@ async def test_abandoned_hints_do_not_stay_queued() -> None:
     for _ in range(20):
         batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
         with pytest.raises(Expired):
-            await writes._context.deadlines.wait(batch, in_s(0.001))
+            await writes._context.deadlines.wait(batch, deadline_in(0.001))
     assert len(proposals._batches) <= 1
 
 
@@ -116,7 +118,7 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
     writes, _ = stalled_writes()
     ops = [commands.put(b"%d" % number, b"v") for number in range(1_000)]
     rounds = limits.PROPOSALS_PENDING_MAX // 1_000 + 2
-    results = await asyncio.gather(*(written(writes, ops, in_s(0.05)) for _ in range(rounds)))
+    results = await asyncio.gather(*(submit_and_wait(writes, ops, deadline_in(0.05)) for _ in range(rounds)))
     refused = [part for part in results if "waiting already" in str(part[0])]
     assert len(refused) == 2
     assert writes.open == (0, 0)
@@ -142,13 +144,13 @@ async def test_a_forwarded_batch_that_is_malformed_is_refused(body: list[Any]) -
     assert writes.open == (0, 0)
 
 
-@pytest.mark.parametrize("answer", [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]])
-async def test_unparsable_leader_reply_gives_unknown_outcome(answer: list[Any]) -> None:
+@pytest.mark.parametrize("response", [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]])
+async def test_unparsable_leader_reply_gives_unknown_outcome(response: list[Any]) -> None:
     writes, _ = stalled_writes()
     writes._clock = cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None))
-    (fate,) = writes._parse_response("n2", answer, 1)
-    assert isinstance(fate, DeadlineExceeded)
-    assert fate.outcome == "unknown"
+    (failure,) = writes._parse_response("n2", response, 1)
+    assert isinstance(failure, DeadlineExceeded)
+    assert failure.outcome == "unknown"
 
 
 async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
@@ -156,26 +158,26 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     size = limits.VALUE_BYTES_MAX
     body = [list(commands.put(b"key", bytes(size))), "quorum", 1]
     room = limits.PROPOSALS_PENDING_BYTES_MAX // size
-    ends = await asyncio.gather(*(writes._serve_one("n2", body) for _ in range(2 * room)), return_exceptions=True)
-    assert [type(end) for end in ends] == [Overloaded] * (2 * room)
-    waited = [end for end in ends if isinstance(end, Overloaded) and "did not take it" in end.detail]
+    results = await asyncio.gather(*(writes._serve_one("n2", body) for _ in range(2 * room)), return_exceptions=True)
+    assert [type(result) for result in results] == [Overloaded] * (2 * room)
+    waited = [result for result in results if isinstance(result, Overloaded) and "did not take it" in result.detail]
     assert 0 < len(waited) <= room
     assert writes.open == (0, 0)
-    # What a peer refused is refused to the client with a time to come back, although none travels between nodes.
-    refused = next(end for end in ends if isinstance(end, Overloaded))
+    # A peer's refusal reaches the client with a retry delay, although peers do not send one.
+    refused = next(result for result in results if isinstance(result, Overloaded))
     assert from_problem(refused.to_problem()).retry_after_s == 1.0
 
 
 async def test_batch_refuses_only_operations_that_an_old_member_lacks() -> None:
     writes, _ = stalled_writes()
     old = SimpleNamespace(features=3)
-    members = (*_Stalled.configuration.members, Member("n2", "", "", True, ""))
+    members = (*_StalledEngine.configuration.members, Member("n2", "", "", True, ""))
     engine = cast(Any, writes._engine)
     engine.configuration, engine.peer = Configuration(1, members), {"n2": old}.get
     ops = [commands.put(b"a", b"v", ttl_ms=1_000), commands.put(b"b", b"v")]
-    new, plain = await written(writes, ops, in_s(0.005))
+    new, plain = await submit_and_wait(writes, ops, deadline_in(0.005))
     assert isinstance(new, UpgradeIncomplete)
-    assert isinstance(plain, Overloaded)  # it was taken, and waits as all do here
+    assert isinstance(plain, Overloaded)  # it was accepted, and timed out in the stalled queue
 
     engine.leads, engine.leader = False, "n2"
     sent: list[Any] = []
@@ -186,7 +188,7 @@ async def test_batch_refuses_only_operations_that_an_old_member_lacks() -> None:
 
     writes._clock = cast(HybridClock, SimpleNamespace(resume=lambda ms, counter: None))
     writes._context.calls.call = call  # type: ignore[method-assign]
-    new, plain = await written(writes, ops, in_s(5))
+    new, plain = await submit_and_wait(writes, ops, deadline_in(5))
     assert isinstance(new, UpgradeIncomplete)
     assert plain == OpResult(0, 1, 1)
     assert sent == [[commands.OP_PUT, b"b", b"v", None]]
@@ -194,20 +196,22 @@ async def test_batch_refuses_only_operations_that_an_old_member_lacks() -> None:
 
 async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:
     writes, _ = stalled_writes()
-    writes._drains = cast(Drains, SimpleNamespace(all=_fault))
+    writes._drains = cast(Drains, SimpleNamespace(all=_raise_error))
     with capture_logs() as logged:
         async with asyncio.timeout(5):
-            results = await written(writes, [commands.put(b"a", b""), commands.put(b"b", b"")], in_s(60), Level.ALL)
+            results = await submit_and_wait(
+                writes, [commands.put(b"a", b""), commands.put(b"b", b"")], deadline_in(60), Level.ALL
+            )
     assert [(type(each), each.outcome, each.retry_safe) for each in results] == [(InternalError, "unknown", False)] * 2
     assert writes.open == (0, 0)
     assert [each["event"] for each in logged] == ["write_failed"]
 
 
-async def _fault(*_: Any, **__: Any) -> None:
+async def _raise_error(*_: Any, **__: Any) -> None:
     raise ZeroDivisionError("a fault")
 
 
-class _Kicked(_Stalled):
+class _KickCountingEngine(_StalledEngine):
     def __init__(self) -> None:
         self.kicks = 0
 
@@ -218,11 +222,11 @@ class _Kicked(_Stalled):
         return 1
 
 
-@pytest.mark.parametrize(("coming", "kicked_after"), [(0, 2), (1, 3), (100, limits.GATHER_TURNS_MAX)])
-async def test_writes_are_batched_while_an_entry_is_in_flight(coming: int, kicked_after: int) -> None:
+@pytest.mark.parametrize(("arrivals", "kicked_after"), [(0, 2), (1, 3), (100, limits.GATHER_TURNS_MAX)])
+async def test_writes_are_batched_while_an_entry_is_in_flight(arrivals: int, kicked_after: int) -> None:
     """The first write is proposed at once. Later ones are batched while they arrive in consecutive turns, for a few
     turns at most."""
-    engine = _Kicked()
+    engine = _KickCountingEngine()
     proposals = Proposals(asyncio.get_running_loop(), cast(Engine, engine), lambda: ZERO_STAMP, lambda: 0)
     proposals.add(commands.put(b"first", b"v"))
     assert engine.kicks == 1
@@ -232,7 +236,7 @@ async def test_writes_are_batched_while_an_entry_is_in_flight(coming: int, kicke
     while engine.kicks == 1:
         await asyncio.sleep(0)
         turns += 1
-        if turns <= coming:
+        if turns <= arrivals:
             proposals.add(commands.put(b"%d" % turns, b"v"))
     assert turns == kicked_after
     done([OpResult(0, 1, 1)], 1, None)

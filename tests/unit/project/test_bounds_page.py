@@ -19,7 +19,7 @@ KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
 
 
 @pytest.mark.parametrize(
-    ("what", "http", "redis"),
+    ("row_title", "http", "redis"),
     [
         ("key; value", KEY_AND_VALUE, KEY_AND_VALUE),
         (
@@ -63,8 +63,8 @@ KEY_AND_VALUE = f"{limits.KEY_BYTES_MAX:,} bytes; {mib(limits.VALUE_BYTES_MAX)}"
         ),
     ],
 )
-def test_protocol_limits_match_the_page(what: str, http: str, redis: str) -> None:
-    cells = f"| {what} | {http} | {redis} |"
+def test_protocol_limits_match_the_page(row_title: str, http: str, redis: str) -> None:
+    cells = f"| {row_title} | {http} | {redis} |"
     assert cells.replace("  ", " ") in PAGE
 
 

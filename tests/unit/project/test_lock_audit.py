@@ -1,4 +1,4 @@
-"""The audit of locked versions: what it counts, and that what was skipped never passes."""
+"""The audit of locked versions reports advisories, and never counts a skipped package as passed."""
 
 from typing import Any
 
@@ -19,8 +19,8 @@ from tests.tools.lock_audit import (
 )
 
 CLEAN: dict[str, Any] = {"info": {"name": "a", "yanked": False}, "vulnerabilities": [], "urls": []}
-# As the index tells it, shortened.
-KNOWN = {
+# A shortened response of the index.
+VULNERABLE = {
     "info": {"name": "requests", "version": "2.19.0", "yanked": False, "yanked_reason": None},
     "vulnerabilities": [
         {
@@ -38,17 +38,17 @@ KNOWN = {
 A, B, C = Pin("a", "1"), Pin("b", "2"), Pin("c", "3")
 
 
-def answers(told: dict[Pin, Any]) -> Any:
-    def ask(pin: Pin) -> Any:
-        if isinstance(told[pin], str):
-            raise NotAudited(told[pin])
-        return told[pin]
+def fake_index(releases: dict[Pin, Any]) -> Any:
+    def fetch(pin: Pin) -> Any:
+        if isinstance(releases[pin], str):
+            raise NotAudited(releases[pin])
+        return releases[pin]
 
-    return ask
+    return fetch
 
 
 def test_advisories_are_reported_unless_withdrawn() -> None:
-    (found,) = known(KNOWN)
+    (found,) = known(VULNERABLE)
     assert found.startswith("PYSEC-2018-28 CVE-2018-18074: The Requests package before 2.20.0")
     assert found.endswith("(fixed: 2.20.0)")
     assert "\n" not in found
@@ -59,13 +59,13 @@ def test_advisories_are_reported_unless_withdrawn() -> None:
 
 
 def test_complete_audit_without_advisories_passes() -> None:
-    result = audit([A, B], answers({A: CLEAN, B: CLEAN}))
+    result = audit([A, B], fake_index({A: CLEAN, B: CLEAN}))
     assert result.exit_code == OK
     assert result.lines() == ["audited 2 of 2 locked versions, 0 with something known"]
 
 
 def test_skipped_packages_are_counted_with_reasons_and_do_not_pass() -> None:
-    result = audit([A, B, C], answers({A: CLEAN, B: "HTTP status 404", C: CLEAN}))
+    result = audit([A, B, C], fake_index({A: CLEAN, B: "HTTP status 404", C: CLEAN}))
     assert result.exit_code == INCOMPLETE
     assert result.lines()[-2:] == [
         "audited 2 of 3 locked versions, 0 with something known",
@@ -74,33 +74,33 @@ def test_skipped_packages_are_counted_with_reasons_and_do_not_pass() -> None:
 
 
 def test_advisory_takes_precedence_over_skipped_packages() -> None:
-    result = audit([A, B], answers({A: KNOWN, B: "HTTP status 404"}))
+    result = audit([A, B], fake_index({A: VULNERABLE, B: "HTTP status 404"}))
     assert result.exit_code == FOUND
     assert result.lines()[0].startswith("a 1: PYSEC-2018-28")
 
 
-@pytest.mark.parametrize("odd", [[], {}, {"vulnerabilities": None}, "text"])
-def test_unexpected_response_does_not_count_as_audited(odd: Any) -> None:
-    result = audit([A], lambda _pin: odd)
+@pytest.mark.parametrize("document", [[], {}, {"vulnerabilities": None}, "text"])
+def test_unexpected_response_does_not_count_as_audited(document: Any) -> None:
+    result = audit([A], lambda _pin: document)
     assert (result.audited, result.exit_code) == ([], INCOMPLETE)
 
 
 def test_unresponsive_index_is_not_queried_forever() -> None:
     requested = []
 
-    def ask(pin: Pin) -> Any:
+    def fetch(pin: Pin) -> Any:
         requested.append(pin)
         raise NotAudited("HTTP status 404")
 
     locked = [Pin("a", str(number)) for number in range(50)]
-    result = audit(locked, ask)
+    result = audit(locked, fetch)
     assert len(requested) == UNANSWERED_MAX
     assert len(result.skipped) == 50
     assert result.exit_code == INCOMPLETE
 
 
 def test_an_empty_lock_is_no_success() -> None:
-    assert audit([], answers({})).exit_code == INCOMPLETE
+    assert audit([], fake_index({})).exit_code == INCOMPLETE
 
 
 def test_every_version_in_both_locks_is_queried() -> None:

@@ -19,15 +19,15 @@ from tests.support.public_names import MODULES, TABLES, Table, parse, released, 
 ROOT = Path(__file__).resolve().parents[3]
 ADVICE = "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
 
-# Words that ask more of who uses a name, so that they may go, but not come; but what was awaited still has to be. All
-# others may come, but not go.
-BURDENS = ("required", "gives ", "await")
+# These words put a requirement on the caller, so they may be removed but not added. "await" may not change at all. All
+# other words may be added but not removed.
+RESTRICTING_WORDS = ("required", "gives ", "await")
 
 
 # -- the rule
 
 
-def broken(before: Table, now: Table) -> list[str]:
+def incompatibilities(before: Table, now: Table) -> list[str]:
     """The uses that worked with `before` and no longer do, each with its name."""
     found = []
     for name, words in before.items():
@@ -37,36 +37,38 @@ def broken(before: Table, now: Table) -> list[str]:
         for word in sorted(words - now[name]):
             if word.startswith("("):
                 signature = next((each for each in now[name] if each.startswith("(")), None)
-                problems = ["cannot be called any more"] if signature is None else differences(word, signature)
+                problems = ["cannot be called any more"] if signature is None else signature_breaks(word, signature)
                 found += [f"{name}: {problem}" for problem in problems]
-            elif word == "await" or not word.startswith(BURDENS):
+            elif word == "await" or not word.startswith(RESTRICTING_WORDS):
                 found.append(f"{name}: was {word!r}, and is not now")
-        found += [f"{name}: is {word!r} now" for word in sorted(now[name] - words) if word.startswith(BURDENS)]
+        found += [
+            f"{name}: is {word!r} now" for word in sorted(now[name] - words) if word.startswith(RESTRICTING_WORDS)
+        ]
     for name in sorted(now.keys() - before.keys()):
-        if "required" in now[name] and _holder(name, now) in before:
+        if "required" in now[name] and _parent_of(name, now) in before:
             found.append(f"{name}: is new and required, so that what was sent before is refused")
     return found
 
 
-def _holder(name: str, table: Table) -> str:
+def _parent_of(name: str, table: Table) -> str:
     """The parent of `name`: the longest other name that is a prefix of it."""
     ends = [at for at, char in enumerate(name) if char in " .?[(" and name[:at].rstrip() in table]
     return name[: ends[-1]].rstrip() if ends else ""
 
 
-def differences(before: str, now: str) -> list[str]:
+def signature_breaks(before: str, now: str) -> list[str]:
     """The calls that the parameters `before` accept and `now` do not; both are written as in a `def`."""
     old, new = _parameters(before), _parameters(now)
     found = []
-    for place, (name, optional) in enumerate(_positional(old)):
-        only_by_place = place < len(old.posonlyargs)
-        there = _positional(new)
-        if place >= len(there):
-            if not new.vararg or not only_by_place:
-                found.append(f"parameter {name!r} is no longer number {place + 1}")
-        elif not only_by_place and (there[place][0] != name or place < len(new.posonlyargs)):
-            found.append(f"parameter {name!r} is no longer number {place + 1}, or has another name")
-        elif optional and not there[place][1]:
+    for index, (name, optional) in enumerate(_positional(old)):
+        positional_only = index < len(old.posonlyargs)
+        new_positional = _positional(new)
+        if index >= len(new_positional):
+            if not new.vararg or not positional_only:
+                found.append(f"parameter {name!r} is no longer number {index + 1}")
+        elif not positional_only and (new_positional[index][0] != name or index < len(new.posonlyargs)):
+            found.append(f"parameter {name!r} is no longer number {index + 1}, or has another name")
+        elif optional and not new_positional[index][1]:
             found.append(f"parameter {name!r} has no default any more")
     by_name = _by_name(new)
     for name, optional in _by_name(old).items():
@@ -75,11 +77,11 @@ def differences(before: str, now: str) -> list[str]:
         elif optional and not by_name[name]:
             found.append(f"parameter {name!r} has no default any more")
     known = {name for name, _ in _positional(old)} | _by_name(old).keys()
-    places = len(_positional(old))
-    needed = [name for name, optional in _positional(new)[places:] if not optional]
+    positional_count = len(_positional(old))
+    needed = [name for name, optional in _positional(new)[positional_count:] if not optional]
     needed += [each.arg for each, default in zip(new.kwonlyargs, new.kw_defaults, strict=True) if default is None]
     found += [f"parameter {name!r} is new and has no default" for name in needed if name not in known]
-    if old.vararg and (not new.vararg or len(_positional(new)) > places):
+    if old.vararg and (not new.vararg or len(_positional(new)) > positional_count):
         found.append(f"*{old.vararg.arg} does not take what it took")
     if old.kwarg and not new.kwarg:
         found.append(f"**{old.kwarg.arg} is gone")
@@ -93,14 +95,14 @@ def _parameters(signature: str) -> ast.arguments:
 
 
 def _positional(parameters: ast.arguments) -> list[tuple[str, bool]]:
-    """Name, and whether it has a default, in order."""
+    """(name, has a default) for each positional parameter, in order."""
     every = [*parameters.posonlyargs, *parameters.args]
     first = len(every) - len(parameters.defaults)
-    return [(each.arg, place >= first) for place, each in enumerate(every)]
+    return [(each.arg, index >= first) for index, each in enumerate(every)]
 
 
 def _by_name(parameters: ast.arguments) -> dict[str, bool]:
-    """Those that can be given as name=value, and whether each has a default."""
+    """Maps each parameter that can be passed by keyword to whether it has a default."""
     named = dict(_positional(parameters)[len(parameters.posonlyargs) :])
     pairs = zip(parameters.kwonlyargs, parameters.kw_defaults, strict=True)
     return named | {each.arg: default is not None for each, default in pairs}
@@ -127,7 +129,7 @@ def _by_name(parameters: ast.arguments) -> dict[str, bool]:
     ],
 )
 def test_incompatible_signature_change_is_detected(before: str, now: str) -> None:
-    assert len(differences(before, now)) >= 1
+    assert len(signature_breaks(before, now)) >= 1
 
 
 @pytest.mark.parametrize(
@@ -144,25 +146,25 @@ def test_incompatible_signature_change_is_detected(before: str, now: str) -> Non
     ],
 )
 def test_more_permissive_signature_is_compatible(before: str, now: str) -> None:
-    assert differences(before, now) == []
+    assert signature_breaks(before, now) == []
 
 
 def test_names_and_words_are_compared() -> None:
     before = parse("kv put\nkv put --level | default quorum | takes all | takes one\nkv put argument 1 | required\n")
-    assert broken(before, before) == []
+    assert incompatibilities(before, before) == []
     more = "kv get\nkv get argument 1 | required\nkv put --new\nkv put --level | takes two\n"
     added = {name: words | before.get(name, frozenset()) for name, words in (before | parse(more)).items()}
-    assert broken(before, added) == []
-    assert broken(before, before | parse("kv put argument 1")) == []
-    assert broken(before, before | parse("kv put argument 2 | required")) == [
+    assert incompatibilities(before, added) == []
+    assert incompatibilities(before, before | parse("kv put argument 1")) == []
+    assert incompatibilities(before, before | parse("kv put argument 2 | required")) == [
         "kv put argument 2: is new and required, so that what was sent before is refused"
     ]
-    assert broken(before, before | parse("kv put --level | default one | required | takes all")) == [
+    assert incompatibilities(before, before | parse("kv put --level | default one | required | takes all")) == [
         "kv put --level: was 'default quorum', and is not now",
         "kv put --level: was 'takes one', and is not now",
         "kv put --level: is 'required' now",
     ]
-    assert broken(before, {name: words for name, words in before.items() if "--level" not in name}) == [
+    assert incompatibilities(before, {name: words for name, words in before.items() if "--level" not in name}) == [
         "kv put --level: is gone"
     ]
 
@@ -170,7 +172,7 @@ def test_names_and_words_are_compared() -> None:
 def test_responses_may_only_gain_fields() -> None:
     before = parse("GET /a\nGET /a 200 .n | always | gives integer\nf | (a) | await\ng | (a)\n")
     worse = parse("GET /a\nGET /a 200 .n | gives integer | gives null\nf | (a)\ng | (b) | await\n")
-    assert broken(before, worse) == [
+    assert incompatibilities(before, worse) == [
         "GET /a 200 .n: was 'always', and is not now",
         "GET /a 200 .n: is 'gives null' now",
         "f: was 'await', and is not now",
@@ -178,7 +180,12 @@ def test_responses_may_only_gain_fields() -> None:
         "g: parameter 'a' is gone",
         "g: is 'await' now",
     ]
-    assert broken(before, before | parse("GET /a 200 .m | always | gives string\nPOST /b\nPOST /b ?c | required")) == []
+    assert (
+        incompatibilities(
+            before, before | parse("GET /a 200 .m | always | gives string\nPOST /b\nPOST /b ?c | required")
+        )
+        == []
+    )
 
 
 # -- the product
@@ -189,12 +196,12 @@ def test_released_api_is_still_present_and_compatible(kind: str) -> None:
     before = released(kind)
     assert parse(text(before)) == before
     assert len(before) > 40
-    problems = broken(before, TABLES[kind]())
+    problems = incompatibilities(before, TABLES[kind]())
     assert not problems, "\n".join([ADVICE, *problems])
 
 
 # Each module that the manual runs with `python -m`: arguments, and a part of its output.
-RUNNABLE = {
+RUNNABLE_MODULES = {
     "kvstore.config": ([], "# Configuration"),
     "kvstore.telemetry": ([], "kv_node_info"),
     "kvstore.redis": ([], "| `GET"),
@@ -207,12 +214,12 @@ RUNNABLE = {
 }
 
 
-@pytest.mark.parametrize("module", RUNNABLE)
+@pytest.mark.parametrize("module", RUNNABLE_MODULES)
 def test_entry_point_modules_can_be_started(
     module: str, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    arguments, output = RUNNABLE[module]
-    _start(module, arguments, monkeypatch)
+    arguments, output = RUNNABLE_MODULES[module]
+    _run_module(module, arguments, monkeypatch)
     assert output in capfd.readouterr().out
 
 
@@ -222,25 +229,25 @@ def test_every_module_that_the_manual_imports_or_runs_is_guarded() -> None:
     imported = set(re.findall(r"(?m)^(?:>>> |\s*)(?:from|import) (kv[a-z]+[\w.]*)", manual))
     started = set(re.findall(r"python -m (kv[a-z]+[\w.]*\w)", manual))
     assert {"kvstore.client", "kvfleet.deployments"} <= imported <= MODULES.keys()
-    assert {"kvjepsen.figure8"} <= started <= {*RUNNABLE, "kvstore.http"}  # the next test runs that one
+    assert {"kvjepsen.figure8"} <= started <= {*RUNNABLE_MODULES, "kvstore.http"}  # the next test runs that one
 
 
-def test_the_table_of_calls_is_put_into_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_table_generator_updates_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = tmp_path / "http-api.md"
     page.write_text((ROOT / "docs/reference/http-api.md").read_text(encoding="utf-8"), encoding="utf-8")
-    _start("kvstore.http", [str(page)], monkeypatch)
+    _run_module("kvstore.http", [str(page)], monkeypatch)
     assert "/v1/kv/{key}" in page.read_text(encoding="utf-8")
 
 
-def _start(module: str, arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """As `python -m` does, but in this process, which has loaded most of it."""
+def _run_module(module: str, arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs a module as `python -m` does, but in this process, where most imports are already loaded."""
     monkeypatch.setattr(sys, "argv", [module, *arguments])
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", RuntimeWarning)  # that it is loaded already
+        warnings.simplefilter("ignore", RuntimeWarning)  # the warning that the module is already imported
         try:
             runpy.run_module(module, run_name="__main__")
-        except SystemExit as ended:
-            code = ended.code
+        except SystemExit as error:
+            code = error.code
         else:
             code = None
     assert not code
@@ -249,5 +256,5 @@ def _start(module: str, arguments: list[str], monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.parametrize(
     "path", ["kvstore/redis/client.py", "jepsen-like/kvjepsen/scenarios", "jepsen-like/kvjepsen/held_disk.py"]
 )
-def test_files_that_pages_name_are_where_they_were(path: str) -> None:
+def test_documented_files_keep_their_paths(path: str) -> None:
     assert (ROOT / path).exists(), f"{path}: {ADVICE}"

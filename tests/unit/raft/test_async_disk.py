@@ -75,8 +75,8 @@ def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> Non
     assert leader.under_way is None
     assert leader.journal.entries[-1] == (b"\x00y", index, term + 1)
     assert leader.journal.durable_index == index
-    again = LabNode(lab, leader.name, leader.disk)
-    assert again.journal.entries == leader.journal.entries
+    restarted = LabNode(lab, leader.name, leader.disk)
+    assert restarted.journal.entries == leader.journal.entries
 
 
 def test_failed_background_fsync_stops_the_node(lab: Lab) -> None:
@@ -112,14 +112,14 @@ async def test_disk_thread_reports_each_completion_once() -> None:
 
 async def test_finish_runs_the_callback_before_returning() -> None:
     thread = DiskThread(asyncio.get_running_loop())
-    go, completions = threading.Event(), []
-    thread.start(go.wait, completions.append)  # type: ignore[arg-type]
+    release, completions = threading.Event(), []
+    thread.start(release.wait, completions.append)  # type: ignore[arg-type]
     assert completions == []
-    go.set()
+    release.set()
     thread.finish()
     assert completions == [None]
     turned = asyncio.Event()
     thread.start(lambda: None, lambda error: (completions.append(error), turned.set())[0])
     await turned.wait()
-    assert completions == [None, None], "the first is not told again"
+    assert completions == [None, None], "the first callback is not called again"
     thread.close()

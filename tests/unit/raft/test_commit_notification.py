@@ -13,7 +13,7 @@ def lab() -> Lab:
     return Lab("n1", "n2", "n3")
 
 
-def committed_here_only(lab: Lab, leader: LabNode) -> LabNode:
+def commit_on_leader_only(lab: Lab, leader: LabNode) -> LabNode:
     """Return a follower that has an entry but does not know that it is committed."""
     follower = next(node for node in lab.nodes.values() if node is not leader)
     leader.propose(b"x")
@@ -35,7 +35,7 @@ def notified_within(lab: Lab, leader: LabNode, follower: LabNode, seconds: float
 def test_the_commit_of_a_single_write_is_sent_at_once(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
-    follower = committed_here_only(lab, leader)
+    follower = commit_on_leader_only(lab, leader)
     assert notified_within(lab, leader, follower, 0.0)
 
 
@@ -44,7 +44,7 @@ def test_commit_is_piggybacked_on_the_next_write(lab: Lab) -> None:
     lab.advance(1.0)
     leader.propose(b"before")
     lab.settle()
-    follower = committed_here_only(lab, leader)
+    follower = commit_on_leader_only(lab, leader)
     assert not notified_within(lab, leader, follower, COMMIT_DELAY_S_MAX / 2)
     leader.propose(b"y")
     assert notified_within(lab, leader, follower, 0.0)
@@ -55,7 +55,7 @@ def test_commit_is_sent_after_a_delay_without_further_writes(lab: Lab) -> None:
     lab.advance(1.0)
     leader.propose(b"before")
     lab.settle()
-    follower = committed_here_only(lab, leader)
+    follower = commit_on_leader_only(lab, leader)
     assert notified_within(lab, leader, follower, 1.2 * COMMIT_DELAY_S_MAX)
 
 
@@ -64,7 +64,7 @@ def test_send_commit_notifies_followers_at_once(lab: Lab) -> None:
     lab.advance(1.0)
     leader.propose(b"before")
     lab.settle()
-    follower = committed_here_only(lab, leader)
+    follower = commit_on_leader_only(lab, leader)
     leader.member.send_commit()
     assert notified_within(lab, leader, follower, 0.0)
 
@@ -74,7 +74,7 @@ def test_forwarding_follower_gets_one_notice_and_sends_no_reply(lab: Lab) -> Non
     lab.advance(1.0)
     leader.propose(b"before")
     lab.settle()
-    follower = committed_here_only(lab, leader)
+    follower = commit_on_leader_only(lab, leader)
     assert not lab.wires[leader.name, follower.name]
     leader.member.send_commit(follower.name)
     leader.member.send_commit(follower.name)
@@ -89,7 +89,7 @@ def test_a_notice_commits_nothing_at_a_follower_that_lacks_the_entry(lab: Lab) -
     lab.advance(1.0)
     leader.propose(b"before")
     lab.settle()
-    follower = committed_here_only(lab, leader)
+    follower = commit_on_leader_only(lab, leader)
     other = next(node for node in lab.nodes.values() if node not in (leader, follower))
     lab.wires[leader.name, other.name].clear()
     before = other.member.status().commit_index

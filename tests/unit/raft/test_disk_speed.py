@@ -1,4 +1,4 @@
-"""The longest of the latest syncs, by which `kv doctor` judges a disk."""
+"""The longest recent sync, which `kv doctor` uses to detect a slow disk."""
 
 from kvstore import limits
 from kvstore.raft.disk_speed import DiskSpeed

@@ -10,7 +10,7 @@ from kvstore.transport.messages import Peer
 from tests.support.store.lab import Lab, LabNode
 
 
-def said(name: str, *, has_log: bool) -> Peer:
+def handshake(name: str, *, has_log: bool) -> Peer:
     return Peer(name, "", 1, "", has_log=has_log)
 
 
@@ -22,29 +22,29 @@ def empty_node(**settings: bool) -> tuple[LabNode, FirstElection]:
 
 
 def test_empty_node_waits_until_all_peers_report_no_log() -> None:
-    _, founding = empty_node()
-    assert founding.waits_for == ("n2", "n3")
-    assert not founding.on_handshake(said("n2", has_log=False))
-    assert not founding.on_handshake(said("n3", has_log=True))
-    assert founding.waits
-    assert founding.waits_for == ("n3",)
-    assert founding.on_handshake(said("n3", has_log=False)), "it has lost its own since, and nobody has any"
-    assert not founding.waits
+    _, election = empty_node()
+    assert election.waits_for == ("n2", "n3")
+    assert not election.on_handshake(handshake("n2", has_log=False))
+    assert not election.on_handshake(handshake("n3", has_log=True))
+    assert election.waits
+    assert election.waits_for == ("n3",)
+    assert election.on_handshake(handshake("n3", has_log=False)), "n3 has lost its log since, so no node has one"
+    assert not election.waits
 
 
 def test_incomplete_start_skips_missing_peers_but_not_those_with_logs() -> None:
-    _, founding = empty_node(incomplete=True)
-    assert not founding.waits
-    _, founding = empty_node(incomplete=True)
-    founding._have_logs.add("n2")
-    assert founding.waits_for == ("n2",)
+    _, election = empty_node(incomplete=True)
+    assert not election.waits
+    _, election = empty_node(incomplete=True)
+    election._have_logs.add("n2")
+    assert election.waits_for == ("n2",)
 
 
 def test_entries_of_a_leader_end_the_waiting() -> None:
-    node, founding = empty_node()
+    node, election = empty_node()
     node.journal.set_term(1, None)
     node.journal.append(b"\x01", 2, 1)
-    assert not founding.waits
+    assert not election.waits
 
 
 def test_node_that_has_voted_does_not_wait() -> None:
@@ -77,18 +77,22 @@ def test_waiting_node_neither_votes_nor_adopts_terms() -> None:
 
 
 def test_wrong_peer_list_can_be_corrected_before_first_vote() -> None:
-    def started(disk: SimDisk, **others: str) -> DataDirectory:
+    def open_with_peers(disk: SimDisk, **others: str) -> DataDirectory:
         return open_directory(disk, "d", Bootstrap("n1", {"n1": "h:1", **others}, ""), random.Random(1))
 
     disk, right = SimDisk(), {"n2": "h:2", "n3": "h:3"}
-    wrong = started(disk, n2="h:2", n3="h:4")
-    put_right = started(disk, **right)
-    assert put_right.identity.cluster_id == started(SimDisk(), **right).identity.cluster_id != wrong.identity.cluster_id
-    assert [member.peer for member in put_right.journal.configuration.members] == ["h:1", "h:2", "h:3"]
-    alone = started(disk)
-    assert alone.identity.cluster_id == put_right.identity.cluster_id, (
+    mistyped = open_with_peers(disk, n2="h:2", n3="h:4")
+    corrected = open_with_peers(disk, **right)
+    assert (
+        corrected.identity.cluster_id
+        == open_with_peers(SimDisk(), **right).identity.cluster_id
+        != mistyped.identity.cluster_id
+    )
+    assert [member.peer for member in corrected.journal.configuration.members] == ["h:1", "h:2", "h:3"]
+    alone = open_with_peers(disk)
+    assert alone.identity.cluster_id == corrected.identity.cluster_id, (
         "it does not begin a cluster of its own by mistake"
     )
     alone.journal.set_term(1, "n2")
     alone.journal.sync()
-    assert started(disk, n2="h:9").identity.cluster_id == put_right.identity.cluster_id, "it has voted by now"
+    assert open_with_peers(disk, n2="h:9").identity.cluster_id == corrected.identity.cluster_id, "it has voted by now"

@@ -36,12 +36,12 @@ def test_token_of_another_process_is_rejected() -> None:
 
 
 @given(start_s=st.floats(0, 1e6), after_s=st.floats(0, 1e6), later_s=st.floats(0, 1e3), base=st.integers(0, 1 << 40))
-def test_a_token_is_never_taken_for_a_later_moment(start_s: float, after_s: float, later_s: float, base: int) -> None:
+def test_token_never_decodes_to_a_later_time(start_s: float, after_s: float, later_s: float, base: int) -> None:
     clock = TokenClock(start_s, base)
-    made_s = start_s + after_s
-    found = clock.seconds(clock.token(made_s), made_s + later_s)
+    created_s = start_s + after_s
+    found = clock.seconds(clock.token(created_s), created_s + later_s)
     assert found is not None
-    assert made_s - 2e-6 <= found <= made_s + 1e-6
+    assert created_s - 2e-6 <= found <= created_s + 1e-6
 
 
 # -- freshness records
@@ -86,16 +86,16 @@ def test_slow_follower_keeps_bounded_records_and_recovers() -> None:
     assert freshness.as_of(999) == 1_000.0
 
 
-class Word(NamedTuple):
-    """A leader's report, sent at `said_s`: as of `confirmed_s`, nothing beyond `commit` was acknowledged."""
+class LeaderReport(NamedTuple):
+    """A leader's report, sent at `sent_s`: as of `confirmed_s`, nothing beyond `commit` was acknowledged."""
 
     commit: int
     confirmed_s: float
-    said_s: float
+    sent_s: float
 
 
 @st.composite
-def histories(draw: st.DrawFn) -> list[Word]:
+def histories(draw: st.DrawFn) -> list[LeaderReport]:
     """Leaders' reports in time order. The commit index and confirmation time never decrease."""
     reports = []
     commit, now_s, confirmed_s = 1, 0.0, 0.0
@@ -103,33 +103,35 @@ def histories(draw: st.DrawFn) -> list[Word]:
         commit += draw(st.sampled_from([0, 0, 1, 2, 5]))
         now_s += draw(st.sampled_from([0.0, 1.0, 2.0]))
         confirmed_s = max(confirmed_s, now_s - draw(st.sampled_from([0.0, 0.5, 3.0])))
-        reports.append(Word(commit, confirmed_s, now_s))
+        reports.append(LeaderReport(commit, confirmed_s, now_s))
     return reports
 
 
-@given(words=histories(), data=st.data())
-def test_unreliable_delivery_never_overestimates_freshness(words: list[Word], data: st.DataObject) -> None:
+@given(sent_reports=histories(), data=st.data())
+def test_unreliable_delivery_never_overestimates_freshness(
+    sent_reports: list[LeaderReport], data: st.DataObject
+) -> None:
     """The bound is the latest confirmation time of any received report whose commit index has been applied."""
-    arrivals = data.draw(st.lists(st.sampled_from(words), max_size=40))
+    arrivals = data.draw(st.lists(st.sampled_from(sent_reports), max_size=40))
     freshness, arrived, applied, before = StalenessTracker(), [], 0, NEVER
     for report in arrivals:
         freshness.record(report.commit, report.confirmed_s)
         arrived.append(report)
-        applied = max(applied, data.draw(st.integers(0, words[-1].commit)))
+        applied = max(applied, data.draw(st.integers(0, sent_reports[-1].commit)))
         as_of = freshness.as_of(applied)
         assert as_of <= max((each.confirmed_s for each in arrived if each.commit <= applied), default=NEVER)
         assert as_of >= before, "it is never taken back"
         before = as_of
         # Also compare with reports that the follower never received.
-        for each in words:
+        for each in sent_reports:
             if each.commit > applied:
                 assert as_of <= each.confirmed_s
 
 
-@given(words=histories(), data=st.data())
-def test_in_order_reports_give_exact_freshness(words: list[Word], data: st.DataObject) -> None:
+@given(sent_reports=histories(), data=st.data())
+def test_in_order_reports_give_exact_freshness(sent_reports: list[LeaderReport], data: st.DataObject) -> None:
     freshness, arrived, applied = StalenessTracker(), [], 0
-    for report in words:
+    for report in sent_reports:
         freshness.record(report.commit, report.confirmed_s)
         arrived.append(report)
         applied = max(applied, data.draw(st.integers(0, report.commit)))

@@ -8,23 +8,25 @@ from tests.support.store.lab import Lab, LabNode
 
 
 def members(*voters: str, learners: tuple[str, ...] = ()) -> tuple[Member, ...]:
-    seats = [Member(name, "", "", True, "") for name in voters] + [Member(name, "", "", False, "") for name in learners]
-    return tuple(sorted(seats))
+    listed = [Member(name, "", "", True, "") for name in voters] + [
+        Member(name, "", "", False, "") for name in learners
+    ]
+    return tuple(sorted(listed))
 
 
 def entry(index: int, configuration: Configuration) -> membership.LogEntry:
     return membership.to_command(configuration), index, 1
 
 
-THREE = Configuration(1, members("a", "b", "c"))
+THREE_VOTERS = Configuration(1, members("a", "b", "c"))
 
 
 def test_configuration_round_trips_through_the_log() -> None:
-    assert membership.from_command(membership.to_command(THREE)) == THREE
+    assert membership.from_command(membership.to_command(THREE_VOTERS)) == THREE_VOTERS
 
 
 @pytest.mark.parametrize("junk", [b"\x04", b"\x04\xc1", b"\x04\x01", b"\x04\x92\x01\x91\x91\x01", b"\x04\x92\xff\x90"])
-def test_junk_is_no_configuration(junk: bytes) -> None:
+def test_malformed_entry_is_not_a_configuration(junk: bytes) -> None:
     with pytest.raises(ValueError, match="not a configuration"):
         membership.from_command(junk)
 
@@ -32,14 +34,14 @@ def test_junk_is_no_configuration(junk: bytes) -> None:
 def test_last_configuration_in_the_log_is_effective() -> None:
     four = Configuration(3, members("a", "b", "c", "d"))
     log = [(b"\x01", 1, 0), (b"\x00x", 2, 1), entry(3, four), (b"\x00y", 4, 1)]
-    assert membership.latest_configuration(log, THREE) == four
-    assert membership.latest_configuration(log, THREE, up_to=2) == THREE
-    assert membership.latest_configuration(log[:2], THREE) == THREE
+    assert membership.latest_configuration(log, THREE_VOTERS) == four
+    assert membership.latest_configuration(log, THREE_VOTERS, up_to=2) == THREE_VOTERS
+    assert membership.latest_configuration(log[:2], THREE_VOTERS) == THREE_VOTERS
 
 
 def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
     def objection(new: tuple[Member, ...], commit: int = 1, own_term_committed: bool = True) -> str | None:
-        found = membership.objection(THREE, new, commit_index=commit, own_term_committed=own_term_committed)
+        found = membership.objection(THREE_VOTERS, new, commit_index=commit, own_term_committed=own_term_committed)
         return None if found is None else found.text
 
     assert objection(members("a", "b", "c", "d")) is None
@@ -53,7 +55,7 @@ def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
 
 
 def test_identities_are_bound_once() -> None:
-    bound = membership.with_identities(THREE, {"a": "1", "b": "2"})
+    bound = membership.with_identities(THREE_VOTERS, {"a": "1", "b": "2"})
     assert [member.identity for member in bound] == ["1", "2", ""]
     assert membership.with_identities(Configuration(2, bound), {"a": "9", "c": "3"})[0].identity == "1"
 
@@ -136,8 +138,8 @@ def test_truncated_configuration_is_rolled_back(lab: Lab) -> None:
     lab.advance(0.5)
     assert old.member.configuration == before
     assert all(node.member.configuration == before for node in lab.nodes.values())
-    again = LabNode(lab, old.name, old.disk)
-    assert again.member.configuration == before
+    restarted = LabNode(lab, old.name, old.disk)
+    assert restarted.member.configuration == before
 
 
 def test_removed_member_neither_counts_nor_disrupts(lab: Lab) -> None:

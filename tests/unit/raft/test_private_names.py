@@ -14,12 +14,12 @@ from pysyncobj.transport import Transport
 from kvstore.raft import core
 
 ROOT = Path(__file__).resolve().parents[3]
-MANGLED = "_SyncObj"
+MANGLING_PREFIX = "_SyncObj"
 # These are not name-mangled, but they are not public API either.
 OTHER_NAMES = ("_onTick", "_checkCommandsToApply", "_poller", "conf")
 GLOBALS = ("monotonicTime", "PIPE_NOTIFIER_ENABLED")
-METHODS = [f"{MANGLED}{name}" for name in core.PRIVATE_METHODS] + ["_checkCommandsToApply"]
-REPLACED = [name for name in METHODS if name in vars(core.Core)]
+METHODS = [f"{MANGLING_PREFIX}{name}" for name in core.PRIVATE_METHODS] + ["_checkCommandsToApply"]
+OVERRIDDEN_METHODS = [name for name in METHODS if name in vars(core.Core)]
 
 ADVICE = """
 PySyncObj is not the version that kvstore/raft/core.py was written for. Do not adapt the name and go on.
@@ -38,14 +38,16 @@ def engine() -> SyncObj:
     return SyncObj(Node("a"), [], SyncObjConf(autoTick=False), transport=Transport(None, None, []))
 
 
-def used() -> set[str]:
+def names_used_by_adapter() -> set[str]:
     """The private names that the adapter's source uses."""
     source = Path(core.__file__).read_text(encoding="utf-8")
-    return {f"__{name}" for name in re.findall(rf"{MANGLED}__(\w+)", source)}
+    return {f"__{name}" for name in re.findall(rf"{MANGLING_PREFIX}__(\w+)", source)}
 
 
 def test_lists_name_every_private_name_the_adapter_uses() -> None:
-    assert used() == {*core.PRIVATE_NAMES, *core.PRIVATE_METHODS}, "bring PRIVATE_NAMES and PRIVATE_METHODS up to date"
+    assert names_used_by_adapter() == {*core.PRIVATE_NAMES, *core.PRIVATE_METHODS}, (
+        "bring PRIVATE_NAMES and PRIVATE_METHODS up to date"
+    )
 
 
 def test_only_the_adapter_uses_private_names() -> None:
@@ -54,19 +56,19 @@ def test_only_the_adapter_uses_private_names() -> None:
         path.relative_to(ROOT).as_posix()
         for package in packages
         for path in package.rglob("*.py")
-        if f"{MANGLED}__" in path.read_text(encoding="utf-8")
+        if f"{MANGLING_PREFIX}__" in path.read_text(encoding="utf-8")
     ]
     assert users == ["kvstore/raft/core.py"]
 
 
 @pytest.mark.parametrize("name", core.PRIVATE_NAMES)
-def test_the_attribute_exists(engine: SyncObj, name: str) -> None:
-    assert hasattr(engine, MANGLED + name), f"SyncObj has no attribute {name} any more.\n{ADVICE}"
+def test_private_attribute_exists(engine: SyncObj, name: str) -> None:
+    assert hasattr(engine, MANGLING_PREFIX + name), f"SyncObj has no attribute {name} any more.\n{ADVICE}"
 
 
 @pytest.mark.parametrize("name", core.PRIVATE_METHODS)
 def test_the_method_exists_and_the_engine_calls_it(name: str) -> None:
-    method = getattr(SyncObj, MANGLED + name, None)
+    method = getattr(SyncObj, MANGLING_PREFIX + name, None)
     assert callable(method), f"SyncObj has no method {name} any more.\n{ADVICE}"
     calls = re.findall(rf"self\.{name}\b", inspect.getsource(SyncObj))
     assert calls, f"SyncObj does not use its {name} any more: what the adapter put in its place is dead.\n{ADVICE}"
@@ -76,7 +78,7 @@ def parameters(method: Any) -> list[tuple[str, Any]]:
     return [(each.name, each.default) for each in inspect.signature(method).parameters.values()]
 
 
-@pytest.mark.parametrize("name", REPLACED)
+@pytest.mark.parametrize("name", OVERRIDDEN_METHODS)
 def test_overridden_methods_keep_their_signatures(name: str) -> None:
     ours, theirs = parameters(getattr(core.Core, name)), parameters(getattr(SyncObj, name))
     assert ours == theirs, f"{name} takes other parameters.\n{ADVICE}"
@@ -88,7 +90,7 @@ def test_undocumented_attribute_exists(engine: SyncObj, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", GLOBALS)
-def test_the_global_exists(name: str) -> None:
+def test_patched_global_exists(name: str) -> None:
     assert re.search(rf"\b{name}\b", inspect.getsource(SyncObj)), f"SyncObj does not read {name} any more.\n{ADVICE}"
     assert hasattr(syncobj, name), f"pysyncobj.syncobj has no global {name} any more.\n{ADVICE}"
 

@@ -70,15 +70,15 @@ def test_a_read_is_confirmed_only_by_a_round_that_began_after_it(lab: Lab) -> No
 
 def test_a_deposed_leader_confirms_no_read(lab: Lab) -> None:
     leader = lab.elect()
-    answers: list[object] = []
+    results: list[object] = []
     lab.advance(0.2, leader.name)
-    leader.member.read_index(lambda _index, error: answers.append(error))
+    leader.member.read_index(lambda _index, error: results.append(error))
     lab.advance(1.5, leader.name)
     assert len(lab.leaders()) == 1
     assert lab.leaders() != [leader]
     lab.advance(0.5)
-    assert len(answers) == 1
-    assert answers[0] is not None
+    assert len(results) == 1
+    assert results[0] is not None
 
 
 def test_replies_from_an_older_term_are_dropped(lab: Lab) -> None:
@@ -118,7 +118,7 @@ def test_failed_fsync_stops_node_without_sending_held_replies(lab: Lab) -> None:
     assert not lab.wires[follower.name, leader.name]
 
 
-def test_pickled_kinds_of_entries_are_refused_from_the_wire(lab: Lab) -> None:
+def test_pickled_entry_kinds_from_peers_are_refused(lab: Lab) -> None:
     leader = lab.elect()
     follower = others(lab, leader)[0]
     leader.propose(b"x")
@@ -196,9 +196,9 @@ def test_a_restarted_member_remembers_its_term_its_vote_and_its_log(lab: Lab) ->
     leader.propose(b"x")
     lab.settle()
     term = leader.member.term
-    again = LabNode(lab, leader.name, leader.disk)
-    assert (again.member.term, again.journal.voted_for) == (term, leader.name)
-    assert again.journal.entries == leader.journal.entries
+    restarted = LabNode(lab, leader.name, leader.disk)
+    assert (restarted.member.term, restarted.journal.voted_for) == (term, leader.name)
+    assert restarted.journal.entries == leader.journal.entries
 
 
 def test_leadership_transfer_is_prompt_and_keeps_proposals(lab: Lab) -> None:
@@ -237,11 +237,11 @@ def test_reply_to_stale_append_is_not_a_rejection(lab: Lab) -> None:
     behind = wire.Append(leader.member.term - 1, 7, 1, 0, 1, False, False, [])
     follower.member.peer_message(leader.name, behind)
     follower.run()
-    answer = lab.wires[follower.name, leader.name].popleft()
-    assert isinstance(answer, wire.AppendReply)
-    assert answer.term == leader.member.term
+    reply = lab.wires[follower.name, leader.name].popleft()
+    assert isinstance(reply, wire.AppendReply)
+    assert reply.term == leader.member.term
     dropped = leader.member.dropped_total
-    leader.member.peer_message(follower.name, answer)
+    leader.member.peer_message(follower.name, reply)
     leader.run()
     assert leader.member.dropped_total == dropped + 1
     assert not lab.wires[leader.name, follower.name], "nothing is sent again"
@@ -288,13 +288,13 @@ def test_snapshot_replaced_during_lookup_sends_the_newer_one(lab: Lab, monkeypat
     save(10)
     latest = store.latest
 
-    def replaced_at_once() -> SnapshotInfo | None:
+    def latest_then_replace() -> SnapshotInfo | None:
         info = latest()
         monkeypatch.setattr(store, "latest", latest)
         save(20)
         return info
 
-    monkeypatch.setattr(store, "latest", replaced_at_once)
+    monkeypatch.setattr(store, "latest", latest_then_replace)
     progress = Progress()
     lead._begin_snapshot("n2", progress)
     assert progress.snapshot is not None
@@ -357,9 +357,9 @@ def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab) -> None:
 
 def test_calls_of_every_kind_go_to_the_service_layer(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = lab.elect()
-    heard: list[object] = []
-    monkeypatch.setattr(leader, "call", lambda _peer, message: heard.append(message))
+    received: list[object] = []
+    monkeypatch.setattr(leader, "call", lambda _peer, message: received.append(message))
     calls = [wire.Call(1, "write", []), wire.TracedCall(2, "write", [], "request", ""), wire.Return(1, [], None)]
     for message in calls:
         leader.member.peer_message(others(lab, leader)[0].name, message)
-    assert heard == calls
+    assert received == calls

@@ -10,41 +10,41 @@ from kvstore.raft.rules import Accept, Reject
 
 def log(*terms: int, first: int = 1) -> list[rules.LogEntry]:
     """A log with these terms, its first entry at `first`."""
-    return [(b"\x00%d" % term, first + place, term) for place, term in enumerate(terms)]
+    return [(b"\x00%d" % term, first + offset, term) for offset, term in enumerate(terms)]
 
 
-def sent(*terms: int) -> list[tuple[int, bytes]]:
+def wire_entries(*terms: int) -> list[tuple[int, bytes]]:
     return [(term, b"\x00%d" % term) for term in terms]
 
 
 def test_a_late_append_does_not_truncate_what_follows_it() -> None:
-    fit = rules.normalise_append(log(0, 1, 1, 1), 1, 1, 0, sent(1), 4)
-    assert fit == Accept(4, 1, [], matched=2, commit=2)
+    result = rules.normalise_append(log(0, 1, 1, 1), 1, 1, 0, wire_entries(1), 4)
+    assert result == Accept(4, 1, [], matched=2, commit=2)
 
 
 def test_only_a_conflict_truncates_and_only_from_there_on() -> None:
-    fit = rules.normalise_append(log(0, 1, 1, 1), 1, 1, 0, sent(1, 2, 2), 2)
-    assert isinstance(fit, Accept)
-    assert (fit.prev_index, fit.prev_term) == (2, 1)
-    assert [(index, term) for _, index, term in fit.entries] == [(3, 2), (4, 2)]
-    assert (fit.matched, fit.commit) == (4, 2)
+    result = rules.normalise_append(log(0, 1, 1, 1), 1, 1, 0, wire_entries(1, 2, 2), 2)
+    assert isinstance(result, Accept)
+    assert (result.prev_index, result.prev_term) == (2, 1)
+    assert [(index, term) for _, index, term in result.entries] == [(3, 2), (4, 2)]
+    assert (result.matched, result.commit) == (4, 2)
 
 
 def test_the_commit_index_goes_no_further_than_what_was_matched() -> None:
-    fit = rules.normalise_append(log(0, 1, 1, 1), 1, 2, 1, [], 4)
-    assert isinstance(fit, Accept)
-    assert fit.commit == fit.matched == 2
+    result = rules.normalise_append(log(0, 1, 1, 1), 1, 2, 1, [], 4)
+    assert isinstance(result, Accept)
+    assert result.commit == result.matched == 2
 
 
 def test_committed_entries_are_never_compared_or_changed() -> None:
     compacted = log(3, 3, 4, first=10)
-    fit = rules.normalise_append(compacted, 11, 5, 2, sent(3, 3, 3, 3, 3, 3, 4), 12)
-    assert fit == Accept(12, 4, [], matched=12, commit=12)
+    result = rules.normalise_append(compacted, 11, 5, 2, wire_entries(3, 3, 3, 3, 3, 3, 4), 12)
+    assert result == Accept(12, 4, [], matched=12, commit=12)
     assert rules.normalise_append(compacted, 11, 5, 2, [], 12) == Accept(12, 4, [], matched=11, commit=11)
 
 
 def test_an_append_beyond_the_log_is_rejected_with_the_end_of_the_log() -> None:
-    assert rules.normalise_append(log(0, 1, 1), 1, 7, 2, sent(2), 9) == Reject(3, 1)
+    assert rules.normalise_append(log(0, 1, 1), 1, 7, 2, wire_entries(2), 9) == Reject(3, 1)
 
 
 def test_a_rejection_skips_a_whole_term_at_once() -> None:
@@ -78,30 +78,32 @@ def test_repeated_appends_converge_logs_and_keep_committed_entries(
     common = data.draw(st.integers(0, min(len(follower), len(leader))))
     floor = leader[common - 1] if common else 0
     follower = leader[:common] + [term for term in follower[common:] if term >= floor]
-    mine, theirs = log(0, *follower), log(0, *leader)
-    for place in range(common + 1, min(len(mine), len(theirs))):  # log matching: equal terms at an index, equal prefix
-        if mine[place][2] == theirs[place][2] and mine[:place] != theirs[:place]:
+    follower_log, leader_log = log(0, *follower), log(0, *leader)
+    for offset in range(
+        common + 1, min(len(follower_log), len(leader_log))
+    ):  # log matching: equal terms at an index, equal prefix
+        if follower_log[offset][2] == leader_log[offset][2] and follower_log[:offset] != leader_log[:offset]:
             return
     commit = data.draw(st.integers(1, common + 1))
-    kept = theirs[data.draw(st.integers(0, len(theirs) - 1), label="compacted") :]
-    first = kept[0][1]
-    following = len(theirs) + 1
-    for _ in range(len(theirs) + len(mine) + 2):
-        if following <= first:
+    retained = leader_log[data.draw(st.integers(0, len(leader_log) - 1), label="compacted") :]
+    first = retained[0][1]
+    next_index = len(leader_log) + 1
+    for _ in range(len(leader_log) + len(follower_log) + 2):
+        if next_index <= first:
             return  # a snapshot is sent and replaces the follower's log
-        prev = following - 1
-        entries = [(term, command) for command, _, term in theirs[following - 1 :]]
-        fit = rules.normalise_append(mine, commit, prev, theirs[prev - 1][2], entries, len(theirs))
-        if isinstance(fit, Reject):
-            moved = rules.next_after_reject(kept, 0, *fit)
-            assert moved < following
-            following = moved
+        prev = next_index - 1
+        entries = [(term, command) for command, _, term in leader_log[next_index - 1 :]]
+        result = rules.normalise_append(follower_log, commit, prev, leader_log[prev - 1][2], entries, len(leader_log))
+        if isinstance(result, Reject):
+            moved = rules.next_after_reject(retained, 0, *result)
+            assert moved < next_index
+            next_index = moved
             continue
-        before = mine[:commit]
-        mine = mine[: fit.prev_index] + fit.entries
-        assert mine[:commit] == before
-        assert fit.matched == len(theirs)
-        assert [entry[2] for entry in mine[: fit.matched]] == [entry[2] for entry in theirs]
+        before = follower_log[:commit]
+        follower_log = follower_log[: result.prev_index] + result.entries
+        assert follower_log[:commit] == before
+        assert result.matched == len(leader_log)
+        assert [entry[2] for entry in follower_log[: result.matched]] == [entry[2] for entry in leader_log]
         return
     pytest.fail("the logs never met")
 
@@ -146,19 +148,19 @@ def test_reject_hint_before_the_log_is_clamped() -> None:
 
 
 @pytest.mark.parametrize(
-    ("held", "index"),
+    ("durable", "index"),
     [
         ([5, 5, 2], 5),
-        ([5, 2, 2], 2),  # on the leader's own disk alone
-        ([3, 5, 5], 5),  # not yet on the leader's
+        ([5, 2, 2], 2),  # only on the leader's disk
+        ([3, 5, 5], 5),  # not yet on the leader's disk
         ([5, 5, 2, 2], 2),
         ([5, 5, 5, 2, 2], 5),
         ([5], 5),
     ],
 )
-def test_a_leader_commits_what_a_majority_has_on_its_disk(held: list[int], index: int) -> None:
+def test_a_leader_commits_what_a_majority_has_on_its_disk(durable: list[int], index: int) -> None:
     log = [(b"", number, 1) for number in range(1, 6)]
-    assert rules.committed(log, 1, 1, held) == index
+    assert rules.committed(log, 1, 1, durable) == index
 
 
 def test_a_leader_commits_no_entry_of_an_older_term_by_counting() -> None:

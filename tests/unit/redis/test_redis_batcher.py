@@ -20,32 +20,32 @@ from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
 
 
-class Node:
+class FakeNode:
     """A fake node that records requests and responds at once."""
 
     def __init__(self) -> None:
-        self.asked: list[Any] = []
+        self.requests: list[Any] = []
         self.fails: Exception | None = None
 
     def freshen(self, pending: Pending, level: Level, at: float) -> None:
-        self.asked.append(level)
+        self.requests.append(level)
         if self.fails is not None:
             raise self.fails
         pending.on_fresh()
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
-        self.asked.append((level, list(ops)))
+        self.requests.append((level, list(ops)))
         if self.fails is not None:
             raise self.fails
         results = [
-            NoQuorum("no") if op[1] == b"refused" else OpResult(NOT_FOUND if op[0] == OP_DELETE else APPLIED, place, 1)
-            for place, op in enumerate(ops)
+            NoQuorum("no") if op[1] == b"refused" else OpResult(NOT_FOUND if op[0] == OP_DELETE else APPLIED, index, 1)
+            for index, op in enumerate(ops)
         ]
         pending.on_result([OpResult(APPLIED, 7, 7), *results], 1, Entry(1, 2, 2))
 
 
-def fixture() -> tuple[Node, Batcher]:
-    node = Node()
+def new_batcher() -> tuple[FakeNode, Batcher]:
+    node = FakeNode()
     layer = SimpleNamespace(node=node, authenticator=SimpleNamespace(enabled=False), slow=SlowRequests())
     return node, Batcher(layer, asyncio.get_running_loop(), RedisMeter(Metrics()))  # type: ignore[arg-type]
 
@@ -55,7 +55,7 @@ def puts(*keys: bytes) -> list[Op]:
 
 
 async def test_each_write_gets_its_own_result() -> None:
-    _, batcher = fixture()
+    _, batcher = new_batcher()
     ops = [*puts(b"a", b"refused", b"c"), commands.delete(b"absent")]
     first, refused, third, absent = await batcher.written(Level.QUORUM, ops)
     assert [first, third] == [OpResult(APPLIED, 0, 1), OpResult(APPLIED, 2, 1)]
@@ -64,7 +64,7 @@ async def test_each_write_gets_its_own_result() -> None:
 
 
 async def test_callbacks_never_run_synchronously() -> None:
-    _, batcher = fixture()
+    _, batcher = new_batcher()
     results: list[object] = []
     batcher.fresh(Level.ONE, results.append)
     batcher.write(Level.ONE, puts(b"a"), results.append)
@@ -74,25 +74,25 @@ async def test_callbacks_never_run_synchronously() -> None:
 
 
 async def test_internal_error_gives_unknown_outcome_only_for_writes() -> None:
-    node, batcher = fixture()
+    node, batcher = new_batcher()
     node.fails = RuntimeError("a fault")
     with capture_logs():
         (result,) = await batcher.written(Level.QUORUM, puts(b"a"))
         assert isinstance(result, KvError)
         assert result.outcome == "unknown"
-        with pytest.raises(KvError) as failed:
+        with pytest.raises(KvError) as raised:
             await batcher.freshened(Level.QUORUM)
-        assert failed.value.outcome is None
+        assert raised.value.outcome is None
 
 
 async def test_failing_callback_does_not_block_other_connections() -> None:
-    _, batcher = fixture()
+    _, batcher = new_batcher()
 
-    def fault(_: object) -> None:
+    def failing_callback(_: object) -> None:
         raise RuntimeError("a fault")
 
     with capture_logs() as logged:
-        batcher.fresh(Level.QUORUM, fault)
-        batcher.write(Level.QUORUM, puts(b"a"), fault)
+        batcher.fresh(Level.QUORUM, failing_callback)
+        batcher.write(Level.QUORUM, puts(b"a"), failing_callback)
         await asyncio.gather(batcher.freshened(Level.QUORUM), batcher.written(Level.QUORUM, puts(b"b")))
     assert [each["event"] for each in logged] == ["redis_answer_failed"] * 2

@@ -42,10 +42,10 @@ async def test_timed_out_waiter_gets_contended_and_holds_nothing(monkeypatch: py
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
     queue = KeyQueue(asyncio.get_running_loop())
     async with queue.hold([b"b"]):
-        with pytest.raises(CommandError) as busy:
+        with pytest.raises(CommandError) as raised:
             async with queue.hold([b"a", b"b"]):
                 pytest.fail("it was not his turn")
-        assert busy.value.reply.startswith(b"CONTENDED ")
+        assert raised.value.reply.startswith(b"CONTENDED ")
         async with queue.hold([b"a"]):
             pass
     assert len(queue) == 0

@@ -13,7 +13,7 @@ from kvstore.redis.replies import NIL_ARRAY, OK, RESP2, RESP3, Error, Push, Simp
 
 
 @pytest.mark.parametrize(
-    ("reply", "two", "three"),
+    ("reply", "resp2", "resp3"),
     [
         (b"a\r\n", b"$3\r\na\r\n\r\n", b"$3\r\na\r\n\r\n"),
         ("é", b"$2\r\n\xc3\xa9\r\n", b"$2\r\n\xc3\xa9\r\n"),
@@ -29,9 +29,9 @@ from kvstore.redis.replies import NIL_ARRAY, OK, RESP2, RESP3, Error, Push, Simp
         ((Simple(b"a"), b""), b"*2\r\n+a\r\n$0\r\n\r\n", b"*2\r\n+a\r\n$0\r\n\r\n"),
     ],
 )
-def test_both_protocols(reply: object, two: bytes, three: bytes) -> None:
-    assert encode(reply, RESP2) == two
-    assert encode(reply, RESP3) == three
+def test_replies_are_encoded_in_resp2_and_resp3(reply: object, resp2: bytes, resp3: bytes) -> None:
+    assert encode(reply, RESP2) == resp2
+    assert encode(reply, RESP3) == resp3
 
 
 def test_unencodable_reply_raises_type_error() -> None:
@@ -43,7 +43,7 @@ def test_an_error_is_one_line() -> None:
     assert error("ERR", "a\r\n-b\nc") == b"ERR a  -b c"
 
 
-PLAIN = st.recursive(
+SIMPLE_REPLIES = st.recursive(
     st.one_of(st.binary(max_size=8), st.integers(-(1 << 62), 1 << 62), st.none()),
     lambda inner: st.lists(inner, max_size=4),
     max_leaves=12,
@@ -51,7 +51,7 @@ PLAIN = st.recursive(
 
 
 @settings(max_examples=200, deadline=None)
-@given(PLAIN)
+@given(SIMPLE_REPLIES)
 def test_hiredis_decodes_encoded_replies(reply: object) -> None:
     for protocol in (RESP2, RESP3):
         reader = hiredis.Reader()
@@ -60,7 +60,7 @@ def test_hiredis_decodes_encoded_replies(reply: object) -> None:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "fits", "others"),
+    ("pattern", "matches", "others"),
     [
         (b"*", [b"", b"a\n\xff"], []),
         (b"", [b""], [b"a"]),
@@ -77,10 +77,10 @@ def test_hiredis_decodes_encoded_replies(reply: object) -> None:
         (b"user:*:name", [b"user:1:name"], [b"user:name", b"user:1:names"]),
     ],
 )
-def test_patterns(pattern: bytes, fits: list[bytes], others: list[bytes]) -> None:
+def test_glob_patterns_match_as_in_redis(pattern: bytes, matches: list[bytes], others: list[bytes]) -> None:
     glob = Glob(pattern)
-    assert [text for text in (*fits, *others) if glob.matches(text)] == fits
-    assert all(text.startswith(glob.prefix) for text in fits)
+    assert [text for text in (*matches, *others) if glob.matches(text)] == matches
+    assert all(text.startswith(glob.prefix) for text in matches)
 
 
 @settings(max_examples=500, deadline=None)
@@ -89,24 +89,24 @@ def test_wildcards_match_like_fnmatch(pattern: str, text: str) -> None:
     assert Glob(pattern.encode()).matches(text.encode()) == fnmatch.fnmatchcase(text, pattern)
 
 
-def slowly(pattern: str, text: str) -> bool:
+def reference_match(pattern: str, text: str) -> bool:
     """Reference matcher: whether `text` matches `pattern`, by backtracking."""
     if not pattern:
         return not text
     if pattern[0] == "*":
-        return any(slowly(pattern[1:], text[at:]) for at in range(len(text) + 1))
+        return any(reference_match(pattern[1:], text[at:]) for at in range(len(text) + 1))
     size, members = {"[": (4, pattern[1:3]), "?": (1, "abc")}.get(pattern[0], (1, pattern[0]))
-    return bool(text) and text[0] in members and slowly(pattern[size:], text[1:])
+    return bool(text) and text[0] in members and reference_match(pattern[size:], text[1:])
 
 
 @settings(max_examples=500, deadline=None)
 @given(st.lists(st.sampled_from(["*", "?", "a", "b", "[ab]", "[bc]"]), max_size=9), st.text("abc", max_size=9))
 def test_glob_agrees_with_backtracking_matcher(parts: list[str], text: str) -> None:
     pattern = "".join(parts)
-    assert Glob(pattern.encode()).matches(text.encode()) == slowly(pattern, text)
+    assert Glob(pattern.encode()).matches(text.encode()) == reference_match(pattern, text)
 
 
 def test_pattern_with_many_stars_is_fast() -> None:
-    began = time.process_time()
+    started = time.process_time()
     assert not Glob(b"*a" * 2_000 + b"*b").matches(b"a" * 4_000)
-    assert time.process_time() - began < 1.0
+    assert time.process_time() - started < 1.0

@@ -13,16 +13,16 @@ from kvstore.redis.replies import error
 from kvstore.redis.requests import Broken, Refused, Requests
 
 
-def room(size: int) -> bool:
+def always_room(size: int) -> bool:
     return True
 
 
-def written(command: list[bytes]) -> bytes:
+def encode_command(command: list[bytes]) -> bytes:
     return b"*%d\r\n" % len(command) + b"".join(b"$%d\r\n%b\r\n" % (len(each), each) for each in command)
 
 
-def cut(data: bytes, places: list[int]) -> list[bytes]:
-    at = sorted({place % (len(data) + 1) for place in places} | {0, len(data)})
+def split_at(data: bytes, offsets: list[int]) -> list[bytes]:
+    at = sorted({offset % (len(data) + 1) for offset in offsets} | {0, len(data)})
     return [data[low:high] for low, high in itertools.pairwise(at)]
 
 
@@ -40,9 +40,9 @@ COMMANDS = st.lists(
 
 @settings(max_examples=300, deadline=None)
 @given(COMMANDS, st.lists(st.integers(0, 400), max_size=6))
-def test_commands_parse_the_same_in_any_chunks(commands: list[list[bytes]], places: list[int]) -> None:
-    reader = Requests(room)
-    found = [item for part in cut(b"".join(map(written, commands)), places) for item in reader.take(part)]
+def test_commands_parse_the_same_in_any_chunks(commands: list[list[bytes]], offsets: list[int]) -> None:
+    reader = Requests(always_room)
+    found = [item for part in split_at(b"".join(map(encode_command, commands)), offsets) for item in reader.take(part)]
     assert found == [each for each in commands if each]
     assert reader.waiting == 0
 
@@ -59,18 +59,18 @@ def replies_of(items: list[requests.Item]) -> list[object]:
     st.sampled_from([b"", b"\r\n", b"0", b"$0\r\n", b"*2", b"+", b" "]),
 )
 def test_damaged_command_parses_the_same_whole_and_bytewise(
-    command: list[bytes], place: int, gone: int, put_in: bytes
+    command: list[bytes], offset: int, removed: int, inserted: bytes
 ) -> None:
-    data = written(command)
-    place %= len(data)
-    data = data[:place] + put_in + data[place + gone :]
-    pieces = Requests(room)
+    data = encode_command(command)
+    offset %= len(data)
+    data = data[:offset] + inserted + data[offset + removed :]
+    pieces = Requests(always_room)
     found: list[requests.Item] = []
     for byte in data:
         found += pieces.take(bytes((byte,)))
         if found and isinstance(found[-1], Broken):
             break
-    assert replies_of(Requests(room).take(data) if data else []) == replies_of(found)
+    assert replies_of(Requests(always_room).take(data) if data else []) == replies_of(found)
 
 
 @pytest.mark.parametrize(
@@ -90,22 +90,22 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
     ],
 )
 def test_words_and_quotes_are_those_of_redis(line: bytes, words: list[bytes] | None) -> None:
-    (found,) = Requests(room).take(line + b"\r\n")
+    (found,) = Requests(always_room).take(line + b"\r\n")
     assert (None if isinstance(found, Broken) else found) == words
 
 
 def test_empty_command_before_a_partial_one_is_skipped() -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     assert reader.take(b"*0\r\n*2\r\n$3\r\nGET\r\n$40\r\nabc\r\n") == []
     assert reader.take(b"x" * 35 + b"\r\n") == [[b"GET", b"abc\r\n" + b"x" * 35]]
-    assert reader.take(written([b"PING"])) == [[b"PING"]]
+    assert reader.take(encode_command([b"PING"])) == [[b"PING"]]
 
 
 @settings(max_examples=300, deadline=None)
 @given(st.binary(min_size=1, max_size=80), st.lists(st.integers(0, 80), max_size=4))
-def test_any_bytes_are_read_or_refused(data: bytes, places: list[int]) -> None:
-    reader = Requests(room)
-    for part in cut(data, places):
+def test_any_bytes_are_read_or_refused(data: bytes, offsets: list[int]) -> None:
+    reader = Requests(always_room)
+    for part in split_at(data, offsets):
         items = reader.take(part)
         for item in items:
             assert isinstance(item, Broken | Refused) or all(type(each) is bytes for each in item)
@@ -114,12 +114,12 @@ def test_any_bytes_are_read_or_refused(data: bytes, places: list[int]) -> None:
         assert reader.waiting <= len(data)
 
 
-def strange_part(rng: random.Random, depth: int) -> bytes:
+def random_element(rng: random.Random, depth: int) -> bytes:
     """A random RESP3 element, valid or not."""
     mark = rng.choice("*~>%|$=!:+-_#,(")
     if mark in "*~>%|" and depth < 11:
         count = rng.randrange(3)
-        inner = [strange_part(rng, depth + 1) for _ in range(count * (2 if mark in "%|" else 1))]
+        inner = [random_element(rng, depth + 1) for _ in range(count * (2 if mark in "%|" else 1))]
         return b"%b%d\r\n%b" % (mark.encode(), count, b"".join(inner))
     if mark in "$=!":
         return mark.encode() + b"5\r\ntxt:a\r\n"
@@ -129,18 +129,18 @@ def strange_part(rng: random.Random, depth: int) -> bytes:
 def test_replies_in_the_place_of_commands_are_refused() -> None:
     rng = random.Random(5)
     for _ in range(5_000):
-        reader = Requests(room)
-        data = b"*%d\r\n" % rng.randrange(1, 4) + b"".join(strange_part(rng, 1) for _ in range(rng.randrange(1, 4)))
+        reader = Requests(always_room)
+        data = b"*%d\r\n" % rng.randrange(1, 4) + b"".join(random_element(rng, 1) for _ in range(rng.randrange(1, 4)))
         for item in reader.take(data):
             assert isinstance(item, Broken | Refused) or all(type(each) is bytes for each in item)
 
 
 def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     monkeypatch.setattr(requests._Exact, "take", lambda self, data: pytest.fail("read slowly"))
     many = [[b"SET", b"k%d" % number, b"x" * 100] for number in range(500)]
-    assert reader.take(b"".join(map(written, many))) == many
-    assert reader.take(written([b"GET", b"k"])) == [[b"GET", b"k"]]
+    assert reader.take(b"".join(map(encode_command, many))) == many
+    assert reader.take(encode_command([b"GET", b"k"])) == [[b"GET", b"k"]]
 
 
 @pytest.mark.parametrize(
@@ -153,36 +153,36 @@ def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) ->
     ],
 )
 def test_announced_huge_array_never_reaches_hiredis(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
 
-    class Watched:
+    class ForbiddenReader:
         def feed(self, data: bytes) -> None:
             pytest.fail("hiredis was given it")
 
-    monkeypatch.setattr(reader, "_reader", Watched())
+    monkeypatch.setattr(reader, "_reader", ForbiddenReader())
     reader.take(data)
 
 
 def test_empty_commands_are_ignored() -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     assert reader.take(b"*0\r\n*-1\r\n\r\n*1\r\n$4\r\nPING\r\n") == [[b"PING"]]
-    assert reader.take(b"*0\r\n" + written([b"PING"])) == [[b"PING"]]
+    assert reader.take(b"*0\r\n" + encode_command([b"PING"])) == [[b"PING"]]
 
 
 def test_inline_commands_are_parsed() -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     data = b'PING\r\nset  k "a \\"b\\x00\\n" \'c d\'\nGET k\r\n'
     assert reader.take(data) == [[b"PING"], [b"set", b"k", b'a "b\x00\n', b"c d"], [b"GET", b"k"]]
-    assert reader.take(written([b"GET", b"k"])) == [[b"GET", b"k"]]
+    assert reader.take(encode_command([b"GET", b"k"])) == [[b"GET", b"k"]]
     (broken,) = reader.take(b"SET k 'unfinished\n")
     assert isinstance(broken, Broken)
 
 
 def test_oversized_command_is_refused_and_skipped() -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     found = []
-    data = written([b"SET", b"k", large, b"rest"]) + written([b"PING"])
+    data = encode_command([b"SET", b"k", large, b"rest"]) + encode_command([b"PING"])
     for start in range(0, len(data), 100_000):
         found += reader.take(data[start : start + 100_000])
         assert reader.waiting <= 200_000
@@ -192,7 +192,7 @@ def test_oversized_command_is_refused_and_skipped() -> None:
 
 def test_command_is_refused_when_buffer_budget_is_exhausted() -> None:
     reader = Requests(lambda size: error("OVERLOADED", "no room"))
-    data = written([b"SET", b"k", b"x" * 300_000]) + written([b"PING"])
+    data = encode_command([b"SET", b"k", b"x" * 300_000]) + encode_command([b"PING"])
     found = [item for start in range(0, len(data), 50_000) for item in reader.take(data[start : start + 50_000])]
     assert isinstance(found[0], Refused)
     assert found[0].reply.startswith(b"OVERLOADED ")
@@ -200,15 +200,15 @@ def test_command_is_refused_when_buffer_budget_is_exhausted() -> None:
 
 
 def test_argument_too_large_to_skip_is_a_protocol_error() -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     (broken,) = reader.take(b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (limits.REDIS_SKIPPED_BYTES_MAX + 1))
     assert isinstance(broken, Broken)
 
 
 def test_many_commands_in_random_chunks_are_all_parsed() -> None:
-    reader = Requests(room)
+    reader = Requests(always_room)
     commands = [[b"SET", b"key", b"x" * 1_000] for _ in range(200)]
-    data = b"".join(map(written, commands))
+    data = b"".join(map(encode_command, commands))
     rng = random.Random(7)
     found, at = [], 0
     while at < len(data):

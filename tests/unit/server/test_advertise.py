@@ -12,7 +12,7 @@ from kvstore.storage.disk import OsDisk
 
 NAMES = ("n1", "n2", "n3")
 MEMBERS = [f"n{number}=kv{number}:8481" for number in (1, 2, 3)]
-EVERYWHERE = {
+ALL_INTERFACES = {
     "listen": "0.0.0.0:8480",
     "listen_peer": "0.0.0.0:8481",
     "listen_redis": "0.0.0.0:6379",
@@ -43,7 +43,7 @@ def cluster_id(settings):
     ],
 )
 def test_each_port_advertises_an_address_of_its_own(settings, expected):
-    config = load(EVERYWHERE | settings)
+    config = load(ALL_INTERFACES | settings)
     assert " ".join(str(config.advertised(protocol)) for protocol in config.listeners).startswith(expected)
 
 
@@ -58,17 +58,17 @@ def test_an_address_that_cannot_be_dialed_is_not_advertised(value):
         load({"advertise": value})
 
 
-def test_one_member_list_gives_the_cluster_of_the_separate_lists():
-    shared = {cluster_id(EVERYWHERE | {"name": name, "peers": MEMBERS}) for name in NAMES}
+def test_shared_member_list_gives_the_same_cluster_id_as_separate_lists():
+    shared = {cluster_id(ALL_INTERFACES | {"name": name, "peers": MEMBERS}) for name in NAMES}
     assert shared == {cluster_id({"listen_peer": "kv1:8481", "peers": others("n1"), "insecure_bind": True})}
-    assert list(load(EVERYWHERE | {"name": "n2", "peers": [",".join(MEMBERS)]}).peers) == ["n1", "n3"]
+    assert list(load(ALL_INTERFACES | {"name": "n2", "peers": [",".join(MEMBERS)]}).peers) == ["n1", "n3"]
 
 
-def test_nodes_that_listen_on_every_interface_found_one_cluster():
-    assert len({cluster_id(EVERYWHERE | {"name": name, "peers": others(name)}) for name in NAMES}) == 1
+def test_nodes_listening_on_every_interface_form_one_cluster():
+    assert len({cluster_id(ALL_INTERFACES | {"name": name, "peers": others(name)}) for name in NAMES}) == 1
 
 
-def test_nodes_behind_tunnels_found_one_cluster():
+def test_nodes_behind_tunnels_form_one_cluster():
     def tunnels(name):
         return [f"{other}=127.0.0.1:90{name[1]}{other[1]}" for other in NAMES if other != name]
 
@@ -77,7 +77,7 @@ def test_nodes_behind_tunnels_found_one_cluster():
 
 def test_a_token_that_is_corrected_before_the_first_election_takes_effect(tmp_path):
     for token in ("mistyped", "right"):
-        settings = EVERYWHERE | {"peers": MEMBERS, "cluster_token": token}
+        settings = ALL_INTERFACES | {"peers": MEMBERS, "cluster_token": token}
         bootstrap = bootstrap_of(load(settings))
         opened = open_directory(OsDisk(), str(tmp_path), bootstrap, random.Random(1), segment_bytes=1 << 20)
         opened.journal.close()
@@ -105,11 +105,11 @@ async def test_a_peer_port_on_a_loopback_name_is_refused_if_members_are_remote(d
     ("settings", "warnings"),
     [
         ({}, []),
-        (EVERYWHERE | {"peers": MEMBERS}, []),
+        (ALL_INTERFACES | {"peers": MEMBERS}, []),
         ({"listen": "kv1:8480"}, ["listens_on_loopback"]),
         ({"listen_peer": "kv1:8481", "peers": ["n2=local:8481"]}, ["listens_on_loopback"]),
         ({"peers": MEMBERS}, ["listens_on_loopback"]),
-        (EVERYWHERE | {"peers": others("n1")}, ["own_address_unknown"]),
+        (ALL_INTERFACES | {"peers": others("n1")}, ["own_address_unknown"]),
     ],
 )
 async def test_addresses_that_may_work_get_a_warning(debian_hosts, settings, warnings):

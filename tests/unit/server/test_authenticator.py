@@ -25,11 +25,11 @@ from kvstore.model.commands import checked
 from tests.support.security.tokens import SECRET, FakeClock, b64, key_set, make_token, oct_key
 from tests.support.servers.memory_store import MemoryStore
 
-PRIVATE = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
-OTHER = Ed25519PrivateKey.from_private_bytes(bytes(range(1, 33)))
+PRIVATE_KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
+OTHER_KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(1, 33)))
 
 
-def okp_key(kid: str, key: Ed25519PrivateKey = PRIVATE) -> dict[str, Any]:
+def okp_key(kid: str, key: Ed25519PrivateKey = PRIVATE_KEY) -> dict[str, Any]:
     public = key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw)
     return {"kid": kid, "alg": "EdDSA", "kty": "OKP", "crv": "Ed25519", "x": b64(public)}
 
@@ -37,18 +37,18 @@ def okp_key(kid: str, key: Ed25519PrivateKey = PRIVATE) -> dict[str, Any]:
 KEYS = parse(key_set(oct_key("h"), okp_key("e")))
 
 
-def unsigned(header: dict[str, Any]) -> str:
+def unsigned_token(header: dict[str, Any]) -> str:
     claims = {"sub": "app", "aud": "kvstore", "exp": time.time() + 60}
     return ".".join([b64(json.dumps(header).encode()), b64(json.dumps(claims).encode()), ""])
 
 
 def test_both_signature_types_are_accepted() -> None:
     assert tokens.read_jwt(make_token(), KEYS, "kvstore").user == "app"
-    assert tokens.read_jwt(make_token(PRIVATE, "EdDSA", "e"), KEYS, "kvstore").user == "app"
+    assert tokens.read_jwt(make_token(PRIVATE_KEY, "EdDSA", "e"), KEYS, "kvstore").user == "app"
     assert tokens.read_jwt(make_token(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
 
 
-PUBLIC_PEM = PRIVATE.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+PUBLIC_PEM = PRIVATE_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
 
 @pytest.mark.parametrize(
@@ -67,24 +67,24 @@ PUBLIC_PEM = PRIVATE.public_key().public_bytes(Encoding.PEM, PublicFormat.Subjec
         make_token(kid=None),
         make_token(kid="unknown"),
         make_token(b"another secret of at least 32 bytes"),
-        make_token(OTHER, "EdDSA", "e"),
-        # The algorithm is the key's, whatever the token says.
-        make_token(PRIVATE, "EdDSA", "h"),
+        make_token(OTHER_KEY, "EdDSA", "e"),
+        # The key determines the algorithm, not the token's header.
+        make_token(PRIVATE_KEY, "EdDSA", "h"),
         make_token(SECRET, "HS256", "e"),
         make_token(SECRET, "HS384", "h"),
-        unsigned({"alg": "none", "kid": "h"}),
-        unsigned({"alg": "none", "kid": "e"}),
-        unsigned({"alg": "HS256", "kid": "h"}),
+        unsigned_token({"alg": "none", "kid": "h"}),
+        unsigned_token({"alg": "none", "kid": "e"}),
+        unsigned_token({"alg": "HS256", "kid": "h"}),
         "a.b.c",
         "",
         "x" * (limits.TOKEN_CHARS_MAX + 1),
     ],
 )
 def test_invalid_token_is_refused_and_not_revealed(token: str) -> None:
-    with pytest.raises(BadToken) as refused:
+    with pytest.raises(BadToken) as raised:
         tokens.read_jwt(token, KEYS, "kvstore")
-    assert not token or token not in str(refused.value)
-    assert "MARKER" not in str(refused.value)
+    assert not token or token not in str(raised.value)
+    assert "MARKER" not in str(raised.value)
 
 
 def test_public_key_is_not_accepted_as_a_signing_secret() -> None:
@@ -99,8 +99,8 @@ def test_public_key_is_not_accepted_as_a_signing_secret() -> None:
         tokens.read_jwt(f"{header}.{claims}.{b64(signature)}", KEYS, "kvstore")
 
 
-def private_half() -> dict[str, Any]:
-    raw = PRIVATE.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
+def private_jwk() -> dict[str, Any]:
+    raw = PRIVATE_KEY.private_bytes(Encoding.Raw, PrivateFormat.Raw, NoEncryption())
     return okp_key("e") | {"d": b64(raw)}
 
 
@@ -117,16 +117,16 @@ def private_half() -> dict[str, Any]:
         key_set(oct_key("a") | {"alg": "none"}),
         key_set(oct_key("a") | {"alg": "EdDSA"}),
         key_set(oct_key("a", b"MARKER short")),
-        key_set(private_half()),
+        key_set(private_jwk()),
         key_set(okp_key("a") | {"crv": "Ed448"}),
         key_set(okp_key("a") | {"x": "MARKER"}),
         key_set(*(oct_key(f"k{number}") for number in range(limits.TOKEN_KEYS_MAX + 1))),
     ],
 )
 def test_keys_that_cannot_be_used_are_refused_and_not_shown(data: bytes) -> None:
-    with pytest.raises(BadKeyFile) as refused:
+    with pytest.raises(BadKeyFile) as raised:
         parse(data)
-    assert "MARKER" not in str(refused.value)
+    assert "MARKER" not in str(raised.value)
     assert "MARKER" not in repr(KEYS)
 
 
@@ -143,7 +143,7 @@ def test_keys_are_reloaded_from_their_file(tmp_path: Path) -> None:
     path.write_bytes(key_set(oct_key("h")))
     keys = KeyFile(str(path), clocks.monotonic)
     path.write_bytes(key_set(oct_key("h"), okp_key("e")))
-    assert (keys.refresh(), set(keys.keys)) == (0, {"h"})  # looked at within the last second
+    assert (keys.refresh(), set(keys.keys)) == (0, {"h"})  # the file was checked less than a second ago
     clocks.s += 1
     assert (keys.refresh(), set(keys.keys)) == (1, {"h", "e"})
     for broken in (lambda: path.write_bytes(b"junk"), path.unlink):
@@ -158,22 +158,22 @@ def test_keys_are_reloaded_from_their_file(tmp_path: Path) -> None:
         KeyFile(str(tmp_path / "absent"), clocks.monotonic)
 
 
-@pytest.mark.parametrize(("key", "mode", "said"), [("h", 0o604, 1), ("h", 0o640, 0), ("e", 0o644, 0)])
-def test_world_readable_secrets_file_causes_a_warning(tmp_path: Path, key: str, mode: int, said: int) -> None:
+@pytest.mark.parametrize(("key", "mode", "warnings"), [("h", 0o604, 1), ("h", 0o640, 0), ("e", 0o644, 0)])
+def test_world_readable_secrets_file_causes_a_warning(tmp_path: Path, key: str, mode: int, warnings: int) -> None:
     path, clocks = tmp_path / "keys.json", FakeClock()
     path.write_bytes(key_set(oct_key("h") if key == "h" else okp_key("e")))
     path.chmod(mode)
     with capture_logs() as logs:
         keys = KeyFile(str(path), clocks.monotonic)
-        assert [each["event"] for each in logs] == ["key_readable_by_everybody"] * said
+        assert [each["event"] for each in logs] == ["key_readable_by_everybody"] * warnings
         os.utime(path, ns=(1, 1))
         clocks.s += 1
         assert keys.refresh() == 1
-    assert [each["event"] for each in logs].count("key_readable_by_everybody") == 2 * said
+    assert [each["event"] for each in logs].count("key_readable_by_everybody") == 2 * warnings
 
 
-class Guarded:
-    """A gate with a user `app`, and keys of others in a file."""
+class AuthFixture:
+    """An authenticator with the user `app`, and the keys of an external issuer in a file."""
 
     def __init__(self, path: Path) -> None:
         path.write_bytes(key_set(oct_key("h")))
@@ -188,67 +188,67 @@ class Guarded:
         op = checked(commands.auth(action, *arguments), self.store.auth.revision)
         assert self.store.apply(op).status == 0
 
-    def short(self, lasts_s: float = 60.0) -> str:
-        token = ShortToken("app", self.store.auth.users["app"].since, self.gate.now_s() + lasts_s)
+    def bearer(self, ttl_s: float = 60.0) -> str:
+        token = ShortToken("app", self.store.auth.users["app"].since, self.gate.now_s() + ttl_s)
         return "Bearer " + tokens.sign(token, self.store.auth.keys)
 
 
 @pytest.fixture
-def guarded(tmp_path: Path) -> Guarded:
-    return Guarded(tmp_path / "keys.json")
+def auth_fixture(tmp_path: Path) -> AuthFixture:
+    return AuthFixture(tmp_path / "keys.json")
 
 
-def test_verified_credentials_are_cached(guarded: Guarded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verified_credentials_are_cached(auth_fixture: AuthFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     for name in ("read_token", "read_jwt"):
         real = getattr(tokens, name)
-        monkeypatch.setattr(tokens, name, lambda *asked, real=real: calls.append(asked[0]) or real(*asked))
-    for header in (guarded.short(), f"Bearer {make_token()}"):
+        monkeypatch.setattr(tokens, name, lambda *arguments, real=real: calls.append(arguments[0]) or real(*arguments))
+    for header in (auth_fixture.bearer(), f"Bearer {make_token()}"):
         for _ in range(5):
-            assert guarded.gate.caller(header).user == "app"
+            assert auth_fixture.gate.caller(header).user == "app"
     assert len(calls) == 2
 
 
 def test_cache_is_bounded_and_invalidated_by_time_key_password_user(
-    guarded: Guarded, monkeypatch: pytest.MonkeyPatch
+    auth_fixture: AuthFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TOKENS_CACHED_MAX", 3)
-    headers = [guarded.short(60 + number) for number in range(9)]
+    headers = [auth_fixture.bearer(60 + number) for number in range(9)]
     for header in headers:
-        guarded.gate.caller(header)
-    assert len(guarded.gate.known) == 3
-    expiring, lasting, foreign = guarded.short(5), guarded.short(500), f"Bearer {make_token()}"
+        auth_fixture.gate.caller(header)
+    assert len(auth_fixture.gate.known) == 3
+    expiring, lasting, foreign = auth_fixture.bearer(5), auth_fixture.bearer(500), f"Bearer {make_token()}"
     for header in (expiring, lasting, foreign):
-        guarded.gate.caller(header)
-    guarded.clocks.s += 6
+        auth_fixture.gate.caller(header)
+    auth_fixture.clocks.s += 6
     with pytest.raises(Unauthenticated, match="expired"):
-        guarded.gate.caller(expiring)
-    guarded.path.write_bytes(key_set(oct_key("other")))
-    os.utime(guarded.path, ns=(1, 1))
-    guarded.clocks.s += 1
+        auth_fixture.gate.caller(expiring)
+    auth_fixture.path.write_bytes(key_set(oct_key("other")))
+    os.utime(auth_fixture.path, ns=(1, 1))
+    auth_fixture.clocks.s += 1
     for _ in range(2):
         with pytest.raises(Unauthenticated):
-            guarded.gate.caller(foreign)
-    assert guarded.gate.caller(lasting).user == "app"
-    guarded.change(USER_PASSWORD, "app", b"another")
+            auth_fixture.gate.caller(foreign)
+    assert auth_fixture.gate.caller(lasting).user == "app"
+    auth_fixture.change(USER_PASSWORD, "app", b"another")
     with pytest.raises(Unauthenticated):
-        guarded.gate.caller(lasting)
-    renewed = guarded.short()
-    guarded.gate.caller(renewed)
-    guarded.change(USER_DELETE, "app")
+        auth_fixture.gate.caller(lasting)
+    renewed = auth_fixture.bearer()
+    auth_fixture.gate.caller(renewed)
+    auth_fixture.change(USER_DELETE, "app")
     with pytest.raises(Unauthenticated):
-        guarded.gate.caller(renewed)
+        auth_fixture.gate.caller(renewed)
 
 
-def test_certificate_authenticates_only_an_existing_user(guarded: Guarded) -> None:
+def test_certificate_authenticates_only_an_existing_user(auth_fixture: AuthFixture) -> None:
     named = {"subject": ((("commonName", "app"),),)}
-    assert guarded.gate.caller(None, named) == ("app", "certificate", float("inf"), None, None, None)
+    assert auth_fixture.gate.caller(None, named) == ("app", "certificate", float("inf"), None, None, None)
     for certificate in (None, {}, {"subject": ((("commonName", "stranger"),),)}):
         with pytest.raises(Unauthenticated):
-            guarded.gate.caller(None, certificate)
-    # A token says more exactly who asks.
+            auth_fixture.gate.caller(None, certificate)
+    # A token takes precedence over the certificate.
     with pytest.raises(Unauthenticated):
-        guarded.gate.caller("Bearer junk", named)
+        auth_fixture.gate.caller("Bearer junk", named)
 
 
 @pytest.mark.parametrize(
@@ -272,64 +272,64 @@ def test_user_name_is_derived_from_the_certificate(certificate: Any, user: str |
 
 def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
     clocks = FakeClock()
-    tries = LoginThrottle(clocks.monotonic)
+    throttle = LoginThrottle(clocks.monotonic)
     for _ in range(limits.LOGIN_TRIES_MAX):
-        tries.take("u", "1.2.3.4")
-    with pytest.raises(TooManyTries) as refused:
-        tries.take("u", "1.2.3.4")
-    assert refused.value.retry_after_s == pytest.approx(limits.LOGIN_TRY_EVERY_S)
-    assert not refused.value.retry_safe
-    tries.take("u", "5.6.7.8")  # nobody locks a user out from elsewhere
-    tries.take("v", "1.2.3.4")
+        throttle.take("u", "1.2.3.4")
+    with pytest.raises(TooManyTries) as raised:
+        throttle.take("u", "1.2.3.4")
+    assert raised.value.retry_after_s == pytest.approx(limits.LOGIN_TRY_EVERY_S)
+    assert not raised.value.retry_safe
+    throttle.take("u", "5.6.7.8")  # failures at one address do not lock the user out at another
+    throttle.take("v", "1.2.3.4")
     clocks.s += limits.LOGIN_TRY_EVERY_S
-    tries.take("u", "1.2.3.4")
+    throttle.take("u", "1.2.3.4")
     with pytest.raises(TooManyTries):
-        tries.take("u", "1.2.3.4")
+        throttle.take("u", "1.2.3.4")
     for _ in range(limits.LOGIN_TRIES_MAX):
-        tries.end("u", "1.2.3.4", counts=True)
-    tries.end("u", "1.2.3.4", counts=False)
+        throttle.end("u", "1.2.3.4", counts=True)
+    throttle.end("u", "1.2.3.4", counts=False)
     for _ in range(limits.LOGIN_TRIES_MAX):
-        tries.take("u", "1.2.3.4")
+        throttle.take("u", "1.2.3.4")
 
 
 def test_correct_password_does_not_lock_out_other_clients() -> None:
-    """Each success is followed by as many tries as there can be."""
-    tries, under_way = LoginThrottle(FakeClock().monotonic), 0
+    """After each success, as many attempts start as the throttle allows."""
+    throttle, in_flight = LoginThrottle(FakeClock().monotonic), 0
     for _ in range(limits.PASSWORDS_WAITING_MAX):
         with contextlib.suppress(TooManyTries):
             while True:
-                tries.take("u", "1.2.3.4")
-                under_way += 1
-        tries.end("u", "1.2.3.4", counts=False)
-        under_way -= 1
-    assert under_way == limits.PASSWORDS_USER_WAITING_MAX - 1
+                throttle.take("u", "1.2.3.4")
+                in_flight += 1
+        throttle.end("u", "1.2.3.4", counts=False)
+        in_flight -= 1
+    assert in_flight == limits.PASSWORDS_USER_WAITING_MAX - 1
     assert max(limits.PASSWORDS_USER_WAITING_MAX, limits.LOGIN_ADDRESS_TRIES_MAX) < limits.PASSWORDS_WAITING_MAX
-    tries.take("v", "1.2.3.4")
+    throttle.take("v", "1.2.3.4")
 
 
 def test_one_address_cannot_try_all_users(monkeypatch: pytest.MonkeyPatch) -> None:
     clocks = FakeClock()
-    tries = LoginThrottle(clocks.monotonic)
+    throttle = LoginThrottle(clocks.monotonic)
     for number in range(limits.LOGIN_ADDRESS_TRIES_MAX):
-        tries.take(f"u{number}", "1.2.3.4")
+        throttle.take(f"u{number}", "1.2.3.4")
     with pytest.raises(TooManyTries):
-        tries.take("another", "1.2.3.4")
+        throttle.take("another", "1.2.3.4")
     monkeypatch.setattr(limits, "LOGIN_TRIES_KEPT_MAX", 10)
-    tries.take("u", "5.6.7.8")
-    assert len(tries) == 10
+    throttle.take("u", "5.6.7.8")
+    assert len(throttle) == 10
 
 
-async def log_in_at_once(users: list[str], *, right: bool) -> list[bool]:
+async def log_in_concurrently(users: list[str], *, right: bool) -> list[bool]:
     """Whether each login had its password checked."""
-    tries = LoginThrottle(FakeClock().monotonic)
+    throttle = LoginThrottle(FakeClock().monotonic)
 
     async def log_in(user: str) -> bool:
         try:
-            await tries.acquire(user, "1.2.3.4")
+            await throttle.acquire(user, "1.2.3.4")
         except TooManyTries:
             return False
         await asyncio.sleep(0)
-        tries.end(user, "1.2.3.4", counts=not right)
+        throttle.end(user, "1.2.3.4", counts=not right)
         return True
 
     return await asyncio.wait_for(asyncio.gather(*map(log_in, users)), 60)
@@ -337,9 +337,9 @@ async def log_in_at_once(users: list[str], *, right: bool) -> list[bool]:
 
 @pytest.mark.parametrize("users", [["app"] * 100, [f"u{number}" for number in range(100)]], ids=["one", "many"])
 async def test_simultaneous_logins_with_the_right_password_are_all_checked(users: list[str]) -> None:
-    assert all(await log_in_at_once(users, right=True))
+    assert all(await log_in_concurrently(users, right=True))
 
 
-async def test_simultaneous_guesses_get_no_more_tries() -> None:
-    assert sum(await log_in_at_once(["app"] * 100, right=False)) == limits.LOGIN_TRIES_MAX
-    assert sum(await log_in_at_once([f"u{n}" for n in range(100)], right=False)) == limits.LOGIN_ADDRESS_TRIES_MAX
+async def test_simultaneous_guesses_get_no_extra_attempts() -> None:
+    assert sum(await log_in_concurrently(["app"] * 100, right=False)) == limits.LOGIN_TRIES_MAX
+    assert sum(await log_in_concurrently([f"u{n}" for n in range(100)], right=False)) == limits.LOGIN_ADDRESS_TRIES_MAX

@@ -19,7 +19,7 @@ def stack(*modules):
     return frame
 
 
-APPLYING = stack("kvstore.server", "kvstore.raft.node", "kvstore.state.collection", "sortedcontainers.sortedlist")
+APPLYING_FRAME = stack("kvstore.server", "kvstore.raft.node", "kvstore.state.collection", "sortedcontainers.sortedlist")
 
 
 class Node:
@@ -35,7 +35,7 @@ class Node:
     def send(self):
         self.sent += 1
 
-    def work(self, seconds, frame=APPLYING):
+    def work(self, seconds, frame=APPLYING_FRAME):
         for _ in range(int(seconds * 64)):
             self.now_s += 1 / 64
             self.keepalives.on_signal(signal.SIGVTALRM, frame)
@@ -50,7 +50,7 @@ def node(monkeypatch):
     node.keepalives.close()
 
 
-def test_short_turns_send_none(node):
+def test_short_turns_send_no_keepalive(node):
     for _ in range(100):
         node.work(HEARTBEAT_S / 2)
         node.turn()
@@ -69,7 +69,7 @@ def test_an_endless_turn_stops_sending(node):
     assert node.sent == sent
 
 
-def test_none_is_sent_in_the_middle_of_another_message(node):
+def test_no_keepalive_is_sent_in_the_middle_of_another_message(node):
     node.work(1, stack("kvstore.redis.connection", "kvstore.transport.peers", "kvstore.tls.stream", "ssl"))
     assert node.sent == 0
     node.work(1 / 64)

@@ -18,13 +18,13 @@ from kvstore.tls.reasons import REASONS, is_rejection, reason_of
 from tests.support.security.pki import Pki, issued_days_ago
 
 
-def shown(path: Path) -> dict[str, Any]:
-    """What the standard library reads in a certificate."""
+def decode_certificate(path: Path) -> dict[str, Any]:
+    """The certificate as decoded by the standard library."""
     return ssl._ssl._test_decode_cert(str(path))  # type: ignore[attr-defined,no-any-return]
 
 
-def days(path: Path) -> float:
-    details = shown(path)
+def lifetime_days(path: Path) -> float:
+    details = decode_certificate(path)
     return (ssl.cert_time_to_seconds(details["notAfter"]) - ssl.cert_time_to_seconds(details["notBefore"])) / 86_400
 
 
@@ -59,20 +59,20 @@ def test_certificates_have_the_requested_names_usages_and_lifetimes(tmp_path: Pa
     pki = Pki(tmp_path)
     node, _ = pki.node("n1")
     client, _ = pki.client("alice")
-    assert names_of(shown(node)) == ("n1", "localhost")
-    assert ("IP Address", "127.0.0.1") in shown(node)["subjectAltName"]
-    assert ("IP Address", "0:0:0:0:0:0:0:1") in shown(node)["subjectAltName"]
-    assert names_of(shown(client)) == ()
-    assert shown(client)["subject"] == ((("commonName", "alice"),),)
-    assert (round(days(pki.ca)), round(days(node)), round(days(client))) == (1_825, 365, 365)
-    assert shown(node)["issuer"] == shown(pki.ca)["subject"]
+    assert names_of(decode_certificate(node)) == ("n1", "localhost")
+    assert ("IP Address", "127.0.0.1") in decode_certificate(node)["subjectAltName"]
+    assert ("IP Address", "0:0:0:0:0:0:0:1") in decode_certificate(node)["subjectAltName"]
+    assert names_of(decode_certificate(client)) == ()
+    assert decode_certificate(client)["subject"] == ((("commonName", "alice"),),)
+    assert (round(lifetime_days(pki.ca)), round(lifetime_days(node)), round(lifetime_days(client))) == (1_825, 365, 365)
+    assert decode_certificate(node)["issuer"] == decode_certificate(pki.ca)["subject"]
 
 
 def test_a_certificate_never_outlives_its_ca_and_an_expired_ca_makes_none(tmp_path: Path) -> None:
     with issued_days_ago(1_700):
         pki = Pki(tmp_path)
     node, _ = pki.node("n1")
-    assert shown(node)["notAfter"] == shown(pki.ca)["notAfter"]
+    assert decode_certificate(node)["notAfter"] == decode_certificate(pki.ca)["notAfter"]
     with issued_days_ago(1_900):
         authority.make_ca(tmp_path, force=True)
     with pytest.raises(CertError, match="the CA has expired"):
@@ -100,15 +100,15 @@ def test_invalid_request_is_refused_with_a_remedy(tmp_path: Path) -> None:
         authority.make_node(tmp_path, "n1")
 
 
-def test_without_the_library_it_says_which_extra_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_library_error_names_the_extra_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = builtins.__import__
 
-    def without(name: str, *rest: Any, **more: Any) -> Any:
+    def import_without_library(name: str, *rest: Any, **more: Any) -> Any:
         if name.partition(".")[0] == "cryptography":
             raise ImportError(name)
         return real(name, *rest, **more)
 
-    monkeypatch.setattr(builtins, "__import__", without)
+    monkeypatch.setattr(builtins, "__import__", import_without_library)
     for make in (
         lambda: authority.make_ca(tmp_path),
         lambda: authority.make_node(tmp_path, "n1"),
@@ -120,22 +120,22 @@ def test_without_the_library_it_says_which_extra_to_install(tmp_path: Path, monk
 
 
 def test_commands_report_the_files_they_created(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    where = ["--dir", str(tmp_path), "-o", "json"]
-    assert run(["cert", "ca", *where]) == 0
+    options = ["--dir", str(tmp_path), "-o", "json"]
+    assert run(["cert", "ca", *options]) == 0
     assert json.loads(capfd.readouterr().out)["cert"] == str(tmp_path / "ca.pem")
-    assert run(["cert", "node", "n1", "--host", "kv1.example", "--host", "10.0.0.1", *where]) == 0
+    assert run(["cert", "node", "n1", "--host", "kv1.example", "--host", "10.0.0.1", *options]) == 0
     report = json.loads(capfd.readouterr().out)
     assert report["key"] == str(tmp_path / "node-n1-key.pem")
     assert report["hosts"] == ["n1", "kv1.example", "10.0.0.1"]
-    assert run(["cert", "client", "alice", "--days", "30", *where]) == 0
-    assert round(days(Path(json.loads(capfd.readouterr().out)["cert"]))) == 30
-    assert run(["cert", "client", "alice", *where]) == 2
+    assert run(["cert", "client", "alice", "--days", "30", *options]) == 0
+    assert round(lifetime_days(Path(json.loads(capfd.readouterr().out)["cert"]))) == 30
+    assert run(["cert", "client", "alice", *options]) == 2
     assert "--force" in capfd.readouterr().err
-    assert run(["cert", "client", "../up", *where]) == 2
-    assert run(["cert", "node", "N 1", *where]) == 2
+    assert run(["cert", "client", "../up", *options]) == 2
+    assert run(["cert", "node", "N 1", *options]) == 2
 
 
-def test_a_clients_certificate_and_key_go_together() -> None:
+def test_client_certificate_and_key_are_required_together() -> None:
     for given in ({"cert": "c"}, {"key": "k"}):
         with pytest.raises(ValueError, match="both cert and key, or neither"):
             Tls("ca", **given)
@@ -158,7 +158,7 @@ def test_a_clients_certificate_and_key_go_together() -> None:
         (None, "garbled"),
     ],
 )
-def test_every_error_of_the_library_has_one_of_a_few_reasons(name: str | None, reason: str) -> None:
+def test_ssl_errors_map_to_a_few_reasons(name: str | None, reason: str) -> None:
     error = ssl.SSLError(1, "words")
     error.reason = name  # type: ignore[assignment]
     assert reason_of(error) == reason

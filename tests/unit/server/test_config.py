@@ -1,4 +1,4 @@
-"""Settings: where they come from, what is refused, and that one table is the source of all of it."""
+"""Settings: precedence of their sources, validation, and consistency with the settings table."""
 
 import dataclasses
 import tomllib
@@ -154,10 +154,10 @@ def test_an_address_that_others_can_reach_needs_insecure_bind(setting):
 
 
 def test_refused_public_address_error_gives_reason_and_remedies():
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as raised:
         load({"listen": "0.0.0.0:9"})
     for word in ("read and change every key", "loopback", "tls_cert", "kv cert", "--insecure-bind"):
-        assert word in str(refused.value)
+        assert word in str(raised.value)
 
 
 @pytest.mark.parametrize("missing", ["tls_cert", "tls_key", "tls_ca"])
@@ -294,11 +294,11 @@ def test_a_file_with_a_mistake_is_refused(file, text, message):
         load(path=file(text))
 
 
-@pytest.mark.parametrize(("slip", "meant"), [("KV_PEER", "KV_PEERS"), ("KV_DATADIR", "KV_DATA_DIR")])
-def test_a_variable_with_a_mistake_is_refused(slip, meant):
-    with pytest.raises(ConfigError, match=f"{slip}: no such variable. Did you mean {meant}\\?"):
-        load(env={slip: "x"})
-    assert load(env={slip: ""}) == load()
+@pytest.mark.parametrize(("typo", "suggestion"), [("KV_PEER", "KV_PEERS"), ("KV_DATADIR", "KV_DATA_DIR")])
+def test_misspelled_variable_is_refused(typo, suggestion):
+    with pytest.raises(ConfigError, match=f"{typo}: no such variable. Did you mean {suggestion}\\?"):
+        load(env={typo: "x"})
+    assert load(env={typo: ""}) == load()
 
 
 def test_unrelated_variables_are_ignored():
@@ -309,7 +309,7 @@ def test_unrelated_variables_are_ignored():
     assert load(env={f"KV_{name}": "x" for name in f"{others} {services}".split()}) == load()
 
 
-def test_a_file_that_is_not_there_is_refused(tmp_path):
+def test_missing_file_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="No such file"):
         load(path=str(tmp_path / "none.toml"))
 
@@ -336,7 +336,7 @@ def test_token_can_be_read_from_a_file(tmp_path):
         assert "hush" not in str(caught.value)
 
 
-def test_a_config_cannot_be_changed():
+def test_config_is_immutable():
     config = load({"peers": ["n2=127.0.0.1:1"]})
     with pytest.raises(dataclasses.FrozenInstanceError):
         config.name = "n2"  # type: ignore[misc]

@@ -18,16 +18,16 @@ class Node:
 
     def connect(self, count: int, protocol: str = "http", address: str = "10.0.0.1") -> list[int]:
         """How many of `count` new connections the main process gets, and each worker."""
-        takers = [self.listeners[protocol].adopt, *(worker.pass_connection for worker in self.workers)]
-        for taker in takers:
-            taker.reset_mock()
+        receivers = [self.listeners[protocol].adopt, *(worker.pass_connection for worker in self.workers)]
+        for receiver in receivers:
+            receiver.reset_mock()
         for _ in range(count):
             self.listeners[protocol].divert(mock.Mock(), address)
-        return [taker.call_count for taker in takers]
+        return [receiver.call_count for receiver in receivers]
 
 
 @pytest.mark.parametrize(("workers", "shares"), [(1, [3, 3]), (2, [0, 3, 3]), (3, [0, 2, 2, 2])])
-async def test_the_main_process_takes_a_share_only_beside_a_single_worker(workers: int, shares: list[int]) -> None:
+async def test_main_process_takes_connections_only_with_a_single_worker(workers: int, shares: list[int]) -> None:
     assert Node(workers).connect(6) == shares
 
 
@@ -46,7 +46,7 @@ async def test_a_connection_that_cannot_be_passed_is_served_by_the_main_process(
     assert node.dispatcher.connections(node.workers[0]) == 0
 
 
-async def test_a_redis_client_stays_with_its_process_while_that_serves() -> None:
+async def test_redis_client_stays_with_its_process_while_that_process_accepts() -> None:
     node = Node(2)
     assert [node.connect(3, "redis", address) for address in ("a", "b", "a")] == [[0, 3, 0], [0, 0, 3], [0, 3, 0]]
     node.dispatcher.remove(node.workers[0])

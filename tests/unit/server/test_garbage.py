@@ -9,7 +9,7 @@ from kvstore.runtime import garbage
 MIB = 1 << 20
 
 
-class Process:
+class FakeProcess:
     """A process with 2 GiB of memory, whose `gc` counts the objects that each collection scans."""
 
     def __init__(self, monkeypatch):
@@ -40,7 +40,7 @@ class Process:
 
 @pytest.fixture
 def process(monkeypatch):
-    return Process(monkeypatch)
+    return FakeProcess(monkeypatch)
 
 
 def test_growing_and_shrinking_data_is_scanned_once(process):
@@ -52,11 +52,11 @@ def test_growth_without_data_causes_one_full_collection(process):
     assert [process.grow(100, resident=100) for _ in range(4)] == [100, 100, 300, 100]
 
 
-def test_failed_writes_cause_one_sooner_if_the_process_has_grown(process):
+def test_failed_writes_cause_an_earlier_full_collection_after_growth(process):
     assert process.grow(100, failed=64) == 100
     assert process.grow(100, resident=32) == 200
     assert process.grow(100, resident=32) == 100
 
 
-def test_the_peak_is_in_bytes():
+def test_peak_memory_is_reported_in_bytes():
     assert 8 * MIB < garbage.peak_resident_bytes() < 1 << 40

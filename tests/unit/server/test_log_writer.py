@@ -1,4 +1,4 @@
-"""Logs whose reader hangs, or is gone."""
+"""Logging never blocks the node when the log's reader hangs or has exited."""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""The monitor reports a stalled commit index once, and its end; on the leader it has the members compared."""
+"""The monitor reports the start and end of a commit stall once each. On the leader it also compares the members."""
 
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ from kvstore.runtime.monitoring import Monitor
 from kvstore.telemetry.logging import ProtocolTrace
 
 
-class Engine:
+class FakeEngine:
     def __init__(self) -> None:
         self.leads = True
         self.term, self.commit, self.last = 3, 10, 10
@@ -22,7 +22,7 @@ class Engine:
         return Status(role, "n1", self.term, self.commit, self.commit, self.last, {"n2": 4}, {})
 
 
-class Clockwork:
+class FakeLoop:
     """A fake loop that provides only the time and runs nothing by itself."""
 
     def __init__(self) -> None:
@@ -41,8 +41,8 @@ class Clockwork:
 
 
 @pytest.fixture
-def made() -> Iterator[tuple[Monitor, Engine, Clockwork, ProtocolTrace]]:
-    engine, loop, trace = Engine(), Clockwork(), ProtocolTrace("n1", lambda: 0)
+def monitored() -> Iterator[tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace]]:
+    engine, loop, trace = FakeEngine(), FakeLoop(), ProtocolTrace("n1", lambda: 0)
 
     async def cluster() -> None:
         pass
@@ -59,50 +59,52 @@ def made() -> Iterator[tuple[Monitor, Engine, Clockwork, ProtocolTrace]]:
         task.close()
 
 
-def advance(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace], seconds: int) -> None:
+def advance(monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace], seconds: int) -> None:
     for _ in range(seconds):
-        made[2].now += monitoring.CHECK_EVERY_S
-        made[0]._check()
+        monitored[2].now += monitoring.CHECK_EVERY_S
+        monitored[0]._check()
 
 
-def test_stall_is_reported_once_and_so_is_its_end(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace]) -> None:
-    watching, engine, _, trace = made
-    advance(made, 5)
-    assert watching.stalled_s == 0
+def test_stall_is_reported_once_and_so_is_its_end(
+    monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
+) -> None:
+    monitor, engine, _, trace = monitored
+    advance(monitored, 5)
+    assert monitor.stalled_s == 0
     engine.last = 12
-    advance(made, 9)
-    assert watching.stalled_s == 8
+    advance(monitored, 9)
+    assert monitor.stalled_s == 8
     assert trace.counts == {"commit_stalled": 1}
     engine.commit = 11
-    advance(made, 1)
-    assert (watching.stalled_s, trace.counts["commit_resumed"]) == (0, 1)
+    advance(monitored, 1)
+    assert (monitor.stalled_s, trace.counts["commit_resumed"]) == (0, 1)
     engine.commit = 12
-    advance(made, 3)
-    assert watching.stalled_s == 0
+    advance(monitored, 3)
+    assert monitor.stalled_s == 0
 
 
 def test_backlog_is_not_a_stall_while_commits_advance(
-    made: tuple[Monitor, Engine, Clockwork, ProtocolTrace],
+    monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
 ) -> None:
-    watching, engine, _, trace = made
+    monitor, engine, _, trace = monitored
     for _ in range(20):
         engine.commit += 1
         engine.last = engine.commit + 1_000
-        advance(made, 1)
-        assert watching.stalled_s == 0
+        advance(monitored, 1)
+        assert monitor.stalled_s == 0
     engine.leads = False
-    advance(made, 20)
-    assert watching.stalled_s == 0
+    advance(monitored, 20)
+    assert monitor.stalled_s == 0
     assert not trace.counts
 
 
 async def test_the_leader_compares_the_members_and_a_follower_checks_its_membership() -> None:
-    engine, calls = Engine(), []
+    engine, calls = FakeEngine(), []
 
     async def record(call: str) -> None:
         calls.append(call)
 
-    loop = Clockwork()
+    loop = FakeLoop()
     node: Any = SimpleNamespace(
         engine=engine, cluster=lambda: record("compare"), removal=SimpleNamespace(check=lambda: record("removal"))
     )
@@ -113,6 +115,6 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
     assert calls == ["removal", "compare", "compare"]
 
 
-def test_peers_are_checked_one_check_at_a_time(made: tuple[Monitor, Engine, Clockwork, ProtocolTrace]) -> None:
-    advance(made, 40)
-    assert len(made[2].tasks) == 1
+def test_peers_are_checked_one_check_at_a_time(monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace]) -> None:
+    advance(monitored, 40)
+    assert len(monitored[2].tasks) == 1

@@ -32,7 +32,7 @@ CALLS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
     "remove_member": (("n2",), {"force": False}),
     "transfer_leader": ((None,), {}),
 }
-FOR_EVERY_USER = {
+OPEN_TO_ALL_USERS = {
     "receipt": (("n1.1.1",), {}),
     "remaining_ms": (([1],), {}),
     "cluster": ((), {}),
@@ -71,9 +71,9 @@ def store_of(service: Service, user: str) -> Store:
     return service.store(Caller(user, "password"))
 
 
-def test_the_lists_of_this_module_name_every_method() -> None:
+def test_call_tables_cover_every_store_method() -> None:
     methods = {name for name, _ in inspect.getmembers(Store, inspect.isfunction) if not name.startswith("_")}
-    assert methods == {*CALLS, *FOR_EVERY_USER, "submit", "read", "trace_lines"}
+    assert methods == {*CALLS, *OPEN_TO_ALL_USERS, "submit", "read", "trace_lines"}
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -85,14 +85,14 @@ async def test_a_user_without_a_role_does_not_reach_the_node(node: MemoryStore, 
     assert service.authenticator.denied_total == 1
 
 
-@pytest.mark.parametrize("name", [*CALLS, *FOR_EVERY_USER])
+@pytest.mark.parametrize("name", [*CALLS, *OPEN_TO_ALL_USERS])
 async def test_the_anonymous_store_is_closed_while_auth_is_enabled(service: Service, name: str) -> None:
-    arguments, options = (CALLS | FOR_EVERY_USER)[name]
+    arguments, options = (CALLS | OPEN_TO_ALL_USERS)[name]
     with pytest.raises(AuthChanged):
         await getattr(service.anonymous, name)(*arguments, **options, **({} if name == "cluster" else {"timeout_s": 5}))
 
 
-async def test_each_operation_of_a_submission_is_checked_by_itself(node: MemoryStore, service: Service) -> None:
+async def test_each_operation_of_a_submission_is_checked_separately(node: MemoryStore, service: Service) -> None:
     ops = [commands.put(key, b"v") for key in (b"a1", b"b1", b"a2")]
     at = asyncio.get_running_loop().time() + 60
     results, _ = await submit_future(store_of(service, "alice"), ops, Level.QUORUM, at)
@@ -105,7 +105,7 @@ async def test_each_operation_of_a_submission_is_checked_by_itself(node: MemoryS
     [((ROLE_ADD, "other"), True), ((USER_REVOKE, "alice", "writer"), False)],
     ids=["kept", "lost"],
 )
-async def test_a_write_is_checked_again_when_roles_change_under_it(
+async def test_write_is_checked_again_after_a_concurrent_role_change(
     node: MemoryStore, service: Service, change: tuple[Any, ...], applied: bool
 ) -> None:
     node.gate = asyncio.Event()

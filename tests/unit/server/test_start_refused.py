@@ -25,6 +25,9 @@ def test_files_of_another_user_suggest_chown() -> None:
 
 
 def test_other_errors_are_reported_unchanged() -> None:
-    taken = OSError(errno.EADDRINUSE, "address already in use")
+    address_in_use = OSError(errno.EADDRINUSE, "address already in use")
     elsewhere = PermissionError(errno.EACCES, "Permission denied", "/etc/kv/key.pem")
-    assert [_explained(error, "/var/lib/kv") for error in (taken, elsewhere)] == [str(taken), str(elsewhere)]
+    assert [_explained(error, "/var/lib/kv") for error in (address_in_use, elsewhere)] == [
+        str(address_in_use),
+        str(elsewhere),
+    ]

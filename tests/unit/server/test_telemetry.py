@@ -30,7 +30,7 @@ def restored_logging() -> Iterator[None]:
     structlog.reset_defaults()
 
 
-def test_two_servers_in_one_process_do_not_share_numbers() -> None:
+def test_two_servers_in_one_process_have_separate_metrics() -> None:
     first, second = Metrics(), Metrics()
     first.http_meter("GET", "/livez").done(200, "", 0.001)
     line = 'kv_http_requests_total{method="GET",route="/livez",status="200"} 1.0'
@@ -54,8 +54,8 @@ def test_recent_history_of_charted_metrics_is_kept(monkeypatch: pytest.MonkeyPat
 
 
 def test_every_metric_that_the_page_draws_is_kept() -> None:
-    drawn = set(re.findall(r'"(kv_\w+|process_\w+)"', (UI / "views/activity.js").read_text(encoding="utf-8")))
-    assert {name.removesuffix("_total").removesuffix("_count") for name in drawn} == CHARTED
+    charted = set(re.findall(r'"(kv_\w+|process_\w+)"', (UI / "views/activity.js").read_text(encoding="utf-8")))
+    assert {name.removesuffix("_total").removesuffix("_count") for name in charted} == CHARTED
 
 
 def test_watched_values_are_read_at_each_scrape() -> None:
@@ -91,7 +91,7 @@ def test_redis_commands_are_counted_by_outcome() -> None:
     assert meter.total == 4
 
 
-def test_a_value_that_cannot_be_read_hides_no_other() -> None:
+def test_failing_gauge_does_not_hide_other_metrics() -> None:
     metrics = Metrics()
 
     def broken() -> float:
@@ -133,7 +133,7 @@ def test_requests_are_counted_by_route_level_outcome_and_api_part() -> None:
     assert metrics.exposition("application/openmetrics-text")[0].endswith(b"# EOF\n")
 
 
-def test_the_parts_of_the_api_are_few() -> None:
+def test_routes_map_to_a_fixed_set_of_api_parts() -> None:
     assert {service_of(route.path) for route in ROUTES} == {
         "auth", "batch", "cluster", "compact", "debug", "docs", "jobs", "kv", "leases", "livez", "metrics", "odds",
         "openapi", "other", "readyz", "receipts", "reports", "revision", "sessions", "settings", "snapshot", "streams",
@@ -217,10 +217,10 @@ def test_logged_text_cannot_control_a_console() -> None:
     out = io.StringIO()
     set_up(stream=out, format="console")
     structlog.get_logger("kvstore.x").info("odd", key="a\x7f\x9b2J\x1b]0;title\x07\b", text="ü")
-    shown = out.getvalue()
-    assert all(char.isprintable() or char == "\n" for char in shown)
-    assert r"a\x7f\x9b2J\x1b]0;title\x07\x08" in shown
-    assert "ü" in shown
+    output = out.getvalue()
+    assert all(char.isprintable() or char == "\n" for char in output)
+    assert r"a\x7f\x9b2J\x1b]0;title\x07\x08" in output
+    assert "ü" in output
 
 
 def test_slow_syncs_are_reported_for_five_minutes() -> None:

@@ -31,8 +31,8 @@ from kvstore.state.machine import Machine
 from kvstore.state.snapshot import CorruptSnapshot
 from tests.support.store.machines import apply, contents_of, header_of, load, with_header, with_settings
 
-RECORD = b"\x01record of a password"
-KEY = bytes(range(32))
+PASSWORD_RECORD = b"\x01record of a password"
+SIGNING_KEY = bytes(range(32))
 
 
 def change(machine: Machine, action: int, *arguments: Any) -> OpResult:
@@ -41,22 +41,22 @@ def change(machine: Machine, action: int, *arguments: Any) -> OpResult:
     return result
 
 
-def guarded() -> Machine:
+def auth_machine() -> Machine:
     """A machine with auth enabled, root, and user `app`, who may read and write keys under a/."""
     machine = Machine()
     for action, *arguments in (
-        (USER_ADD, "app", RECORD),
+        (USER_ADD, "app", PASSWORD_RECORD),
         (ROLE_ADD, "apps"),
         (ROLE_GRANT, "apps", READ | WRITE, b"a/", b"a0"),
         (USER_GRANT, "app", "apps"),
-        (AUTH_ENABLE, KEY, RECORD),
+        (AUTH_ENABLE, SIGNING_KEY, PASSWORD_RECORD),
     ):
         assert change(machine, action, *arguments).status == APPLIED
     return machine
 
 
 def test_change_raises_auth_revision_but_not_store_revision() -> None:
-    machine = guarded()
+    machine = auth_machine()
     assert (machine.auth.revision, machine.revision) == (5, 0)
     assert change(machine, USER_GRANT, "app", "apps") == OpResult(APPLIED, 5, 0)  # already granted
     assert change(machine, ROLE_GRANT, "apps", READ, b"a/", b"a0") == OpResult(APPLIED, 5, 0)
@@ -64,7 +64,7 @@ def test_change_raises_auth_revision_but_not_store_revision() -> None:
 
 
 def test_rights_are_the_union_of_all_roles() -> None:
-    machine = guarded()
+    machine = auth_machine()
     rights = machine.auth.rights("app")
     assert rights.on_key(READ, b"a/1")
     assert not rights.on_key(READ, b"b")
@@ -79,7 +79,7 @@ def test_rights_are_the_union_of_all_roles() -> None:
 
 
 def test_operation_applies_only_at_its_checked_auth_revision() -> None:
-    machine = guarded()
+    machine = auth_machine()
     seen = machine.auth.revision
     assert apply(machine, checked(put(b"a/1", b"v"), seen))[0].status == APPLIED
     # In one entry: the put after the revocation was authorized before it.
@@ -94,20 +94,20 @@ def test_operation_applies_only_at_its_checked_auth_revision() -> None:
 
 @pytest.mark.parametrize("op", [put(b"a/1", b"v"), put(b"a/1", b"v", 0), grant(1_000), compact(1)])
 def test_unchecked_operation_is_refused_while_auth_is_enabled(op: Op) -> None:
-    machine = guarded()
+    machine = auth_machine()
     assert apply(machine, op)[0].status == AUTH_OLD
     change(machine, AUTH_DISABLE)
     assert apply(machine, put(b"a/1", b"v"))[0].status == APPLIED
 
 
 def test_leaders_internal_operations_need_no_authorization() -> None:
-    machine = guarded()
+    machine = auth_machine()
     lease = apply(machine, checked(grant(1_000), machine.auth.revision))[0].revision
     assert apply(machine, set_setting(FEATURE_LEVEL, LEVEL), expire(machine.applied_term, [lease]))[1].status == APPLIED
 
 
 def test_retry_gets_original_result_after_auth_changes() -> None:
-    machine = guarded()
+    machine = auth_machine()
     session = apply(machine, checked(commands.open_session(), machine.auth.revision))[0].revision
     seen = machine.auth.revision
     for idempotency_token in (b"name", (session, 1, 1)):
@@ -126,7 +126,7 @@ def test_retry_gets_original_result_after_auth_changes() -> None:
 @pytest.mark.parametrize(
     ("change_", "status"),
     [
-        ((AUTH_ENABLE, KEY, b""), AUTH_REFUSED),
+        ((AUTH_ENABLE, SIGNING_KEY, b""), AUTH_REFUSED),
         ((USER_DELETE, "root"), AUTH_REFUSED),
         ((USER_PASSWORD, "root", b""), AUTH_REFUSED),
         ((USER_ADD, "app", b""), AUTH_REFUSED),
@@ -143,7 +143,7 @@ def test_retry_gets_original_result_after_auth_changes() -> None:
     ],
 )
 def test_refused_auth_change_has_no_effect(change_: tuple[Any, ...], status: int) -> None:
-    machine = guarded()
+    machine = auth_machine()
     before = contents_of(machine.snapshot())["auth"], machine.digest
     result = change(machine, *change_)
     assert (result.status, result.revision) == (status, machine.auth.revision)
@@ -153,16 +153,16 @@ def test_refused_auth_change_has_no_effect(change_: tuple[Any, ...], status: int
 
 def test_enabling_auth_needs_root_with_a_password() -> None:
     machine = Machine()
-    assert change(machine, AUTH_ENABLE, KEY, b"").status == AUTH_REFUSED
+    assert change(machine, AUTH_ENABLE, SIGNING_KEY, b"").status == AUTH_REFUSED
     change(machine, USER_ADD, "root", b"")
-    assert change(machine, AUTH_ENABLE, KEY, b"").status == AUTH_REFUSED
-    change(machine, USER_PASSWORD, "root", RECORD)
-    assert change(machine, AUTH_ENABLE, KEY, b"").status == APPLIED
+    assert change(machine, AUTH_ENABLE, SIGNING_KEY, b"").status == AUTH_REFUSED
+    change(machine, USER_PASSWORD, "root", PASSWORD_RECORD)
+    assert change(machine, AUTH_ENABLE, SIGNING_KEY, b"").status == APPLIED
     assert machine.auth.enabled
 
 
 def test_deleted_role_is_revoked_even_if_recreated() -> None:
-    machine = guarded()
+    machine = auth_machine()
     change(machine, ROLE_DELETE, "apps")
     change(machine, ROLE_ADD, "apps")
     assert machine.auth.users["app"].roles == ()
@@ -170,17 +170,17 @@ def test_deleted_role_is_revoked_even_if_recreated() -> None:
 
 
 def test_recreating_user_or_changing_password_invalidates_tokens() -> None:
-    machine = guarded()
+    machine = auth_machine()
     since = machine.auth.users["app"].since
     change(machine, USER_DELETE, "app")
-    change(machine, USER_ADD, "app", RECORD)
+    change(machine, USER_ADD, "app", PASSWORD_RECORD)
     again = machine.auth.users["app"].since
-    change(machine, USER_PASSWORD, "app", RECORD)
+    change(machine, USER_PASSWORD, "app", PASSWORD_RECORD)
     assert since < again < machine.auth.users["app"].since
 
 
 def test_at_most_two_signing_keys_with_rising_numbers() -> None:
-    machine = guarded()
+    machine = auth_machine()
     (first,) = machine.auth.keys
     change(machine, KEY_ADD, bytes(32), 0)
     assert machine.auth.keys == [first, (6, bytes(32))]
@@ -192,7 +192,7 @@ def test_at_most_two_signing_keys_with_rising_numbers() -> None:
 
 def test_bounds_are_replicated_settings() -> None:
     bounds = {"auth_users_max": 2, "auth_roles_max": 1, "auth_user_roles_max": 1, "auth_role_ranges_max": 1}
-    machine = with_settings(guarded(), **bounds)
+    machine = with_settings(auth_machine(), **bounds)
     assert change(machine, USER_ADD, "third", b"").status == AUTH_REFUSED
     assert change(machine, ROLE_ADD, "second").status == AUTH_REFUSED
     assert change(machine, ROLE_GRANT, "apps", READ, b"x", None).status == AUTH_REFUSED
@@ -201,20 +201,20 @@ def test_bounds_are_replicated_settings() -> None:
 
 def test_snapshot_includes_auth_state_only_if_used() -> None:
     assert "auth" not in header_of(list(Machine().snapshot()))
-    machine = guarded()
+    machine = auth_machine()
     apply(machine, checked(put(b"a/1", b"v"), machine.auth.revision))
     frames = list(machine.snapshot())
     again = load(frames)
     assert list(again.snapshot()) == frames
     assert again.digest == machine.digest
     assert again.auth.rights("app").on_key(WRITE, b"a/1")
-    assert (again.auth.enabled, again.auth.keys) == (True, [(5, KEY)])
+    assert (again.auth.enabled, again.auth.keys) == (True, [(5, SIGNING_KEY)])
     assert header_of(frames)["auth"] == {"enabled": True, "revision": 5, "users": 2, "roles": 1}
-    assert KEY not in msgpack.packb(header_of(frames))
+    assert SIGNING_KEY not in msgpack.packb(header_of(frames))
 
 
 def test_snapshot_ignores_later_auth_changes() -> None:
-    machine = guarded()
+    machine = auth_machine()
     frames = machine.snapshot()
     change(machine, USER_DELETE, "app")
     assert "app" in load(list(frames)).auth.users
@@ -235,26 +235,26 @@ def test_snapshot_ignores_later_auth_changes() -> None:
     ],
 )
 def test_snapshot_with_invalid_auth_rows_is_refused(rows: list[Any]) -> None:
-    frames = [frame for frame in guarded().snapshot() if msgpack.unpackb(frame)[0] != 9]
+    frames = [frame for frame in auth_machine().snapshot() if msgpack.unpackb(frame)[0] != 9]
     header = {"enabled": True, "revision": 5, "users": len(rows), "roles": 0}
     with pytest.raises(CorruptSnapshot):
         load([*with_header(frames, auth=header), msgpack.packb((9, rows))])
 
 
 def test_digest_covers_users() -> None:
-    one, other = guarded(), guarded()
+    one, other = auth_machine(), auth_machine()
     assert one.digest == other.digest != Machine().digest
     change(other, USER_REVOKE, "app", "apps")
     assert one.digest != other.digest
 
 
 def test_new_cluster_keeps_users_drops_keys_and_may_disable_auth() -> None:
-    for opened in (False, True):
-        machine = guarded()
+    for disable_auth in (False, True):
+        machine = auth_machine()
         since, revision = machine.auth.users["app"].since, machine.auth.revision
-        machine.reset_for_new_cluster(opened=opened)
+        machine.reset_for_new_cluster(opened=disable_auth)
         assert machine.auth.keys == []
-        assert machine.auth.enabled != opened
+        assert machine.auth.enabled != disable_auth
         assert machine.auth.users["app"].since == since
         assert machine.auth.revision > revision
         again = load(list(machine.snapshot()))
@@ -309,7 +309,7 @@ def test_no_message_shows_a_secret() -> None:
         assert "MARKER" not in commands.shown(op)
         data = commands.encode([put(b"k", b"v"), op], Machine().last_stamp)
         assert "MARKER" not in commands.shown_command(data)
-    with pytest.raises(UnknownCommand) as refused:
+    with pytest.raises(UnknownCommand) as raised:
         apply(Machine(), (12, KEY_ADD, (marker, 7)))
-    assert "MARKER" not in str(refused.value)
+    assert "MARKER" not in str(raised.value)
     assert "poison" in commands.shown_command(commands.encode([put(b"k", b"poison")], Machine().last_stamp))

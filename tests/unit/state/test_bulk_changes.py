@@ -17,42 +17,42 @@ def items(kind, numbers):
 
 
 def filled(kind):
-    made = kind()
-    made.put_all(items(kind, range(COUNT)))
-    return made
+    container = kind()
+    container.put_all(items(kind, range(COUNT)))
+    return container
 
 
-def observed(made):
-    cursor, scanned = made.scan(0, 100)
+def observable_state(container):
+    cursor, scanned = container.scan(0, 100)
     while cursor:
-        cursor, page = made.scan(cursor, 100)
+        cursor, page = container.scan(cursor, 100)
         scanned += page
-    assert sorted(scanned) == sorted(made.members())
-    return list(made.flat()), made.size, made.checksum
+    assert sorted(scanned) == sorted(container.members())
+    return list(container.flat()), container.size, container.checksum
 
 
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [20, 1_200, 4_000])
 def test_puts_and_removals_equal_single_ones(kind, count):
-    chance, together, singly = random.Random(count), filled(kind), filled(kind)
-    added = items(kind, chance.sample(range(3 * COUNT), count))
-    removed = chance.choices(list(items(kind, range(3 * COUNT))), k=count)
-    together.put_all(added)
+    rng, bulk, singly = random.Random(count), filled(kind), filled(kind)
+    added = items(kind, rng.sample(range(3 * COUNT), count))
+    removed = rng.choices(list(items(kind, range(3 * COUNT))), k=count)
+    bulk.put_all(added)
     for member, value in added.items():
         singly.put_all({member: value})
-    assert observed(together) == observed(singly)
-    assert together.discard_all(removed) == sum(singly.discard_all([member]) for member in removed)
-    assert observed(together) == observed(singly)
+    assert observable_state(bulk) == observable_state(singly)
+    assert bulk.discard_all(removed) == sum(singly.discard_all([member]) for member in removed)
+    assert observable_state(bulk) == observable_state(singly)
 
 
 @pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(COUNT)])
 def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(ranks):
-    together, singly = filled(SortedSet), filled(SortedSet)
+    bulk, singly = filled(SortedSet), filled(SortedSet)
     for _, member in singly.slice(ranks):
         singly.discard_all([member])
     with mock.patch.object(collection, "_new_hash", side_effect=collection._new_hash) as hashed:
-        together.delete_range(ranks)
-    assert observed(together) == observed(singly)
+        bulk.delete_range(ranks)
+    assert observable_state(bulk) == observable_state(singly)
     assert hashed.call_count == min(len(ranks), COUNT - len(ranks))
 
 
@@ -64,14 +64,14 @@ def test_the_scan_index_is_not_searched_for_each_of_many_members():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_ranking_behaves_like_a_sorted_list(seed):
-    chance, ranking, expected = random.Random(seed), Ranking(), []
+    rng, ranking, expected = random.Random(seed), Ranking(), []
     ranking._reset(4)
     for _ in range(30):
-        for entry in [(chance.random(), b"m") for _ in range(chance.randrange(40))]:
+        for entry in [(rng.random(), b"m") for _ in range(rng.randrange(40))]:
             ranking.add(entry)
             expected = sorted([*expected, entry])
         copied, before = ranking.copy(), expected.copy()
-        start, stop = sorted(chance.choices(range(len(expected) + 1), k=2))
+        start, stop = sorted(rng.choices(range(len(expected) + 1), k=2))
         del ranking[start:stop], expected[start:stop]
         assert [ranking[rank] for rank in range(len(ranking))] == list(ranking) == expected
         assert list(map(ranking.bisect_left, expected)) == list(range(len(expected)))

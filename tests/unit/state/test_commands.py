@@ -1,3 +1,5 @@
+"""Encoding, decoding and size bounds of the commands in the log."""
+
 from typing import Any
 
 import msgpack
@@ -14,24 +16,24 @@ STAMP = Stamp(1_700_000_000_000, 3, "n1", 0)
 
 CONDITIONS = st.none() | st.integers(min_value=-1, max_value=2**63)
 NUMBERS = st.integers(0, 2**64 - 1)
-ONCE = st.none() | st.binary(min_size=1, max_size=256) | st.tuples(NUMBERS, NUMBERS, NUMBERS)
+IDEMPOTENCY_TOKENS = st.none() | st.binary(min_size=1, max_size=256) | st.tuples(NUMBERS, NUMBERS, NUMBERS)
 OPS = (
-    st.builds(commands.put, st.binary(max_size=20), st.binary(max_size=200), CONDITIONS, ONCE)
-    | st.builds(commands.delete, st.binary(max_size=20), CONDITIONS, ONCE)
+    st.builds(commands.put, st.binary(max_size=20), st.binary(max_size=200), CONDITIONS, IDEMPOTENCY_TOKENS)
+    | st.builds(commands.delete, st.binary(max_size=20), CONDITIONS, IDEMPOTENCY_TOKENS)
     | st.builds(commands.open_session)
     | st.builds(commands.close_session, NUMBERS)
 )
-KEYS_OF_HINTS = st.none() | st.binary(min_size=1, max_size=256)
+HINT_IDEMPOTENCY_KEYS = st.none() | st.binary(min_size=1, max_size=256)
 HINTS = st.tuples(
-    st.just(0), st.binary(max_size=20), st.binary(max_size=200), NUMBERS, NUMBERS, KEYS_OF_HINTS
-) | st.tuples(st.just(1), st.binary(max_size=20), NUMBERS, NUMBERS, KEYS_OF_HINTS)
+    st.just(0), st.binary(max_size=20), st.binary(max_size=200), NUMBERS, NUMBERS, HINT_IDEMPOTENCY_KEYS
+) | st.tuples(st.just(1), st.binary(max_size=20), NUMBERS, NUMBERS, HINT_IDEMPOTENCY_KEYS)
 ORIGIN = commands.Origin("n2", 2**64 - 1, 0, 1)
 STAMPS = st.builds(
     Stamp, st.integers(0, 2**63), st.integers(0, 2**31), st.text(max_size=8).filter(str.isprintable), st.integers(0, 9)
 )
 
 
-def raw(*fields: Any) -> bytes:
+def pack_fields(*fields: Any) -> bytes:
     packed: bytes = msgpack.packb(fields)
     return packed
 
@@ -56,7 +58,7 @@ def test_hints_round_trip(ops: list[commands.Op], stamp: Stamp, first: int) -> N
 @pytest.mark.parametrize("origin", [7, (), ("n2", 7, 0), ("n2", 7, 0, 1, 1, 1)])
 def test_an_origin_of_another_shape_is_refused(origin: Any) -> None:
     with pytest.raises(UnknownCommand):
-        commands.decode(raw(1, 1, [], tuple(STAMP), None, origin))
+        commands.decode(pack_fields(1, 1, [], tuple(STAMP), None, origin))
 
 
 @pytest.mark.parametrize("condition", [None, 0, -1, 1])
@@ -95,7 +97,7 @@ def test_keys_and_values_may_be_any_bytes() -> None:
 @pytest.mark.parametrize(("version", "kind"), [(0, 0), (2, 0), (1, 3), (1, -1), (None, 0), ("1", 0), (1, b"")])
 def test_an_unknown_version_or_kind_is_refused(version: Any, kind: Any) -> None:
     with pytest.raises(UnknownCommand, match="not known to this build"):
-        commands.decode(raw(version, kind, [], tuple(STAMP), None, None))
+        commands.decode(pack_fields(version, kind, [], tuple(STAMP), None, None))
 
 
 @pytest.mark.parametrize(
@@ -105,9 +107,9 @@ def test_an_unknown_version_or_kind_is_refused(version: Any, kind: Any) -> None:
         b"\xc1",
         b"garbage",
         b"\x93\x01\x00",
-        raw(),
-        raw(1, 0, [], tuple(STAMP), None),
-        raw(1, 0, [], tuple(STAMP), None, None, None),
+        pack_fields(),
+        pack_fields(1, 0, [], tuple(STAMP), None),
+        pack_fields(1, 0, [], tuple(STAMP), None, None, None),
         msgpack.packb(7),
         msgpack.packb({"v": 1}),
         commands.encode([], STAMP) + b"\x00",
@@ -123,7 +125,7 @@ def test_bytes_that_are_no_envelope_are_refused(data: bytes) -> None:
 @pytest.mark.parametrize("stamp", [None, 7, (), (1, 2, "n1"), (1, 2, "n1", 0, 0)])
 def test_a_stamp_of_another_shape_is_refused(stamp: Any) -> None:
     with pytest.raises(UnknownCommand):
-        commands.decode(raw(1, 0, [], stamp, None, None))
+        commands.decode(pack_fields(1, 0, [], stamp, None, None))
 
 
 def test_every_truncation_of_an_envelope_is_refused() -> None:

@@ -18,7 +18,7 @@ def put(key, ttl_ms=0):
     return (steps.PUT, (key,), bytes(1_000), ttl_ms)
 
 
-def bounded(bytes_max, evict=1):
+def bounded_machine(bytes_max, evict=1):
     machine = Machine()
     apply(
         machine, commands.set_setting("db2_bytes_max", bytes_max), commands.set_setting("db2_evict", evict), clock_ms=0
@@ -59,7 +59,7 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
 
 
 def test_nearest_deadlines_are_evicted_until_the_database_is_below_its_bound():
-    machine = load(bounded(6_000).snapshot())
+    machine = load(bounded_machine(6_000).snapshot())
     write(machine, put(b"__db1__:other", 1), put(b"__db2__:persistent"), put(b"__db2__:a", 3_000))
     write(machine, (steps.PUSH, (b"__db2__:list",), 1, (bytes(600),), 0), (steps.EXPIRE, (b"__db2__:list",), 1_000, 0))
     write(machine, put(b"__db2__:b", 2_000))
@@ -70,7 +70,7 @@ def test_nearest_deadlines_are_evicted_until_the_database_is_below_its_bound():
 
 
 def test_lock_is_never_evicted_even_after_it_was_extended():
-    machine, lock = bounded(1_000), b"__db2__:lock"
+    machine, lock = bounded_machine(1_000), b"__db2__:lock"
     write(machine, put(lock, 1), guarded=[lock])
     write(machine, put(lock, 2), guarded=[lock])
     write(machine, (steps.EXPIRE, (lock,), 3, steps.ALWAYS))
@@ -83,7 +83,7 @@ def test_lock_is_never_evicted_even_after_it_was_extended():
 
 def test_lowered_bound_is_reached_in_bounded_entries(monkeypatch):
     monkeypatch.setattr(expiry, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
-    machine = bounded(1_000, evict=0)
+    machine = bounded_machine(1_000, evict=0)
     write(machine, *(put(b"__db2__:%d" % number, 1_000) for number in range(10)))
     assert (list(machine.full_databases()), machine.eviction_pending) == ([2], False)
     apply(machine, commands.set_setting("db2_evict", 1), clock_ms=0)

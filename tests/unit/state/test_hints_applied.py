@@ -19,7 +19,7 @@ from tests.support.store.machines import (
     small_machine,
 )
 
-LOST = OpResult(SUPERSEDED, 0, 0)
+SUPERSEDED_RESULT = OpResult(SUPERSEDED, 0, 0)
 DRIFT_MS = 1_000
 
 
@@ -46,7 +46,10 @@ def test_an_older_hint_does_not_overwrite_a_newer_write() -> None:
         else:
             hand_off(machine, hint_put(b"k", b"new", 1_000), at=1_000, node="n3")
         before = (machine.revision, machine.digest, machine.get(b"k"))
-        assert hand_off(machine, hint_put(b"k", b"old", 999), hint_delete(b"k", 999, 9), at=1_001) == [LOST, LOST]
+        assert hand_off(machine, hint_put(b"k", b"old", 999), hint_delete(b"k", 999, 9), at=1_001) == [
+            SUPERSEDED_RESULT,
+            SUPERSEDED_RESULT,
+        ]
         assert (machine.revision, machine.digest, machine.get(b"k")) == before
         assert machine.mark("n2") == (7, 2)
 
@@ -84,7 +87,10 @@ def test_a_deleted_key_is_not_resurrected_by_an_older_hint() -> None:
     apply(machine, delete(b"k"), at=1_010)
     before = (machine.revision, machine.digest)
     assert machine.stamp_of(b"k") == Stamp(1_010, 0, "n1", 0)
-    assert hand_off(machine, hint_put(b"k", b"old", 1_005), hint_delete(b"k", 1_009), at=1_020) == [LOST, LOST]
+    assert hand_off(machine, hint_put(b"k", b"old", 1_005), hint_delete(b"k", 1_009), at=1_020) == [
+        SUPERSEDED_RESULT,
+        SUPERSEDED_RESULT,
+    ]
     assert (machine.revision, machine.digest, machine.get(b"k"), machine.tombstone_count) == (*before, None, 1)
     assert hand_off(machine, hint_put(b"k", b"new", 1_011), at=1_020) == [OpResult(APPLIED, 3, 1)]
     assert machine.tombstone_count == 0
@@ -104,7 +110,7 @@ def test_hint_below_stamp_floor_cannot_create_a_key() -> None:
         hint_put(b"never", b"new", 1_011),
         at=1_030,
     )
-    assert results == [LOST, LOST, LOST, OpResult(APPLIED, 5, 1)]
+    assert results == [SUPERSEDED_RESULT, SUPERSEDED_RESULT, SUPERSEDED_RESULT, OpResult(APPLIED, 5, 1)]
     # An existing key has its own stamp, so the floor does not apply to it.
     apply_hints(machine, Origin("n3", 8, 0, 1), hint_put(b"present", b"1", 1_100), at=1_030)
     apply(machine, put(b"x", b""), at=1_040)
@@ -133,7 +139,7 @@ def test_deleting_an_absent_key_takes_a_revision_and_leaves_a_tombstone() -> Non
     assert (machine.revision, machine.tombstone_count, len(machine)) == (1, 1, 0)
     assert machine.digest != digest
     assert machine.stamp_of(b"k") == Stamp(1_000, 0, "n2", 1)
-    assert hand_off(machine, hint_put(b"k", b"old", 999), at=1_001, node="n3") == [LOST]
+    assert hand_off(machine, hint_put(b"k", b"old", 999), at=1_001, node="n3") == [SUPERSEDED_RESULT]
     assert hand_off(machine, hint_delete(b"k", 1_002), at=1_002) == [OpResult(APPLIED, 2, 0)]
     assert (machine.tombstone_count, machine.stamp_of(b"k")) == (1, Stamp(1_002, 0, "n2", 2))
     assert contents_of(machine.snapshot())["tombstones"] == [[b"k", [1_002, 0, "n2", 2], 2]]
@@ -198,7 +204,7 @@ def test_client_write_is_stamped_above_every_applied_hint() -> None:
     assert apply(machine, put(b"k", b"later"), at=5_001) == [OpResult(APPLIED, 2, 2)]
     assert machine.stamp_of(b"k") == machine.last_stamp == Stamp(5_900, 5, "n1", 0)
     # So a hint stamped between the two is older than the acknowledged write.
-    assert hand_off(machine, hint_put(b"k", b"between", 5_900, 4), at=5_002) == [LOST]
+    assert hand_off(machine, hint_put(b"k", b"between", 5_900, 4), at=5_002) == [SUPERSEDED_RESULT]
 
 
 def test_superseded_hint_raises_stamp_but_duplicate_does_not() -> None:
@@ -231,11 +237,11 @@ def test_a_mixed_batch_applies_supersedes_and_skips() -> None:
     assert results == [
         OpResult(DUPLICATE, 0, 0),
         OpResult(DUPLICATE, 0, 0),
-        LOST,
+        SUPERSEDED_RESULT,
         OpResult(APPLIED, before + 1, 0),
         OpResult(APPLIED, before + 2, 1),
         OpResult(APPLIED, before + 3, 0),
-        LOST,
+        SUPERSEDED_RESULT,
     ]
     assert machine.mark("n2") == (7, 7)
 
@@ -250,34 +256,34 @@ def test_per_key_digests_sum_to_the_machines_digest() -> None:
     assert sum(digest for _, digest in seen.values()) % 2**64 == machine.digest
 
 
-GOOD = Origin("n2", 7, 0, 1)
+VALID_ORIGIN = Origin("n2", 7, 0, 1)
 
 
 @pytest.mark.parametrize(
     "broken",
     [
-        command((0, b"k", b"v", 1, 0), origin=GOOD),
-        command((0, b"k", b"v", 1, 0, None, None), origin=GOOD),
-        command((0, b"k", 1, 0, None), origin=GOOD),
-        command((1, b"k", b"v", 1, 0, None), origin=GOOD),
-        command((1, b"k", 1, 0), origin=GOOD),
-        command((2, b"k", 1, 0, None), origin=GOOD),
-        command(open_session(), origin=GOOD),
-        command(close_session(1), origin=GOOD),
-        command(put(b"k", b"v"), origin=GOOD),
-        command([0, b"k", b"v", 1, 0, None], origin=GOOD),
-        command((0, "k", b"v", 1, 0, None), origin=GOOD),
-        command((0, b"k", None, 1, 0, None), origin=GOOD),
-        command((0, b"k", b"v", -1, 0, None), origin=GOOD),
-        command((0, b"k", b"v", 1, -1, None), origin=GOOD),
-        command((0, b"k", b"v", 1.0, 0, None), origin=GOOD),
-        command((0, b"k", b"v", True, 0, None), origin=GOOD),
-        command((0, b"k", b"v", 2**63, 0, None), origin=GOOD),
-        command((0, b"k", b"v", 1, 2**64 - 1, None), origin=GOOD),
-        command((0, b"k", b"v", 1, 0, b""), origin=GOOD),
-        command((0, b"k", b"v", 1, 0, b"x" * 257), origin=GOOD),
-        command((0, b"k", b"v", 1, 0, "once"), origin=GOOD),
-        command((0, b"k", b"v", 1, 0, (1, 1, 1)), origin=GOOD),
+        command((0, b"k", b"v", 1, 0), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, 0, None, None), origin=VALID_ORIGIN),
+        command((0, b"k", 1, 0, None), origin=VALID_ORIGIN),
+        command((1, b"k", b"v", 1, 0, None), origin=VALID_ORIGIN),
+        command((1, b"k", 1, 0), origin=VALID_ORIGIN),
+        command((2, b"k", 1, 0, None), origin=VALID_ORIGIN),
+        command(open_session(), origin=VALID_ORIGIN),
+        command(close_session(1), origin=VALID_ORIGIN),
+        command(put(b"k", b"v"), origin=VALID_ORIGIN),
+        command([0, b"k", b"v", 1, 0, None], origin=VALID_ORIGIN),
+        command((0, "k", b"v", 1, 0, None), origin=VALID_ORIGIN),
+        command((0, b"k", None, 1, 0, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", -1, 0, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, -1, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1.0, 0, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", True, 0, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 2**63, 0, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, 2**64 - 1, None), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, 0, b""), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, 0, b"x" * 257), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, 0, "once"), origin=VALID_ORIGIN),
+        command((0, b"k", b"v", 1, 0, (1, 1, 1)), origin=VALID_ORIGIN),
         command(origin=Origin("n2", 0, 0, 1)),
         command(origin=Origin("n2", 7, 0, 0)),
         command(origin=Origin("n2", 7, -1, 1)),
@@ -286,8 +292,8 @@ GOOD = Origin("n2", 7, 0, 1)
         command(origin=Origin(b"n2", 7, 0, 1)),  # type: ignore[arg-type]
         command(origin=Origin("", 7, 0, 1)),
         command(origin=Origin("n" * (NAME_CHARS_MAX + 1), 7, 0, 1)),
-        command(origin=GOOD, session=1),
-        command(origin=GOOD)._replace(kind=0),
+        command(origin=VALID_ORIGIN, session=1),
+        command(origin=VALID_ORIGIN)._replace(kind=0),
         command()._replace(kind=1),
         command(put(b"k", b"v"))._replace(kind=2),  # a step of log time has no operations
         command()._replace(kind=3),

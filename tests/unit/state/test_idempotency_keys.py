@@ -24,7 +24,7 @@ from tests.support.store.machines import (
 )
 
 CONFLICT = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
-REFUSED = OpResult(FULL, 0, 0, b"idempotency_keys_max")
+TABLE_FULL = OpResult(FULL, 0, 0, b"idempotency_keys_max")
 
 
 def origin(first_sequence: int = 1) -> Origin:
@@ -85,7 +85,7 @@ def test_full_table_refuses_new_keys_and_keeps_old_ones() -> None:
     machine = small_machine(idempotency_keys_max=2, idempotency_window_ms=100)
     first = apply(machine, put(b"k", b"1", None, b"1"), put(b"k", b"2", None, b"2"), at=1_000)
     third = put(b"k", b"3", None, b"3")
-    assert apply(machine, third, at=1_099) == [REFUSED]
+    assert apply(machine, third, at=1_099) == [TABLE_FULL]
     assert machine.revision == 2
     assert apply(machine, put(b"k", b"1", None, b"1"), put(b"k", b"2", None, b"2")) == first
     assert apply(machine, put(b"k", b"x")) == [OpResult(APPLIED, 3, 3)]
@@ -110,7 +110,7 @@ def test_a_hint_is_remembered_above_the_bound() -> None:
     assert apply(machine, put(b"k", b"2", None, b"2"), delete(b"k", None, b"3"), put(b"k", b"4", None, b"4")) == [
         OpResult(APPLIED, 2, 2),
         OpResult(APPLIED, 3, 0),
-        REFUSED,
+        TABLE_FULL,
     ]
 
 
@@ -168,8 +168,8 @@ def test_keys_expire_oldest_first(keys: int) -> None:
     for number in range(keys):
         apply(machine, put(b"k", b"v", None, b"%d" % number), at=10_000 + number)
         assert machine.answers_kept == min(number + 1, 1_000)
-    kept = contents_of(machine.snapshot())["idempotency_keys"]
-    assert [row[0] for row in kept] == [b"%d" % number for number in range(keys - 1_000, keys)]
+    remaining = contents_of(machine.snapshot())["idempotency_keys"]
+    assert [row[0] for row in remaining] == [b"%d" % number for number in range(keys - 1_000, keys)]
 
 
 def test_idempotency_keys_are_scoped_per_user() -> None:

@@ -1,3 +1,5 @@
+"""Key order: the end of a prefix, and the successor of a key."""
+
 import pytest
 
 from kvstore.model.primitives import prefix_end, successor

@@ -14,31 +14,33 @@ from kvstore.state.machine import Machine
 from kvstore.state.records import metadata, record_of, record_packer, record_stamp, value_bytes
 from tests.support.store.machines import apply, load, small_machine
 
-BIGGEST = (1 << 64) - 1
-numbers = st.one_of(st.integers(0, 3), st.integers(0, BIGGEST), st.sampled_from([1 << 20, 1 << 44, BIGGEST]))
+UINT64_MAX = (1 << 64) - 1
+numbers = st.one_of(st.integers(0, 3), st.integers(0, UINT64_MAX), st.sampled_from([1 << 20, 1 << 44, UINT64_MAX]))
 stamps = st.tuples(numbers, numbers, st.sampled_from(["", "n1", "node-2"]), numbers)
 values = st.one_of(st.binary(max_size=40), st.sampled_from([bytes(4_096), bytes(4_097), bytes(1 << 20)]))
 
 
-def check(key: bytes, value: bytes, revisions: tuple[int, int, int, int], stamp: tuple[int, int, str, int]) -> None:
-    kept, summand = record_packer(stamp)(key, value, *revisions)
-    assert record_of(kept) == Record(value, *revisions, Stamp(*stamp))
-    assert isinstance(record_of(kept).stamp, Stamp)
-    assert metadata(kept) == (*revisions, summand)
-    assert (record_stamp(kept), value_bytes(kept)) == (stamp, len(value))
+def assert_round_trips(
+    key: bytes, value: bytes, revisions: tuple[int, int, int, int], stamp: tuple[int, int, str, int]
+) -> None:
+    packed, summand = record_packer(stamp)(key, value, *revisions)
+    assert record_of(packed) == Record(value, *revisions, Stamp(*stamp))
+    assert isinstance(record_of(packed).stamp, Stamp)
+    assert metadata(packed) == (*revisions, summand)
+    assert (record_stamp(packed), value_bytes(packed)) == (stamp, len(value))
 
 
 @given(key=st.binary(min_size=1, max_size=9), value=values, revisions=st.tuples(*[numbers] * 4), stamp=stamps)
 def test_packed_record_round_trips(key, value, revisions, stamp) -> None:
-    check(key, value, revisions, stamp)
-    check(key, value, (revisions[1], revisions[1], 1, 0), (*stamp[:3], 0))
+    assert_round_trips(key, value, revisions, stamp)
+    assert_round_trips(key, value, (revisions[1], revisions[1], 1, 0), (*stamp[:3], 0))
 
 
 def test_nodes_beyond_the_number_table_are_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "_NODES_MAX", len(records._NAMES) + 1)
     for name in ("the last with a number", "one too many", "another"):
-        check(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))
-        check(b"k", b"v", (5, 6, 2, 7), (1, 0, name, 3))
+        assert_round_trips(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))
+        assert_round_trips(b"k", b"v", (5, 6, 2, 7), (1, 0, name, 3))
     assert "another" not in records._NUMBERS
 
 

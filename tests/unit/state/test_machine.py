@@ -126,7 +126,7 @@ def test_deleting_absent_key_uses_no_revision_or_tombstone() -> None:
         (True, 3, False),
     ],
 )
-def test_conditions_are_judged_on_presence_and_mod_revision(present: bool, condition: int | None, holds: bool) -> None:
+def test_conditions_compare_presence_and_mod_revision(present: bool, condition: int | None, holds: bool) -> None:
     for op in (put(b"k", b"new", condition), delete(b"k", condition)):
         history = (put(b"k", b"a"), put(b"k", b"b")) if present else (put(b"x", b"a"), put(b"x", b"b"))
         machine = machine_after(*history)
@@ -252,7 +252,7 @@ def test_a_skipped_entry_counts_as_applied_and_changes_nothing_else() -> None:
         ),
     ],
 )
-def test_the_digest_tells_different_contents_apart(one: list[Op], other: list[Op]) -> None:
+def test_different_contents_have_different_digests(one: list[Op], other: list[Op]) -> None:
     assert machine_after(*one).digest != machine_after(*other).digest
 
 
@@ -290,7 +290,7 @@ def test_page_has_at_least_one_record_and_a_cursor() -> None:
         machine.range(b"", None, limit=-1, bytes_max=1)
 
 
-def test_bounds_of_a_range() -> None:
+def test_range_honours_its_bounds() -> None:
     machine = machine_after(*(put(key, b"") for key in (b"a", b"a\x00", b"b", b"\xff", b"\xff\xff")))
     assert keys(machine, b"a", b"a") == keys(machine, b"b", b"a") == keys(machine, b"", b"") == []
     assert machine.range(b"b", b"a", limit=9, bytes_max=PAGE_BYTES)[1] == 0
@@ -316,7 +316,7 @@ def test_records_do_not_burden_the_garbage_collector() -> None:
     assert len(gc.get_objects()) - before < 300
 
 
-_HISTORY = """
+_HISTORY_PROGRAM = """
 import hashlib, random, sys
 from kvstore.model.commands import Command, delete, put
 from kvstore.model.primitives import Stamp
@@ -333,7 +333,12 @@ def test_processes_with_different_hash_seeds_reach_the_same_bytes() -> None:
     def run(seed: str) -> str:
         environment = os.environ | {"PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join(sys.path)}
         return subprocess.run(
-            [sys.executable, "-c", _HISTORY], env=environment, capture_output=True, text=True, check=True, timeout=60
+            [sys.executable, "-c", _HISTORY_PROGRAM],
+            env=environment,
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=60,
         ).stdout
 
     first = run("1")

@@ -21,7 +21,7 @@ def apply(machine: Machine, *ops: Op) -> None:
     machine.apply(index, machine.applied_term or 1, Command(0, list(ops), Stamp(index, 0, "n1", 0)))
 
 
-def filled(count: int, *, deleted: int = 0) -> Machine:
+def filled_machine(count: int, *, deleted: int = 0) -> Machine:
     machine = Machine()
     for number in range(count + deleted):
         apply(machine, put(b"%06d" % number, b"value %d" % number))
@@ -35,8 +35,8 @@ def size(key: bytes, value: bytes) -> int:
 
 
 @pytest.mark.parametrize(("count", "deleted"), [(0, 0), (1, 0), (0, 1), (1203, 700)])
-def test_a_restored_machine_is_the_one_that_was_saved(count: int, deleted: int) -> None:
-    machine = filled(count, deleted=deleted)
+def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
+    machine = filled_machine(count, deleted=deleted)
     machine.skip(machine.applied_index + 1, 5)
     frames = list(machine.snapshot())
     restored = load(frames)
@@ -51,7 +51,7 @@ def test_a_restored_machine_is_the_one_that_was_saved(count: int, deleted: int) 
 
 
 def test_header_counts_the_contents() -> None:
-    header = header_of(list(filled(3, deleted=2).snapshot()))
+    header = header_of(list(filled_machine(3, deleted=2).snapshot()))
     assert header["format"] == 3
     assert (header["records"], header["tombstones"], header["revision"]) == (3, 2, 7)
     assert [header[name] for name in ("sessions", "idempotency_keys", "origins", "runs")] == [0, 0, 0, 0]
@@ -61,7 +61,7 @@ def test_header_counts_the_contents() -> None:
 
 
 def test_frames_hold_a_bounded_number_of_records() -> None:
-    frames = [msgpack.unpackb(frame) for frame in filled(2 * SNAPSHOT_FRAME_RECORDS + 1).snapshot()]
+    frames = [msgpack.unpackb(frame) for frame in filled_machine(2 * SNAPSHOT_FRAME_RECORDS + 1).snapshot()]
     assert [len(rows) for kind, rows in frames if kind == 1] == [SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_RECORDS, 1]
 
 
@@ -85,8 +85,8 @@ def test_oversized_record_gets_its_own_frame() -> None:
 
 
 def test_snapshot_is_unaffected_by_writes_while_draining() -> None:
-    machine = filled(2000, deleted=600)
-    expected = list(filled(2000, deleted=600).snapshot())
+    machine = filled_machine(2000, deleted=600)
+    expected = list(filled_machine(2000, deleted=600).snapshot())
     frames = machine.snapshot()
     apply(machine, put(b"000000", b"recreated"), put(b"000700", b"changed"), delete(b"002000"), put(b"9", b"new"))
     seen = [next(frames), next(frames)]
@@ -98,8 +98,8 @@ def test_snapshot_is_unaffected_by_writes_while_draining() -> None:
     assert list(restored.snapshot()) == expected
 
 
-def test_only_one_snapshot_at_a_time() -> None:
-    machine = filled(3)
+def test_second_concurrent_snapshot_is_refused() -> None:
+    machine = filled_machine(3)
     first = machine.snapshot()
     with pytest.raises(SnapshotActive):
         machine.snapshot()
@@ -124,10 +124,10 @@ def _drop(machine: Machine) -> None:
     del frames
 
 
-@pytest.mark.parametrize("give_up", [_close_at_once, _close_midway, _drop])
-def test_abandoned_snapshot_allows_the_next(give_up: Callable[[Machine], None]) -> None:
-    machine = filled(1500)
-    give_up(machine)
+@pytest.mark.parametrize("abandon", [_close_at_once, _close_midway, _drop])
+def test_abandoned_snapshot_allows_the_next(abandon: Callable[[Machine], None]) -> None:
+    machine = filled_machine(1500)
+    abandon(machine)
     apply(machine, put(b"000001", b"changed"))
     assert load(machine.snapshot()).digest == machine.digest
 
@@ -189,7 +189,7 @@ def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
     assert walk.done
 
 
-def test_stepping_over_younger_keys_is_bounded_work() -> None:
+def test_skipping_keys_created_during_a_walk_is_bounded_work() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     keyspace.put(b"z", b"old")
     walk = keyspace.walk()
@@ -211,8 +211,8 @@ def test_a_second_walk_over_one_map_is_refused() -> None:
     keyspace.walk().close()
 
 
-def test_every_frame_is_needed_in_its_place() -> None:
-    frames = list(filled(1200, deleted=600).snapshot())
+def test_missing_swapped_or_repeated_frame_is_refused() -> None:
+    frames = list(filled_machine(1200, deleted=600).snapshot())
     assert len(frames) == 11
     for missing in range(len(frames)):
         with pytest.raises(CorruptSnapshot):
@@ -229,7 +229,7 @@ def test_every_frame_is_needed_in_its_place() -> None:
 
 
 def test_every_flipped_bit_in_records_or_tombstones_is_detected() -> None:
-    frames = list(filled(3, deleted=2).snapshot())
+    frames = list(filled_machine(3, deleted=2).snapshot())
     for number in (1, 2):
         assert msgpack.unpackb(frames[number])[0] == number
         for position in range(len(frames[number]) * 8):
@@ -241,7 +241,7 @@ def test_every_flipped_bit_in_records_or_tombstones_is_detected() -> None:
 
 @pytest.mark.parametrize("frame", [b"", b"\xc1", b"junk", msgpack.packb(1), msgpack.packb((99, [])), b"\x91" * 5000])
 def test_garbage_is_refused(frame: bytes) -> None:
-    frames = list(filled(2).snapshot())
+    frames = list(filled_machine(2).snapshot())
     with pytest.raises(CorruptSnapshot):
         load([*frames, frame])
 
@@ -282,7 +282,7 @@ def test_garbage_is_refused(frame: bytes) -> None:
     ],
 )
 def test_inconsistent_or_foreign_header_is_refused(changes: dict[str, Any]) -> None:
-    frames = list(filled(3, deleted=2).snapshot())
+    frames = list(filled_machine(3, deleted=2).snapshot())
     load(with_header(frames))
     with pytest.raises(CorruptSnapshot):
         load(with_header(frames, **changes))
@@ -293,18 +293,18 @@ def test_a_header_without_a_setting_of_this_build_is_refused(name: str) -> None:
     settings = default_settings()
     del settings[name]
     with pytest.raises(CorruptSnapshot, match="settings"):
-        load(with_header(list(filled(3).snapshot()), settings=settings))
+        load(with_header(list(filled_machine(3).snapshot()), settings=settings))
 
 
 def test_settings_of_a_newer_build_are_kept() -> None:
     newer = default_settings() | {"tombstones_max": 5, "leases_max": 60_000}
-    restored = load(with_header(list(filled(3).snapshot()), settings=newer))
+    restored = load(with_header(list(filled_machine(3).snapshot()), settings=newer))
     assert restored.settings == newer
     assert load(restored.snapshot()).settings == newer
 
 
 def test_dropping_tombstones_at_the_limit_raises_the_floor() -> None:
-    machine = with_settings(filled(6), tombstones_max=2)
+    machine = with_settings(filled_machine(6), tombstones_max=2)
     for number in (3, 5, 1):
         apply(machine, delete(b"%06d" % number))
     assert machine.tombstone_count == 2

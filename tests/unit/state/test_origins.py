@@ -8,11 +8,11 @@ from kvstore.state import applied_hints
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, apply_hints, contents_of, hint_put, load, small_machine
 
-AGAIN = OpResult(DUPLICATE, 0, 0)
-FOREIGN = OpResult(WRONG_EPOCH, 0, 0)
+DUPLICATE_RESULT = OpResult(DUPLICATE, 0, 0)
+WRONG_EPOCH_RESULT = OpResult(WRONG_EPOCH, 0, 0)
 
 
-def writes(count: int, first: int = 1) -> list[Op]:
+def hint_puts(count: int, first: int = 1) -> list[Op]:
     return [hint_put(b"k", b"%d" % number, 1_000 + number) for number in range(first, first + count)]
 
 
@@ -23,25 +23,25 @@ def statuses(results: list[OpResult]) -> list[int]:
 def test_hints_apply_in_sequence_and_advance_the_mark() -> None:
     machine = Machine()
     assert machine.mark("n2") == (0, 0)
-    assert apply_hints(machine, Origin("n2", 7, 0, 1), *writes(2)) == [
+    assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2)) == [
         OpResult(APPLIED, 1, 1),
         OpResult(APPLIED, 2, 2),
     ]
     assert machine.mark("n2") == (7, 2)
-    assert apply_hints(machine, Origin("n2", 7, 0, 3), *writes(1, 3)) == [OpResult(APPLIED, 3, 3)]
+    assert apply_hints(machine, Origin("n2", 7, 0, 3), *hint_puts(1, 3)) == [OpResult(APPLIED, 3, 3)]
     assert machine.mark("n2") == (7, 3)
 
 
 def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
     machine = Machine()
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(3))
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3))
     before = (machine.revision, machine.digest)
-    assert apply_hints(machine, Origin("n2", 7, 0, 1), *writes(3)) == [AGAIN] * 3
-    assert apply_hints(machine, Origin("n2", 7, 0, 2), *writes(1, 2)) == [AGAIN]
+    assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3)) == [DUPLICATE_RESULT] * 3
+    assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(1, 2)) == [DUPLICATE_RESULT]
     assert (machine.revision, machine.digest, machine.mark("n2")) == (*before, (7, 3))
-    assert apply_hints(machine, Origin("n2", 7, 0, 2), *writes(4, 2)) == [
-        AGAIN,
-        AGAIN,
+    assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(4, 2)) == [
+        DUPLICATE_RESULT,
+        DUPLICATE_RESULT,
         OpResult(APPLIED, 4, 4),
         OpResult(APPLIED, 5, 5),
     ]
@@ -51,55 +51,55 @@ def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
 @pytest.mark.parametrize("first", [5, 6, 2**63])
 def test_batch_after_a_gap_is_refused_with_the_mark(first: int) -> None:
     machine = Machine()
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(3))
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3))
     before = (machine.revision, machine.digest, machine.mark("n2"))
-    assert apply_hints(machine, Origin("n2", 7, 0, first), *writes(2)) == [OpResult(GAP, 3, 0)] * 2
+    assert apply_hints(machine, Origin("n2", 7, 0, first), *hint_puts(2)) == [OpResult(GAP, 3, 0)] * 2
     assert (machine.revision, machine.digest, machine.mark("n2")) == before
 
 
 def test_unknown_node_must_start_at_sequence_one() -> None:
     machine = Machine()
-    assert apply_hints(machine, Origin("n2", 7, 0, 2), *writes(1)) == [OpResult(GAP, 0, 0)]
-    assert apply_hints(machine, Origin("n2", 7, 6, 1), *writes(1)) == [FOREIGN]
+    assert apply_hints(machine, Origin("n2", 7, 0, 2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
+    assert apply_hints(machine, Origin("n2", 7, 6, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
     assert machine.mark("n2") == (0, 0)
     assert machine.hint_result("n2", 7, 1) is None
 
 
 def test_new_epoch_must_name_the_current_one() -> None:
     machine = Machine()
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(2))
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2))
     before = (machine.revision, machine.digest, machine.mark("n2"))
     for previous in (0, 6, 8):
-        assert apply_hints(machine, Origin("n2", 8, previous, 1), *writes(2)) == [FOREIGN] * 2
+        assert apply_hints(machine, Origin("n2", 8, previous, 1), *hint_puts(2)) == [WRONG_EPOCH_RESULT] * 2
     # The right predecessor, but the batch does not start at sequence 1.
-    assert apply_hints(machine, Origin("n2", 8, 7, 2), *writes(1)) == [OpResult(GAP, 0, 0)]
+    assert apply_hints(machine, Origin("n2", 8, 7, 2), *hint_puts(1)) == [OpResult(GAP, 0, 0)]
     assert (machine.revision, machine.digest, machine.mark("n2")) == before
-    assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *writes(2, 3))) == [APPLIED, APPLIED]
+    assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(2, 3))) == [APPLIED, APPLIED]
     assert machine.mark("n2") == (8, 2)
 
 
 def test_a_late_copy_of_an_older_epoch_is_never_applied_again() -> None:
     machine = Machine()
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(2))
-    apply_hints(machine, Origin("n2", 8, 7, 1), *writes(1, 3))
-    apply_hints(machine, Origin("n2", 9, 8, 1), *writes(1, 4))
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2))
+    apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1, 3))
+    apply_hints(machine, Origin("n2", 9, 8, 1), *hint_puts(1, 4))
     before = (machine.revision, machine.digest, machine.mark("n2"))
     for late in (Origin("n2", 7, 0, 1), Origin("n2", 7, 0, 3), Origin("n2", 8, 7, 1), Origin("n2", 8, 7, 2)):
-        assert apply_hints(machine, late, *writes(2)) == [FOREIGN] * 2
+        assert apply_hints(machine, late, *hint_puts(2)) == [WRONG_EPOCH_RESULT] * 2
     assert (machine.revision, machine.digest, machine.mark("n2")) == before
 
 
-def test_later_batches_of_an_epoch_need_not_name_the_one_before() -> None:
+def test_later_batches_need_not_name_the_previous_epoch() -> None:
     machine = Machine()
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(1))
-    apply_hints(machine, Origin("n2", 8, 7, 1), *writes(1, 2))
-    assert statuses(apply_hints(machine, Origin("n2", 8, 0, 2), *writes(1, 3))) == [APPLIED]
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(1))
+    apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1, 2))
+    assert statuses(apply_hints(machine, Origin("n2", 8, 0, 2), *hint_puts(1, 3))) == [APPLIED]
 
 
-def test_nodes_do_not_share_their_numbers() -> None:
+def test_each_node_has_its_own_sequence() -> None:
     machine = Machine()
     for node in ("n1", "n2", "n3"):
-        assert statuses(apply_hints(machine, Origin(node, 7, 0, 1), *writes(1))) != [DUPLICATE]
+        assert statuses(apply_hints(machine, Origin(node, 7, 0, 1), *hint_puts(1))) != [DUPLICATE]
     assert [machine.mark(node) for node in ("n1", "n2", "n3")] == [(7, 1)] * 3
 
 
@@ -107,7 +107,7 @@ def test_an_empty_batch_begins_its_epoch() -> None:
     machine = Machine()
     assert apply_hints(machine, Origin("n2", 7, 0, 1)) == []
     assert machine.mark("n2") == (7, 0)
-    assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *writes(1))) == [APPLIED]
+    assert statuses(apply_hints(machine, Origin("n2", 8, 7, 1), *hint_puts(1))) == [APPLIED]
 
 
 def test_results_are_kept_for_each_hint() -> None:
@@ -137,7 +137,7 @@ def test_results_are_kept_for_each_hint() -> None:
 def test_successive_results_of_one_kind_are_one_run() -> None:
     machine = Machine()
     for first in range(1, 301, 100):
-        apply_hints(machine, Origin("n2", 7, 0, first), *writes(100, first))
+        apply_hints(machine, Origin("n2", 7, 0, first), *hint_puts(100, first))
     assert contents_of(machine.snapshot())["runs"] == [["n2", 7, 1, 300, APPLIED, 1]]
     assert machine.hint_result("n2", 7, 250) == OpResult(APPLIED, 250, 0)
 
@@ -151,7 +151,7 @@ def few_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_results_of_earlier_epochs_are_kept_for_a_while() -> None:
     machine = Machine()
     for epoch in range(1, 21):
-        apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *writes(1, epoch))
+        apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *hint_puts(1, epoch))
     known = [machine.hint_result("n2", epoch, 1) for epoch in range(1, 21)]
     assert known == [None] * 12 + [OpResult(APPLIED, epoch, 0) for epoch in range(13, 21)]
 
@@ -159,7 +159,7 @@ def test_results_of_earlier_epochs_are_kept_for_a_while() -> None:
 def test_receipts_survive_a_hundred_restarts_before_handoff() -> None:
     machine = Machine()
     for epoch in range(1, 101):
-        apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *writes(3, 3 * epoch))
+        apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *hint_puts(3, 3 * epoch))
     for each in (machine, load(machine.snapshot())):
         known = [each.hint_result("n2", epoch, 2) for epoch in range(1, 101)]
         assert known == [OpResult(APPLIED, 3 * epoch - 1, 0) for epoch in range(1, 101)]
@@ -183,36 +183,36 @@ def test_the_oldest_runs_are_forgotten_and_marks_are_not() -> None:
     machine = small_machine(receipt_runs_max=10)
     for number in range(1, 101):
         apply(machine, put(b"between", b"x"), at=1_000 + number)
-        apply_hints(machine, Origin("n2", 7, 0, number), *writes(1, number), at=1_000 + number)
+        apply_hints(machine, Origin("n2", 7, 0, number), *hint_puts(1, number), at=1_000 + number)
         assert len(contents_of(machine.snapshot())["runs"]) <= 12
     assert machine.mark("n2") == (7, 100)
     assert [machine.hint_result("n2", 7, number) for number in range(1, 89)] == [None] * 88
     assert [machine.hint_result("n2", 7, number) for number in range(91, 101)] == [
         OpResult(APPLIED, 2 * number, 0) for number in range(91, 101)
     ]
-    assert apply_hints(machine, Origin("n2", 7, 0, 50), *writes(1, 50)) == [AGAIN]
+    assert apply_hints(machine, Origin("n2", 7, 0, 50), *hint_puts(1, 50)) == [DUPLICATE_RESULT]
 
 
 def test_the_node_that_was_silent_for_longest_is_forgotten() -> None:
     machine = small_machine(origins_max=2)
-    apply_hints(machine, Origin("n1", 7, 0, 1), *writes(1))
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(1))
+    apply_hints(machine, Origin("n1", 7, 0, 1), *hint_puts(1))
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(1))
     # A duplicate batch counts as activity; a batch of the wrong epoch does not.
-    assert apply_hints(machine, Origin("n1", 7, 0, 1), *writes(1)) == [AGAIN]
-    assert apply_hints(machine, Origin("n2", 9, 8, 1), *writes(1)) == [FOREIGN]
-    apply_hints(machine, Origin("n3", 7, 0, 1), *writes(1))
+    assert apply_hints(machine, Origin("n1", 7, 0, 1), *hint_puts(1)) == [DUPLICATE_RESULT]
+    assert apply_hints(machine, Origin("n2", 9, 8, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
+    apply_hints(machine, Origin("n3", 7, 0, 1), *hint_puts(1))
     assert [machine.mark(node) for node in ("n1", "n2", "n3")] == [(7, 1), (0, 0), (7, 1)]
     assert machine.hint_result("n2", 7, 1) is None
 
 
 def test_the_next_hints_of_a_forgotten_node_are_refused() -> None:
     machine = small_machine(origins_max=1)
-    apply_hints(machine, Origin("n1", 7, 0, 1), *writes(1))
-    apply_hints(machine, Origin("n1", 8, 7, 1), *writes(1, 2))
-    apply_hints(machine, Origin("n2", 7, 0, 1), *writes(1, 3))
+    apply_hints(machine, Origin("n1", 7, 0, 1), *hint_puts(1))
+    apply_hints(machine, Origin("n1", 8, 7, 1), *hint_puts(1, 2))
+    apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(1, 3))
     before = (machine.revision, machine.digest)
-    assert apply_hints(machine, Origin("n1", 8, 7, 2), *writes(1)) == [FOREIGN]
-    assert apply_hints(machine, Origin("n1", 9, 8, 1), *writes(1)) == [FOREIGN]
+    assert apply_hints(machine, Origin("n1", 8, 7, 2), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
+    assert apply_hints(machine, Origin("n1", 9, 8, 1), *hint_puts(1)) == [WRONG_EPOCH_RESULT]
     assert (machine.revision, machine.digest, machine.mark("n1")) == (*before, (0, 0))
 
 
@@ -220,12 +220,12 @@ def test_the_next_hints_of_a_forgotten_node_are_refused() -> None:
 def test_empty_epoch_evicts_no_results_even_after_restore() -> None:
     machine = Machine()
     for epoch in range(1, 9):
-        apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *writes(1, epoch))
+        apply_hints(machine, Origin("n2", epoch, epoch - 1, 1), *hint_puts(1, epoch))
     apply_hints(machine, Origin("n2", 9, 8, 1))
     restored = load(machine.snapshot())
     for each in (machine, restored):
-        apply_hints(each, Origin("n2", 10, 9, 1), *writes(1, 10))
-        apply_hints(each, Origin("n2", 11, 10, 1), *writes(1, 11))
+        apply_hints(each, Origin("n2", 10, 9, 1), *hint_puts(1, 10))
+        apply_hints(each, Origin("n2", 11, 10, 1), *hint_puts(1, 11))
     assert list(machine.snapshot()) == list(restored.snapshot())
     known = [machine.hint_result("n2", epoch, 1) for epoch in range(1, 12)]
     assert known == [restored.hint_result("n2", epoch, 1) for epoch in range(1, 12)]
@@ -236,13 +236,13 @@ def test_empty_epoch_evicts_no_results_even_after_restore() -> None:
 def test_reused_epoch_becomes_newest_even_after_restore() -> None:
     machine = Machine()
     for epoch, previous in ((1, 0), (2, 1), (1, 2)):
-        apply_hints(machine, Origin("n2", epoch, previous, 1), *writes(1, epoch))
+        apply_hints(machine, Origin("n2", epoch, previous, 1), *hint_puts(1, epoch))
     restored = load(machine.snapshot())
     assert list(restored.snapshot()) == list(machine.snapshot())
     for each in (machine, restored):
         previous = 1
         for epoch in range(3, 10):
-            apply_hints(each, Origin("n2", epoch, previous, 1), *writes(1, epoch))
+            apply_hints(each, Origin("n2", epoch, previous, 1), *hint_puts(1, epoch))
             previous = epoch
         assert each.hint_result("n2", 2, 1) is None
         assert each.hint_result("n2", 1, 1) is not None
@@ -252,9 +252,9 @@ def test_reused_epoch_becomes_newest_even_after_restore() -> None:
 def test_oldest_epoch_separates_forgotten_from_never_applied() -> None:
     machine = small_machine(receipt_runs_max=2)
     assert machine.oldest_epoch("n2") == 0
-    for place, epoch in enumerate((7, 9, 12)):
-        previous = (0, 7, 9)[place]
-        apply_hints(machine, Origin("n2", epoch, previous, 1), *writes(1, 1 + place))
+    for index, epoch in enumerate((7, 9, 12)):
+        previous = (0, 7, 9)[index]
+        apply_hints(machine, Origin("n2", epoch, previous, 1), *hint_puts(1, 1 + index))
     assert machine.oldest_epoch("n2") == 9
     assert machine.last_hint("n2", 7) is None  # forgotten: below the oldest
     assert machine.last_hint("n2", 10) is None  # never applied: above it

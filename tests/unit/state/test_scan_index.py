@@ -20,8 +20,8 @@ def filled(kind, count):
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [100, 600, 3_000])
 def test_scan_returns_each_stable_member_once_despite_changes(kind, count):
-    collection, chance = filled(kind, count), random.Random(count)
-    lasting, seen, cursor = set(collection.members()), [], 0
+    collection, rng = filled(kind, count), random.Random(count)
+    stable, seen, cursor = set(collection.members()), [], 0
     while True:
         cursor, page = collection.scan(cursor, 50)
         assert set(page) <= set(collection.members())
@@ -29,12 +29,12 @@ def test_scan_returns_each_stable_member_once_despite_changes(kind, count):
         if not cursor:
             break
         for _ in range(30):
-            collection.put_all({b"new%d" % chance.randrange(500): b"" if kind is Hash else chance.random()})
-            collection.discard_all([member := b"m%d" % chance.randrange(count)])
-            lasting.discard(member)
+            collection.put_all({b"new%d" % rng.randrange(500): b"" if kind is Hash else rng.random()})
+            collection.discard_all([member := b"m%d" % rng.randrange(count)])
+            stable.discard(member)
         collection = collection.copy()
     assert len(seen) == len(set(seen))
-    assert lasting <= set(seen)
+    assert stable <= set(seen)
 
 
 def test_page_examines_few_members_of_a_large_hash():

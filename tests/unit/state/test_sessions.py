@@ -20,10 +20,10 @@ from kvstore.state.machine import Machine
 from kvstore.state.sessions import NODE_USER
 from tests.support.store.machines import apply, load, small_machine
 
-GONE = [OpResult(EXPIRED, 0, 0)]
+EXPIRED_RESULTS = [OpResult(EXPIRED, 0, 0)]
 
 
-def opened(machine: Machine, at: int = 0) -> int:
+def new_session(machine: Machine, at: int = 0) -> int:
     (result,) = apply(machine, open_session(), at=at)
     assert result.status == APPLIED
     return result.revision
@@ -31,31 +31,31 @@ def opened(machine: Machine, at: int = 0) -> int:
 
 def test_session_numbers_rise_and_are_never_reused() -> None:
     machine = Machine()
-    assert [opened(machine), opened(machine)] == [1, 2]
+    assert [new_session(machine), new_session(machine)] == [1, 2]
     assert apply(machine, close_session(2), close_session(2)) == [OpResult(APPLIED, 0, 0), OpResult(NOT_FOUND, 0, 0)]
-    assert opened(machine) == 3
+    assert new_session(machine) == 3
     assert (machine.sessions_open, machine.revision, machine.digest) == (2, 0, 0)
 
 
 @pytest.mark.parametrize("number", [0, 1, 2, 2**64 - 1])
 def test_a_session_that_was_closed_or_never_opened_executes_nothing(number: int) -> None:
     machine = Machine()
-    apply(machine, close_session(opened(machine)))
-    assert apply(machine, put(b"k", b"v", idempotency_token=(number, 1, 1))) == GONE
+    apply(machine, close_session(new_session(machine)))
+    assert apply(machine, put(b"k", b"v", idempotency_token=(number, 1, 1))) == EXPIRED_RESULTS
     assert (len(machine), machine.revision) == (0, 0)
 
 
 def test_session_expires_exactly_at_the_end_of_its_window() -> None:
-    for late, expected in ((99, OpResult(APPLIED, 1, 1)), (100, GONE[0])):
+    for late, expected in ((99, OpResult(APPLIED, 1, 1)), (100, EXPIRED_RESULTS[0])):
         machine = small_machine(session_window_ms=100)
-        session = opened(machine, at=1_000)
+        session = new_session(machine, at=1_000)
         assert apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 1)), at=1_000 + late) == [expected]
         assert machine.sessions_open == (expected.status == APPLIED)
 
 
 def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
     machine = small_machine(session_window_ms=100)
-    session = opened(machine, at=1_000)
+    session = new_session(machine, at=1_000)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 2, 2)), at=1_090)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 2, 2)), at=1_180)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 2)), at=1_270)
@@ -67,17 +67,17 @@ def test_every_use_renews_a_session_even_one_that_executes_nothing() -> None:
 
 def test_sessions_expire_in_order_of_last_use() -> None:
     machine = small_machine(session_window_ms=100)
-    first, second = opened(machine, at=1_000), opened(machine, at=1_010)
+    first, second = new_session(machine, at=1_000), new_session(machine, at=1_010)
     apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1)), at=1_050)
     apply(machine, at=1_110)
     assert machine.sessions_open == 1
-    assert apply(machine, put(b"k", b"v", idempotency_token=(second, 1, 1))) == GONE
+    assert apply(machine, put(b"k", b"v", idempotency_token=(second, 1, 1))) == EXPIRED_RESULTS
     assert apply(machine, put(b"k", b"v", idempotency_token=(first, 1, 1))) == [OpResult(APPLIED, 1, 1)]
 
 
 def test_shortened_window_applies_from_the_next_entry() -> None:
     machine = small_machine(session_window_ms=100_000)
-    opened(machine, at=1_000)
+    new_session(machine, at=1_000)
     apply(machine, set_setting("session_window_ms", 60_000), at=61_000)
     assert machine.sessions_open == 1
     apply(machine, at=61_001)
@@ -86,7 +86,7 @@ def test_shortened_window_applies_from_the_next_entry() -> None:
 
 def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
     machine = small_machine(session_window_ms=100)
-    session = opened(machine, at=1_000)
+    session = new_session(machine, at=1_000)
     apply(machine, put(b"k", b"v", idempotency_token=(session, 1, 1)), at=10)
     assert machine.last_stamp.ms == 1_000
     apply(machine, at=1_099)
@@ -97,7 +97,7 @@ def test_backward_clock_jump_neither_expires_nor_renews_sessions() -> None:
 
 def test_retry_gets_the_first_result_despite_later_changes() -> None:
     machine = Machine()
-    session = opened(machine)
+    session = new_session(machine)
     writes = [
         put(b"k", b"a", 0, (session, 1, 1)),
         put(b"k", b"b", 0, (session, 2, 1)),
@@ -115,14 +115,14 @@ def test_retry_gets_the_first_result_despite_later_changes() -> None:
 
 def test_retry_within_one_entry_is_deduplicated() -> None:
     machine = Machine()
-    write = put(b"k", b"v", idempotency_token=(opened(machine), 1, 1))
+    write = put(b"k", b"v", idempotency_token=(new_session(machine), 1, 1))
     assert apply(machine, write, write, write) == [OpResult(APPLIED, 1, 1)] * 3
     assert machine.revision == 1
 
 
 def test_another_request_under_a_sequence_is_a_conflict() -> None:
     machine = Machine()
-    session = opened(machine)
+    session = new_session(machine)
     name = (session, 1, 1)
     apply(machine, put(b"k", b"v", None, name))
     others = [
@@ -139,7 +139,7 @@ def test_another_request_under_a_sequence_is_a_conflict() -> None:
 
 def test_sessions_do_not_share_sequences() -> None:
     machine = Machine()
-    one, other = opened(machine), opened(machine)
+    one, other = new_session(machine), new_session(machine)
     assert apply(
         machine, put(b"k", b"1", idempotency_token=(one, 1, 1)), put(b"k", b"2", idempotency_token=(other, 1, 1))
     ) == [
@@ -150,43 +150,43 @@ def test_sessions_do_not_share_sequences() -> None:
 
 def test_sequences_may_come_in_any_order_above_the_floor() -> None:
     machine = Machine()
-    session = opened(machine)
+    session = new_session(machine)
     results = [
         apply(machine, put(b"k", b"%d" % each, idempotency_token=(session, each, 1)))[0] for each in (5, 2, 9, 1)
     ]
     assert [each.revision for each in results] == [1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("answers", [3, 40])
-def test_sequence_below_the_floor_is_forgotten_and_never_executed(answers: int) -> None:
+@pytest.mark.parametrize("result_count", [3, 40])
+def test_sequence_below_the_floor_is_forgotten_and_never_executed(result_count: int) -> None:
     machine = Machine()
-    session = opened(machine)
-    for sequence in range(1, answers + 1):
+    session = new_session(machine)
+    for sequence in range(1, result_count + 1):
         apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1)))
-    assert machine.answers_kept == answers
-    floor = answers - 1
-    assert apply(machine, put(b"k", b"v", idempotency_token=(session, answers, floor))) == [
-        OpResult(APPLIED, answers, answers)
+    assert machine.answers_kept == result_count
+    floor = result_count - 1
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, result_count, floor))) == [
+        OpResult(APPLIED, result_count, result_count)
     ]
     assert machine.answers_kept == 2
     # The floor never decreases, and every sequence below it counts as answered.
     for sequence in (1, floor - 1):
-        assert apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1))) == GONE
-    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 0, 0))) == GONE
-    assert machine.revision == answers
+        assert apply(machine, put(b"k", b"v", idempotency_token=(session, sequence, 1))) == EXPIRED_RESULTS
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 0, 0))) == EXPIRED_RESULTS
+    assert machine.revision == result_count
 
 
 def test_a_write_below_its_own_floor_is_not_executed() -> None:
     machine = Machine()
-    session = opened(machine)
-    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 5))) == GONE
-    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 1))) == GONE
+    session = new_session(machine)
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 5))) == EXPIRED_RESULTS
+    assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 1))) == EXPIRED_RESULTS
     assert apply(machine, put(b"k", b"v", idempotency_token=(session, 5, 1))) == [OpResult(APPLIED, 1, 1)]
 
 
 def test_full_session_refuses_writes_without_evicting_results() -> None:
     machine = small_machine(session_answers_max=3)
-    one, other = opened(machine), opened(machine)
+    one, other = new_session(machine), new_session(machine)
     writes = [put(b"k", b"v", idempotency_token=(one, sequence, 1)) for sequence in (1, 2, 3, 4)]
     first = apply(machine, *writes)
     assert [each.status for each in first] == [APPLIED, APPLIED, APPLIED, FULL]
@@ -196,9 +196,9 @@ def test_full_session_refuses_writes_without_evicting_results() -> None:
     assert apply(machine, put(b"k", b"v", idempotency_token=(one, 4, 2))) == [OpResult(APPLIED, 5, 5)]
 
 
-def test_the_answers_of_all_sessions_are_bounded() -> None:
+def test_total_stored_results_are_bounded() -> None:
     machine = small_machine(answers_max=3)
-    one, other = opened(machine), opened(machine)
+    one, other = new_session(machine), new_session(machine)
     apply(machine, *(put(b"k", b"v", idempotency_token=(one, sequence, 1)) for sequence in (1, 2, 3)))
     assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", idempotency_token=(one, 1, 1))) == [OpResult(APPLIED, 1, 1)]
@@ -207,16 +207,16 @@ def test_the_answers_of_all_sessions_are_bounded() -> None:
     assert apply(machine, put(b"k", b"w", idempotency_token=(other, 1, 1))) == [OpResult(APPLIED, 4, 4)]
 
 
-def test_answers_of_expired_sessions_make_room() -> None:
+def test_results_of_expired_sessions_are_freed() -> None:
     machine = small_machine(answers_max=2, session_window_ms=100)
-    old = opened(machine, at=1_000)
+    old = new_session(machine, at=1_000)
     apply(
         machine,
         put(b"k", b"v", idempotency_token=(old, 1, 1)),
         put(b"k", b"v", idempotency_token=(old, 2, 1)),
         at=1_000,
     )
-    young = opened(machine, at=1_050)
+    young = new_session(machine, at=1_050)
     assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_099) == [bound_reached("answers_max")]
     assert apply(machine, put(b"k", b"v", idempotency_token=(young, 1, 1)), at=1_100)[0].status == APPLIED
     assert machine.answers_kept == 1
@@ -224,19 +224,19 @@ def test_answers_of_expired_sessions_make_room() -> None:
 
 def test_unused_session_is_evicted_for_a_new_one() -> None:
     machine = small_machine(sessions_max=2)
-    used, unused = opened(machine), opened(machine)
+    used, unused = new_session(machine), new_session(machine)
     apply(machine, put(b"k", b"v", idempotency_token=(used, 1, 1)))
-    assert opened(machine) == 3
+    assert new_session(machine) == 3
     assert apply(machine, put(b"k", b"v", idempotency_token=(unused, 1, 1)))[0].status == EXPIRED
     assert apply(machine, put(b"k", b"v", idempotency_token=(used, 2, 2)))[0].status == APPLIED
 
 
-def test_few_sessions_cannot_keep_out_all_others() -> None:
+def test_few_sessions_cannot_starve_the_others() -> None:
     machine = small_machine(answers_max=64, session_answers_max=32)
-    greedy = opened(machine)
+    greedy = new_session(machine)
     held = [apply(machine, put(b"k", b"v", idempotency_token=(greedy, number, 1)))[0].status for number in range(1, 41)]
     assert held.count(APPLIED) == 32
-    others = [opened(machine) for _ in range(3)]
+    others = [new_session(machine) for _ in range(3)]
     got = [
         [
             apply(machine, put(b"k", b"v", idempotency_token=(other, number, 1)))[0].status for number in range(1, 33)
@@ -248,7 +248,7 @@ def test_few_sessions_cannot_keep_out_all_others() -> None:
 
 def test_the_number_of_sessions_is_bounded() -> None:
     machine = small_machine(sessions_max=2, session_window_ms=100)
-    first, second = opened(machine, at=1_000), opened(machine, at=1_050)
+    first, second = new_session(machine, at=1_000), new_session(machine, at=1_050)
     assert apply(
         machine,
         put(b"k", b"v", idempotency_token=(first, 1, 1)),
@@ -259,7 +259,7 @@ def test_the_number_of_sessions_is_bounded() -> None:
     assert apply(machine, put(b"k", b"v", idempotency_token=(first, 2, 2)))[0].status == APPLIED
     assert apply(machine, close_session(second), open_session()) == [OpResult(APPLIED, 3, 0), OpResult(APPLIED, 3, 0)]
     # The first session's window restarted with its use at 1,060.
-    assert opened(machine, at=1_160) == 4
+    assert new_session(machine, at=1_160) == 4
 
 
 def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
@@ -267,12 +267,12 @@ def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
     or two entries later.
     """
     machine, rng = Machine(), random.Random(5)
-    sessions = [opened(machine) for _ in range(4)]
+    sessions = [new_session(machine) for _ in range(4)]
     again: dict[int, list[tuple[Op, OpResult]]] = {}
     kept_max = repeated = 0
     for entry in range(1_000):
-        turn, place = divmod(entry, len(sessions))
-        session, floor = sessions[place], 100 * turn + 1
+        turn, index = divmod(entry, len(sessions))
+        session, floor = sessions[index], 100 * turn + 1
         writes = [put(b"count/%d" % session, b"", idempotency_token=(session, floor + k, floor)) for k in range(100)]
         results = apply(machine, *writes, at=5 * entry)
         assert {result.status for result in results} == {APPLIED}
@@ -324,25 +324,25 @@ def evicting_machine(**settings: int) -> Machine:
 def test_longest_idle_session_makes_room_and_its_retry_is_not_applied() -> None:
     machine = evicting_machine(sessions_max=3)
     (of_node,) = (result.revision for result in apply(machine, open_session(NODE_USER), at=1_000))
-    sessions = [of_node, opened(machine), opened(machine)]
+    sessions = [of_node, new_session(machine), new_session(machine)]
     apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions), at=1_000)
     assert apply(machine, open_session(), at=5_999) == [bound_reached("sessions_max")]  # it may still be retrying
-    assert opened(machine, at=6_000) == 4
+    assert new_session(machine, at=6_000) == 4
     retries = apply(machine, *(put(b"k", b"v", idempotency_token=(each, 1, 1)) for each in sessions))
     assert [result.status for result in retries] == [APPLIED, EXPIRED, APPLIED]
     assert machine.get(b"k").version == 3
 
 
-def test_answers_of_idle_sessions_do_not_restrict_an_active_one() -> None:
+def test_results_of_idle_sessions_do_not_restrict_an_active_one() -> None:
     machine = evicting_machine(answers_max=64, session_answers_max=31)
-    for session in [opened(machine, at=1_000) for _ in range(4)]:
+    for session in [new_session(machine, at=1_000) for _ in range(4)]:
         apply(machine, *(put(b"k", b"v", idempotency_token=(session, number, 1)) for number in range(1, 17)))
-    active = opened(machine, at=6_000)
+    active = new_session(machine, at=6_000)
     results = apply(machine, *(put(b"k", b"v", idempotency_token=(active, number, 1)) for number in range(1, 32)))
     assert {result.status for result in results} == {APPLIED}
 
 
 def test_no_session_is_evicted_below_its_feature_level() -> None:
     machine = small_machine(sessions_max=1)
-    apply(machine, put(b"k", b"v", idempotency_token=(opened(machine, at=1_000), 1, 1)))
+    apply(machine, put(b"k", b"v", idempotency_token=(new_session(machine, at=1_000), 1, 1)))
     assert apply(machine, open_session(), at=60_000) == [bound_reached("sessions_max")]

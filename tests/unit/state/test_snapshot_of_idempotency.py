@@ -25,11 +25,13 @@ from tests.support.store.machines import (
 )
 
 HEADER, RECORDS, TOMBSTONES, SESSIONS, KEYS, ORIGINS, RUNS, LEASES, HISTORY = range(9)
-NEW = (SESSIONS, KEYS, ORIGINS, RUNS)
+DEDUPLICATION_SECTIONS = (SESSIONS, KEYS, ORIGINS, RUNS)
 
 
-def with_everything(rows: int = 3) -> Machine:
-    """Records, tombstones, a floor, sessions (one of them closed), keys, nodes in several epochs, runs of results."""
+def populated_machine(rows: int = 3) -> Machine:
+    """A machine with records, tombstones, a floor, sessions (one closed), idempotency keys, and hint results of several
+    epochs.
+    """
     machine = small_machine(tombstones_max=2, idempotency_window_ms=1_000, session_window_ms=1_000)
     apply(machine, put(b"i", b""), at=9_000)
     for number in range(1, rows + 1):
@@ -43,7 +45,7 @@ def with_everything(rows: int = 3) -> Machine:
         ]
         apply_hints(machine, Origin(f"n{number % 5}", 70, 0, 1), *hints, at=at)
     node, (epoch, _) = "n1", machine.mark("n1")
-    apply_hints(machine, Origin(node, 71, epoch, 1), hint_put(b"i", b"v", 11_000, 0, b"of an intent"))
+    apply_hints(machine, Origin(node, 71, epoch, 1), hint_put(b"i", b"v", 11_000, 0, b"of a hint"))
     apply(machine, put(b"k", b"w", 9, (1, 6, 2)), delete(b"nothing", None, (1, 7, 2)), open_session())
     apply(machine, close_session(rows + 1))
     first, _ = apply(machine, grant(5_000), grant(6_000))
@@ -51,7 +53,7 @@ def with_everything(rows: int = 3) -> Machine:
     return machine
 
 
-def follow(machine: Machine) -> list[Any]:
+def probe(machine: Machine) -> list[Any]:
     """The machine's responses to retries, late copies, new requests and the passing of time."""
     seen: list[Any] = [
         apply(
@@ -62,7 +64,7 @@ def follow(machine: Machine) -> list[Any]:
             put(b"k", b"w", 9, (1, 6, 2)),
             put(b"k2", b"v", None, b"key 2"),
             put(b"k2", b"other", None, b"key 2"),
-            put(b"i", b"v", None, b"of an intent"),
+            put(b"i", b"v", None, b"of a hint"),
             put(b"i", b"v", None, (4, 1, 1)),
             open_session(),
             at=10_500,
@@ -83,22 +85,22 @@ def follow(machine: Machine) -> list[Any]:
 
 @pytest.mark.parametrize("rows", [3, 40])
 def test_restored_machine_behaves_like_the_original(rows: int) -> None:
-    machine = with_everything(rows)
+    machine = populated_machine(rows)
     frames = list(machine.snapshot())
     restored = load(frames)
     assert list(restored.snapshot()) == frames
     assert (restored.sessions_open, restored.answers_kept) == (machine.sessions_open, machine.answers_kept)
     for node in ("n0", "n1", "n2", "n9"):
         assert restored.mark(node) == machine.mark(node)
-    answers = follow(machine)
-    assert follow(restored) == answers
+    results = probe(machine)
+    assert probe(restored) == results
     # Make sure that the comparison is not vacuous.
-    repeated, late, duplicate, gap, *_ = answers
+    repeated, late, duplicate, gap, *_ = results
     assert [each.status for each in repeated].count(APPLIED) >= 3
     assert repeated[2] == OpResult(EXPIRED, 0, 0)
     assert [late, [each.status for each in gap]] == [[OpResult(WRONG_EPOCH, 0, 0)], [GAP]]
     assert duplicate != late
-    assert answers[-2] == [OpResult(APPLIED, rows + 3, 0)]
+    assert results[-2] == [OpResult(APPLIED, rows + 3, 0)]
 
 
 def test_restored_machine_does_not_reuse_session_numbers() -> None:
@@ -110,14 +112,14 @@ def test_restored_machine_does_not_reuse_session_numbers() -> None:
 
 
 def test_snapshot_has_all_rows_in_order() -> None:
-    found = contents_of(with_everything().snapshot())
+    found = contents_of(populated_machine().snapshot())
     assert [row[:3] for row in found["sessions"]] == [[2, 10_002, 2], [3, 10_003, 2], [1, 11_000, 2]]
     assert [[each[0] for each in row[3]] for row in found["sessions"]] == [[5], [5], [5, 6, 7]]
     assert [row[:2] for row in found["idempotency_keys"]] == [
         [b"key 1", 10_001],
         [b"key 2", 10_002],
         [b"key 3", 10_003],
-        [b"of an intent", 10_003],
+        [b"of a hint", 10_003],
     ]
     assert found["origins"] == [["n2", 70, 3], ["n3", 70, 3], ["n1", 71, 1]]
     assert [row[:4] for row in found["runs"]] == [
@@ -155,8 +157,8 @@ def test_frames_of_each_kind_are_bounded() -> None:
 
 
 def test_snapshot_is_unaffected_by_changes_while_draining() -> None:
-    expected = list(with_everything(40).snapshot())
-    machine = with_everything(40)
+    expected = list(populated_machine(40).snapshot())
+    machine = populated_machine(40)
     frames = machine.snapshot()
     seen = []
     for step in range(200):
@@ -180,30 +182,30 @@ def test_snapshot_is_unaffected_by_changes_while_draining() -> None:
     restored = load(seen)
     assert list(restored.snapshot()) == expected
     assert list(machine.snapshot()) != expected
-    assert follow(restored) == follow(with_everything(40))
+    assert probe(restored) == probe(populated_machine(40))
 
 
-def test_every_frame_is_needed_and_only_once() -> None:
-    frames = list(with_everything(3).snapshot())
+def test_missing_or_repeated_frame_is_refused() -> None:
+    frames = list(populated_machine(3).snapshot())
     assert [msgpack.unpackb(frame)[0] for frame in frames] == list(range(9))
-    for place in range(len(frames)):
+    for index in range(len(frames)):
         with pytest.raises(CorruptSnapshot):
-            load([*frames[:place], *frames[place + 1 :]])
+            load([*frames[:index], *frames[index + 1 :]])
         with pytest.raises(CorruptSnapshot):
-            load([*frames[: place + 1], *frames[place:]])
+            load([*frames[: index + 1], *frames[index:]])
     with pytest.raises(CorruptSnapshot):
         load([*frames[:ORIGINS], frames[RUNS], frames[ORIGINS]])
 
 
 @pytest.mark.parametrize("name", ["sessions", "idempotency_keys", "origins", "runs", "sessions_next"])
 @pytest.mark.parametrize("value", [0, 1, 2, None, "3", [3], True])
-def test_a_header_whose_counts_do_not_fit_is_refused(name: str, value: Any) -> None:
-    frames = list(with_everything().snapshot())
+def test_header_with_wrong_counts_is_refused(name: str, value: Any) -> None:
+    frames = list(populated_machine().snapshot())
     with pytest.raises(CorruptSnapshot):
         load(with_header(frames, **{name: value}))
 
 
-def replaced(kind: int, rows: Any) -> list[bytes]:
+def snapshot_with_rows(kind: int, rows: Any) -> list[bytes]:
     """A snapshot whose frame of this kind holds these rows, under a header that counts them."""
     machine = Machine()
     apply(
@@ -242,7 +244,7 @@ def replaced(kind: int, rows: Any) -> list[bytes]:
     ],
 )
 def test_valid_rows_are_accepted(kind: int, rows: list[Any]) -> None:
-    load(replaced(kind, rows))
+    load(snapshot_with_rows(kind, rows))
 
 
 @pytest.mark.parametrize(
@@ -317,29 +319,29 @@ def test_valid_rows_are_accepted(kind: int, rows: list[Any]) -> None:
 )
 def test_invalid_rows_are_refused(kind: int, rows: list[Any]) -> None:
     with pytest.raises(CorruptSnapshot):
-        load(replaced(kind, rows))
+        load(snapshot_with_rows(kind, rows))
 
 
-FRAMES = list(with_everything().snapshot())
+FRAMES = list(populated_machine().snapshot())
 
 
 @st.composite
-def damaged(draw: st.DrawFn) -> list[bytes]:
-    """The frames with one of them changed: bytes set, cut out, put in, or the end cut off."""
-    place = draw(st.integers(0, len(FRAMES) - 1))
-    frame = bytearray(FRAMES[place])
+def damaged_frames(draw: st.DrawFn) -> list[bytes]:
+    """The snapshot's frames with one damaged: bytes overwritten, removed or inserted, or its end truncated."""
+    index = draw(st.integers(0, len(FRAMES) - 1))
+    frame = bytearray(FRAMES[index])
     for _ in range(draw(st.integers(1, 3))):
-        where = draw(st.integers(0, max(0, len(frame) - 1)))
-        how = draw(st.sampled_from(["set", "set", "set", "cut", "insert", "end"]))
-        if how == "set" and frame:
-            frame[where] = draw(st.integers(0, 255))
-        elif how == "cut":
-            del frame[where : where + draw(st.integers(1, 4))]
-        elif how == "insert":
-            frame[where:where] = draw(st.binary(min_size=1, max_size=4))
+        offset = draw(st.integers(0, max(0, len(frame) - 1)))
+        damage = draw(st.sampled_from(["set", "set", "set", "cut", "insert", "end"]))
+        if damage == "set" and frame:
+            frame[offset] = draw(st.integers(0, 255))
+        elif damage == "cut":
+            del frame[offset : offset + draw(st.integers(1, 4))]
+        elif damage == "insert":
+            frame[offset:offset] = draw(st.binary(min_size=1, max_size=4))
         else:
-            del frame[where:]
-    return [*FRAMES[:place], bytes(frame), *FRAMES[place + 1 :]]
+            del frame[offset:]
+    return [*FRAMES[:index], bytes(frame), *FRAMES[index + 1 :]]
 
 
 def check_damaged(frames: list[bytes]) -> None:
@@ -351,9 +353,9 @@ def check_damaged(frames: list[bytes]) -> None:
     # The loaded machine round-trips, and the keys' contents are unchanged.
     again = list(machine.snapshot())
     assert list(load(again).snapshot()) == again
-    (sound, found) = (contents_of(FRAMES), contents_of(again))
-    assert found["records"] == sound["records"]
-    assert found["tombstones"] == sound["tombstones"]
+    (intact, found) = (contents_of(FRAMES), contents_of(again))
+    assert found["records"] == intact["records"]
+    assert found["tombstones"] == intact["tombstones"]
     for name in (
         "sessions",
         "idempotency_keys",
@@ -368,14 +370,14 @@ def check_damaged(frames: list[bytes]) -> None:
         assert header_of(again)[name] == header_of(FRAMES)[name]
 
 
-@given(frames=damaged())
+@given(frames=damaged_frames())
 def test_damaged_frame_is_refused_or_loads_consistently(frames: list[bytes]) -> None:
     check_damaged(frames)
 
 
-@pytest.mark.parametrize("place", range(len(FRAMES)))
-def test_every_flipped_bit_is_refused_or_gives_a_sound_machine(place: int) -> None:
-    for position in range(len(FRAMES[place]) * 8):
-        frame = bytearray(FRAMES[place])
+@pytest.mark.parametrize("index", range(len(FRAMES)))
+def test_every_flipped_bit_is_refused_or_gives_a_sound_machine(index: int) -> None:
+    for position in range(len(FRAMES[index]) * 8):
+        frame = bytearray(FRAMES[index])
         frame[position // 8] ^= 1 << position % 8
-        check_damaged([*FRAMES[:place], bytes(frame), *FRAMES[place + 1 :]])
+        check_damaged([*FRAMES[:index], bytes(frame), *FRAMES[index + 1 :]])

@@ -48,22 +48,22 @@ from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, contents_of, load, with_settings
 
-S = b"orders"
+STREAM = b"orders"
 
 
-def add(value: bytes = b"v", wanted: str = "", name: bytes = S) -> Op:
-    return stream(STREAM_ADD, name, parse_id(wanted) if wanted else b"", pack_fields([b"f", value]), None, 0)
+def add(value: bytes = b"v", event_id: str = "", name: bytes = STREAM) -> Op:
+    return stream(STREAM_ADD, name, parse_id(event_id) if event_id else b"", pack_fields([b"f", value]), None, 0)
 
 
-def one(machine: Machine, op: Op, at: int = 0) -> OpResult:
+def apply_op(machine: Machine, op: Op, at: int = 0) -> OpResult:
     assert is_well_formed(op)
     assert within_limits(op)
     (result,) = apply(machine, op, at=at)
     return result
 
 
-def read(machine: Machine, who: bytes = b"c", count: int = 10, at: int = 0) -> list[str]:
-    result = one(machine, consume(CONSUME_NEW, S, b"g", who, count, 10_000, 0), at)
+def read(machine: Machine, consumer: bytes = b"c", count: int = 10, at: int = 0) -> list[str]:
+    result = apply_op(machine, consume(CONSUME_NEW, STREAM, b"g", consumer, count, 10_000, 0), at)
     assert result.status == APPLIED
     return ids(result)
 
@@ -72,24 +72,24 @@ def ids(result: OpResult) -> list[str]:
     return [show_id(each.id if isinstance(each, Event) else each) for each in unpack_delivered(result.detail).events]
 
 
-def with_group(*values: bytes, **bounds: int) -> Machine:
+def machine_with_group(*values: bytes, **bounds: int) -> Machine:
     machine = Machine()
     if bounds:
-        wanted = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
-        one(machine, stream(STREAM_BOUND, S, *wanted.values()))
-    assert one(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 1)).status == APPLIED
+        event_id = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
+        apply_op(machine, stream(STREAM_BOUND, STREAM, *event_id.values()))
+    assert apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1)).status == APPLIED
     for number, value in enumerate(values):
-        assert one(machine, add(value, f"{number + 1}")).status == APPLIED
+        assert apply_op(machine, add(value, f"{number + 1}")).status == APPLIED
     return machine
 
 
 def test_ids_are_log_time_and_only_rise() -> None:
     machine = Machine()
-    results = [show_id(one(machine, add(), at).detail) for at in (50, 50, 70, 60)]
+    results = [show_id(apply_op(machine, add(), at).detail) for at in (50, 50, 70, 60)]
     assert results == ["50-0", "50-1", "70-0", "70-1"]
-    assert one(machine, add(wanted="70-1")).status == EVENT_ID_LOW
-    assert show_id(one(machine, add(wanted="90-7")).detail) == "90-7"
-    assert show_id(one(machine, add(), 80).detail) == "90-8"
+    assert apply_op(machine, add(event_id="70-1")).status == EVENT_ID_LOW
+    assert show_id(apply_op(machine, add(event_id="90-7")).detail) == "90-7"
+    assert show_id(apply_op(machine, add(), 80).detail) == "90-8"
     assert machine.revision == 0
 
 
@@ -104,46 +104,46 @@ def test_invalid_event_id_is_refused(text: str) -> None:
 def test_event_records_the_preceding_store_revision() -> None:
     machine = Machine()
     apply(machine, put(b"k", b"v"))
-    one(machine, add())
-    found = machine.streams.get(S)
+    apply_op(machine, add())
+    found = machine.streams.get(STREAM)
     assert found is not None
     (event,) = found.range(limit=10, bytes_max=100)
     assert (event.revision, event.fields) == (1, (b"f", b"v"))
 
 
 def test_consumers_share_the_events_and_each_is_acknowledged_once() -> None:
-    machine = with_group(b"a", b"b", b"c")
+    machine = machine_with_group(b"a", b"b", b"c")
     assert read(machine, b"x", 2) == ["1-0", "2-0"]
     assert read(machine, b"y") == ["3-0"]
     assert read(machine, b"y") == []
-    ack = stream(GROUP_ACK, S, b"g", (parse_id("1"), parse_id("3")))
-    assert [one(machine, ack).version, one(machine, ack).version] == [2, 0]
-    assert ids(one(machine, consume(CONSUME_OWN, S, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
+    ack = stream(GROUP_ACK, STREAM, b"g", (parse_id("1"), parse_id("3")))
+    assert [apply_op(machine, ack).version, apply_op(machine, ack).version] == [2, 0]
+    assert ids(apply_op(machine, consume(CONSUME_OWN, STREAM, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
 
 
 def test_idle_pending_events_can_be_claimed() -> None:
-    machine = with_group(b"a", b"b")
+    machine = machine_with_group(b"a", b"b")
     read(machine, b"x", at=1_000)
-    idle = consume(CONSUME_IDLE, S, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
-    assert ids(one(machine, idle, 1_200)) == []
-    assert ids(one(machine, idle, 1_500)) == ["1-0", "2-0"]
-    claim = consume(CONSUME_CLAIM, S, b"g", b"z", 0, (parse_id("2"),), tuple(Given()), 1000)
-    assert ids(one(machine, claim, 1_500)) == ["2-0"]
-    group = machine.streams.get(S).groups[b"g"]  # type: ignore[union-attr]
+    idle = consume(CONSUME_IDLE, STREAM, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
+    assert ids(apply_op(machine, idle, 1_200)) == []
+    assert ids(apply_op(machine, idle, 1_500)) == ["1-0", "2-0"]
+    claim = consume(CONSUME_CLAIM, STREAM, b"g", b"z", 0, (parse_id("2"),), tuple(Given()), 1000)
+    assert ids(apply_op(machine, claim, 1_500)) == ["2-0"]
+    group = machine.streams.get(STREAM).groups[b"g"]  # type: ignore[union-attr]
     assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
-    assert one(machine, stream(CONSUMER_DELETE, S, b"g", b"z")).version == 1
+    assert apply_op(machine, stream(CONSUMER_DELETE, STREAM, b"g", b"z")).version == 1
     assert list(group.pending) == [parse_id("1")]
 
 
 def test_forced_claim_is_bounded_at_admission() -> None:
-    machine = with_settings(with_group(b"a", b"b", b"c"), stream_pending_max=2)
+    machine = with_settings(machine_with_group(b"a", b"b", b"c"), stream_pending_max=2)
 
     def claim(*events: str, force: int = 1) -> list[str]:
-        how = tuple(Given(force=force))
-        op = consume(CONSUME_CLAIM, S, b"g", b"c", 0, tuple(map(parse_id, events)), how, 1_000)
+        claim_options = tuple(Given(force=force))
+        op = consume(CONSUME_CLAIM, STREAM, b"g", b"c", 0, tuple(map(parse_id, events)), claim_options, 1_000)
         if (refused := check_claim_bound(machine, op)) is not None:
             raise refused
-        return ids(one(machine, op))
+        return ids(apply_op(machine, op))
 
     with pytest.raises(StreamFull):
         claim("1", "2", "3")
@@ -155,9 +155,9 @@ def test_forced_claim_is_bounded_at_admission() -> None:
 
 
 def test_metrics_cover_all_streams_and_groups() -> None:
-    machine = with_group(b"a", b"b", b"c")
-    one(machine, stream(GROUP_CREATE, S, b"done", b"", -1, 0))
-    one(machine, add(name=b"other"))
+    machine = machine_with_group(b"a", b"b", b"c")
+    apply_op(machine, stream(GROUP_CREATE, STREAM, b"done", b"", -1, 0))
+    apply_op(machine, add(name=b"other"))
     read(machine, count=1)
     streams = machine.streams
     assert (len(streams), streams.events, streams.pending, streams.lag) == (2, 4, 1, 2)
@@ -165,141 +165,141 @@ def test_metrics_cover_all_streams_and_groups() -> None:
 
 
 def test_replies_are_bounded_in_bytes_but_never_empty() -> None:
-    machine = with_group(*[b"x" * 100] * 5)
+    machine = machine_with_group(*[b"x" * 100] * 5)
     for expected in (["1-0", "2-0"], ["3-0", "4-0"], ["5-0"]):
-        result = one(machine, consume(CONSUME_NEW, S, b"g", b"c", 10, 300, 0))
+        result = apply_op(machine, consume(CONSUME_NEW, STREAM, b"g", b"c", 10, 300, 0))
         assert ids(result) == expected
-    (result,) = apply(machine, consume(CONSUME_OWN, S, b"g", b"c", 10, 0, FIRST_ID))
+    (result,) = apply(machine, consume(CONSUME_OWN, STREAM, b"g", b"c", 10, 0, FIRST_ID))
     assert ids(result) == ["1-0"]
 
 
 def test_a_full_stream_refuses_while_a_group_needs_the_oldest() -> None:
-    machine = with_group(b"a", b"b", events=2)
-    assert one(machine, add(wanted="3")).status == STREAM_FULL
+    machine = machine_with_group(b"a", b"b", events=2)
+    assert apply_op(machine, add(event_id="3")).status == STREAM_FULL
     read(machine, count=1)
-    assert one(machine, add(wanted="3")).status == STREAM_FULL  # it is pending
-    one(machine, stream(GROUP_ACK, S, b"g", (parse_id("1"),)))
-    assert one(machine, add(wanted="3")).status == APPLIED
-    assert one(machine, add(wanted="4")).status == STREAM_FULL
-    one(machine, stream(GROUP_DESTROY, S, b"g"))
-    assert one(machine, add(wanted="4")).status == APPLIED
-    assert len(machine.streams.get(S)) == 2  # type: ignore[arg-type]
+    assert apply_op(machine, add(event_id="3")).status == STREAM_FULL  # it is pending
+    apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))
+    assert apply_op(machine, add(event_id="3")).status == APPLIED
+    assert apply_op(machine, add(event_id="4")).status == STREAM_FULL
+    apply_op(machine, stream(GROUP_DESTROY, STREAM, b"g"))
+    assert apply_op(machine, add(event_id="4")).status == APPLIED
+    assert len(machine.streams.get(STREAM)) == 2  # type: ignore[arg-type]
 
 
 def test_discarding_is_opt_in_and_counts_missed_events() -> None:
-    machine = with_group(b"a", b"b", b"c", b"d", events=2, discard=1)
-    found = machine.streams.get(S)
+    machine = machine_with_group(b"a", b"b", b"c", b"d", events=2, discard=1)
+    found = machine.streams.get(STREAM)
     assert found is not None
     assert (len(found), found.groups[b"g"].missed) == (2, 2)
     assert read(machine) == ["3-0", "4-0"]
 
 
 def test_bytes_are_bounded_for_a_stream_and_for_all() -> None:
-    machine = with_group(b"x" * 1_000, size=3_000)
-    assert one(machine, add(b"x" * 5_000)).status == TOO_LARGE
-    assert [one(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
+    machine = machine_with_group(b"x" * 1_000, size=3_000)
+    assert apply_op(machine, add(b"x" * 5_000)).status == TOO_LARGE
+    assert [apply_op(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
     machine = with_settings(Machine(), streams_bytes_max=2_000)
-    assert [one(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
-    assert one(machine, stream(STREAM_TRIM, S, (TRIM_EVENTS, 1, 0))).version == 1
-    assert one(machine, add(b"x" * 900)).status == APPLIED
-    assert one(machine, stream(STREAM_REMOVE, S)).version == 2
+    assert [apply_op(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
+    assert apply_op(machine, stream(STREAM_TRIM, STREAM, (TRIM_EVENTS, 1, 0))).version == 1
+    assert apply_op(machine, add(b"x" * 900)).status == APPLIED
+    assert apply_op(machine, stream(STREAM_REMOVE, STREAM)).version == 2
     assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
 
 
 def test_events_age_by_log_time_on_any_write() -> None:
     machine = Machine()
-    one(machine, stream(STREAM_BOUND, S, 0, 0, 5_000, 0))
+    apply_op(machine, stream(STREAM_BOUND, STREAM, 0, 0, 5_000, 0))
     for at in (10_000, 12_000, 14_000):
-        one(machine, add(), at)
+        apply_op(machine, add(), at)
     apply(machine, put(b"k", b"v"), at=15_500)
-    assert len(machine.streams.get(S)) == 2  # type: ignore[arg-type]
-    one(machine, stream(GROUP_CREATE, S, b"g", FIRST_ID, -1, 0), 15_600)
+    assert len(machine.streams.get(STREAM)) == 2  # type: ignore[arg-type]
+    apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 0), 15_600)
     apply(machine, put(b"k", b"v"), at=30_000)
     assert read(machine, at=30_000) == ["12000-0", "14000-0"]  # the group needed them
-    apply(machine, stream(GROUP_ACK, S, b"g", (parse_id("12000"),)), put(b"k", b"v"), at=30_001)
+    apply(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("12000"),)), put(b"k", b"v"), at=30_001)
     apply(machine, put(b"k", b"v"), at=32_000)
-    assert len(machine.streams.get(S)) == 1  # type: ignore[arg-type]
+    assert len(machine.streams.get(STREAM)) == 1  # type: ignore[arg-type]
 
 
 def test_event_is_atomic_with_its_transaction() -> None:
     machine = Machine()
     absent = (TARGET_EXISTS, b"k", EQUAL, 0)
-    body = stream(STREAM_ADD, S, b"", pack_fields([b"f", b"v"]), None, 0)
-    made = transaction([absent], [(0, b"k", b"v", 0), body], ())
-    assert required_level(made) == STREAMS
-    first, second = one(machine, made, 5), one(machine, made, 6)
+    body = stream(STREAM_ADD, STREAM, b"", pack_fields([b"f", b"v"]), None, 0)
+    op = transaction([absent], [(0, b"k", b"v", 0), body], ())
+    assert required_level(op) == STREAMS
+    first, second = apply_op(machine, op, 5), apply_op(machine, op, 6)
     assert unpacked(first.detail) == (True, (1, parse_id("5")))
     assert unpacked(second.detail) == (False, ())
-    (event,) = machine.streams.get(S).range(limit=5, bytes_max=100)  # type: ignore[union-attr]
+    (event,) = machine.streams.get(STREAM).range(limit=5, bytes_max=100)  # type: ignore[union-attr]
     assert event.revision == first.revision == 1
 
 
 def test_late_acknowledgement_aborts_its_transaction() -> None:
-    machine = with_group(b"a")
+    machine = machine_with_group(b"a")
     read(machine)
-    done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, S, b"g", (parse_id("1"),)), add()], ())
-    result = one(machine, done)
+    done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add()], ())
+    result = apply_op(machine, done)
     assert (result.status, unpacked(result.detail)[1][:2]) == (APPLIED, (1, 1))
-    assert one(machine, done).status == EVENT_NOT_PENDING
+    assert apply_op(machine, done).status == EVENT_NOT_PENDING
     assert (machine.revision, machine.streams.events) == (1, 2)
 
 
 def test_a_full_stream_refuses_the_whole_transaction() -> None:
-    machine = with_group(b"a", events=2)
+    machine = machine_with_group(b"a", events=2)
     both = transaction((), [(0, b"k", b"v", 0), add(), add()], ())
-    assert one(machine, both).status == STREAM_FULL
+    assert apply_op(machine, both).status == STREAM_FULL
     assert (machine.revision, machine.get(b"k")) == (0, None)
 
 
 @pytest.mark.parametrize(
     "step",
     [
-        stream(STREAM_REMOVE, S),
-        stream(STREAM_ADD, S, parse_id("5"), b"", None, 0),
-        stream(STREAM_ADD, S, b"", b"", None, 1),
+        stream(STREAM_REMOVE, STREAM),
+        stream(STREAM_ADD, STREAM, parse_id("5"), b"", None, 0),
+        stream(STREAM_ADD, STREAM, b"", b"", None, 1),
         stream(STREAM_ADD, b"", b"", b"", None, 0),
-        stream(99, S),
-        (16, STREAM_ADD, S),
+        stream(99, STREAM),
+        (16, STREAM_ADD, STREAM),
     ],
 )
-def test_only_new_events_and_acknowledgements_are_steps(step: Any) -> None:
+def test_transaction_steps_may_only_append_or_acknowledge(step: Any) -> None:
     with pytest.raises(BadTransaction):
         check((), (step,), ())
 
 
 def test_refused_append_can_be_retried_and_applies_once() -> None:
-    machine = with_group(b"a", events=1)
-    named = with_token(add(b"b"), key_of_user("ann", b"once"))
-    assert one(machine, named, 50).status == STREAM_FULL
+    machine = machine_with_group(b"a", events=1)
+    idempotent = with_token(add(b"b"), key_of_user("ann", b"once"))
+    assert apply_op(machine, idempotent, 50).status == STREAM_FULL
     read(machine)
-    one(machine, stream(GROUP_ACK, S, b"g", (parse_id("1"),)))
-    results = [one(machine, named, at) for at in (60, 70)]
+    apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))
+    results = [apply_op(machine, idempotent, at) for at in (60, 70)]
     assert results[0] == results[1]
     assert machine.streams.events == 1
 
 
 def test_missing_stream_or_group_and_duplicate_group_are_reported() -> None:
-    machine = with_group(b"a")
-    assert one(machine, stream(GROUP_CREATE, S, b"g", b"", -1, 0)).status == GROUP_EXISTS
-    gone = one(machine, consume(CONSUME_NEW, S, b"other", b"c", 1, 1, 0))
+    machine = machine_with_group(b"a")
+    assert apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", b"", -1, 0)).status == GROUP_EXISTS
+    gone = apply_op(machine, consume(CONSUME_NEW, STREAM, b"other", b"c", 1, 1, 0))
     assert (gone.status, gone.version) == (STREAM_NOT_FOUND, 1)
-    absent = one(machine, stream(GROUP_CREATE, b"other", b"g", b"", -1, 0))
+    absent = apply_op(machine, stream(GROUP_CREATE, b"other", b"g", b"", -1, 0))
     assert (absent.status, absent.version) == (STREAM_NOT_FOUND, 0)
 
 
 @pytest.mark.parametrize(
     "op",
     [
-        (16, STREAM_ADD, S, (b"12", b"", None, 0)),
-        (16, STREAM_ADD, S, (b"", "text", None, 0)),
-        (16, STREAM_ADD, S, (b"", b"", (9, 1, 0), 0)),
-        (16, STREAM_ADD, S, (b"", b"", None)),
-        (16, STREAM_DELETE, S, ([b"x" * 16],)),
-        (16, -1, S, ()),
+        (16, STREAM_ADD, STREAM, (b"12", b"", None, 0)),
+        (16, STREAM_ADD, STREAM, (b"", "text", None, 0)),
+        (16, STREAM_ADD, STREAM, (b"", b"", (9, 1, 0), 0)),
+        (16, STREAM_ADD, STREAM, (b"", b"", None)),
+        (16, STREAM_DELETE, STREAM, ([b"x" * 16],)),
+        (16, -1, STREAM, ()),
         (16, STREAM_REMOVE, "text", ()),
-        (17, CONSUME_NEW, S, (b"g", b"c", -1, 0, 0)),
-        (17, CONSUME_NEW, S, (b"g", b"c", 1, 0, 0), b"once"),
-        (17, CONSUME_CLAIM, S, (b"g", b"c", 0, (), (0, 0), 0)),
+        (17, CONSUME_NEW, STREAM, (b"g", b"c", -1, 0, 0)),
+        (17, CONSUME_NEW, STREAM, (b"g", b"c", 1, 0, 0), b"once"),
+        (17, CONSUME_CLAIM, STREAM, (b"g", b"c", 0, (), (0, 0), 0)),
     ],
 )
 def test_malformed_stream_operations_are_rejected(op: Any) -> None:
@@ -308,7 +308,7 @@ def test_malformed_stream_operations_are_rejected(op: Any) -> None:
 
 def random_op(rng: random.Random) -> Op:
     name, who, event = (
-        rng.choice([S, b"t"]),
+        rng.choice([STREAM, b"t"]),
         rng.choice([b"x", b"y"]),
         parse_id(f"{rng.randint(0, 40)}-{rng.randint(0, 2)}"),
     )
@@ -351,12 +351,12 @@ def test_restored_streams_behave_like_the_original(seed: int) -> None:
     sizes = [len(machine.streams.get(name) or ()) for name in machine.streams]
     assert machine.streams.events == sum(sizes)
     for name in list(machine.streams):
-        one(machine, stream(STREAM_REMOVE, name))
+        apply_op(machine, stream(STREAM_REMOVE, name))
     assert (machine.streams.bytes, machine.streams.digest) == (0, 0)
 
 
 def test_snapshot_omits_streams_when_there_are_none() -> None:
-    machine = with_group(b"a")
+    machine = machine_with_group(b"a")
     assert "streams" in contents_of(machine.snapshot())["header"]
-    one(machine, stream(STREAM_REMOVE, S))
+    apply_op(machine, stream(STREAM_REMOVE, STREAM))
     assert "streams" not in contents_of(machine.snapshot())["header"]

@@ -25,9 +25,9 @@ from tests.support.store.snapshot_files import FRAMES, pieces, save
 from tests.support.store.vaults import key, ring, vault
 
 SEGMENT_BYTES = 8192 + 6144
-FIRST = f"{DIRECTORY}/{1:016d}.seg"
-SECOND = f"{DIRECTORY}/{2:016d}.seg"
-CHUNK = limits.ENCRYPTED_CHUNK_BYTES
+FIRST_SEGMENT = f"{DIRECTORY}/{1:016d}.seg"
+SECOND_SEGMENT = f"{DIRECTORY}/{2:016d}.seg"
+CHUNK_BYTES = limits.ENCRYPTED_CHUNK_BYTES
 MARKER = b"PLANTED-d1a7"
 
 
@@ -35,7 +35,7 @@ def open_journal(disk: SimDisk, keys: Vault) -> Journal:
     return Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES, vault=keys)
 
 
-def written(keys: Vault, groups: int = 4, size: int = 30) -> tuple[SimDisk, Journal]:
+def write_journal(keys: Vault, groups: int = 4, size: int = 30) -> tuple[SimDisk, Journal]:
     """A journal with groups of two entries, as a killed process leaves it."""
     disk = node_disk()
     journal = open_journal(disk, keys)
@@ -51,11 +51,11 @@ def add(journal: Journal, size: int = 30) -> None:
     journal.sync()
 
 
-def groups_of(data: bytes) -> list[int]:
+def group_offsets(data: bytes) -> list[int]:
     return [start for start, kind in record_starts(data) if kind == form.KIND_GROUP]
 
 
-def sealed(data: bytes) -> list[tuple[int, int]]:
+def encrypted_records(data: bytes) -> list[tuple[int, int]]:
     """Start and end of each encrypted record."""
     starts = list(record_starts(data))
     return [(at, after) for (at, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_SEALED]
@@ -76,7 +76,7 @@ def with_checksum(record: bytes) -> bytes:
 
 
 def test_journal_round_trips_with_its_keys_and_leaks_no_plaintext() -> None:
-    disk, journal = written(vault(1), groups=60)
+    disk, journal = write_journal(vault(1), groups=60)
     assert len(journal.segments) > 1
     assert open_journal(disk.after_crash(LOST), vault(1)).entries == journal.entries
     assert open_journal(disk.after_crash(LOST), vault(2, 1)).entries == journal.entries
@@ -93,7 +93,7 @@ def test_journal_round_trips_with_its_keys_and_leaks_no_plaintext() -> None:
     ],
 )
 def test_without_its_key_a_journal_is_not_opened_and_not_changed(keys: Vault, problem: str) -> None:
-    disk, _ = written(vault(1))
+    disk, _ = write_journal(vault(1))
     before = {name: disk.read(f"{DIRECTORY}/{name}") for name in disk.list(DIRECTORY)}
     with pytest.raises(WrongKey, match=problem) as raised:
         open_journal(disk, keys)
@@ -102,88 +102,92 @@ def test_without_its_key_a_journal_is_not_opened_and_not_changed(keys: Vault, pr
 
 
 def test_bit_flip_below_the_durable_mark_is_reported_with_position() -> None:
-    disk, _ = written(vault(1))
-    starts = [start for start, _ in record_starts(disk.read(FIRST))]
-    for offset in [*range(320), *range(320, RECORDS_AT, 61), *range(RECORDS_AT, groups_of(disk.read(FIRST))[-1], 3)]:
+    disk, _ = write_journal(vault(1))
+    starts = [start for start, _ in record_starts(disk.read(FIRST_SEGMENT))]
+    for offset in [
+        *range(320),
+        *range(320, RECORDS_AT, 61),
+        *range(RECORDS_AT, group_offsets(disk.read(FIRST_SEGMENT))[-1], 3),
+    ]:
         found = disk.after_crash(KEPT)
-        found.flip(FIRST, offset, bit=offset % 8)
+        found.flip(FIRST_SEGMENT, offset, bit=offset % 8)
         with pytest.raises(CorruptData) as raised:
             open_journal(found, vault(1))
-        assert raised.value.path == FIRST
+        assert raised.value.path == FIRST_SEGMENT
         if offset >= RECORDS_AT:
             assert raised.value.offset == max(start for start in starts if start <= offset)
 
 
 def test_a_torn_group_is_cut_as_a_whole_wherever_it_was_torn() -> None:
-    disk, journal = written(vault(1))
-    data = disk.read(FIRST)
-    last, end = groups_of(data)[-1], list(record_starts(data))[-1][0]
+    disk, journal = write_journal(vault(1))
+    data = disk.read(FIRST_SEGMENT)
+    last, end = group_offsets(data)[-1], list(record_starts(data))[-1][0]
     for size in [*range(last, last + 60), *range(last + 60, end, 7), end - 1]:
         found = disk.after_crash(KEPT)
-        found.cut(FIRST, size)
+        found.cut(FIRST_SEGMENT, size)
         opened = open_journal(found, vault(1))
         assert opened.entries == journal.entries[:-2], size
         add(opened)
         assert open_journal(found.after_crash(LOST), vault(1)).entries == opened.entries
 
 
-def test_a_changed_group_with_a_right_checksum_is_refused() -> None:
-    disk, _ = written(vault(1))
-    data = disk.read(FIRST)
-    for start, end in sealed(data)[:2]:
+def test_tampered_group_with_a_valid_checksum_is_refused() -> None:
+    disk, _ = write_journal(vault(1))
+    data = disk.read(FIRST_SEGMENT)
+    for start, end in encrypted_records(data)[:2]:
         for offset in range(start + 9, end, 3):
             record = bytearray(data[start:end])
             record[offset - start] ^= 1
-            found = rewrite(disk, FIRST, data[:start] + with_checksum(bytes(record)) + data[end:])
+            found = rewrite(disk, FIRST_SEGMENT, data[:start] + with_checksum(bytes(record)) + data[end:])
             with pytest.raises(CorruptData, match="changed, or belongs to another place") as raised:
                 open_journal(found, vault(1))
             assert raised.value.offset == start
 
 
-def test_a_group_that_was_put_in_the_place_of_another_is_refused() -> None:
-    disk, _ = written(vault(1))
-    data = disk.read(FIRST)
-    (first, first_end), (second, second_end) = sealed(data)[1:3]
+def test_swapped_groups_are_refused() -> None:
+    disk, _ = write_journal(vault(1))
+    data = disk.read(FIRST_SEGMENT)
+    (first, first_end), (second, second_end) = encrypted_records(data)[1:3]
     assert first_end - first == second_end - second
     swapped = (
         data[:first] + data[second:second_end] + data[first_end:second] + data[first:first_end] + data[second_end:]
     )
     with pytest.raises(CorruptData, match="belongs to another place"):
-        open_journal(rewrite(disk, FIRST, swapped), vault(1))
+        open_journal(rewrite(disk, FIRST_SEGMENT, swapped), vault(1))
 
 
 def test_records_in_clear_are_refused_in_an_encrypted_segment() -> None:
-    disk, journal = written(vault(1))
-    data = disk.read(FIRST)
+    disk, journal = write_journal(vault(1))
+    data = disk.read(FIRST_SEGMENT)
     end = list(record_starts(data))[-1][0]
     command = b"\0forged"
     record = form.entry_head(command, journal.entries[-1][1] + 1, 1) + command
     with pytest.raises(CorruptData, match="an unencrypted record"):
-        open_journal(rewrite(disk, FIRST, data[:end] + record + data[end + len(record) :]), vault(1))
+        open_journal(rewrite(disk, FIRST_SEGMENT, data[:end] + record + data[end + len(record) :]), vault(1))
 
 
 def test_a_segment_of_another_journal_with_the_same_keys_is_refused() -> None:
-    disk, _ = written(vault(1), groups=60)
-    other, _ = written(vault(1), groups=60, size=36)
+    disk, _ = write_journal(vault(1), groups=60)
+    other, _ = write_journal(vault(1), groups=60, size=36)
     with pytest.raises(CorruptData):
-        open_journal(rewrite(disk, FIRST, other.read(FIRST)), vault(1))
+        open_journal(rewrite(disk, FIRST_SEGMENT, other.read(FIRST_SEGMENT)), vault(1))
 
 
-def test_a_header_that_was_changed_with_a_right_checksum_is_refused() -> None:
-    disk, _ = written(vault(1))
-    data = disk.read(FIRST)
+def test_tampered_header_with_a_valid_checksum_is_refused() -> None:
+    disk, _ = write_journal(vault(1))
+    data = disk.read(FIRST_SEGMENT)
     length = struct.unpack_from("<I", data, 12)[0]
     for offset in range(16, length):
         head = bytearray(data)
         head[offset] ^= 1
         head[8:12] = struct.pack("<I", google_crc32c.value(bytes(head[12:length])))
         with pytest.raises((CorruptData, WrongKey)):
-            open_journal(rewrite(disk, FIRST, bytes(head)), vault(1))
+            open_journal(rewrite(disk, FIRST_SEGMENT, bytes(head)), vault(1))
 
 
 def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
     keys = vault(1, 2)
-    disk, journal = written(keys)
+    disk, journal = write_journal(keys)
     keys.replace(ring(2, 1))
     journal.renew()
     add(journal)
@@ -201,7 +205,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
 
 
 def test_journal_switches_from_plain_to_encrypted_and_back() -> None:
-    disk, journal = written(NO_KEYS)
+    disk, journal = write_journal(NO_KEYS)
     on = open_journal(disk, vault(1))
     add(on)
     assert [segment.key_id for segment in on.segments] == [0, 1]
@@ -213,15 +217,15 @@ def test_journal_switches_from_plain_to_encrypted_and_back() -> None:
 
 
 def test_groups_written_at_the_same_offset_have_different_nonces() -> None:
-    disk, _ = written(vault(1))
-    data = disk.read(FIRST)
-    start, _end = sealed(data)[-1]
+    disk, _ = write_journal(vault(1))
+    data = disk.read(FIRST_SEGMENT)
+    start, _end = encrypted_records(data)[-1]
     found = disk.after_crash(KEPT)
-    found.cut(FIRST, start + 5)
+    found.cut(FIRST_SEGMENT, start + 5)
     opened = open_journal(found, vault(1))
     add(opened)
-    again = found.read(FIRST)
-    nonces = [again[at + 9 : at + 21] for at, _ in sealed(again)] + [data[start + 9 : start + 21]]
+    again = found.read(FIRST_SEGMENT)
+    nonces = [again[at + 9 : at + 21] for at, _ in encrypted_records(again)] + [data[start + 9 : start + 21]]
     assert len(set(nonces)) == len(nonces)
 
 
@@ -253,13 +257,15 @@ def test_snapshot_of_the_same_entry_under_another_key_replaces_it() -> None:
     assert list(SnapshotStore(disk, "data/snapshots", vault(2)).frames(store.latest())) == FRAMES  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("mine", "theirs"), [(1, 2), (1, None), (None, 2)])
-def test_snapshot_is_sent_in_clear_and_encrypted_by_the_receiver(mine: int | None, theirs: int | None) -> None:
+@pytest.mark.parametrize(("sender_key", "receiver_key"), [(1, 2), (1, None), (None, 2)])
+def test_snapshot_is_sent_in_clear_and_encrypted_by_the_receiver(
+    sender_key: int | None, receiver_key: int | None
+) -> None:
     from_disk, disk = node_disk(), node_disk()
-    sender = SnapshotStore(from_disk, "data/snapshots", vault(mine) if mine else NO_KEYS)
-    keys = vault(theirs) if theirs else NO_KEYS
+    sender = SnapshotStore(from_disk, "data/snapshots", vault(sender_key) if sender_key else NO_KEYS)
+    keys = vault(receiver_key) if receiver_key else NO_KEYS
     receiver = SnapshotStore(disk, "data/snapshots", keys)
-    save(sender, 10, [*FRAMES, random.Random(2).randbytes(3 * CHUNK)])
+    save(sender, 10, [*FRAMES, random.Random(2).randbytes(3 * CHUNK_BYTES)])
     opened = sender.open_latest()
     assert opened is not None
     info, file = opened
@@ -267,13 +273,13 @@ def test_snapshot_is_sent_in_clear_and_encrypted_by_the_receiver(mine: int | Non
     for offset, data in pieces(file, 7_000):
         incoming.write(offset, data)
     got = incoming.commit()
-    assert (got.size, got.key_id) == (info.size, theirs or 0)
+    assert (got.size, got.key_id) == (info.size, receiver_key or 0)
     again = SnapshotStore(disk.after_crash(LOST), "data/snapshots", keys)
     assert list(again.frames(got)) == list(sender.frames(info))
     assert from_disk.open_files == disk.open_files == 0
 
 
-def test_a_backup_is_the_file_as_it_is_stored(tmp_path: Path) -> None:
+def test_backup_is_the_stored_encrypted_file(tmp_path: Path) -> None:
     disk = node_disk()
     store = SnapshotStore(disk, "data/snapshots", vault(5))
     info = save(store, 10, FRAMES)
@@ -287,17 +293,17 @@ def test_a_backup_is_the_file_as_it_is_stored(tmp_path: Path) -> None:
     assert check_snapshot(OsDisk(), path, vault(5))[:2] == (10, 2)
 
 
-# -- files within
+# -- encrypted files
 
 
-@pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK])
+@pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
 def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> None:
     rng, path = random.Random(size), str(tmp_path / "file")
     content = rng.randbytes(size)
     file, key_id = create_sealed(OsDisk(), path, vault(4))
     offset = 0
     while offset < size:
-        piece = content[offset : offset + rng.randint(1, CHUNK)]
+        piece = content[offset : offset + rng.randint(1, CHUNK_BYTES)]
         file.pwrite(piece, offset)
         offset += len(piece)
     file.sync()
@@ -310,7 +316,7 @@ def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> 
     assert Path(path).stat().st_size == stored_size(size)
     assert found.pread(size + 10, 0) == content
     for _ in range(20):
-        at, many = rng.randint(0, size + 5), rng.randint(0, 2 * CHUNK)
+        at, many = rng.randint(0, size + 5), rng.randint(0, 2 * CHUNK_BYTES)
         assert found.pread(many, at) == content[at : at + many]
     found.close()
 
@@ -336,9 +342,9 @@ def read_all(tmp_path: Path, data: bytes, keys: Vault) -> bytes:
 
 
 def test_truncated_or_flipped_file_is_refused_with_or_without_key(tmp_path: Path) -> None:
-    data = sealed_bytes(tmp_path, random.Random(1).randbytes(2 * CHUNK + 100))
+    data = sealed_bytes(tmp_path, random.Random(1).randbytes(2 * CHUNK_BYTES + 100))
     rng = random.Random(2)
-    stored = CHUNK + 20
+    stored = CHUNK_BYTES + 20
     header = len(data) - 2 * stored - 120
     cuts = [
         *range(8, header + 30),
@@ -360,14 +366,14 @@ def test_truncated_or_flipped_file_is_refused_with_or_without_key(tmp_path: Path
 
 
 def test_swapped_chunks_are_refused_despite_valid_checksums(tmp_path: Path) -> None:
-    content = random.Random(1).randbytes(3 * CHUNK)
+    content = random.Random(1).randbytes(3 * CHUNK_BYTES)
     data, other = sealed_bytes(tmp_path, content), sealed_bytes(tmp_path, content)
-    stored = CHUNK + 20
+    stored = CHUNK_BYTES + 20
     header = len(data) - 3 * stored
 
-    def chunk(of: bytes, number: int, place: int, last: bool = False) -> bytes:
+    def chunk(of: bytes, number: int, position: int, last: bool = False) -> bytes:
         body = of[header + number * stored + 4 : header + (number + 1) * stored]
-        crc = google_crc32c.extend(google_crc32c.value(struct.pack("<Q?3x", place, last)), body)
+        crc = google_crc32c.extend(google_crc32c.value(struct.pack("<Q?3x", position, last)), body)
         return struct.pack("<I", crc) + body
 
     forged = {
@@ -375,11 +381,12 @@ def test_swapped_chunks_are_refused_despite_valid_checksums(tmp_path: Path) -> N
         "another file": data[:header] + chunk(other, 0, 0) + data[header + stored :],
         "cut at a chunk": data[:header] + chunk(data, 0, 0, last=True),
     }
-    for how, made in forged.items():
-        (tmp_path / "changed").write_bytes(made)
-        assert check_if_sealed(OsDisk(), str(tmp_path / "changed")) == 4, how  # nothing that a checksum could tell
+    for forgery, forged_file in forged.items():
+        (tmp_path / "changed").write_bytes(forged_file)
+        # the checksums alone cannot detect it
+        assert check_if_sealed(OsDisk(), str(tmp_path / "changed")) == 4, forgery
         with pytest.raises(CorruptData, match="belongs to another place"):
-            read_all(tmp_path, made, vault(4))
+            read_all(tmp_path, forged_file, vault(4))
     assert read_all(tmp_path, data, vault(4)) == content
 
 
@@ -389,7 +396,7 @@ def test_a_write_that_failed_is_never_tried_again_with_other_bytes(tmp_path: Pat
     file, _ = create_sealed(disk, "data/s/file", vault(4))
     disk.failing["pwrite"] = 5
     with pytest.raises(OSError, match="error"):
-        file.pwrite(bytes(2 * CHUNK), 0)
+        file.pwrite(bytes(2 * CHUNK_BYTES), 0)
     disk.failing.clear()
     with pytest.raises(OSError, match="error"):
         file.pwrite(b"other", 0)

@@ -77,10 +77,10 @@ def test_key_file_accessible_to_others_is_refused(tmp_path: Path, mode: int) -> 
 def test_root_owned_key_file_may_be_group_readable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "secret").mkdir()
     os.symlink(key_file(tmp_path / "secret", line(1), 0o440), tmp_path / "keys")
-    about = os.stat(tmp_path / "keys")
+    real_stat = os.stat(tmp_path / "keys")
 
     def owned_by(owner: int, group: int = 0) -> None:
-        fake_stat = os.stat_result((about.st_mode, *about[1:4], owner, group, *about[6:]))
+        fake_stat = os.stat_result((real_stat.st_mode, *real_stat[1:4], owner, group, *real_stat[6:]))
         monkeypatch.setattr("kvstore.encryption.keys.os.fstat", lambda _: fake_stat)
 
     monkeypatch.setattr("kvstore.encryption.keys.os.geteuid", lambda: 10001)
@@ -90,7 +90,7 @@ def test_root_owned_key_file_may_be_group_readable(tmp_path: Path, monkeypatch: 
     with pytest.raises(BadKeys, match="chmod 600"):
         KeySource(str(tmp_path / "keys")).load()
     monkeypatch.setattr("kvstore.encryption.keys.os.geteuid", lambda: 0)
-    owned_by(0, 10001)  # root looks at what is for the node
+    owned_by(0, 10001)  # root inspects the node's key file
     assert KeySource(str(tmp_path / "keys")).load().active == 1
     owned_by(0)
     with pytest.raises(BadKeys, match="chmod 600"):
@@ -177,8 +177,8 @@ def test_cipher_agrees_with_a_published_vector() -> None:
     assert sealed[-16:].hex() == "76fc6ece0f4e1768cddf8853bb2d551b"
 
 
-class Watched:
-    """A key file's keeper, and how often it reported a new active key."""
+class ReloaderFixture:
+    """A key file with its reloader. Counts the reported changes of the active key."""
 
     def __init__(self, directory: Path, *lines: str) -> None:
         self.directory = directory
@@ -187,60 +187,60 @@ class Watched:
         self.problem: str | None = None
         self.in_use = {1: 3}
         self.vault, digest = open_vault(KeySource(self.path))
-        self.keeper = KeyReloader(
-            KeySource(self.path), self.vault, digest, lambda: self.in_use, self._rotated, self._told
+        self.reloader = KeyReloader(
+            KeySource(self.path), self.vault, digest, lambda: self.in_use, self._on_rotation, self._on_problem
         )
 
-    def _told(self, problem: str | None) -> None:
+    def _on_problem(self, problem: str | None) -> None:
         self.problem = problem
 
-    def _rotated(self) -> None:
+    def _on_rotation(self) -> None:
         self.rotations += 1
 
-    async def now(self, *lines: str) -> dict[str, int]:
+    async def rewrite(self, *lines: str) -> dict[str, int]:
         key_file(self.directory, "".join(lines))
-        await self.keeper.refresh()
-        return self.keeper.reloads
+        await self.reloader.refresh()
+        return self.reloader.reloads
 
 
 async def test_active_key_changes_while_the_node_runs(tmp_path: Path) -> None:
-    watched = Watched(tmp_path, line(1))
-    assert await watched.now(line(1)) == {"ok": 0, "failed": 0}
-    assert await watched.now(line(1), line(2)) == {"ok": 1, "failed": 0}
-    assert (watched.vault.active, watched.rotations) == (1, 0)
-    assert await watched.now(line(2), line(1)) == {"ok": 2, "failed": 0}
-    assert (watched.vault.active, watched.rotations) == (2, 1)
+    fixture = ReloaderFixture(tmp_path, line(1))
+    assert await fixture.rewrite(line(1)) == {"ok": 0, "failed": 0}
+    assert await fixture.rewrite(line(1), line(2)) == {"ok": 1, "failed": 0}
+    assert (fixture.vault.active, fixture.rotations) == (1, 0)
+    assert await fixture.rewrite(line(2), line(1)) == {"ok": 2, "failed": 0}
+    assert (fixture.vault.active, fixture.rotations) == (2, 1)
 
 
 async def test_keys_in_use_survive_removal_from_the_key_file(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
-    watched = Watched(tmp_path, line(2), line(1))
-    for _ in range(2):  # said once
-        assert await watched.now(line(2)) == {"ok": 0, "failed": 1}
-    assert watched.vault.numbers == (1, 2)
+    fixture = ReloaderFixture(tmp_path, line(2), line(1))
+    for _ in range(2):  # logged only once
+        assert await fixture.rewrite(line(2)) == {"ok": 0, "failed": 1}
+    assert fixture.vault.numbers == (1, 2)
     assert "a start would be refused: files of this node still need what is not there any more: key 1" in str(
-        watched.problem
+        fixture.problem
     )
-    await watched.now(line(2), line(1))
-    assert watched.problem is None
-    assert await watched.now("nonsense") == {"ok": 0, "failed": 2}
-    assert await watched.now(line(2), line(3).replace("3 ", "1 ", 1)) == {"ok": 0, "failed": 3}
-    os.unlink(watched.path)
-    await watched.keeper.refresh()
-    assert watched.keeper.reloads["failed"] == 4
-    watched.in_use = {2: 3, 1: 0}
-    assert await watched.now(line(2)) == {"ok": 1, "failed": 4}
-    assert watched.vault.numbers == (2,)
+    await fixture.rewrite(line(2), line(1))
+    assert fixture.problem is None
+    assert await fixture.rewrite("nonsense") == {"ok": 0, "failed": 2}
+    assert await fixture.rewrite(line(2), line(3).replace("3 ", "1 ", 1)) == {"ok": 0, "failed": 3}
+    os.unlink(fixture.path)
+    await fixture.reloader.refresh()
+    assert fixture.reloader.reloads["failed"] == 4
+    fixture.in_use = {2: 3, 1: 0}
+    assert await fixture.rewrite(line(2)) == {"ok": 1, "failed": 4}
+    assert fixture.vault.numbers == (2,)
 
 
 async def test_key_file_changes_are_detected_automatically(tmp_path: Path) -> None:
-    watched = Watched(tmp_path, line(1))
-    keeper = KeyReloader(
-        KeySource(watched.path), watched.vault, b"", lambda: watched.in_use, watched._rotated, print, check_s=0.01
+    fixture = ReloaderFixture(tmp_path, line(1))
+    reloader = KeyReloader(
+        KeySource(fixture.path), fixture.vault, b"", lambda: fixture.in_use, fixture._on_rotation, print, check_s=0.01
     )
-    keeper.start()
+    reloader.start()
     key_file(tmp_path, line(2) + line(1))
     async with asyncio.timeout(10):
-        while not watched.rotations:
+        while not fixture.rotations:
             await asyncio.sleep(0.005)
-    await keeper.close()
+    await reloader.close()

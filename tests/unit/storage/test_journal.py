@@ -15,7 +15,9 @@ from kvstore.testing.disk import KEPT, LOST, SimDisk
 from tests.support.store.journal_model import DIRECTORY, node_disk
 
 SEGMENT_BYTES = 8192 + 2048
-TWO = Configuration(5, (Member("n1", "a:1", "http://a", True, "id1"), Member("n2", "b:2", "http://b", False, "")))
+TWO_MEMBERS = Configuration(
+    5, (Member("n1", "a:1", "http://a", True, "id1"), Member("n2", "b:2", "http://b", False, ""))
+)
 
 
 def open_journal(disk: SimDisk, segment_bytes: int = SEGMENT_BYTES) -> Journal:
@@ -31,7 +33,7 @@ def fill(journal: Journal, count: int, *, size: int = 100, term: int = 1, sync: 
 
 
 def compact(journal: Journal, index: int, keep_bytes: int) -> None:
-    """Compact, and let syncs take what is left of it, a segment each."""
+    """Compact, and sync until the compaction is complete; each sync removes one segment."""
     journal.compact(index, keep_bytes)
     for _ in range(50):
         journal.sync()
@@ -61,7 +63,7 @@ def test_synced_entries_survive_power_loss() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     journal.set_term(3, "n2")
-    journal.set_configuration(TWO)
+    journal.set_configuration(TWO_MEMBERS)
     fill(journal, 5, term=3, sync=False)
     journal.truncate(5)
     journal.append(b"\0another", 5, 3)
@@ -69,7 +71,7 @@ def test_synced_entries_survive_power_loss() -> None:
     journal.sync()
     found = open_journal(disk.after_crash(LOST))
     assert found.entries == journal.entries
-    assert (found.term, found.voted_for, found.commit_index, found.configuration) == (3, "n2", 4, TWO)
+    assert (found.term, found.voted_for, found.commit_index, found.configuration) == (3, "n2", 4, TWO_MEMBERS)
 
 
 def test_nothing_is_durable_before_sync() -> None:
@@ -85,7 +87,7 @@ def test_nothing_is_durable_before_sync() -> None:
     assert (journal.durable_index, journal.durable_term, journal.durable_vote) == (6, 3, "n2")
 
 
-def test_the_commit_index_travels_with_the_next_group_unless_it_is_forced() -> None:
+def test_commit_index_is_written_with_the_next_group_unless_forced() -> None:
     journal = open_journal(node_disk())
     fill(journal, 3)
     journal.set_commit(2)
@@ -148,7 +150,7 @@ def test_entries_that_are_dropped_before_they_were_written_are_never_written() -
         lambda journal: journal.set_term(1, "n1"),
         lambda journal: journal.set_term(2, "n2"),
         lambda journal: journal.set_term(2, None),
-        lambda journal: journal.reset(1, 1, TWO),
+        lambda journal: journal.reset(1, 1, TWO_MEMBERS),
     ],
 )
 def test_operations_that_raft_never_performs_are_refused(misuse: Callable[[Journal], None]) -> None:
@@ -174,11 +176,11 @@ def test_journal_works_on_the_real_file_system(tmp_path: Path) -> None:
     assert found.entries[1:] == journal.entries[1:-1]
     assert found.entries[0][1:] == journal.entries[0][1:]
     assert found.entries[0][1] > 1
-    found.reset(100, 1, TWO)
+    found.reset(100, 1, TWO_MEMBERS)
     found.close()
-    again = Journal.open(OsDisk(), directory, segment_bytes=SEGMENT_BYTES)
-    assert again.entries == [(NOOP, 100, 1)]
-    again.close()
+    reopened = Journal.open(OsDisk(), directory, segment_bytes=SEGMENT_BYTES)
+    assert reopened.entries == [(NOOP, 100, 1)]
+    reopened.close()
     assert sum(path.name.endswith(".seg") for path in (tmp_path / "journal").iterdir()) == 1
 
 
@@ -222,12 +224,12 @@ def test_a_long_compaction_takes_one_segment_at_a_time() -> None:
     journal = open_journal(disk)
     fill(journal, 100)
     journal.set_commit(101)
-    there = len(segments(disk))
+    segment_count = len(segments(disk))
     journal.compact(101, keep_bytes=0)
-    assert len(segments(disk)) == there - 1
+    assert len(segments(disk)) == segment_count - 1
     assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1]
     fill(journal, 1)
-    assert len(segments(disk)) == there - 2
+    assert len(segments(disk)) == segment_count - 2
     assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1]
 
 
@@ -241,7 +243,7 @@ def test_compaction_keeps_everything_when_there_is_less_than_the_tail_to_keep() 
     assert len(segments(disk)) > 3
 
 
-def test_the_log_never_begins_behind_what_the_snapshot_covers() -> None:
+def test_compaction_never_drops_entries_beyond_the_snapshot() -> None:
     for covered in range(1, 60):
         disk = node_disk()
         journal = open_journal(disk)
@@ -252,22 +254,22 @@ def test_the_log_never_begins_behind_what_the_snapshot_covers() -> None:
 
 
 def test_truncation_below_a_segment_start_lowers_its_base_too() -> None:
-    """The segment before, which held the entries between, is dropped; only the record of the cut knows the base."""
+    """The earlier segment with the entries in between is dropped, so only the truncation record has the base."""
     disk = node_disk()
     journal = open_journal(disk)
     while len(segments(disk)) == 1:
         fill(journal, 1)
-    begun = journal.entries[-1][1]
+    segment_start = journal.entries[-1][1]
     journal.set_term(2, None)
-    journal.truncate(begun - 6)
+    journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2)
     assert len(segments(disk)) == 2
     for _ in range(2):
-        journal.set_commit(begun + 2)
-        compact(journal, begun + 2, keep_bytes=0)
+        journal.set_commit(segment_start + 2)
+        compact(journal, segment_start + 2, keep_bytes=0)
         assert len(segments(disk)) == 1
-        assert journal.entries[0][1:] == (begun - 7, 1)
-        expected = [(NOOP, begun - 7, 1), *journal.entries[1:]]
+        assert journal.entries[0][1:] == (segment_start - 7, 1)
+        expected = [(NOOP, segment_start - 7, 1), *journal.entries[1:]]
         journal = open_journal(disk)
         assert journal.entries == expected
 
@@ -277,14 +279,14 @@ def test_compaction_respects_a_truncation_across_a_restart() -> None:
     journal = open_journal(disk)
     while len(segments(disk)) == 1:
         fill(journal, 1)
-    begun = journal.entries[-1][1]
-    journal.truncate(begun - 6)
+    segment_start = journal.entries[-1][1]
+    journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2)
     journal = open_journal(disk)
-    journal.set_commit(begun + 2)
-    compact(journal, begun + 2, keep_bytes=0)
+    journal.set_commit(segment_start + 2)
+    compact(journal, segment_start + 2, keep_bytes=0)
     assert len(segments(disk)) == 1
-    assert journal.entries[0][1:] == (begun - 7, 1)
+    assert journal.entries[0][1:] == (segment_start - 7, 1)
 
 
 def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> None:
@@ -292,15 +294,15 @@ def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> N
     journal = open_journal(disk)
     while len(segments(disk)) == 1:
         fill(journal, 1)
-    begun = journal.entries[-1][1]
-    journal.truncate(begun - 6)
+    segment_start = journal.entries[-1][1]
+    journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2, sync=False)
-    journal.set_commit(begun + 2)
-    compact(journal, begun + 2, keep_bytes=0)
+    journal.set_commit(segment_start + 2)
+    compact(journal, segment_start + 2, keep_bytes=0)
     assert journal.entries[0][1] == 1
     journal.sync()
-    compact(journal, begun + 2, keep_bytes=0)
-    assert journal.entries[0][1] == begun - 7
+    compact(journal, segment_start + 2, keep_bytes=0)
+    assert journal.entries[0][1] == segment_start - 7
 
 
 def test_a_reset_replaces_the_log_and_leaves_no_old_file() -> None:
@@ -310,7 +312,7 @@ def test_a_reset_replaces_the_log_and_leaves_no_old_file() -> None:
     journal.set_term(4, "n1")
     fill(journal, 40, term=4)
     journal.append(b"\0unsynced", 42, 4)
-    journal.reset(500, 3, TWO)
+    journal.reset(500, 3, TWO_MEMBERS)
     assert journal.entries is entries
     assert entries == [(NOOP, 500, 3)]
     assert (journal.commit_index, journal.durable_commit, journal.durable_index, journal.dirty) == (
@@ -322,7 +324,7 @@ def test_a_reset_replaces_the_log_and_leaves_no_old_file() -> None:
     assert len(segments(disk)) == 1
     found = open_journal(disk.after_crash(LOST))
     assert found.entries == entries
-    assert (found.term, found.voted_for, found.commit_index, found.configuration) == (4, "n1", 500, TWO)
+    assert (found.term, found.voted_for, found.commit_index, found.configuration) == (4, "n1", 500, TWO_MEMBERS)
 
 
 def test_compaction_removes_files_left_by_an_interrupted_reset() -> None:
@@ -331,7 +333,7 @@ def test_compaction_removes_files_left_by_an_interrupted_reset() -> None:
     fill(journal, 40)
     disk.failing["remove"] = errno.EIO
     with pytest.raises(JournalFailed):
-        journal.reset(500, 3, TWO)
+        journal.reset(500, 3, TWO_MEMBERS)
     disk.failing.clear()
     assert len(segments(disk)) > 2
     journal = open_journal(disk)
@@ -435,7 +437,7 @@ def test_disk_filling_during_allocation_leaves_no_partial_file(operation: str) -
     assert journal.durable_index == journal.entries[-1][1]
 
 
-def test_a_new_journal_on_a_full_disk_is_refused_and_can_be_begun_later() -> None:
+def test_creating_a_journal_on_a_full_disk_fails_and_can_be_retried() -> None:
     disk = node_disk()
     disk.capacity_bytes = 100
     with pytest.raises(StorageFull):
@@ -454,21 +456,21 @@ def test_a_journal_opens_on_a_full_disk() -> None:
 
 # -- a failing disk
 
-LATER_CALLS: list[Callable[[Journal], object]] = [
+JOURNAL_CALLS: list[Callable[[Journal], object]] = [
     lambda journal: journal.append(b"\0", journal.entries[-1][1] + 1, 9),
     lambda journal: journal.truncate(journal.entries[-1][1]),
     lambda journal: journal.set_term(9, None),
     lambda journal: journal.set_commit(2),
-    lambda journal: journal.set_configuration(TWO),
+    lambda journal: journal.set_configuration(TWO_MEMBERS),
     lambda journal: journal.sync(),
     lambda journal: journal.compact(2, 0),
-    lambda journal: journal.reset(50, 1, TWO),
+    lambda journal: journal.reset(50, 1, TWO_MEMBERS),
     lambda journal: journal.room(),
 ]
 
 
 @pytest.mark.parametrize("operation", ["sync", "pwrite"])
-@pytest.mark.parametrize("later", LATER_CALLS)
+@pytest.mark.parametrize("later", JOURNAL_CALLS)
 def test_after_a_failed_write_or_fsync_every_call_is_refused(
     operation: str, later: Callable[[Journal], object]
 ) -> None:
@@ -489,13 +491,13 @@ def test_after_a_failed_write_or_fsync_every_call_is_refused(
 def test_closed_journal_refuses_writes() -> None:
     journal = open_journal(node_disk())
     journal.close()
-    for later in LATER_CALLS:
+    for later in JOURNAL_CALLS:
         with pytest.raises(JournalFailed):
             later(journal)
 
 
 @pytest.mark.parametrize("operation", ["sync", "rename", "sync_dir", "pwrite"])
-def test_a_failure_while_a_segment_is_begun_is_fatal_too_and_loses_nothing(operation: str) -> None:
+def test_failure_while_starting_a_segment_is_fatal_and_loses_nothing(operation: str) -> None:
     disk = node_disk()
     journal = open_journal(disk)
     while journal._offset + 200 < journal._capacity:
@@ -510,7 +512,7 @@ def test_a_failure_while_a_segment_is_begun_is_fatal_too_and_loses_nothing(opera
 
 
 def test_data_cached_after_a_failed_fsync_is_synced_before_use() -> None:
-    """The kernel calls the pages clean after a failed fsync: they can be read, and no later fsync writes them."""
+    """After a failed fsync the kernel marks the pages clean: they can be read, but no later fsync writes them."""
     disk = node_disk()
     journal = open_journal(disk)
     fill(journal, 3)

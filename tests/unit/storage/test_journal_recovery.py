@@ -13,15 +13,15 @@ from kvstore.testing.disk import KEPT, LOST, SECTOR_BYTES, SimDisk
 from tests.support.store.journal_model import DIRECTORY, RECORDS_AT, node_disk, record_starts
 
 SEGMENT_BYTES = 8192 + 6144
-FIRST = f"{DIRECTORY}/{1:016d}.seg"
-SECOND = f"{DIRECTORY}/{2:016d}.seg"
+FIRST_SEGMENT = f"{DIRECTORY}/{1:016d}.seg"
+SECOND_SEGMENT = f"{DIRECTORY}/{2:016d}.seg"
 
 
 def open_journal(disk: SimDisk) -> Journal:
     return Journal.open(disk, DIRECTORY, segment_bytes=SEGMENT_BYTES)
 
 
-def written(groups: list[list[int]]) -> tuple[SimDisk, Journal]:
+def write_journal(groups: list[list[int]]) -> tuple[SimDisk, Journal]:
     """A journal with groups of entries of the given sizes, as a killed process leaves it."""
     disk = node_disk()
     journal = open_journal(disk)
@@ -29,37 +29,37 @@ def written(groups: list[list[int]]) -> tuple[SimDisk, Journal]:
     for sizes in groups:
         for size in sizes:
             index = journal.entries[-1][1] + 1
-            # No zero at the end, which zeros could stand in for.
+            # No entry ends in a zero byte, which would look the same after truncation.
             journal.append(b"\0" + bytes([index % 251 + 1]) * size + b"\x7f", index, 1)
         journal.set_commit(journal.durable_index)
         journal.sync()
     return disk, journal
 
 
-SHORT = [[100, 30, 0], [300], [5] * 10, [50, 60, 70, 80], [1], [40] * 12, [300, 200, 100], [10], [600, 20]]
-LONG = [[900], [700], *SHORT]
+SHORT_GROUPS = [[100, 30, 0], [300], [5] * 10, [50, 60, 70, 80], [1], [40] * 12, [300, 200, 100], [10], [600, 20]]
+LONG_GROUPS = [[900], [700], *SHORT_GROUPS]
 
 
 @pytest.mark.parametrize(
     ("groups", "zeroed"),
-    [(SHORT, False), (SHORT, True), (LONG, False)],
+    [(SHORT_GROUPS, False), (SHORT_GROUPS, True), (LONG_GROUPS, False)],
     ids=["less than 4 KiB of records", "zeros from there on", "more than 4 KiB of records"],
 )
 def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: list[list[int]], zeroed: bool) -> None:
-    disk, journal = written(groups)
-    data = disk.read(FIRST)
+    disk, journal = write_journal(groups)
+    data = disk.read(FIRST_SEGMENT)
     starts = list(record_starts(data))
     end = starts[-1][0]
-    assert (end - 4096 < RECORDS_AT) == (groups is SHORT)
+    assert (end - 4096 < RECORDS_AT) == (groups is SHORT_GROUPS)
     ends = [after for (_, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_ENTRY]
     # The first group's header and the term are the first two records.
     term_end = starts[2][0]
     for size in range(end - 4096, end + 1):
         found = disk.after_crash(KEPT)
-        found.cut(FIRST, size)
+        found.cut(FIRST_SEGMENT, size)
         if zeroed:
-            found.open(FIRST).truncate(len(data))
-            found.open(FIRST).sync()
+            found.open(FIRST_SEGMENT).truncate(len(data))
+            found.open(FIRST_SEGMENT).sync()
         opened = open_journal(found)
         complete = bisect_right(ends, size)
         assert opened.entries == journal.entries[: 1 + complete], size
@@ -70,27 +70,27 @@ def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: li
             assert open_journal(found.after_crash(LOST)).entries == opened.entries
 
 
-def test_a_cut_at_the_very_end_of_the_file_harms_nothing() -> None:
-    disk, journal = written(LONG)
+def test_truncating_only_the_unused_end_loses_nothing() -> None:
+    disk, journal = write_journal(LONG_GROUPS)
     for size in range(SEGMENT_BYTES - 64, SEGMENT_BYTES):
         found = disk.after_crash(KEPT)
-        found.cut(FIRST, size)
+        found.cut(FIRST_SEGMENT, size)
         assert open_journal(found).entries == journal.entries
 
 
 def test_a_bit_flipped_anywhere_below_the_last_durable_mark_stops_the_node() -> None:
-    disk, _ = written([[10, 20], [30], [40, 50]])
-    starts = [start for start, kind in record_starts(disk.read(FIRST))]
-    groups = [start for start, kind in record_starts(disk.read(FIRST)) if kind == form.KIND_GROUP]
+    disk, _ = write_journal([[10, 20], [30], [40, 50]])
+    starts = [start for start, kind in record_starts(disk.read(FIRST_SEGMENT))]
+    groups = [start for start, kind in record_starts(disk.read(FIRST_SEGMENT)) if kind == form.KIND_GROUP]
     header = range(250)
     padding = range(250, RECORDS_AT, 61)
     records = range(RECORDS_AT, groups[-1])
     for offset in [*header, *padding, *records]:
         found = disk.after_crash(KEPT)
-        found.flip(FIRST, offset, bit=offset % 8)
+        found.flip(FIRST_SEGMENT, offset, bit=offset % 8)
         with pytest.raises(CorruptData) as raised:
             open_journal(found)
-        assert raised.value.path == FIRST
+        assert raised.value.path == FIRST_SEGMENT
         assert raised.value.offset <= max(offset, 16)
         if offset >= RECORDS_AT:
             assert raised.value.offset == starts[bisect_right(starts, offset) - 1]
@@ -99,22 +99,22 @@ def test_a_bit_flipped_anywhere_below_the_last_durable_mark_stops_the_node() -> 
 
 
 def test_bit_flip_in_the_last_group_discards_only_that_group() -> None:
-    disk, journal = written([[10, 20], [30], [40, 50, 60]])
-    starts = list(record_starts(disk.read(FIRST)))
+    disk, journal = write_journal([[10, 20], [30], [40, 50, 60]])
+    starts = list(record_starts(disk.read(FIRST_SEGMENT)))
     last_group = max(start for start, kind in starts if kind == form.KIND_GROUP)
     ends = [after for (_, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_ENTRY]
     for offset in range(last_group, starts[-1][0]):
         found = disk.after_crash(KEPT)
-        found.flip(FIRST, offset, bit=offset % 8)
+        found.flip(FIRST_SEGMENT, offset, bit=offset % 8)
         opened = open_journal(found)
         # Whole records before the bad one stay.
         assert opened.entries == journal.entries[: 1 + bisect_right(ends, offset)]
 
 
 @pytest.mark.parametrize("how", ["closed", "opened again"])
-def test_once_closed_or_opened_again_the_last_group_is_protected_too(how: str) -> None:
-    disk, journal = written([[10, 20], [30], [40, 50]])
-    end = list(record_starts(disk.read(FIRST)))[-1][0]
+def test_last_group_is_protected_after_close_or_reopen(how: str) -> None:
+    disk, journal = write_journal([[10, 20], [30], [40, 50]])
+    end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
     if how == "opened again":
         journal = open_journal(disk)
         disk = disk.after_crash(KEPT)
@@ -122,74 +122,74 @@ def test_once_closed_or_opened_again_the_last_group_is_protected_too(how: str) -
         journal.close()
     for offset in range(RECORDS_AT, end, 7):
         found = disk.after_crash(KEPT)
-        found.flip(FIRST, offset)
+        found.flip(FIRST_SEGMENT, offset)
         with pytest.raises(CorruptData):
             open_journal(found)
     assert open_journal(disk).entries == journal.entries
 
 
 def test_repeated_reopening_does_not_grow_the_journal() -> None:
-    disk, journal = written([[10]])
+    disk, journal = write_journal([[10]])
     journal.close()
-    size = list(record_starts(disk.read(FIRST)))[-1][0]
+    size = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
     for _ in range(10):
         open_journal(disk).close()
-    assert list(record_starts(disk.read(FIRST)))[-1][0] <= size + form.GROUP_BYTES
+    assert list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0] <= size + form.GROUP_BYTES
 
 
-def test_a_segment_with_a_successor_may_not_differ_in_a_single_bit() -> None:
-    disk, _ = written([[900]] * 8)
-    assert disk.exists(SECOND)
+def test_bit_flip_in_a_finished_segment_is_refused() -> None:
+    disk, _ = write_journal([[900]] * 8)
+    assert disk.exists(SECOND_SEGMENT)
     for offset in [*range(0, 200), *range(200, SEGMENT_BYTES, 13)]:
         found = disk.after_crash(KEPT)
-        found.flip(FIRST, offset, bit=offset % 8)
+        found.flip(FIRST_SEGMENT, offset, bit=offset % 8)
         with pytest.raises(CorruptData) as raised:
             open_journal(found)
-        assert raised.value.path == FIRST
+        assert raised.value.path == FIRST_SEGMENT
 
 
-def test_a_segment_with_a_successor_may_not_be_cut_short() -> None:
-    disk, _ = written([[900]] * 8)
-    end = list(record_starts(disk.read(FIRST)))[-1][0]
+def test_truncated_finished_segment_is_refused() -> None:
+    disk, _ = write_journal([[900]] * 8)
+    end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
     for size in (0, 5, 100, RECORDS_AT, RECORDS_AT + 1000, end - 1):
         found = disk.after_crash(KEPT)
-        found.cut(FIRST, size)
+        found.cut(FIRST_SEGMENT, size)
         with pytest.raises(CorruptData):
             open_journal(found)
 
 
-def test_the_header_of_the_last_segment_was_durable_before_its_name() -> None:
-    disk, _ = written([[900]] * 8)
+def test_truncated_header_of_the_last_segment_is_refused() -> None:
+    disk, _ = write_journal([[900]] * 8)
     for size in (0, 5, 20, 80):
         found = disk.after_crash(KEPT)
-        found.cut(SECOND, size)
+        found.cut(SECOND_SEGMENT, size)
         with pytest.raises(CorruptData) as raised:
             open_journal(found)
-        assert raised.value.path == SECOND
+        assert raised.value.path == SECOND_SEGMENT
 
 
 def test_missing_segment_shows_as_a_log_that_starts_later() -> None:
-    disk, journal = written([[900]] * 25)
-    disk.remove(SECOND)
+    disk, journal = write_journal([[900]] * 25)
+    disk.remove(SECOND_SEGMENT)
     found = open_journal(disk)
     base = found.entries[0][1]
     assert base > 1
     assert found.entries[1:] == journal.entries[base:]
-    assert disk.exists(FIRST), "nothing is removed that might be needed once the missing one is found"
+    assert disk.exists(FIRST_SEGMENT), "nothing is removed that might be needed once the missing one is found"
 
 
 def test_a_segment_under_another_name_is_refused() -> None:
-    disk, _ = written([[900]] * 8)
-    disk.rename(SECOND, f"{DIRECTORY}/{3:016d}.seg")
-    disk.remove(FIRST)
+    disk, _ = write_journal([[900]] * 8)
+    disk.rename(SECOND_SEGMENT, f"{DIRECTORY}/{3:016d}.seg")
+    disk.remove(FIRST_SEGMENT)
     with pytest.raises(CorruptData, match="under another name"):
         open_journal(disk)
 
 
 def test_a_segment_of_another_journal_is_refused() -> None:
-    disk, _ = written([[900]] * 8)
-    other, _ = written([[901]] * 8)
-    for found, path in ((disk.after_crash(KEPT), FIRST), (disk.after_crash(KEPT), SECOND)):
+    disk, _ = write_journal([[900]] * 8)
+    other, _ = write_journal([[901]] * 8)
+    for found, path in ((disk.after_crash(KEPT), FIRST_SEGMENT), (disk.after_crash(KEPT), SECOND_SEGMENT)):
         found.remove(path)
         file = found.open(path, create=True)
         file.pwrite(other.read(path), 0)
@@ -216,15 +216,15 @@ def test_the_header_region_grows_with_a_large_configuration() -> None:
 
 
 def test_records_that_were_cut_off_never_come_back() -> None:
-    """A torn record, a whole one behind it, and a new group that ends exactly where the whole one begins."""
+    """A torn record is followed by an intact one, and a new group ends exactly where the intact one begins."""
     disk = node_disk()
     journal = open_journal(disk)
     journal.append(b"\0" + b"a" * 2000, 2, 1)
     journal.append(b"\0stale", 3, 1)
     journal.sync()
-    data = bytearray(disk.read(FIRST))
+    data = bytearray(disk.read(FIRST_SEGMENT))
     data[RECORDS_AT + 2 * SECTOR_BYTES : RECORDS_AT + 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
-    file = disk.open(FIRST)
+    file = disk.open(FIRST_SEGMENT)
     file.pwrite(bytes(data), 0)
     file.sync()
     journal = open_journal(disk)
@@ -237,8 +237,8 @@ def test_records_that_were_cut_off_never_come_back() -> None:
 def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
     """Opening adds a mark without syncing it. The mark's sector is lost, while the following group is kept."""
     for size in range(300, 300 + SECTOR_BYTES):
-        disk, journal = written([[size]])
-        end = list(record_starts(disk.read(FIRST)))[-1][0]
+        disk, journal = write_journal([[size]])
+        end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
         if end % SECTOR_BYTES == SECTOR_BYTES - form.GROUP_BYTES:
             break
     disk = disk.after_crash(KEPT)
@@ -247,8 +247,8 @@ def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
     journal.append(b"\0in flight", 3, 1)
     journal.sync()
     found = disk.after_crash(KEPT)
-    assert found.read(FIRST)[end : end + form.GROUP_BYTES] != bytes(form.GROUP_BYTES)
-    file = found.open(FIRST)
+    assert found.read(FIRST_SEGMENT)[end : end + form.GROUP_BYTES] != bytes(form.GROUP_BYTES)
+    file = found.open(FIRST_SEGMENT)
     file.pwrite(bytes(form.GROUP_BYTES), end)
     file.sync()
     assert open_journal(found).entries == synced
@@ -261,13 +261,13 @@ def test_a_value_that_looks_like_a_group_is_not_taken_for_one() -> None:
     fakes = b"".join(form.group_record(b"saltsalt", offset, offset) for offset in range(RECORDS_AT, RECORDS_AT + 500))
     journal.append(b"\0" + fakes[:4000], 2, 1)
     journal.sync()
-    disk.flip(FIRST, RECORDS_AT + 50)
+    disk.flip(FIRST_SEGMENT, RECORDS_AT + 50)
     assert open_journal(disk).entries == [(form.NOOP, 1, 0)]
 
 
 @pytest.mark.parametrize("name", ["spare", "reserve"])
 def test_spare_file_left_by_a_crash_is_wiped_before_use(name: str) -> None:
-    disk, journal = written([[10]])
+    disk, journal = write_journal([[10]])
     journal.close()
     file = disk.open(f"{DIRECTORY}/{name}")
     file.pwrite(b"an unfinished, very long header" * 400, 0)

@@ -67,12 +67,12 @@ def test_failure_at_any_step_loses_no_key_and_retry_succeeds(
     before = KeySource(keys).load().keys
     real, failing = getattr(os, step), True
 
-    def fails(*arguments: object, **named: object) -> object:
+    def fail_once(*arguments: object, **options: object) -> object:
         if failing and (step != "open" or str(arguments[0]).endswith(".partial")):
             raise KeyboardInterrupt if interrupted else OSError(28, "No space left on device")
-        return real(*arguments, **named)
+        return real(*arguments, **options)
 
-    monkeypatch.setattr(os, step, fails)
+    monkeypatch.setattr(os, step, fail_once)
     with pytest.raises(KeyboardInterrupt if interrupted else BadKeys):
         add_key(keys, 3)
     assert KeySource(keys).load().keys == before
@@ -81,7 +81,7 @@ def test_failure_at_any_step_loses_no_key_and_retry_succeeds(
     assert KeySource(keys).load().keys == before
     failing = False
     for leftover in (".new", ".0123abcd.partial"):
-        Path(keys + leftover).write_text("half of")  # of a process that was killed
+        Path(keys + leftover).write_text("half of")  # left by a killed process
     assert set(add_key(keys, 3).keys) == {3, 2, 1}
     assert set(move_key(keys, 1, keys + "-old").keys) == {3, 2}
     assert KeySource(keys + "-old").load().keys == {1: key(1)}
@@ -91,7 +91,7 @@ def test_key_is_removed_only_after_it_reaches_the_other_file(keys: str, monkeypa
     old = keys + "-old"
     change = key_file._change
     monkeypatch.setattr(key_file, "_change", lambda path, how: None if path == keys else change(path, how))
-    move_key(keys, 1, old)  # interrupted in the middle: it is in both
+    move_key(keys, 1, old)  # as if interrupted halfway: the key is in both files
     assert set(KeySource(keys).load().keys) == {1, 2}
     monkeypatch.undo()
     for _ in range(2):

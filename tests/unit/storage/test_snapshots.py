@@ -20,7 +20,7 @@ from tests.support.store.snapshot_files import FRAMES, MEMBERS, pieces, save
 DIRECTORY = "data/snapshots"
 
 
-def fates() -> list[Fate]:
+def crash_outcomes() -> list[Fate]:
     return [LOST, KEPT, *(random.Random(seed).randrange for seed in range(8))]
 
 
@@ -51,9 +51,9 @@ def test_snapshots_work_on_the_real_file_system(tmp_path: Path) -> None:
     store = SnapshotStore(OsDisk(), str(tmp_path / "snapshots"))
     save(store, 10, FRAMES)
     info = save(store, 20, FRAMES[::-1])
-    again = SnapshotStore(OsDisk(), str(tmp_path / "snapshots"))
-    assert again.latest() == info
-    assert list(again.frames(info)) == FRAMES[::-1]
+    reopened = SnapshotStore(OsDisk(), str(tmp_path / "snapshots"))
+    assert reopened.latest() == info
+    assert list(reopened.frames(info)) == FRAMES[::-1]
     assert len(list((tmp_path / "snapshots").iterdir())) == 1
 
 
@@ -73,7 +73,7 @@ def test_every_flipped_bit_is_found() -> None:
         assert found.open_files == 0
 
 
-def test_every_cut_and_every_addition_is_found() -> None:
+def test_every_truncation_and_extension_is_detected() -> None:
     disk = node_disk()
     info = save(SnapshotStore(disk, DIRECTORY), 10, [b"abc", b"x" * 300])
     for size in [*range(info.size), info.size + 1, info.size + 100]:
@@ -85,7 +85,7 @@ def test_every_cut_and_every_addition_is_found() -> None:
             SnapshotStore(found, DIRECTORY).latest()
 
 
-def test_a_damaged_snapshot_is_not_passed_over_for_an_older_one() -> None:
+def test_damaged_snapshot_does_not_fall_back_to_an_older_one() -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     save(store, 10, FRAMES)
@@ -128,15 +128,15 @@ def test_power_loss_at_any_point_leaves_the_old_or_new_snapshot(after: int) -> N
         finished = True
     except PowerLoss:
         pass
-    for fate in fates():
+    for fate in crash_outcomes():
         found = disk.after_crash(fate)
-        again = SnapshotStore(found, DIRECTORY)
-        info = again.latest()
+        reopened = SnapshotStore(found, DIRECTORY)
+        info = reopened.latest()
         assert info is not None
         assert info.index == 20 or not finished
-        assert list(again.frames(info)) == (FRAMES if info.index == 10 else FRAMES[::-1])
+        assert list(reopened.frames(info)) == (FRAMES if info.index == 10 else FRAMES[::-1])
         assert len(names(found)) == 1, "leftovers and older snapshots are removed"
-        # What was found and is built upon stays, also when the power goes again.
+        # A snapshot that recovery found must also survive a second power loss.
         assert SnapshotStore(found.after_crash(LOST), DIRECTORY).latest() == info
 
 
@@ -203,7 +203,7 @@ def test_full_disk_is_reported_and_the_old_snapshot_stays() -> None:
     assert disk.open_files == 0
 
 
-def test_a_failed_fsync_puts_nothing_in_place() -> None:
+def test_failed_fsync_installs_no_snapshot() -> None:
     disk = node_disk()
     store = SnapshotStore(disk, DIRECTORY)
     info = save(store, 10, FRAMES)
@@ -216,7 +216,7 @@ def test_a_failed_fsync_puts_nothing_in_place() -> None:
     assert len(names(disk)) == 1
 
 
-def test_a_snapshot_travels_to_another_node_byte_by_byte() -> None:
+def test_snapshot_is_transferred_byte_for_byte() -> None:
     from_disk, disk = node_disk(), node_disk()
     sender = SnapshotStore(from_disk, DIRECTORY)
     receiver = SnapshotStore(disk, DIRECTORY)

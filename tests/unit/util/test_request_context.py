@@ -6,33 +6,33 @@ from kvstore.client.transport import traced, with_trace_context
 from kvstore.transport.messages import Call, FrameDecoder, TracedCall, decode_message, encode_message
 from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer, current_context, traceparent
 
-PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
 def test_only_well_formed_traceparent_is_accepted() -> None:
-    assert traceparent(PARENT) == PARENT
+    assert traceparent(TRACEPARENT) == TRACEPARENT
     for invalid in (
         None,
         "",
-        PARENT.upper(),
-        PARENT + "-x",
-        "ff" + PARENT[2:],
+        TRACEPARENT.upper(),
+        TRACEPARENT + "-x",
+        "ff" + TRACEPARENT[2:],
         f"00-{'0' * 32}-00f067aa0ba902b7-01",
         f"00-4bf92f3577b34da6a3ce929d0e0e4736-{'0' * 16}-01",
-        PARENT + "\n",
+        TRACEPARENT + "\n",
     ):
         assert traceparent(invalid) == ""
 
 
 def test_trace_headers_are_sent_only_inside_the_with_block() -> None:
     assert with_trace_context({"A": "b"}) == {"A": "b"}
-    with traced(request_id="order-7", traceparent=PARENT):
-        assert with_trace_context({"A": "b"}) == {"A": "b", "X-Request-Id": "order-7", "traceparent": PARENT}
-        with traced(traceparent=PARENT):
-            assert with_trace_context({}) == {"traceparent": PARENT}
+    with traced(request_id="order-7", traceparent=TRACEPARENT):
+        assert with_trace_context({"A": "b"}) == {"A": "b", "X-Request-Id": "order-7", "traceparent": TRACEPARENT}
+        with traced(traceparent=TRACEPARENT):
+            assert with_trace_context({}) == {"traceparent": TRACEPARENT}
         assert with_trace_context({})["X-Request-Id"] == "order-7"
     assert with_trace_context({}) == {}
-    for invalid in ({"request_id": "has space"}, {"request_id": "x" * 129}, {"traceparent": PARENT[1:]}):
+    for invalid in ({"request_id": "has space"}, {"request_id": "x" * 129}, {"traceparent": TRACEPARENT[1:]}):
         with pytest.raises(ValueError, match="looks like|has 1 to 128"), traced(**invalid):
             pass
 
@@ -48,14 +48,14 @@ def test_request_context_is_validated_on_access() -> None:
 
 
 def test_invalid_context_from_a_peer_is_dropped() -> None:
-    assert context_from_peer("r-1", PARENT) == RequestContext("r-1", PARENT)
+    assert context_from_peer("r-1", TRACEPARENT) == RequestContext("r-1", TRACEPARENT)
     assert context_from_peer("r-1", "") == RequestContext("r-1")
     for request_id, parent in (("", ""), ("two words", ""), ("line\nline", ""), ("r-1", "00-junk")):
         assert context_from_peer(request_id, parent) is None
 
 
 def test_traced_call_is_a_call_and_round_trips() -> None:
-    message = TracedCall(7, "write", [b"a", 1], "r-1", PARENT)
+    message = TracedCall(7, "write", [b"a", 1], "r-1", TRACEPARENT)
     assert isinstance(message, Call)
     decoder = FrameDecoder()
     decoder.feed(encode_message(message))

@@ -13,10 +13,10 @@ from kvstore.testing.loop import SimLoop, VirtualTime
 from kvstore.util import slices
 from tests.support.turns import TurnMeter
 
-TURN, SLICE = limits.TURN_ITEMS_MAX, limits.SLICE_ITEMS_MAX
+TURN_ITEMS, SLICE_ITEMS = limits.TURN_ITEMS_MAX, limits.SLICE_ITEMS_MAX
 
 
-class Turns:
+class TurnCounter:
     """Numbers the iterations of the running loop, independently of the budget, and adds up the work done in each."""
 
     def __init__(self):
@@ -28,7 +28,7 @@ class Turns:
         self.now += 1
         self._handle = asyncio.get_running_loop().call_soon(self._tick)
 
-    def did(self, items):
+    def record(self, items):
         self.work[self.now] += items
 
     def longest(self):
@@ -37,41 +37,41 @@ class Turns:
 
 
 async def test_requests_that_are_ready_together_share_one_budget():
-    turns = Turns()
-    results = await asyncio.gather(*(slices.each(lambda n: turns.did(1) or n, range(2_000)) for _ in range(30)))
+    turns = TurnCounter()
+    results = await asyncio.gather(*(slices.each(lambda n: turns.record(1) or n, range(2_000)) for _ in range(30)))
     assert results == [list(range(2_000))] * 30
-    assert turns.longest() <= TURN + SLICE
+    assert turns.longest() <= TURN_ITEMS + SLICE_ITEMS
 
 
 async def test_work_that_costs_more_than_announced_postpones_the_rest_in_order():
-    turns, order = Turns(), []
+    turns, order = TurnCounter(), []
 
     async def work(number):
         await slices.take()
         order.append(number)
-        turns.did(TURN)
-        slices.spend(TURN)
+        turns.record(TURN_ITEMS)
+        slices.spend(TURN_ITEMS)
 
     await asyncio.gather(*map(work, range(20)))
     assert order == list(range(20))
-    assert turns.longest() == TURN
+    assert turns.longest() == TURN_ITEMS
 
 
 async def test_bytes_count_as_items():
-    value = bytes(SLICE * limits.SLICE_ITEM_BYTES // 2)
+    value = bytes(SLICE_ITEMS * limits.SLICE_ITEM_BYTES // 2)
     with TurnMeter() as meter:
         parts = [len(part) async for part in slices.split([value] * 21, size=len)]
     assert parts == [2] * 10 + [1]
-    assert meter.total == 21 * (1 + SLICE // 2)
+    assert meter.total == 21 * (1 + SLICE_ITEMS // 2)
     assert meter.within_budget
 
 
 async def test_element_larger_than_the_budget_still_runs():
-    assert await slices.each(str, [1, 2], weight=10 * TURN) == ["1", "2"]
+    assert await slices.each(str, [1, 2], weight=10 * TURN_ITEMS) == ["1", "2"]
 
 
 async def test_small_work_passes_the_queue():
-    large = [asyncio.ensure_future(slices.take(TURN)) for _ in range(50)]
+    large = [asyncio.ensure_future(slices.take(TURN_ITEMS)) for _ in range(50)]
     for _ in range(3):
         await asyncio.sleep(0)
     await slices.take(1)
@@ -80,16 +80,16 @@ async def test_small_work_passes_the_queue():
 
 
 async def test_queue_advances_while_unsliced_work_spends_every_budget():
-    slices.spend(TURN)
-    waiting = asyncio.gather(*(slices.take(SLICE) for _ in range(5)))
+    slices.spend(TURN_ITEMS)
+    waiting = asyncio.gather(*(slices.take(SLICE_ITEMS) for _ in range(5)))
     for _ in range(20):
-        slices.spend(TURN)
+        slices.spend(TURN_ITEMS)
         await asyncio.sleep(0)
     assert waiting.done()
 
 
 async def test_cancelled_waiter_leaves_the_queue():
-    tasks = [asyncio.ensure_future(slices.take(TURN)) for _ in range(4)]
+    tasks = [asyncio.ensure_future(slices.take(TURN_ITEMS)) for _ in range(4)]
     await asyncio.sleep(0)
     tasks[1].cancel()
     await asyncio.wait(tasks)
@@ -99,15 +99,15 @@ async def test_cancelled_waiter_leaves_the_queue():
 async def test_callbacks_run_at_once_until_the_budget_is_spent():
     called = []
     for number in range(12):
-        slices.call(lambda number=number: called.append(number), TURN // 4)
+        slices.call(lambda number=number: called.append(number), TURN_ITEMS // 4)
     assert called == [0, 1, 2, 3]
-    await slices.take(TURN)
+    await slices.take(TURN_ITEMS)
     assert called == list(range(12))
 
 
-async def test_each_stops_at_its_deadline():
+async def test_sliced_iteration_stops_at_its_deadline():
     with pytest.raises(DeadlineExceeded):
-        await slices.each(str, range(2 * SLICE), until=asyncio.get_running_loop().time())
+        await slices.each(str, range(2 * SLICE_ITEMS), until=asyncio.get_running_loop().time())
 
 
 def test_each_simulated_node_has_its_own_budget_which_ends_with_its_loop():
@@ -115,7 +115,7 @@ def test_each_simulated_node_has_its_own_budget_which_ends_with_its_loop():
     loops = [SimLoop(time), SimLoop(time)]
     called = []
     for loop in loops:
-        loop.call_soon(slices.call, lambda: called.append(time.steps), TURN)
+        loop.call_soon(slices.call, lambda: called.append(time.steps), TURN_ITEMS)
     time.run(lambda: len(called) == 2, 1.0)
     assert called == [1, 2]
     time.stop()

@@ -23,7 +23,7 @@ from kvstore.tls.authority import make_ca, make_node
 from kvstore.tls.certificates import BadCertificates, client_context
 from kvstore.util.text_files import Decoder, NotText, first_line, text_of
 
-SAVED: dict[str, Callable[[str], bytes]] = {
+FILE_ENCODINGS: dict[str, Callable[[str], bytes]] = {
     "as it should be": str.encode,
     "with a mark": lambda text: codecs.BOM_UTF8 + text.encode(),
     "on Windows": lambda text: codecs.BOM_UTF8 + text.replace("\n", "\r\n").encode(),
@@ -34,14 +34,14 @@ SAVED: dict[str, Callable[[str], bytes]] = {
 }
 
 
-@pytest.fixture(params=SAVED)
-def saved(request: pytest.FixtureRequest) -> Callable[[str], bytes]:
-    return SAVED[request.param]
+@pytest.fixture(params=FILE_ENCODINGS)
+def encode(request: pytest.FixtureRequest) -> Callable[[str], bytes]:
+    return FILE_ENCODINGS[request.param]
 
 
-def test_text_is_the_same_however_it_was_saved(saved: Callable[[str], bytes]) -> None:
+def test_text_is_the_same_however_it_was_saved(encode: Callable[[str], bytes]) -> None:
     text = "name = 'Käthe 漢 🦊'\nnext\n"
-    data = saved(text)
+    data = encode(text)
     assert text_of(data) == text
     assert first_line(data) == text.splitlines()[0]
     assert first_line(data[:-3]) == text.splitlines()[0]
@@ -52,17 +52,17 @@ def test_text_is_the_same_however_it_was_saved(saved: Callable[[str], bytes]) ->
 
 
 @pytest.mark.parametrize(
-    ("data", "says"), [("Käthe".encode("cp1252"), "is not UTF-8"), (b"\xff\xfea\x00\x00\xd8", "begins like UTF-16")]
+    ("data", "message"), [("Käthe".encode("cp1252"), "is not UTF-8"), (b"\xff\xfea\x00\x00\xd8", "begins like UTF-16")]
 )
-def test_decoding_error_does_not_quote_the_content(data: bytes, says: str) -> None:
-    with pytest.raises(NotText, match=says) as raised:
+def test_decoding_error_does_not_quote_the_content(data: bytes, message: str) -> None:
+    with pytest.raises(NotText, match=message) as raised:
         text_of(data)
     assert "the" not in str(raised.value).split()
 
 
-def test_settings_passwords_and_keys_are_read(saved: Callable[[str], bytes], tmp_path: Path) -> None:
+def test_settings_passwords_and_keys_are_read(encode: Callable[[str], bytes], tmp_path: Path) -> None:
     def put(name: str, text: str) -> str:
-        (tmp_path / name).write_bytes(saved(text))
+        (tmp_path / name).write_bytes(encode(text))
         os.chmod(tmp_path / name, 0o600)
         return str(tmp_path / name)
 
@@ -72,7 +72,7 @@ def test_settings_passwords_and_keys_are_read(saved: Callable[[str], bytes], tmp
     assert read_secret(put("password", "päss word\n"), "--password-file") == "päss word"
     keys = KeySource(put("keys", f"# new\n7 {'QUJD' * 10}QUI=\n")).load()
     assert (keys.active, keys.keys) == (7, {7: b"ABC" * 10 + b"AB"})
-    assert parse_token_keys(saved('{"keys": []}')) == {}
+    assert parse_token_keys(encode('{"keys": []}')) == {}
     own = put("own.toml", 'title = "mine"\nnodes = 3\nworkloads = ["register"]\nseconds = 7\n')
     assert read_scenario(own, {}).title == "mine"
 
@@ -108,14 +108,14 @@ def test_world_readable_secret_causes_a_warning(tmp_path: Path, capsys: pytest.C
     )
 
 
-def test_certificates_are_read_or_their_encoding_reported(saved: Callable[[str], bytes], tmp_path: Path) -> None:
+def test_certificates_are_read_or_their_encoding_reported(encode: Callable[[str], bytes], tmp_path: Path) -> None:
     ca = make_ca(tmp_path)
-    ca.cert.write_bytes(saved("# Käthe's\n" + ca.cert.read_text()))
-    ca.key.write_bytes(saved(ca.key.read_text()))
+    ca.cert.write_bytes(encode("# Käthe's\n" + ca.cert.read_text()))
+    ca.key.write_bytes(encode(ca.key.read_text()))
     node = make_node(tmp_path, "n1", [])
     assert isinstance(client_context(str(ca.cert), str(node.cert), str(node.key)), ssl.SSLContext)
-    node.key.write_bytes(saved(node.key.read_text()))
-    if saved("x").startswith((b"x\x00", codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+    node.key.write_bytes(encode(node.key.read_text()))
+    if encode("x").startswith((b"x\x00", codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with pytest.raises(BadCertificates, match="key.pem is saved as UTF-"):
             client_context(str(ca.cert), str(node.cert), str(node.key))
     else:

@@ -29,7 +29,7 @@ def _git(*arguments: str) -> str:
 
 
 def _project_files() -> list[Path]:
-    """What is or would be committed; without git (an unpacked archive) everything outside of hidden folders."""
+    """Tracked and unignored files. Without git (an unpacked archive), all files outside hidden folders."""
     try:
         names = _git("ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")
     except (OSError, subprocess.CalledProcessError):
@@ -73,8 +73,8 @@ def wheel_names(tmp_path_factory) -> list[str]:
 
 
 def test_the_wheel_holds_the_four_packages_and_nothing_else(wheel_names):
-    tops = {name.split("/")[0] for name in wheel_names if ".dist-info/" not in name}
-    assert tops == set(PACKAGES)
+    top_level = {name.split("/")[0] for name in wheel_names if ".dist-info/" not in name}
+    assert top_level == set(PACKAGES)
 
 
 def test_the_wheel_carries_the_licence_and_the_type_marker_of_every_package(wheel_names):
@@ -83,12 +83,12 @@ def test_the_wheel_carries_the_licence_and_the_type_marker_of_every_package(whee
 
 
 def test_every_module_is_in_the_wheel(wheel_names):
-    here = {
+    in_tree = {
         f"{package}/{path.relative_to(ROOT / PACKAGES[package]).as_posix()}"
         for package in PACKAGES
         for path in _sources(package)
     }
-    assert here - set(wheel_names) == set()
+    assert in_tree - set(wheel_names) == set()
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -101,15 +101,15 @@ def test_no_module_exceeds_the_line_limit(package):
 def test_every_module_has_a_docstring(package):
     sources = _sources(package)
     assert sources
-    without = [
+    undocumented = [
         p for p in sources if p.read_text(encoding="utf-8").strip() and not ast.get_docstring(ast.parse(p.read_bytes()))
     ]
-    assert without == []
+    assert undocumented == []
 
 
 def test_no_file_contains_a_machine_specific_path():
     # Assembled from parts, so that this file does not name one itself.
-    places = re.compile(
+    machine_paths = re.compile(
         "|".join((r"/ho" + r"me/\w", r"/ro" + r"ot/\w", r"/Use" + r"rs/\w", "/wo" + r"rk/\w", "/opt/" + "py"))
     )
     named = []
@@ -118,39 +118,39 @@ def test_no_file_contains_a_machine_specific_path():
             text = path.read_text(encoding="utf-8")
         except UnicodeDecodeError:
             continue
-        named += [f"{path.relative_to(ROOT)}: {found[0]}" for found in places.finditer(text)]
+        named += [f"{path.relative_to(ROOT)}: {found[0]}" for found in machine_paths.finditer(text)]
     assert named == []
 
 
-def test_the_page_on_configuration_is_made_from_the_table():
+def test_configuration_page_matches_the_settings_table():
     assert (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8") == render_markdown(), (
         "python -m kvstore.config > docs/reference/configuration.md"
     )
 
 
-def test_every_dependency_has_its_line_and_every_line_its_dependency(project):
+def test_dependencies_page_lists_exactly_the_declared_dependencies(project):
     page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     assert sorted(re.findall(r"^\| `([a-z0-9-]+)` \|", page, re.MULTILINE)) == _declared(project)
 
 
-def test_a_dependency_is_imported_only_where_its_line_says():
+def test_dependency_is_imported_only_where_documented():
     page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     known = {
-        name.replace("-", "_"): tuple(re.findall(r"`([^`]+)`", places))
-        for name, places in re.findall(r"^\| `([a-z0-9-]+)` \| [^|]+ \| ([^|]+) \|$", page, re.MULTILINE)
+        name.replace("-", "_"): tuple(re.findall(r"`([^`]+)`", machine_paths))
+        for name, machine_paths in re.findall(r"^\| `([a-z0-9-]+)` \| [^|]+ \| ([^|]+) \|$", page, re.MULTILINE)
     }
     assert "aiohttp" in known
-    strangers = [
+    misplaced = [
         f"{path.relative_to(ROOT)} imports {module}"
         for package in PACKAGES
         for path in _sources(package)
         for module in re.findall(r"(?m)^\s*(?:from|import) (\w+)", path.read_text(encoding="utf-8"))
         if module in known and not path.relative_to(ROOT).as_posix().startswith(known[module])
     ]
-    assert strangers == []
+    assert misplaced == []
 
 
-def test_the_files_that_the_page_on_dependencies_names_exist():
+def test_files_named_on_the_dependencies_page_exist():
     page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`((?:kvstore|cli|cluster|jepsen-like|tests)/[\w./-]+)`", page))
     assert named
@@ -161,7 +161,7 @@ def test_the_files_that_the_page_on_dependencies_names_exist():
 def test_locks_hold_every_dependency_with_hashes_and_no_address(project, lock):
     text = (ROOT / lock).read_text(encoding="utf-8")
     pinned = {_distribution(line) for line in text.splitlines() if re.match(r"[a-z0-9][\w.-]*==", line)}
-    wanted = (
+    required = (
         set(_declared(project))
         if lock == "requirements-dev.lock"
         else {
@@ -169,7 +169,7 @@ def test_locks_hold_every_dependency_with_hashes_and_no_address(project, lock):
             for each in [*project["build-system"]["requires"], *project["project"]["dependencies"], "editables"]
         }
     )
-    assert wanted - pinned == set()
+    assert required - pinned == set()
     assert re.findall(r"(?m)^[a-z0-9][\w.-]*==\S+(?! \\\n    --hash=sha256:)$", text) == []
     assert re.findall(r"://|--(?:index|extra-index|find-links|trusted)", text) == []
 
@@ -183,14 +183,14 @@ def test_the_locks_pin_the_same_versions():
     assert {"cryptography", "pyjwt"} <= pins[1].keys()
 
 
-def test_only_the_adapter_knows_the_consensus_library():
+def test_only_the_adapter_imports_the_consensus_library():
     users = [
         path.relative_to(ROOT).as_posix()
         for package in PACKAGES
         for path in _sources(package)
         if re.search(r"(?m)^\s*(?:from|import) pysyncobj", path.read_text(encoding="utf-8"))
     ]
-    # The other one is the engine as it is published, to be accused by the harness: a process without the adapter.
+    # The other user runs the unmodified engine, without the adapter, so that the harness can show its faults.
     assert users == ["kvstore/raft/core.py", "jepsen-like/kvjepsen/programs/stock_server.py"]
     stock = (ROOT / users[1]).read_text(encoding="utf-8")
     assert not re.search(r"(?m)^\s*(?:from|import) kvstore\.(?:consensus|node|server)", stock)
@@ -199,8 +199,8 @@ def test_only_the_adapter_knows_the_consensus_library():
 def test_every_folder_with_tests_is_run():
     script = (ROOT / "tests/run.sh").read_text(encoding="utf-8")
     run = {folder for tier in re.findall(r'(?:"|beside) tier ([a-z0-9 ]+)', script) for folder in tier.split()}
-    there = {path.relative_to(ROOT / "tests").parts[0] for path in (ROOT / "tests").rglob("test_*.py")}
-    assert there - run == set()
+    existing = {path.relative_to(ROOT / "tests").parts[0] for path in (ROOT / "tests").rglob("test_*.py")}
+    assert existing - run == set()
 
 
 def test_scripts_can_be_executed():
@@ -219,8 +219,8 @@ def test_an_empty_folder_named_like_the_package_does_not_hide_it(tmp_path: Path)
 
 
 def test_node_imports_no_unneeded_modules() -> None:
-    """Ten mebibytes for each node, for a page that few look at."""
-    spared = ("numpy", "matplotlib", "click", "kvstore.client.sync", "kvstore.etcd", "google.protobuf")
-    code = f"import sys, kvstore.server; print([name for name in {spared} if name in sys.modules])"
+    """These modules would cost each node about 10 MiB."""
+    unneeded = ("numpy", "matplotlib", "click", "kvstore.client.sync", "kvstore.etcd", "google.protobuf")
+    code = f"import sys, kvstore.server; print([name for name in {unneeded} if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"

@@ -55,26 +55,28 @@ def test_help_fits_a_narrow_terminal(path, columns):
         assert [line for line in lines if len(line) > columns and line.strip() not in commands] == []
 
 
-class Terminal(io.BytesIO):
+class FakeTerminal(io.BytesIO):
     def isatty(self) -> bool:
         return True
 
 
-@pytest.mark.parametrize("form", ["ndjson", "json", "env"])
-def test_export_escapes_control_characters_on_a_terminal_only(form):
+@pytest.mark.parametrize("file_format", ["ndjson", "json", "env"])
+def test_export_escapes_control_characters_on_a_terminal_only(file_format):
     value = "a\x1b[2J\x9bb\x7f"
 
     async def dump(_prefix, **_):
         yield KeyPart(b"NAME", "string", [value.encode()])
 
     def exported(file: io.BytesIO) -> str:
-        asyncio.run(_export(SimpleNamespace(dump=dump), Exporter(form, b""), b"", form, "one", file, quiet=True))
+        asyncio.run(
+            _export(SimpleNamespace(dump=dump), Exporter(file_format, b""), b"", file_format, "one", file, quiet=True)
+        )
         return file.getvalue().decode()
 
-    shown, piped = exported(Terminal()), exported(io.BytesIO())
+    shown, piped = exported(FakeTerminal()), exported(io.BytesIO())
     assert shown.replace("\n", "").isprintable()
     assert "\x9b" in piped
-    assert form == "env" or json.loads(shown) == json.loads(piped)
+    assert file_format == "env" or json.loads(shown) == json.loads(piped)
 
 
 @pytest.mark.parametrize(

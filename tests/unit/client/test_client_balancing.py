@@ -18,7 +18,7 @@ def client(net: ScriptedTransport, balance: str | None, **options: object) -> As
     return AsyncClient((A, B, C), balance=balance, transport=net, pacing=pacing, **options)  # type: ignore[arg-type]
 
 
-async def visits(balance: str | None, count: int, script: Script, **options: object) -> list[str]:
+async def visited_endpoints(balance: str | None, count: int, script: Script, **options: object) -> list[str]:
     net = ScriptedTransport(script)
     kv = client(net, balance, **options)
     for _ in range(count):
@@ -26,53 +26,53 @@ async def visits(balance: str | None, count: int, script: Script, **options: obj
     return net.visited
 
 
-def well(endpoint: str, number: int) -> Reply:
+def always_succeed(endpoint: str, number: int) -> Reply:
     return RECORD
 
 
 async def test_client_without_balancing_keeps_its_endpoint() -> None:
-    assert await visits(None, 5, well) == [A] * 5
+    assert await visited_endpoints(None, 5, always_succeed) == [A] * 5
 
 
-async def test_round_robin() -> None:
-    assert await visits("round_robin", 5, well) == [A, B, C, A, B]
+async def test_round_robin_rotates_through_the_endpoints() -> None:
+    assert await visited_endpoints("round_robin", 5, always_succeed) == [A, B, C, A, B]
 
 
-async def test_weights() -> None:
-    seen = Counter(await visits("weighted", 60, well, weights={A: 3, B: 2, C: 1}))
+async def test_weighted_balancing_follows_the_weights() -> None:
+    seen = Counter(await visited_endpoints("weighted", 60, always_succeed, weights={A: 3, B: 2, C: 1}))
     assert seen == {A: 30, B: 20, C: 10}
 
 
-async def test_a_drained_endpoint_is_asked_only_when_no_other_answers() -> None:
+async def test_drained_endpoint_is_used_only_when_all_others_fail() -> None:
     def script(endpoint: str, number: int) -> Reply | NotSent:
         return RECORD if endpoint == C else NotSent("connection refused")
 
-    assert C not in await visits("weighted", 20, well, weights={C: 0})
-    assert C in await visits("weighted", 1, script, weights={C: 0})
+    assert C not in await visited_endpoints("weighted", 20, always_succeed, weights={C: 0})
+    assert C in await visited_endpoints("weighted", 1, script, weights={C: 0})
 
 
 async def test_hash_is_sticky_per_address_and_spreads_addresses() -> None:
-    homes = Counter[str]()
+    first_choices = Counter[str]()
     for number in range(60):
-        seen = set(await visits("hash", 3, well, address=f"192.0.2.{number}"))
+        seen = set(await visited_endpoints("hash", 3, always_succeed, address=f"192.0.2.{number}"))
         assert len(seen) == 1
-        homes.update(seen)
-    assert set(homes) == {A, B, C}
+        first_choices.update(seen)
+    assert set(first_choices) == {A, B, C}
 
 
 async def test_least_connections_picks_fewest_requests_in_flight() -> None:
-    class Slow(ScriptedTransport):
-        """Requests to A block until `go_on` is set."""
+    class BlockingTransport(ScriptedTransport):
+        """Requests to A block until `release` is set."""
 
-        go_on = asyncio.Event()
+        release = asyncio.Event()
 
         async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
             reply = await super().send(endpoint, request, total_s=total_s, idle_s=idle_s)
             if endpoint == A:
-                await self.go_on.wait()
+                await self.release.wait()
             return reply
 
-    net = Slow(well)
+    net = BlockingTransport(always_succeed)
     kv = client(net, "least_connections")
     held = asyncio.create_task(kv.get(b"k"))
     while not net.attempts:
@@ -80,7 +80,7 @@ async def test_least_connections_picks_fewest_requests_in_flight() -> None:
     for _ in range(6):
         await kv.get(b"k")
     assert Counter(net.visited) == {A: 1, B: 3, C: 3}
-    net.go_on.set()
+    net.release.set()
     await held
     net.attempts.clear()
     for _ in range(6):
@@ -116,7 +116,9 @@ async def test_failed_endpoint_is_skipped_then_probed_once(failure: Reply | NotS
 @pytest.mark.parametrize("balance", [None, "round_robin"])
 async def test_request_error_does_not_mark_endpoint_as_failed(balance: str | None) -> None:
     expected = [A] * 6 if balance is None else [A, B, C, A, B, C]
-    assert await visits(balance, 6, lambda endpoint, number: problem(NotFound("absent", read=True))) == expected
+    assert (
+        await visited_endpoints(balance, 6, lambda endpoint, number: problem(NotFound("absent", read=True))) == expected
+    )
     net = ScriptedTransport(lambda endpoint, number: problem(PreconditionFailed("no")))
     kv = client(net, balance, sessions=False)
     for _ in range(6):
