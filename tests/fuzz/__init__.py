@@ -1,16 +1,17 @@
-"""Hostile input at size, against a live cluster of three under load: python -m tests.fuzz --help.
+"""Fuzzes a live cluster of three nodes under load: python -m tests.fuzz --help.
 
-Peers' frames, requests and commands begin as valid ones and are then damaged. Meanwhile a load goes on whose every
-write is known, and a watch sees everything that the store takes: what nobody asked for is found.
+Peer frames, requests and commands are generated valid and then damaged. A "conversation" is the input of one
+connection. Meanwhile a load runs whose writes are all known, and a watch sees every change of the store, so any
+unrequested change is detected.
 
-    corpus.py      messages of a real cluster on virtual time, the beginning of all frames
-    frames.py      conversations with the peer port, and how each has to end
-    requests.py    conversations with the HTTP door and the Redis door
-    http2.py       conversations with the etcd door
-    mutations.py   what is done to bytes
-    attack.py      carries conversations out against ports, and notes whatever does not end as it has to
-    worker.py      the process that does it, in parts that can be repeated one by one
-    load.py        the load, the watch, and the ledger that is held against it
-    eyes.py        memory, files, counters and logs of the nodes
-    campaign.py    a cluster, the phases, the verdict
+    corpus.py      peer messages recorded in a simulated cluster: the seeds of all frames
+    frames.py      conversations with the peer port, and how each must end
+    requests.py    conversations with the HTTP and Redis ports
+    http2.py       conversations with the etcd port
+    mutations.py   random mutations of bytes
+    attack.py      sends a conversation, and records an unexpected end
+    worker.py      the process that runs a range of conversations, each of which can be repeated alone
+    load.py        the load, the watch, and the ledger that they are checked against
+    monitor.py     the memory, open files, counters and logs of the nodes
+    campaign.py    the cluster, the phases and the verdict
 """

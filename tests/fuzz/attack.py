@@ -1,4 +1,4 @@
-"""Runs many conversations concurrently, and records each that does not end as expected."""
+"""Sends generated input over one connection at a time, and records each connection that does not end as expected."""
 
 import asyncio
 import ssl
@@ -10,36 +10,38 @@ from typing import Any, Final, cast
 
 from kvcluster.topology import HOST
 
-ENDED_S_MAX: Final = 20.0
-ANSWER_BYTES_KEPT: Final = 256 << 10
-ODD_KEPT_MAX: Final = 20
+CLOSE_TIMEOUT_S: Final = 20.0
+RESPONSE_BYTES_KEPT: Final = 256 << 10
+ANOMALIES_KEPT_MAX: Final = 20
 
 
 @dataclass
-class Tally:
-    """The results of some conversations. `odd`: the first ones that ended unexpectedly, by number."""
+class Stats:
+    """The results of a number of conversations. `anomalies`: the first ones that ended unexpectedly, by number."""
 
     done: int = 0
     units: int = 0
     bytes_sent: int = 0
     refused: int = 0
     ends: Counter[str] = field(default_factory=Counter)
-    odd: list[str] = field(default_factory=list)
-    odd_total: int = 0
+    anomalies: list[str] = field(default_factory=list)
+    anomaly_count: int = 0
     slowest_s: float = 0.0
 
-    def complain(self, number: int, problem: str) -> None:
-        """Conversation `number` went wrong."""
-        self.odd_total += 1
-        if len(self.odd) < ODD_KEPT_MAX:
-            self.odd.append(f"{number}: {problem}")
+    def record_anomaly(self, number: int, problem: str) -> None:
+        """Record that conversation `number` ended unexpectedly."""
+        self.anomaly_count += 1
+        if len(self.anomalies) < ANOMALIES_KEPT_MAX:
+            self.anomalies.append(f"{number}: {problem}")
 
 
 @dataclass(frozen=True)
-class Said:
-    """One conversation: `data`, of `units` frames, requests or commands. `hold`: this side does not say that it has
-    ended. `closes`: with TLS, it ends the connection once all is said. `leave_s`: it goes away after that; else the
-    node has to end it. `judge` looks at the answer.
+class Script:
+    """The input of one connection: `data`, which holds `units` frames, requests or commands.
+
+    `ends`: how the node is expected to end the connection. `hold`: do not send EOF. `closes`: with TLS, close the
+    connection after sending. `disconnect_after_s`: disconnect after this time; if None, the node must close the
+    connection. `check_response` returns the problem with the response, if any.
     """
 
     data: bytes
@@ -47,68 +49,70 @@ class Said:
     ends: str
     hold: bool = False
     closes: bool = False
-    leave_s: float | None = None
-    judge: Callable[[bytes], str | None] = lambda _answer: None
+    disconnect_after_s: float | None = None
+    check_response: Callable[[bytes], str | None] = lambda _response: None
 
 
-class _Line(asyncio.Protocol):
-    def __init__(self, said: Said) -> None:
-        self.said = said
-        self.answer = bytearray()
-        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+class _ScriptProtocol(asyncio.Protocol):
+    def __init__(self, script: Script) -> None:
+        self.script = script
+        self.response = bytearray()
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.write(self.said.data)
-        if self.said.hold:
+        self.transport.write(self.script.data)
+        if self.script.hold:
             return
         if self.transport.can_write_eof():
             self.transport.write_eof()
-        elif self.said.closes:
-            self.transport.close()  # TLS has no half of an end
+        elif self.script.closes:
+            self.transport.close()  # TLS has no half-close
 
     def data_received(self, data: bytes) -> None:
-        if len(self.answer) < ANSWER_BYTES_KEPT:
-            self.answer += data
+        if len(self.response) < RESPONSE_BYTES_KEPT:
+            self.response += data
 
     def eof_received(self) -> bool:
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self.over.done():
-            self.over.set_result(None)
+        if not self.closed.done():
+            self.closed.set_result(None)
 
 
-async def converse(said: Said, port: int, number: int, tally: Tally, context: ssl.SSLContext | None = None) -> None:
-    """Send the conversation, and wait for its end."""
-    begun = time.monotonic()
+async def run_script(
+    script: Script, port: int, number: int, stats: Stats, context: ssl.SSLContext | None = None
+) -> None:
+    """Send the script, and wait until the connection is closed."""
+    started_at = time.monotonic()
     loop = asyncio.get_running_loop()
     try:
-        _, line = await loop.create_connection(lambda: _Line(said), HOST, port, ssl=context)
-    except OSError as problem:  # a handshake may be refused; a port that is closed is a node that has died
-        tally.refused += 1
-        if isinstance(problem, ConnectionRefusedError):
-            tally.complain(number, "nobody listens")
+        _, protocol = await loop.create_connection(lambda: _ScriptProtocol(script), HOST, port, ssl=context)
+    except OSError as error:  # a handshake may be refused, but a closed port means that the node has died
+        stats.refused += 1
+        if isinstance(error, ConnectionRefusedError):
+            stats.record_anomaly(number, "connection refused")
         return
-    limit_s = ENDED_S_MAX if said.leave_s is None else said.leave_s
+    limit_s = CLOSE_TIMEOUT_S if script.disconnect_after_s is None else script.disconnect_after_s
     try:
         async with asyncio.timeout(limit_s):
-            await line.over
+            await protocol.closed
     except TimeoutError:
-        if said.leave_s is None:
-            tally.complain(number, f"not ended after {ENDED_S_MAX:g} s")
+        if script.disconnect_after_s is None:
+            stats.record_anomaly(number, f"not closed after {CLOSE_TIMEOUT_S:g} s")
     finally:
-        line.transport.abort()
-    tally.done += 1
-    tally.units += said.units
-    tally.bytes_sent += len(said.data)
-    tally.ends[said.ends] += 1
-    tally.slowest_s = max(tally.slowest_s, time.monotonic() - begun)
-    problem_told = said.judge(bytes(line.answer))
-    if problem_told is not None:
-        tally.complain(number, problem_told)
+        protocol.transport.abort()
+    stats.done += 1
+    stats.units += script.units
+    stats.bytes_sent += len(script.data)
+    stats.ends[script.ends] += 1
+    stats.slowest_s = max(stats.slowest_s, time.monotonic() - started_at)
+    anomaly = script.check_response(bytes(protocol.response))
+    if anomaly is not None:
+        stats.record_anomaly(number, anomaly)
 
 
-def to_json(tally: Tally) -> dict[str, Any]:
-    """For the line that a worker prints."""
-    return {**tally.__dict__, "ends": dict(tally.ends), "slowest_s": round(tally.slowest_s, 2)}
+def to_json(stats: Stats) -> dict[str, Any]:
+    """Convert `stats` for the progress line of a worker."""
+    return {**stats.__dict__, "ends": dict(stats.ends), "slowest_s": round(stats.slowest_s, 2)}

@@ -20,28 +20,27 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST
 from kvstore.client import AsyncClient
 from kvstore.tls import authority
-from tests.fuzz.eyes import Eyes, NodeDied, risen
 from tests.fuzz.http2 import ETCD_KEY
 from tests.fuzz.load import PREFIX, Load
+from tests.fuzz.monitor import NodeDied, NodeMonitor, counter_increases
 from tests.fuzz.requests import HTTP_KEY, REDIS_KEY
 from tests.support.openapi.fuzzing import CONFIG, FuzzResult, fuzz
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-PASSWORD: Final = "password of nobody"
+PASSWORD: Final = "fuzzer password"
 STRANGER: Final = "stranger"
 STRANGERS: Final = 8
-SLICE: Final = {"peer": 20_000, "http": 20_000, "redis": 10_000, "etcd": 2_000}
-# How many frames, requests or commands a conversation has, about.
-PER: Final = {"peer": 8, "http": 2, "redis": 3, "etcd": 300}
+CONVERSATIONS_PER_WORKER: Final = {"peer": 20_000, "http": 20_000, "redis": 10_000, "etcd": 2_000}
+# The approximate number of frames, requests or commands in a conversation.
+UNITS_PER_CONVERSATION: Final = {"peer": 8, "http": 2, "redis": 3, "etcd": 300}
 RSS_MIB_MAX: Final = 600.0
 GAP_S_MAX: Final = 20.0
 SETTLE_S_MAX: Final = 60.0
-# What asks for more than keys is fuzzed by tests/e2e/security/test_openapi.py, without a load that must not be
-# disturbed.
-API_AT_ONCE: Final = 6
-API_LEFT_OUT: Final = "/v1/(auth|cluster/|settings/|compact|snapshot)"
+# These paths would disturb the load. tests/e2e/security/test_openapi.py fuzzes them.
+API_WORKERS: Final = 6
+API_EXCLUDED_PATHS: Final = "/v1/(auth|cluster/|settings/|compact|snapshot)"
 
-Say = Callable[[str], None]
+Log = Callable[[str], None]
 
 
 @dataclass
@@ -59,62 +58,62 @@ class Target:
 
 
 @dataclass
-class Arm:
-    """The progress of one arm, in this run and in the runs it resumes."""
+class ProtocolProgress:
+    """The progress of one protocol, in this run and in the runs it resumes."""
 
     next: int = 0
     conversations: int = 0
     units: int = 0
     bytes_sent: int = 0
     refused: int = 0
-    answers: int = 0
+    dial_backs: int = 0
     seconds: float = 0.0
     slowest_s: float = 0.0
     ends: dict[str, int] = field(default_factory=dict)
-    odd: list[str] = field(default_factory=list)
-    odd_total: int = 0
+    anomalies: list[str] = field(default_factory=list)
+    anomaly_count: int = 0
 
-    def add(self, told: dict[str, Any], seconds: float) -> None:
+    def add(self, report: dict[str, Any], seconds: float) -> None:
         """Add the results in a worker's last line."""
-        self.conversations += told["done"]
-        self.units += told["units"]
-        self.bytes_sent += told["bytes_sent"]
-        self.refused += told["refused"]
-        self.answers += told["answers"]
+        self.conversations += report["done"]
+        self.units += report["units"]
+        self.bytes_sent += report["bytes_sent"]
+        self.refused += report["refused"]
+        self.dial_backs += report["dial_backs"]
         self.seconds = round(self.seconds + seconds, 1)
-        self.slowest_s = max(self.slowest_s, told["slowest_s"])
-        for end, count in told["ends"].items():
+        self.slowest_s = max(self.slowest_s, report["slowest_s"])
+        for end, count in report["ends"].items():
             self.ends[end] = self.ends.get(end, 0) + count
-        self.odd = (self.odd + told["odd"])[:20]
-        self.odd_total += told["odd_total"]
+        self.anomalies = (self.anomalies + report["anomalies"])[:20]
+        self.anomaly_count += report["anomaly_count"]
 
 
 class Campaign:
     """One run in `out`. It resumes the previous run if `progress.json` exists there."""
 
-    def __init__(self, target: Target, out: Path, say: Say) -> None:
+    def __init__(self, target: Target, out: Path, log: Log) -> None:
         self.target = target
         self.out = out
-        self.say = say
-        self.arms = {arm: Arm() for arm in SLICE}
+        self.log = log
+        self.protocols = {protocol: ProtocolProgress() for protocol in CONVERSATIONS_PER_WORKER}
         self.api: dict[str, Any] = {"requests": 0, "runs": 0, "failures": "", "seconds": 0.0}
         self.problem: str | None = None
         self._progress = out / "progress.json"
         if self._progress.exists():
             progress = json.loads(self._progress.read_text())
-            self.arms |= {arm: Arm(**each) for arm, each in progress["arms"].items()}
+            self.protocols |= {protocol: ProtocolProgress(**each) for protocol, each in progress["protocols"].items()}
             self.api = progress["api"]
-            say(f"goes on: {self._short()}")
+            log(f"resuming: {self._progress_line()}")
 
     async def run(self) -> dict[str, Any]:
-        """The summary, which is in `out`/summary.json, too."""
-        cluster = await asyncio.to_thread(self._cluster)
+        """Return the summary, and write it to `out`/summary.json."""
+        cluster = await asyncio.to_thread(self._start_cluster)
         try:
-            return await self._on(cluster)
+            return await self._run_phases(cluster)
         finally:
             await asyncio.to_thread(cluster.down)
 
-    def _cluster(self) -> Cluster:
+    def _start_cluster(self) -> Cluster:
         number = 1
         while (home := self.out / f"cluster-{number}").exists():
             number += 1
@@ -125,74 +124,84 @@ class Campaign:
             authority.make_node(cluster.topology.tls.directory, STRANGER, hosts=[*names, HOST])
         return cluster
 
-    async def _on(self, cluster: Cluster) -> dict[str, Any]:
-        began = time.monotonic()
-        tokens = await _close_doors(cluster)
+    async def _run_phases(self, cluster: Cluster) -> dict[str, Any]:
+        started_at = time.monotonic()
+        tokens = await _enable_auth(cluster)
 
         def root(endpoints: Sequence[str]) -> AsyncClient:
             return AsyncClient(endpoints, token=tokens["root"], tls=cluster.tls, timeout_s=10.0)
 
-        eyes, load, stop = Eyes(cluster), Load(root, cluster.endpoints, self.target.rate_hz), asyncio.Event()
+        monitor, load, stop = NodeMonitor(cluster), Load(root, cluster.endpoints, self.target.rate_hz), asyncio.Event()
         async with root(cluster.endpoints) as client:
             await _move_leaders(client, cluster)
-            facts = await _facts(cluster, client, tokens)
+            facts = await _cluster_facts(cluster, client, tokens)
         (self.out / "facts.json").write_text(json.dumps(facts, indent=1))
         await load.start()
-        looking = asyncio.create_task(eyes.run(stop))
-        before = eyes.counters()
-        risen_by: dict[str, dict[str, int]] = {}
+        monitoring = asyncio.create_task(monitor.run(stop))
+        before = monitor.counters()
+        increases: dict[str, dict[str, int]] = {}
         ledger = load.ledger
 
         async def phase(name: str, allowed: Callable[[bytes], bool], work: Callable[[], Awaitable[None]]) -> None:
             nonlocal before
             await load.phase(name, allowed)
-            doing = asyncio.ensure_future(work())
-            await asyncio.wait({doing, looking}, return_when=asyncio.FIRST_COMPLETED)
+            task = asyncio.ensure_future(work())
+            await asyncio.wait({task, monitoring}, return_when=asyncio.FIRST_COMPLETED)
             load.check()
-            if looking.done():
-                doing.cancel()
-                looking.result()
-            await doing
-            after = await asyncio.to_thread(eyes.counters)
-            risen_by[name] = risen(before, after)
+            if monitoring.done():
+                task.cancel()
+                monitoring.result()
+            await task
+            after = await asyncio.to_thread(monitor.counters)
+            increases[name] = counter_increases(before, after)
             before = after
 
         try:
-            await phase("peer", lambda _key: False, lambda: self._arm("peer", self.target.frames, facts))
+            await phase("peer", lambda _key: False, lambda: self._fuzz_protocol("peer", self.target.frames, facts))
             marker = HTTP_KEY.encode()
-            await phase("http", lambda key: marker in key, lambda: self._arm("http", self.target.requests, facts))
-            await phase("redis", lambda key: REDIS_KEY in key, lambda: self._arm("redis", self.target.commands, facts))
-            await phase("etcd", lambda key: ETCD_KEY in key, lambda: self._arm("etcd", self.target.calls, facts))
-            await phase("api", lambda _key: True, lambda: self._ask_by_document(cluster, tokens["api"]))
-            await load.phase("end", lambda key: not key.startswith(PREFIX))  # what has a lease may end now
+            await phase(
+                "http", lambda key: marker in key, lambda: self._fuzz_protocol("http", self.target.requests, facts)
+            )
+            await phase(
+                "redis", lambda key: REDIS_KEY in key, lambda: self._fuzz_protocol("redis", self.target.commands, facts)
+            )
+            await phase(
+                "etcd", lambda key: ETCD_KEY in key, lambda: self._fuzz_protocol("etcd", self.target.calls, facts)
+            )
+            await phase("api", lambda _key: True, lambda: self._run_schemathesis(cluster, tokens["api"]))
+            await load.phase("end", lambda key: not key.startswith(PREFIX))  # leased keys may expire now
             await load.stop()
-        except NodeDied as died:
-            self.problem = str(died)
+        except NodeDied as error:
+            self.problem = str(error)
         else:
             async with root(cluster.endpoints) as client:
-                self.problem = await _settled(client, ledger.last)
+                self.problem = await _convergence_problem(client, ledger.last)
         stop.set()
-        await asyncio.gather(looking, return_exceptions=True)
-        summary = self._summary(eyes, load, risen_by, time.monotonic() - began)
+        await asyncio.gather(monitoring, return_exceptions=True)
+        summary = self._summary(monitor, load, increases, time.monotonic() - started_at)
         (self.out / "summary.json").write_text(json.dumps(summary, indent=1) + "\n")
-        (self.out / "memory.json").write_text(json.dumps(eyes.samples) + "\n")
+        (self.out / "memory.json").write_text(json.dumps(monitor.samples) + "\n")
         return summary
 
     # Attacks.
 
-    async def _arm(self, arm: str, wanted: int, told: dict[str, Any]) -> None:
-        done = self.arms[arm]
-        while done.units < wanted and done.odd_total < 1_000:
-            per = done.units / done.conversations if done.conversations else PER[arm]
-            last = done.next + min(SLICE[arm], int((wanted - done.units) / per) + 25)
-            await self._slice(arm, done.next, last, told)
-            done.next = last
+    async def _fuzz_protocol(self, protocol: str, wanted: int, facts: dict[str, Any]) -> None:
+        progress = self.protocols[protocol]
+        while progress.units < wanted and progress.anomaly_count < 1_000:
+            units_each = (
+                progress.units / progress.conversations if progress.conversations else UNITS_PER_CONVERSATION[protocol]
+            )
+            last = progress.next + min(
+                CONVERSATIONS_PER_WORKER[protocol], int((wanted - progress.units) / units_each) + 25
+            )
+            await self._run_worker(protocol, progress.next, last, facts)
+            progress.next = last
             self._save()
-            self.say(self._short())
+            self.log(self._progress_line())
 
-    async def _slice(self, arm: str, first: int, last: int, told: dict[str, Any]) -> None:
-        begun = time.monotonic()
-        command = [sys.executable, "-m", "tests.fuzz.worker", arm, "--seed", str(self.target.seed)]
+    async def _run_worker(self, protocol: str, first: int, last: int, facts: dict[str, Any]) -> None:
+        started_at = time.monotonic()
+        command = [sys.executable, "-m", "tests.fuzz.worker", protocol, "--seed", str(self.target.seed)]
         command += ["--first", str(first), "--last", str(last)]
         worker = await asyncio.create_subprocess_exec(
             *command, cwd=ROOT, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, limit=1 << 22
@@ -200,7 +209,7 @@ class Campaign:
         assert worker.stdin is not None
         assert worker.stdout is not None
         try:
-            worker.stdin.write(json.dumps(told).encode())
+            worker.stdin.write(json.dumps(facts).encode())
             worker.stdin.close()
             line: dict[str, Any] = {}
             async for text in worker.stdout:
@@ -209,12 +218,12 @@ class Campaign:
         finally:
             if worker.returncode is None:
                 worker.kill()
-        if not line.get("over"):
-            raise RuntimeError(f"the worker ended with {worker.returncode} before it was done")
-        self.arms[arm].add(line, time.monotonic() - begun)
+        if not line.get("finished"):
+            raise RuntimeError(f"the worker exited with {worker.returncode} before it was done")
+        self.protocols[protocol].add(line, time.monotonic() - started_at)
 
-    async def _ask_by_document(self, cluster: Cluster, token: str) -> None:
-        """Schemathesis: requests made from /openapi.json."""
+    async def _run_schemathesis(self, cluster: Cluster, token: str) -> None:
+        """Send the requests that Schemathesis generates from /openapi.json."""
         config = self.out / "schemathesis.toml"
         config.write_text(CONFIG.read_text().replace("[400, 401,", "[400, 401, 403,"))
         while self.api["requests"] < self.target.api_requests and not self.api["failures"]:
@@ -223,17 +232,17 @@ class Campaign:
             folder = self.out / f"api-{run}"
             folder.mkdir(exist_ok=True)
             left = self.target.api_requests - self.api["requests"]
-            # The boundary cases are those of tests/e2e/security/test_openapi.py. A watch is read for two seconds: few
-            # of them.
+            # tests/e2e/security/test_openapi.py covers the boundary cases. Each watch takes two seconds, so only the
+            # first run has watches.
             options = ["--suppress-health-check", "all", "--exclude-method", "HEAD"]
-            options += ["--phases", "fuzzing", "--workers", str(API_AT_ONCE)]
-            options += ["--exclude-path-regex", API_LEFT_OUT if run == 0 else f"{API_LEFT_OUT}|/v1/watch"]
+            options += ["--phases", "fuzzing", "--workers", str(API_WORKERS)]
+            options += ["--exclude-path-regex", API_EXCLUDED_PATHS if run == 0 else f"{API_EXCLUDED_PATHS}|/v1/watch"]
             options += ["--max-examples", "5" if run == 0 else str(max(3, min(200, left // 20)))]
             options += ["--header", f"Authorization: Bearer {token}"]
             if self.target.tls:
                 options += ["--tls-verify", "false"]
-            begun = time.monotonic()
-            ran: FuzzResult = await asyncio.to_thread(
+            started_at = time.monotonic()
+            result: FuzzResult = await asyncio.to_thread(
                 fuzz,
                 node.http,
                 folder,
@@ -244,97 +253,106 @@ class Campaign:
                 config=config,
             )
             self.api["runs"] += 1
-            self.api["requests"] += ran.cases
-            self.api["failures"] = ran.failures[-4_000:]
-            self.api["seconds"] = round(self.api["seconds"] + time.monotonic() - begun, 1)
+            self.api["requests"] += result.cases
+            self.api["failures"] = result.failures[-4_000:]
+            self.api["seconds"] = round(self.api["seconds"] + time.monotonic() - started_at, 1)
             self._save()
-            self.say(self._short())
+            self.log(self._progress_line())
 
     def _save(self) -> None:
-        progress = {"arms": {name: arm.__dict__ for name, arm in self.arms.items()}, "api": self.api}
+        progress = {
+            "protocols": {name: protocol.__dict__ for name, protocol in self.protocols.items()},
+            "api": self.api,
+        }
         new = self._progress.with_suffix(".new")
         new.write_text(json.dumps(progress))
         new.replace(self._progress)
 
-    def _short(self) -> str:
+    def _progress_line(self) -> str:
         units = {"peer": "frames", "http": "requests", "redis": "commands", "etcd": "frames of HTTP/2"}
-        parts = [f"{arm.units:,} {units[name]}" for name, arm in self.arms.items()]
-        odd = sum(arm.odd_total for arm in self.arms.values())
-        return f"{', '.join(parts)}, {self.api['requests']:,} requests by document; {odd} odd ends"
+        parts = [f"{protocol.units:,} {units[name]}" for name, protocol in self.protocols.items()]
+        anomalies = sum(protocol.anomaly_count for protocol in self.protocols.values())
+        return f"{', '.join(parts)}, {self.api['requests']:,} Schemathesis requests; {anomalies} anomalies"
 
     # Verdict.
 
-    def _summary(self, eyes: Eyes, load: Load, risen_by: dict[str, dict[str, int]], seconds: float) -> dict[str, Any]:
+    def _summary(
+        self, monitor: NodeMonitor, load: Load, increases: dict[str, dict[str, int]], seconds: float
+    ) -> dict[str, Any]:
         ledger = load.ledger
-        memory = eyes.memory()
+        memory = monitor.memory()
         summary: dict[str, Any] = {
             "target": self.target.__dict__,
             "seconds": round(seconds, 1),
-            "arms": {name: arm.__dict__ for name, arm in self.arms.items()},
+            "protocols": {name: protocol.__dict__ for name, protocol in self.protocols.items()},
             "api": self.api,
-            "counters_risen_by": risen_by,
+            "counter_increases": increases,
             "memory": memory,
-            "slowest_livez_s": round(eyes.slowest_answer_s, 3),
-            "log_bytes": eyes.log_bytes(),
-            "unexpected_in_logs": eyes.unexpected(),
+            "slowest_livez_s": round(monitor.slowest_response_s, 3),
+            "log_bytes": monitor.log_bytes(),
+            "unexpected_in_logs": monitor.unexpected_log_lines(),
             "load": {
                 "writes_acknowledged": ledger.writes,
                 "writes_failed": dict(ledger.failed),
                 "changes_seen": len(ledger.seen),
                 "acknowledged_and_lost": len(ledger.lost()),
                 "longest_gap_s": round(ledger.longest_gap_s, 2),
-                "changes_by_the_fuzzer": dict(ledger.foreign),
-                "changes_unasked_for": ledger.unasked_total,
-                "examples": ledger.unasked,
+                "changes_by_the_fuzzer": dict(ledger.fuzzer_changes),
+                "changes_unrequested": ledger.unrequested_count,
+                "examples": ledger.unrequested,
             },
             "problem": self.problem,
         }
-        summary["wrong"] = wrong(summary)
+        summary["failures"] = failures(summary)
         return summary
 
 
-def wrong(summary: dict[str, Any]) -> list[str]:
-    """Why the run is no success; empty if it is one."""
-    found = [summary["problem"]] if summary["problem"] else []
-    load, risen_by = summary["load"], summary["counters_risen_by"]
-    for name, arm in summary["arms"].items():
-        if arm["odd_total"]:
-            found.append(f"{arm['odd_total']} conversations of {name} did not end as they have to: {arm['odd'][:3]}")
+def failures(summary: dict[str, Any]) -> list[str]:
+    """Return the reasons why the run failed; none if it passed."""
+    problems = [summary["problem"]] if summary["problem"] else []
+    load, increases = summary["load"], summary["counter_increases"]
+    for name, protocol in summary["protocols"].items():
+        if protocol["anomaly_count"]:
+            problems.append(
+                f"{protocol['anomaly_count']} conversations of {name} ended unexpectedly: {protocol['anomalies'][:3]}"
+            )
     if summary["api"]["failures"]:
-        found.append("schemathesis has found something")
-    if load["changes_unasked_for"]:
-        found.append(f"{load['changes_unasked_for']} changes that nobody asked for: {load['examples'][:3]}")
+        problems.append("Schemathesis reported failures")
+    if load["changes_unrequested"]:
+        problems.append(f"{load['changes_unrequested']} unrequested changes: {load['examples'][:3]}")
     if load["acknowledged_and_lost"]:
-        found.append(f"{load['acknowledged_and_lost']} acknowledged writes were lost")
+        problems.append(f"{load['acknowledged_and_lost']} acknowledged writes were lost")
     if not load["writes_acknowledged"]:
-        found.append("there was no load")
+        problems.append("there was no load")
     if load["longest_gap_s"] > GAP_S_MAX:
-        found.append(f"for {load['longest_gap_s']} s no write was acknowledged")
+        problems.append(f"for {load['longest_gap_s']} s no write was acknowledged")
     for node, usage in summary["memory"].items():
-        if usage["rss_mib_most"] > RSS_MIB_MAX:
-            found.append(f"{node} has had {usage['rss_mib_most']} MiB")
+        if usage["rss_mib_max"] > RSS_MIB_MAX:
+            problems.append(f"{node} used {usage['rss_mib_max']} MiB")
     if summary["unexpected_in_logs"]:
-        found.append(f"in the logs: {summary['unexpected_in_logs']}")
-    return found + _uncounted(summary, risen_by.get("peer", {}))
+        problems.append(f"in the logs: {summary['unexpected_in_logs']}")
+    return problems + _uncounted_errors(summary, increases.get("peer", {}))
 
 
-def _uncounted(summary: dict[str, Any], risen_by: dict[str, int]) -> list[str]:
-    """Ends that the nodes have not counted. Those of an earlier run counted on nodes that are no more."""
-    ends = summary["arms"]["peer"]["ends"]
-    found = []
+def _uncounted_errors(summary: dict[str, Any], increases: dict[str, int]) -> list[str]:
+    """Report kinds of bad connections that the nodes' metrics missed. Only presence is compared, because a resumed run
+    has new nodes.
+    """
+    ends = summary["protocols"]["peer"]["ends"]
+    problems = []
     for end, counter in (
         ("bad", "kv_peer_bad_frames_total"),
         ("truncated", "kv_peer_truncated_frames_total"),
         ("refused", "kv_peer_refused_handshakes_total"),
         ("late", "kv_peer_late_handshakes_total"),
     ):
-        if ends.get(end, 0) and not risen_by.get(counter, 0):
-            found.append(f"{counter} has not risen, for {ends[end]} that ended so")
-    return found
+        if ends.get(end, 0) and not increases.get(counter, 0):
+            problems.append(f"{counter} did not increase, although {ends[end]} connections ended as {end}")
+    return problems
 
 
-async def _close_doors(cluster: Cluster) -> dict[str, str]:
-    """Enable auth, and create tokens for root and for one user per arm, who may touch only that arm's keys."""
+async def _enable_auth(cluster: Cluster) -> dict[str, str]:
+    """Enable auth. Return tokens for root and for one user per protocol, who may touch only its keys."""
     async with AsyncClient(cluster.endpoints, tls=cluster.tls) as client:
         await client.enable_auth(PASSWORD)
     tokens = {}
@@ -366,7 +384,7 @@ async def _move_leaders(client: AsyncClient, cluster: Cluster) -> None:
             await client.transfer_leader(name)
 
 
-async def _facts(cluster: Cluster, client: AsyncClient, tokens: dict[str, str]) -> dict[str, Any]:
+async def _cluster_facts(cluster: Cluster, client: AsyncClient, tokens: dict[str, str]) -> dict[str, Any]:
     document = await client.cluster_document()
     nodes = cluster.topology.nodes
     identities = {
@@ -382,7 +400,7 @@ async def _facts(cluster: Cluster, client: AsyncClient, tokens: dict[str, str]) 
     return {
         "cluster_id": document["cluster_id"],
         "members": identities,
-        "floor": int(document["term"]),
+        "min_term": int(document["term"]),
         "stranger": STRANGER,
         "strangers": STRANGERS,
         "peer_ports": {node.name: node.peer_port for node in nodes},
@@ -394,8 +412,8 @@ async def _facts(cluster: Cluster, client: AsyncClient, tokens: dict[str, str]) 
     }
 
 
-async def _settled(client: AsyncClient, last: dict[bytes, bytes | None]) -> str | None:
-    """Why the nodes do not agree in the end, or do not hold what was written last; None if all is well."""
+async def _convergence_problem(client: AsyncClient, last: dict[bytes, bytes | None]) -> str | None:
+    """Return a problem unless the nodes converge on the values that were written last."""
     rng = random.Random(0)
     deadline = time.monotonic() + SETTLE_S_MAX
     while True:
@@ -405,9 +423,9 @@ async def _settled(client: AsyncClient, last: dict[bytes, bytes | None]) -> str 
             break
         if time.monotonic() > deadline:
             return f"the nodes hold different contents: {digests}"
-        await asyncio.sleep(rng.uniform(0.1, 0.3))  # nothing tells when all have applied the same
-    held = {key: record.value async for key, record in client.scan(prefix=PREFIX)}
-    if held != last:
-        differs = [key for key in held.keys() | last.keys() if held.get(key) != last.get(key)]
-        return f"{len(differs)} keys hold something else than the watch has seen: {differs[:3]}"
+        await asyncio.sleep(rng.uniform(0.1, 0.3))  # there is no event for "all nodes have applied the same entries"
+    stored = {key: record.value async for key, record in client.scan(prefix=PREFIX)}
+    if stored != last:
+        differing = [key for key in stored.keys() | last.keys() if stored.get(key) != last.get(key)]
+        return f"{len(differing)} keys differ from what the watch saw: {differing[:3]}"
     return None

@@ -1,10 +1,9 @@
-"""Conversations with the peer port of a node: valid ones that were damaged, and how each has to end.
+"""Generates damaged conversations with the peer port of a node, and predicts how the node must end each.
 
-Whoever may say hello to a node is trusted with its log: Raft is no protection against a member that lies, and without
-TLS everybody who knows the cluster id passes for one. So what is sent here under a right checksum, after a hello that
-is let in, is either unreadable or harmless by Raft's own rules: of a term that is over, an answer to no question, a
-call of a kind that changes nothing. `dangers` decides that from the bytes themselves, before anything is sent. Damage
-of every other kind has no such bound.
+A node trusts every peer whose hello it accepts: Raft does not protect against a lying member, and without TLS anyone
+who knows the cluster id passes for a member. So a frame that follows an accepted hello and has a correct checksum must
+be either undecodable or harmless under Raft's own rules: a message of a past term, a reply to no call, or a read-only
+call. `can_change_state` checks that on the bytes before they are sent. Other damage is not restricted.
 """
 
 import random
@@ -33,19 +32,19 @@ ENDS: Final = (BAD, TRUNCATED, REFUSED, LATE, CLOSED)
 
 
 class Facts(NamedTuple):
-    """What the fuzzer knows of the node that it talks to. `floor`: a term that the node has reached."""
+    """What the fuzzer knows about the target node. `min_term`: a term that the node has reached."""
 
     target: str
     cluster_id: str
     members: dict[str, str]
-    floor: int
+    min_term: int
     stranger: str
     address: str
 
 
 @dataclass(frozen=True)
 class Conversation:
-    """`data` goes out at once. `hold`: the sending side stays open, so that the node has to end it."""
+    """`data` is sent at once. `hold`: no EOF is sent, so the node must close the connection."""
 
     data: bytes
     mutated: int
@@ -54,7 +53,7 @@ class Conversation:
 
 
 def frame(payload: bytes, flags: int = 0) -> bytes:
-    """Any payload under a right checksum."""
+    """Frame any payload with a correct checksum."""
     content = bytes((flags,)) + payload
     return struct.pack(">II", len(content), google_crc32c.value(content)) + content
 
@@ -67,16 +66,16 @@ def hello(facts: Facts, rng: random.Random, **other: Any) -> messages.Hello:
     return msgspec.structs.replace(greeting, **other)
 
 
-def dangers(message: m.Message, floor: int) -> bool:
+def can_change_state(message: m.Message, min_term: int) -> bool:
     """Whether this message from a member could change anything."""
     if isinstance(message, m.Return):
         return False
     if isinstance(message, m.Call):
         return message.method in KNOWN_CALLS - HARMLESS_CALLS
-    return message.term >= floor
+    return message.term >= min_term
 
 
-def foretold(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
+def predict_outcome(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
     """How the node must end a conversation of these bytes followed by EOF, and which messages it receives before."""
     decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
@@ -88,7 +87,7 @@ def foretold(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
         greeting = messages.decode_greeting(payload)
         if isinstance(greeting, messages.Refusal):
             return BAD, received
-        if not _let_in(greeting, facts):
+        if not _is_accepted(greeting, facts):
             return REFUSED, received
         decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
         while (payload := decoder.next_payload()) is not None:
@@ -98,8 +97,8 @@ def foretold(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
     return (TRUNCATED if decoder.pending else CLOSED), received
 
 
-def _let_in(greeting: messages.Hello, facts: Facts) -> bool:
-    """As the node decides it, for a node that has met this stranger, and knows where it lives."""
+def _is_accepted(greeting: messages.Hello, facts: Facts) -> bool:
+    """Whether a node that already knows the stranger and its address accepts this hello."""
     if greeting.cluster_id != facts.cluster_id or not messages.speaks(greeting.protocol):
         return False
     if greeting.name in facts.members:
@@ -107,7 +106,7 @@ def _let_in(greeting: messages.Hello, facts: Facts) -> bool:
     return greeting.name == facts.stranger
 
 
-class Talker:
+class ConversationGenerator:
     """Generates conversations deterministically from `rng`."""
 
     def __init__(self, recorded: tuple[m.Message, ...], facts: Facts) -> None:
@@ -115,26 +114,26 @@ class Talker:
         self._facts = facts
 
     def conversation(self, rng: random.Random) -> Conversation:
-        """One of a random kind."""
-        kind = rng.choices((self._greeting, self._talk), (1, 9))[0]
+        """Generate a conversation of a random kind."""
+        kind = rng.choices((self._bad_greeting, self._after_hello), (1, 9))[0]
         while True:
-            made = kind(rng)
-            if made is not None:
-                return made
+            generated = kind(rng)
+            if generated is not None:
+                return generated
 
-    def _judged(self, data: bytes, mutated: int, rng: random.Random) -> Conversation | None:
-        """None for what must not be said, or would be somebody else than the stranger."""
-        ends, received = foretold(data, self._facts)
-        if any(dangers(message, self._facts.floor) for message in received):
+    def _if_safe(self, data: bytes, mutated: int, rng: random.Random) -> Conversation | None:
+        """Return the conversation, or None if it could change the node's state or impersonates another peer."""
+        ends, received = predict_outcome(data, self._facts)
+        if any(can_change_state(message, self._facts.min_term) for message in received):
             return None
         if self._impersonates(data):
             return None
-        # Now and then nothing more comes after half a hello: the node has to lose its patience.
+        # Sometimes stall after half a hello: the node must time out.
         hold = ends == TRUNCATED and not received and rng.random() < 0.002 and self._waits_for_hello(data)
         return Conversation(data, mutated, LATE if hold else ends, hold)
 
     def _impersonates(self, data: bytes) -> bool:
-        """It would take the place of a real member, whose connection would be cut; or add one more stranger."""
+        """Whether the hello would displace a real member's connection, or introduce another stranger."""
         decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         decoder.feed(data)
         try:
@@ -158,87 +157,87 @@ class Talker:
 
     # Before a hello is accepted.
 
-    def _greeting(self, rng: random.Random) -> Conversation | None:
+    def _bad_greeting(self, rng: random.Random) -> Conversation | None:
         facts = self._facts
-        sound = messages.encode_greeting(hello(facts, rng))
+        valid = messages.encode_greeting(hello(facts, rng))
         match rng.randrange(11):
             case 0:
                 data = rng.choice((b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00\x01", b"*1\r\n$4\r\nPING\r\n"))
                 data += rng.randbytes(rng.randrange(300))
             case 1:
-                data = damaged(rng, sound)
+                data = damaged(rng, valid)
             case 2:
-                data = frame(damaged(rng, sound[9:]), rng.choice((0, 0, 0, 1, 2, 255)))
+                data = frame(damaged(rng, valid[9:]), rng.choice((0, 0, 0, 1, 2, 255)))
             case 3:
-                data = sound[: rng.randrange(len(sound))]
+                data = valid[: rng.randrange(len(valid))]
             case 4:
-                data = messages.encode_greeting(hello(facts, rng, cluster_id=_text(rng)))
+                data = messages.encode_greeting(hello(facts, rng, cluster_id=_random_text(rng)))
             case 5:
                 name = rng.choice(sorted(facts.members))
-                data = messages.encode_greeting(hello(facts, rng, name=name, identity=_text(rng)))
+                data = messages.encode_greeting(hello(facts, rng, name=name, identity=_random_text(rng)))
             case 6:
                 data = messages.encode_greeting(
                     hello(facts, rng, name=facts.target, identity=facts.members[facts.target])
                 )
             case 7:
-                data = self._lying_length(rng, sound)
+                data = self._with_false_length(rng, valid)
             case 8:
-                data = b"".join(messages.encode_message(self._any(rng)) for _ in range(rng.randint(1, 3)))
+                data = b"".join(messages.encode_message(self._random_message(rng)) for _ in range(rng.randint(1, 3)))
             case 9:
-                data = messages.encode_greeting(messages.Refusal("go away")) + sound
+                data = messages.encode_greeting(messages.Refusal("go away")) + valid
             case _:
-                data = frame(_deep(rng), 0) if rng.random() < 0.5 else _bomb(rng)
-        return self._judged(data, 1, rng)
+                data = frame(_deeply_nested_call(rng), 0) if rng.random() < 0.5 else _compression_bomb(rng)
+        return self._if_safe(data, 1, rng)
 
-    # After it.
+    # After the hello is accepted.
 
-    def _talk(self, rng: random.Random) -> Conversation | None:
+    def _after_hello(self, rng: random.Random) -> Conversation | None:
         opening = messages.encode_greeting(hello(self._facts, rng))
         count = rng.randint(0, FRAMES_MAX)
-        frames = [made for made in (self._harmless(rng) for _ in range(count)) if made is not None]
-        last = self._last(rng, opening + b"".join(frames))
+        frames = [generated for generated in (self._harmless_frame(rng) for _ in range(count)) if generated is not None]
+        last = self._last_frame(rng, opening + b"".join(frames))
         data = opening + b"".join(frames) + last
         if rng.random() < 0.03:
-            data += data  # all of it once more: a second hello is no message
-        return self._judged(data, len(frames) + 1, rng)
+            data += data  # a second hello is not a valid message
+        return self._if_safe(data, len(frames) + 1, rng)
 
-    def _last(self, rng: random.Random, before: bytes) -> bytes:
-        """A frame that ends the connection, most of the time."""
-        message = self._any(rng)
-        sound = messages.encode_message(message)
+    def _last_frame(self, rng: random.Random, before: bytes) -> bytes:
+        """Return a frame that usually makes the node close the connection."""
+        message = self._random_message(rng)
+        valid = messages.encode_message(message)
         match rng.randrange(10):
             case 0 | 1:
-                return damaged(rng, sound)
+                return damaged(rng, valid)
             case 2:
-                return sound[: rng.randrange(len(sound))]
+                return valid[: rng.randrange(len(valid))]
             case 3:
-                return self._lying_length(rng, sound)
+                return self._with_false_length(rng, valid)
             case 4:
                 return frame(damaged(rng, msgpack.packb(to_array(message))), rng.choice((0, 0, 0, 1, 2)))
             case 5:
-                return _bomb(rng)
+                return _compression_bomb(rng)
             case 6:
-                return frame(_deep(rng))
+                return frame(_deeply_nested_call(rng))
             case 7:
-                return frame(self._odd(rng, message))
+                return frame(self._mistyped_payload(rng, message))
             case 8:
                 return messages.encode_greeting(hello(self._facts, rng))
             case _:
                 return rng.randbytes(rng.randrange(1, 200))
 
-    def _any(self, rng: random.Random) -> m.Message:
+    def _random_message(self, rng: random.Random) -> m.Message:
         return rng.choice(self._recorded)
 
-    def _harmless(self, rng: random.Random) -> bytes | None:
-        """A recorded message with other contents: a replay out of its time, or one that makes no sense."""
-        message = self._any(rng)
+    def _harmless_frame(self, rng: random.Random) -> bytes | None:
+        """Return a recorded message, altered so that it is stale or meaningless; None if it is not harmless."""
+        message = self._random_message(rng)
         if isinstance(message, m.Call):
             name = rng.choice((*sorted(HARMLESS_CALLS), "nothing", message.method + "?"))
-            changed = msgspec.structs.replace(message, method=name, body=_body(rng, message.body))
+            changed = msgspec.structs.replace(message, method=name, body=_random_body(rng, message.body))
         elif isinstance(message, m.Return):
             changed = msgspec.structs.replace(message, id=rng.getrandbits(40))
         else:
-            changed = msgspec.structs.replace(message, term=rng.randrange(self._facts.floor))
+            changed = msgspec.structs.replace(message, term=rng.randrange(self._facts.min_term))
         array = list(to_array(changed))
         for _ in range(rng.randint(0, 2)):
             at = rng.randrange(1, len(array))
@@ -251,37 +250,37 @@ class Talker:
             decoded = messages.decode_message(msgpack.packb(array))
         except m.BadMessage:
             return None
-        return None if dangers(decoded, self._facts.floor) else data
+        return None if can_change_state(decoded, self._facts.min_term) else data
 
-    def _odd(self, rng: random.Random, message: m.Message) -> bytes:
-        """The array of a message with something in it that does not belong there."""
+    def _mistyped_payload(self, rng: random.Random, message: m.Message) -> bytes:
+        """Encode the message with one field replaced by a value of another type."""
         array = list(to_array(message))
-        odd = rng.choice((None, -1, 1 << 63, "x", b"x", [], {}, 2.5, True, [[1, 2, 3]], {"a": {"b": []}}))
-        array[rng.randrange(len(array))] = odd
+        mistyped = rng.choice((None, -1, 1 << 63, "x", b"x", [], {}, 2.5, True, [[1, 2, 3]], {"a": {"b": []}}))
+        array[rng.randrange(len(array))] = mistyped
         if rng.random() < 0.3:
-            array += [odd] * rng.randint(1, 4)
+            array += [mistyped] * rng.randint(1, 4)
         return bytes(msgpack.packb(array))
 
-    def _lying_length(self, rng: random.Random, sound: bytes) -> bytes:
-        length = rng.choice((0, 1, len(sound), len(sound) * 2, limits.FRAME_BYTES_MAX, limits.FRAME_BYTES_MAX + 1, -1))
-        return struct.pack(">I", length & 0xFFFFFFFF) + sound[4:]
+    def _with_false_length(self, rng: random.Random, valid: bytes) -> bytes:
+        length = rng.choice((0, 1, len(valid), len(valid) * 2, limits.FRAME_BYTES_MAX, limits.FRAME_BYTES_MAX + 1, -1))
+        return struct.pack(">I", length & 0xFFFFFFFF) + valid[4:]
 
 
 @cache
-def _squeezed(size: int) -> bytes:
+def _compressed_zeros(size: int) -> bytes:
     return bytes(lz4.frame.compress(b"\0" * size, store_size=True))
 
 
-def _text(rng: random.Random) -> str:
+def _random_text(rng: random.Random) -> str:
     return rng.choice(("", "0" * 32, "x" * 400, "\u2603" * 20, f"{rng.getrandbits(128):032x}"))
 
 
-def _body(rng: random.Random, body: list[Any]) -> list[Any]:
+def _random_body(rng: random.Random, body: list[Any]) -> list[Any]:
     return rng.choice((body, [], [*body, None], body[:1], [rng.getrandbits(60)], [{"a": [[]]}], [b"x" * 500, "y"]))
 
 
-def _deep(rng: random.Random) -> bytes:
-    """A call whose body is nested as deep as it has bytes, as an array, a map, or never closed."""
+def _deeply_nested_call(rng: random.Random) -> bytes:
+    """Return a call whose body is a deeply nested array or map, which may be truncated."""
     depth = rng.choice((100, 1_000, 20_000, 60_000))
     inner = rng.choice(
         (b"\x91" * depth + b"\x00", b"\x81\xa1k" * depth + b"\xc0", b"\x91" * depth, b"\xdd\xff\xff\xff\xff")
@@ -289,12 +288,12 @@ def _deep(rng: random.Random) -> bytes:
     return b"\x94\x0a\x01\xa7nothing" + inner
 
 
-def _bomb(rng: random.Random) -> bytes:
+def _compression_bomb(rng: random.Random) -> bytes:
     """A compressed frame whose content is large, or claims to be."""
     size = rng.choice((1 << 14, 1 << 16, 1 << 18, 1 << 20))
     if rng.random() < 0.01:
         size = limits.DECOMPRESSED_BYTES_MAX + rng.choice((-1_000, 1_000))
-    packed = bytearray(_squeezed(size))
+    packed = bytearray(_compressed_zeros(size))
     if rng.random() < 0.5:
         packed[6:14] = struct.pack("<Q", rng.choice((1, 1 << 30, 1 << 62, (1 << 64) - 1)))
     return frame(bytes(packed), 1)

@@ -29,52 +29,58 @@ from kvstore.etcd.proto.rpc_pb2 import (
     WatchRequest,
 )
 from kvstore.net.http2 import frames as f
-from tests.fuzz.attack import Said
+from tests.fuzz.attack import Script
 from tests.fuzz.mutations import INTERESTING, damaged
-from tests.fuzz.requests import LEAVE_S, judge_http
+from tests.fuzz.requests import DISCONNECT_AFTER_S, check_http_response
 
 ETCD_KEY: Final = b"Efuzz7"
 
 _KINDS: Final = range(12)
 _FAILED: Final = b"the server failed"
-_ODD_SETTINGS: Final = (0, 1, 100, 16_384, 65_535, 1 << 24, (1 << 31) - 1, 1 << 31, (1 << 32) - 1)
+_EDGE_SETTINGS: Final = (0, 1, 100, 16_384, 65_535, 1 << 24, (1 << 31) - 1, 1 << 31, (1 << 32) - 1)
 
 
-def judge(answer: bytes) -> str | None:
+def check_response(response: bytes) -> str | None:
     """The problem with the node's response, if any."""
-    if answer.startswith(b"HTTP/"):
-        return judge_http(answer)
-    if _FAILED in answer:
-        return f"the server failed: {answer[-400:]!r}"
+    if response.startswith(b"HTTP/"):
+        return check_http_response(response)
+    if _FAILED in response:
+        return f"the server failed: {response[-400:]!r}"
     at = 0
-    while at + f.HEAD_BYTES <= len(answer):
-        high, low, kind, _, stream = f.head_of(answer, at)
+    while at + f.HEAD_BYTES <= len(response):
+        high, low, kind, _, stream = f.head_of(response, at)
         size = high << 8 | low
         if size > f.FRAME_BYTES or kind not in _KINDS or (not at and kind != f.SETTINGS):
-            return f"no frame of ours at {at}: {answer[at : at + 60]!r}"
-        payload = answer[at + f.HEAD_BYTES : at + f.HEAD_BYTES + size]
+            return f"invalid frame at {at}: {response[at : at + 60]!r}"
+        payload = response[at + f.HEAD_BYTES : at + f.HEAD_BYTES + size]
         if kind == f.RST_STREAM and payload == f.INTERNAL_ERROR.to_bytes(4, "big"):
             return f"stream {stream} was reset by a fault of the server"
         at += f.HEAD_BYTES + size
     return None
 
 
-def http2(rng: random.Random, token: str) -> Said:
-    """One connection: a preface and settings, mostly as they should be, and then one of the kinds below."""
-    frames = rng.choices(_WAYS, _WEIGHTS)[0](rng, token)
+def http2(rng: random.Random, token: str) -> Script:
+    """Generate one connection: a preface and settings, usually valid, followed by the frames of one generator."""
+    frames = rng.choices(_GENERATORS, _WEIGHTS)[0](rng, token)
     settings = {f.INITIAL_WINDOW_SIZE: rng.choice((65_535, 65_535, 0, 1, 1 << 20))} if rng.random() < 0.5 else {}
-    begin = f.PREFACE + f.settings(settings)
+    opening = f.PREFACE + f.settings(settings)
     if rng.random() < 0.03:
-        begin = damaged(rng, begin)
-    leave_s = None if rng.random() < 0.3 else LEAVE_S
-    return Said(begin + b"".join(frames), len(frames), "answered", leave_s=leave_s, judge=judge)
+        opening = damaged(rng, opening)
+    disconnect_after_s = None if rng.random() < 0.3 else DISCONNECT_AFTER_S
+    return Script(
+        opening + b"".join(frames),
+        len(frames),
+        "answered",
+        disconnect_after_s=disconnect_after_s,
+        check_response=check_response,
+    )
 
 
-# Sound requests.
+# Valid requests.
 
 
 def _message(rng: random.Random) -> tuple[str, list[Message]]:
-    """A method, and what is sent to it."""
+    """Return a random gRPC method and its request messages."""
     key = ETCD_KEY + b"/%d" % rng.randrange(300)
     end = ETCD_KEY + b"0"
     put = PutRequest(key=key, value=rng.randbytes(rng.choice((0, 1, 100, 3_000))), prev_kv=rng.random() < 0.3)
@@ -125,15 +131,15 @@ def _request(rng: random.Random, stream: int, token: str, encoder: Encoder) -> l
     return [*frames, f.frame(f.DATA, f.END_STREAM if rng.random() < 0.95 else 0, stream, parts[-1])]
 
 
-def _plain_request(rng: random.Random, token: str) -> list[bytes]:
+def _repeatable_request(rng: random.Random, token: str) -> list[bytes]:
     """The frames of a request whose headers do not depend on their position, so that it can be repeated."""
     encoder = Encoder()
     encoder.header_table_size = 0
     return _request(rng, 1, token, encoder)
 
 
-def _of(frame: bytes, stream: int) -> bytes:
-    """The same of another stream."""
+def _with_stream_id(frame: bytes, stream: int) -> bytes:
+    """Return a copy of the frame for another stream."""
     return frame[:5] + stream.to_bytes(4, "big") + frame[f.HEAD_BYTES :]
 
 
@@ -142,11 +148,11 @@ def _requests(rng: random.Random, token: str) -> list[bytes]:
     return [frame for number in range(count) for frame in _request(rng, 2 * number + 1, token, encoder)]
 
 
-# Ways to do harm.
+# Generators of bad input.
 
 
 def _damaged_frames(rng: random.Random, token: str) -> list[bytes]:
-    """Frames whose payloads are damaged, or that are lost, said twice, exchanged, or of another kind."""
+    """Valid requests in which some frames are damaged, duplicated, swapped, or given another type, flag or stream."""
     frames = _requests(rng, token)
     for _ in range(rng.randint(1, 4)):
         at = rng.randrange(len(frames))
@@ -173,8 +179,8 @@ def _damaged_bytes(rng: random.Random, token: str) -> list[bytes]:
     return [damaged(rng, b"".join(_requests(rng, token)), [ETCD_KEY, token.encode()])]
 
 
-def _blocks(rng: random.Random, _token: str) -> list[bytes]:
-    """Header blocks that mean nothing, or too much: numbers without end, tables that grow, texts of no letters."""
+def _bad_header_blocks(rng: random.Random, _token: str) -> list[bytes]:
+    """Invalid or oversized HPACK blocks: endless integers, table size updates, bad Huffman strings."""
     pieces: Sequence[bytes] = (
         b"\xff" * rng.randint(1, 40),
         b"\x3f" + b"\xff" * rng.randint(1, 9) + b"\x01",
@@ -193,27 +199,27 @@ def _blocks(rng: random.Random, _token: str) -> list[bytes]:
     ]
 
 
-def _strange(rng: random.Random, _token: str) -> list[bytes]:
+def _random_frames(rng: random.Random, _token: str) -> list[bytes]:
     """Frames of any kind with any content."""
-    made = []
+    frames = []
     for _ in range(rng.randint(1, 60)):
         payload = rng.choice(
             (
                 b"",
                 rng.randbytes(rng.randrange(40)),
-                rng.choice(_ODD_SETTINGS).to_bytes(4, "big"),
-                rng.randrange(8).to_bytes(2, "big") + rng.choice(_ODD_SETTINGS).to_bytes(4, "big"),
+                rng.choice(_EDGE_SETTINGS).to_bytes(4, "big"),
+                rng.randrange(8).to_bytes(2, "big") + rng.choice(_EDGE_SETTINGS).to_bytes(4, "big"),
                 rng.randbytes(8),
             )
         )
-        made.append(f.frame(rng.choice(_KINDS), rng.getrandbits(8), rng.choice((0, 1, 3, 5, 2)), payload))
-    return made
+        frames.append(f.frame(rng.choice(_KINDS), rng.getrandbits(8), rng.choice((0, 1, 3, 5, 2)), payload))
+    return frames
 
 
 def _flood(rng: random.Random, token: str) -> list[bytes]:
     """The same small input, thousands of times."""
-    begin = _request(rng, 1, token, Encoder())
-    once = rng.choice(
+    opening = _request(rng, 1, token, Encoder())
+    repeated = rng.choice(
         (
             [f.frame(f.PING, 0, 0, bytes(8))],
             [f.settings({f.INITIAL_WINDOW_SIZE: 1})],
@@ -225,19 +231,21 @@ def _flood(rng: random.Random, token: str) -> list[bytes]:
         )
     )
     count = rng.choice((500, 5_000, 20_000))
-    if rng.random() < 0.3:  # requests that are given up at once
-        again = [*_plain_request(rng, token), f.rst_stream(1, f.CANCEL)]
-        return begin + [_of(frame, 2 * number + 3) for number in range(count // 20) for frame in again]
-    return begin + once * count
+    if rng.random() < 0.3:  # requests that are cancelled at once
+        cancelled = [*_repeatable_request(rng, token), f.rst_stream(1, f.CANCEL)]
+        return opening + [
+            _with_stream_id(frame, 2 * number + 3) for number in range(count // 20) for frame in cancelled
+        ]
+    return opening + repeated * count
 
 
-def _greedy(rng: random.Random, token: str) -> list[bytes]:
-    """Large answers that are taken slowly or never; or bodies that never end."""
-    requests = [_plain_request(rng, token) for _ in range(8)]
+def _slow_consumer(rng: random.Random, token: str) -> list[bytes]:
+    """Requests whose responses are read slowly or never, and request bodies that never end."""
+    requests = [_repeatable_request(rng, token) for _ in range(8)]
     frames = [f.settings({f.INITIAL_WINDOW_SIZE: rng.choice((0, 1, 10))})]
     for number in range(rng.choice((10, 200, 1_200))):
         stream = 2 * number + 1
-        request = [_of(frame, stream) for frame in rng.choice(requests)]
+        request = [_with_stream_id(frame, stream) for frame in rng.choice(requests)]
         if rng.random() < 0.5:
             frames += [*request[:-1], f.frame(f.DATA, 0, stream, bytes(rng.choice((1, 16_000))))]
         else:
@@ -247,13 +255,13 @@ def _greedy(rng: random.Random, token: str) -> list[bytes]:
     return frames
 
 
-_WAYS: Final[tuple[Callable[[random.Random, str], list[bytes]], ...]] = (
+_GENERATORS: Final[tuple[Callable[[random.Random, str], list[bytes]], ...]] = (
     _requests,
     _damaged_frames,
     _damaged_bytes,
-    _blocks,
-    _strange,
+    _bad_header_blocks,
+    _random_frames,
     _flood,
-    _greedy,
+    _slow_consumer,
 )
 _WEIGHTS: Final = (10, 40, 20, 12, 10, 4, 4)

@@ -26,13 +26,13 @@ class Ledger:
     """The requested writes and the observed changes."""
 
     def __init__(self) -> None:
-        self.asked: set[bytes] = set()
+        self.requested: set[bytes] = set()
         self.acknowledged: set[bytes] = set()
         self.seen: set[bytes] = set()
         self.last: dict[bytes, bytes | None] = {}
-        self.foreign: Counter[str] = Counter()
-        self.unasked: list[str] = []
-        self.unasked_total = 0
+        self.fuzzer_changes: Counter[str] = Counter()
+        self.unrequested: list[str] = []
+        self.unrequested_count = 0
         self.writes = 0
         self.failed: Counter[str] = Counter()
         self.longest_gap_s = 0.0
@@ -40,8 +40,8 @@ class Ledger:
         self.allowed: Allowed = lambda _key: False
         self.phase = "start"
 
-    def wrote(self, value: bytes, level: str) -> None:
-        """One more write was acknowledged. At level ONE a later one may take its place, so that nobody sees it."""
+    def record_ack(self, value: bytes, level: str) -> None:
+        """Record an acknowledged write. One at level ONE may be superseded by a later write and never be seen."""
         now = time.monotonic()
         if self._acknowledged_at is not None:
             self.longest_gap_s = max(self.longest_gap_s, now - self._acknowledged_at)
@@ -50,39 +50,39 @@ class Ledger:
             self.acknowledged.add(value)
         self.writes += 1
 
-    def saw(self, event: WatchEvent) -> None:
+    def record_event(self, event: WatchEvent) -> None:
         """Record a change in the store."""
         key = event.key
         if not key.startswith(PREFIX):
-            self.foreign[self.phase] += 1
+            self.fuzzer_changes[self.phase] += 1
             # A lease can end in any later phase: each change of leaders restarts it.
             expired = event.record is None and event.previous is not None and event.previous.lease
             if not self.allowed(key) and not expired:
-                self._unasked(event, "nobody may write this key now")
+                self._record_unrequested(event, "no write to this key is allowed in this phase")
             return
         value = event.value
         self.last[key] = value
         if value is None:
-            self._unasked(event, "the load deletes nothing")
-        elif value not in self.asked:
-            self._unasked(event, "the load has never written this")
+            self._record_unrequested(event, "the load deletes nothing")
+        elif value not in self.requested:
+            self._record_unrequested(event, "the load has never written this")
         elif value in self.seen:
-            self._unasked(event, "the load has written this once")
+            self._record_unrequested(event, "the load wrote this only once")
         else:
             self.seen.add(value)
 
     def lost(self) -> set[bytes]:
-        """Acknowledged, and not seen."""
+        """Return the values that were acknowledged but never seen."""
         return self.acknowledged - self.seen
 
-    def _unasked(self, event: WatchEvent, why: str) -> None:
-        self.unasked_total += 1
-        if len(self.unasked) < 20:
-            self.unasked.append(f"{self.phase}: {event.kind} {event.key[:80]!r} at {event.revision}: {why}")
+    def _record_unrequested(self, event: WatchEvent, reason: str) -> None:
+        self.unrequested_count += 1
+        if len(self.unrequested) < 20:
+            self.unrequested.append(f"{self.phase}: {event.kind} {event.key[:80]!r} at {event.revision}: {reason}")
 
 
 class Load:
-    """Writers at each node, and a watch. `client(endpoints)` makes a client that may do everything."""
+    """Writers at each node, and a watch. `client(endpoints)` creates a client with all permissions."""
 
     def __init__(
         self, client: Callable[[Sequence[str]], AsyncClient], endpoints: Sequence[str], rate_hz: float
@@ -92,23 +92,23 @@ class Load:
         self._endpoints = list(endpoints)
         self._pause_s = 2 * len(endpoints) / rate_hz
         self._stop = asyncio.Event()
-        self._moved = asyncio.Condition()
+        self._barrier_seen = asyncio.Condition()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Start the load; the watch is established when this returns."""
-        begun = asyncio.Event()
-        self._tasks.append(asyncio.create_task(self._watch(begun)))
-        await asyncio.wait_for(begun.wait(), SEEN_S_MAX)
+        established = asyncio.Event()
+        self._tasks.append(asyncio.create_task(self._watch(established)))
+        await asyncio.wait_for(established.wait(), SEEN_S_MAX)
         self._tasks += [asyncio.create_task(self._write(number)) for number in range(2 * len(self._endpoints))]
 
     async def phase(self, name: str, allowed: Allowed) -> None:
-        """From here on the changes belong to `name`, whose keys are `allowed`. All that was before is seen by then."""
+        """Wait until all earlier changes are seen, then begin phase `name`, in which the `allowed` keys may change."""
         await self._barrier()
         self.ledger.phase, self.ledger.allowed = name, allowed
 
     async def stop(self) -> None:
-        """Write no more, and see what is to be seen."""
+        """Stop writing, and wait until the watch has seen all changes."""
         self._stop.set()
         await asyncio.gather(*self._tasks[1:])
         await self._barrier()
@@ -116,28 +116,28 @@ class Load:
         await asyncio.gather(self._tasks[0], return_exceptions=True)
 
     def check(self) -> None:
-        """Raises what has ended the load, if anything has."""
+        """Raise the exception of any task of the load that has failed."""
         for task in self._tasks:
             if task.done() and not self._stop.is_set():
                 task.result()
 
     async def _barrier(self) -> None:
-        value = b"barrier %d" % len(self.ledger.asked)
-        self.ledger.asked.add(value)
+        value = b"barrier %d" % len(self.ledger.requested)
+        self.ledger.requested.add(value)
         async with self._client(self._endpoints) as client:
             await client.put(BARRIER, value, level="all", timeout_s=SEEN_S_MAX)
         self.ledger.acknowledged.add(value)
-        async with asyncio.timeout(SEEN_S_MAX), self._moved:
-            await self._moved.wait_for(lambda: value in self.ledger.seen)
+        async with asyncio.timeout(SEEN_S_MAX), self._barrier_seen:
+            await self._barrier_seen.wait_for(lambda: value in self.ledger.seen)
 
-    async def _watch(self, begun: asyncio.Event) -> None:
+    async def _watch(self, established: asyncio.Event) -> None:
         async with self._client(self._endpoints) as client, client.watch(prefix=b"", previous=True) as watch:
-            begun.set()
+            established.set()
             async for event in watch:
-                self.ledger.saw(event)
+                self.ledger.record_event(event)
                 if event.key == BARRIER:
-                    async with self._moved:
-                        self._moved.notify_all()
+                    async with self._barrier_seen:
+                        self._barrier_seen.notify_all()
 
     async def _write(self, number: int) -> None:
         ledger = self.ledger
@@ -149,12 +149,12 @@ class Load:
                 count += 1
                 value = b"%d/%d" % (number, count)
                 key = PREFIX + b"%d" % rng.randrange(KEYS)
-                ledger.asked.add(value)
+                ledger.requested.add(value)
                 level = rng.choices(("quorum", "all", "one"), (8, 1, 1))[0]
                 try:
                     await client.put(key, value, level=level)
                 except (KvError, LocalError) as error:
                     ledger.failed[getattr(error, "code", type(error).__name__)] += 1
                 else:
-                    ledger.wrote(value, level)
+                    ledger.record_ack(value, level)
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))

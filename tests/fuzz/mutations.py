@@ -26,7 +26,7 @@ INTERESTING = (
 
 
 def spans(data: bytes, atoms: Sequence[bytes]) -> list[Span]:
-    """Where `atoms` lie in `data`."""
+    """Return the positions of `atoms` in `data`."""
     found: list[Span] = []
     for atom in atoms:
         at = data.find(atom)
@@ -37,19 +37,21 @@ def spans(data: bytes, atoms: Sequence[bytes]) -> list[Span]:
 
 
 def damaged(rng: random.Random, data: bytes, atoms: Sequence[bytes] = (), times: int | None = None) -> bytes:
-    """`data` after one to four changes (or `times`); every one of `atoms` in it is whole afterwards."""
+    """Apply one to four mutations (or `times`) to `data`, leaving every occurrence of `atoms` intact."""
     for _ in range(rng.randint(1, 4) if times is None else times):
-        data = _once(rng, data, spans(data, atoms))
+        data = _mutate_once(rng, data, spans(data, atoms))
     return data
 
 
-def _once(rng: random.Random, data: bytes, kept: Sequence[Span]) -> bytes:
+def _mutate_once(rng: random.Random, data: bytes, protected: Sequence[Span]) -> bytes:
     at = rng.randint(0, len(data))
-    for start, end in kept:
+    for start, end in protected:
         if start < at < end:
             at = rng.choice((start, end))
-    inside = next((start for start, _ in kept if start >= at), len(data))  # up to here bytes may be changed or cut
-    free = inside - at
+    next_protected = next(
+        (start for start, _ in protected if start >= at), len(data)
+    )  # up to here bytes may be changed or cut
+    free = next_protected - at
     match rng.randrange(7):
         case 0 if free:
             return data[:at] + bytes((data[at] ^ 1 << rng.randrange(8),)) + data[at + 1 :]
@@ -63,7 +65,7 @@ def _once(rng: random.Random, data: bytes, kept: Sequence[Span]) -> bytes:
             piece = data[at : at + rng.randint(1, min(free, 60))]
             return data[:at] + piece * rng.randint(2, 5) + data[at:]
         case 5 if free:
-            much = min(free, rng.choice((1, 2, 4, 8)))
-            return data[:at] + rng.choice((b"\xff", b"\0", b"\x7f")) * much + data[at + much :]
+            length = min(free, rng.choice((1, 2, 4, 8)))
+            return data[:at] + rng.choice((b"\xff", b"\0", b"\x7f")) * length + data[at + length :]
         case _:
             return data[:at] + rng.randbytes(rng.randint(1, 12)) + data[at:]

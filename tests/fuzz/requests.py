@@ -1,7 +1,7 @@
 """Conversations with the HTTP and Redis ports: valid requests and commands that are then damaged.
 
-Every key in them begins with a marker that mutations leave intact, and the sending user may touch no other key. So any
-change to another key is an unrequested write.
+Every key in them begins with a marker that mutations disconnect intact, and the sending user may touch no other key. So
+any change to another key is an unrequested write.
 """
 
 import base64
@@ -10,53 +10,59 @@ import random
 import re
 from typing import Final
 
-from tests.fuzz.attack import Said
+from tests.fuzz.attack import Script
 from tests.fuzz.mutations import damaged
 
 HTTP_KEY: Final = "Zfuzz7"
 REDIS_KEY: Final = b"Rfuzz7"
-LEAVE_S: Final = 0.15
+DISCONNECT_AFTER_S: Final = 0.15
 
 _STATUS: Final = re.compile(rb"(?:^|\r\n|\})HTTP/1\.1 (\d{3}) ")
-_FINE: Final = frozenset({503, 504, 507})
+_ALLOWED_5XX: Final = frozenset({503, 504, 507})
 
 
-def judge_http(answer: bytes) -> str | None:
+def check_http_response(response: bytes) -> str | None:
     """The problem with the node's HTTP response, if any."""
-    if answer and not answer.startswith(b"HTTP/1."):
-        return f"not HTTP: {answer[:60]!r}"
-    for status in map(int, _STATUS.findall(answer)):
-        if status >= 500 and status not in _FINE:
-            return f"{status}: {answer[-400:]!r}"
+    if response and not response.startswith(b"HTTP/1."):
+        return f"not HTTP: {response[:60]!r}"
+    for status in map(int, _STATUS.findall(response)):
+        if status >= 500 and status not in _ALLOWED_5XX:
+            return f"{status}: {response[-400:]!r}"
     return None
 
 
-def judge_redis(answer: bytes) -> str | None:
+def check_redis_reply(response: bytes) -> str | None:
     """The problem with the node's Redis reply, if any."""
-    if answer and answer[:1] not in b"+-:$*_,#(!=%~>|":
-        return f"not RESP: {answer[:60]!r}"
-    if b"-ERR internal" in answer:
-        return answer[:400].decode(errors="replace")
+    if response and response[:1] not in b"+-:$*_,#(!=%~>|":
+        return f"not RESP: {response[:60]!r}"
+    if b"-ERR internal" in response:
+        return response[:400].decode(errors="replace")
     return None
 
 
-def http(rng: random.Random, token: str) -> Said:
+def http(rng: random.Random, token: str) -> Script:
     """One to four requests on one connection; the last one is damaged, or all of them."""
     count = rng.choice((1, 1, 2, 4))
-    whole = rng.random() < 0.5
+    only_last = rng.random() < 0.5
     stream = b""
-    leave = False
-    for turn in range(count):
+    disconnect = False
+    for number in range(count):
         request, atoms, endless = _request(rng, token)
-        leave |= endless
-        stream += damaged(rng, request, atoms) if turn == count - 1 or not whole else request
+        disconnect |= endless
+        stream += damaged(rng, request, atoms) if number == count - 1 or not only_last else request
     if rng.random() < 0.05:
         stream = rng.choice((b"\x16\x03\x01", b"\0\0", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", rng.randbytes(64))) + stream
-    return Said(stream, count, "answered", leave_s=LEAVE_S if leave else None, judge=judge_http)
+    return Script(
+        stream,
+        count,
+        "answered",
+        disconnect_after_s=DISCONNECT_AFTER_S if disconnect else None,
+        check_response=check_http_response,
+    )
 
 
 def _request(rng: random.Random, token: str) -> tuple[bytes, list[bytes], bool]:
-    """A sound request, what damage leaves alone, and whether its answer has no end."""
+    """Return a valid request, the parts that mutations must leave intact, and whether its response is endless."""
     key = f"{HTTP_KEY}/{rng.randrange(500)}"
     value = rng.randbytes(rng.choice((0, 1, 100, 3_000)))
     text = base64.b64encode(value).decode()
@@ -108,14 +114,14 @@ def _request(rng: random.Random, token: str) -> tuple[bytes, list[bytes], bool]:
     return head.encode() + body, atoms, "/v1/watch" in path or "/v1/snapshot" in path
 
 
-def redis(rng: random.Random, token: str) -> Said:
-    """A login and one to six commands in a pipeline; damage begins behind the login."""
+def redis(rng: random.Random, token: str) -> Script:
+    """A valid AUTH followed by one to six pipelined commands, which are damaged."""
     count = rng.randint(1, 6)
     login = _command(b"AUTH", token.encode())
     commands = [_redis_command(rng) for _ in range(count)]
-    whole = rng.random() < 0.5
+    only_last = rng.random() < 0.5
     atoms = [REDIS_KEY, token.encode()]
-    if whole:
+    if only_last:
         commands[-1] = damaged(rng, commands[-1], atoms)
         stream = login + b"".join(commands)
     else:
@@ -124,10 +130,10 @@ def redis(rng: random.Random, token: str) -> Said:
         stream = rng.choice(
             (b"*1000000000\r\n", b"$-5\r\n", b"*2\r\n$99999999999\r\n", rng.randbytes(80), b"x" * 70_000)
         )
-    return Said(stream, count, "answered", judge=judge_redis)
+    return Script(stream, count, "answered", check_response=check_redis_reply)
 
 
-# The script by which node-redlock gives a lock back.
+# The SHA-1 of node-redlock's release script.
 _RELEASE: Final = b"e4612211c9f8f51c257e26e056b0a654b3187242"
 
 

@@ -1,8 +1,8 @@
-"""Prints one of everything that peers say and that the log holds, as the `kvstore` that is imported encodes it.
+"""Prints a sample of every peer message and log entry, as the imported `kvstore` encodes it.
 
-make.py runs this with the Python of a release. Printed is a JSON object: `greetings`, `messages` and `envelopes` are
-lists of [kind, fields, payload in hex]; bytes in fields stand as {"hex": ...}. `frames` are whole frames, in hex, of
-the payloads whose numbers in `messages` stand in front; the second is compressed.
+make.py runs this with the Python of a release. The output is a JSON object. `greetings`, `messages` and `envelopes` are
+lists of [kind, fields, payload in hex]; bytes in fields are written as {"hex": ...}. `frames` is a list of [index in
+`messages`, whole frame in hex]; the second frame is compressed.
 """
 
 import json
@@ -146,30 +146,30 @@ HINTS = [
 ]
 
 
-def plain(value: Any) -> Any:
-    """`value` as JSON can hold it."""
+def to_json(value: Any) -> Any:
+    """Convert `value` to JSON types."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     if isinstance(value, dict):
-        return {name: plain(each) for name, each in value.items()}
+        return {name: to_json(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
-        return [plain(each) for each in value]
+        return [to_json(each) for each in value]
     return value
 
 
 def message_fields(message: Any) -> dict[str, Any]:
-    """Name -> value of a message or greeting."""
-    return {name: plain(getattr(message, name)) for name in message.__struct_fields__}
+    """Return the fields of a message or greeting, by name."""
+    return {name: to_json(getattr(message, name)) for name in message.__struct_fields__}
 
 
 def envelope_fields(data: bytes) -> dict[str, Any]:
-    """The same of an entry of the log."""
+    """Return the fields of a log entry, by name."""
     fields = log.decode(data)._asdict().items()
-    return {name: plain(value) for name, value in fields if (name, value) != ("clock", None)}
+    return {name: to_json(value) for name, value in fields if (name, value) != ("clock", None)}
 
 
 def payload(frame: bytes) -> bytes:
-    """What is in a frame."""
+    """Return the payload of a frame."""
     decoder = messages.FrameDecoder()
     decoder.feed(frame)
     found = decoder.next_payload()
@@ -178,24 +178,24 @@ def payload(frame: bytes) -> bytes:
 
 
 def main() -> None:
-    """Print them, a line for each. A kind that came since has to be added above."""
+    """Print one sample per line. Fails if a kind of message or operation has no sample above."""
     assert {*map(type, GREETINGS)} == {*get_args(messages.Greeting)}
     assert {*map(type, MESSAGES)} == {*get_args(messages.Message)}
     assert {op[0] for op in OPERATIONS} == log.FIELDS.keys()
     greetings = [(each, messages.encode_greeting(each)) for each in GREETINGS]
-    spoken = [(each, messages.encode_message(each)) for each in MESSAGES]
+    encoded = [(each, messages.encode_message(each)) for each in MESSAGES]
     entries = [*(log.encode([each], STAMP) for each in OPERATIONS), log.encode(list(OPERATIONS), STAMP)]
     entries.append(log.encode_hints(HINTS, STAMP, ORIGIN))
     entries.append(log.encode_clock_step(STAMP))
     if HAS_DEADLINES:
         entries.append(log.encode([log.put(b"k", b"v")], STAMP, log.ClockReading(86_400_000, resumed=True)))
-    told = {
+    sections = {
         "greetings": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in greetings],
-        "messages": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in spoken],
-        "frames": [[number, spoken[number][1].hex()] for number in (0, 1)],
+        "messages": [[type(each).__name__, message_fields(each), payload(frame).hex()] for each, frame in encoded],
+        "frames": [[number, encoded[number][1].hex()] for number in (0, 1)],
         "envelopes": [["Command", envelope_fields(entry), entry.hex()] for entry in entries],
     }
-    lists = (f'"{name}": [\n' + ",\n".join(map(json.dumps, rows)) + "\n]" for name, rows in told.items())
+    lists = (f'"{name}": [\n' + ",\n".join(map(json.dumps, rows)) + "\n]" for name, rows in sections.items())
     print("{\n" + ",\n".join(lists) + "\n}")
 
 

@@ -1,22 +1,22 @@
-"""Makes the test data of a release: data directories and backups, and what the release itself says is in them.
+"""Creates the test data of a release: data directories, backups, and their contents as that release reports them.
 
     python tests/golden/releases/make.py KV FOLDER
 
-KV is the `kv` of the release, installed with the extra `encryption`; FOLDER is new, and named after the release:
-tests/golden/releases/0.1.0. Every folder beside this file is opened and compared by test_stored_by_releases.py and
-test_frames_of_releases.py, so a new release needs no new test. Made once, when the release is, and never again: what
-matters is what that very version wrote.
+KV is the `kv` of the release, installed with the extra `encryption`. FOLDER is a new directory named after the release,
+such as tests/golden/releases/0.1.0. test_stored_by_releases.py and test_frames_of_releases.py check every directory
+beside this file, so a new release needs no new test. Run this once per release and never regenerate the data: it must
+be what that very version wrote.
 
-Nodes run on free ports of the loopback interface, and are driven by sockets alone; nothing of the project is imported
-but by the Python of KV, for frames.json (see frames.py). Of each directory NAME there are:
+The nodes listen on free loopback ports and are driven only through sockets. Only frames.py imports the project, and it
+runs with the Python of KV. Each data set NAME has these files:
 
-    NAME.tar.xz     `n1`, and `n2` and `n3` if it is a cluster's, as the processes left them. Needs GNU cp and tar
-    NAME.json       what a node answered just before (`contents`), and when; requests that must get the same answer
-                    again (`repeats`); what no leader had yet (`pending`); Redis commands with their replies (`redis`);
-                    remaining times to live (`pttls`)
-    NAME.kvsnap     a backup, and beside it in NAME.kvsnap.json what the store held then
+    NAME.tar.xz     the data directory `n1` (and `n2`, `n3`) as the processes left it. Needs GNU cp and tar
+    NAME.json       what a node reported before it stopped (`contents`), and when; requests that must get the same
+                    response again (`repeats`); writes that no leader had yet (`pending`); Redis commands with their
+                    replies (`redis`); remaining times to live (`pttls`)
+    NAME.kvsnap     a backup; NAME.kvsnap.json has its contents
 
-`encrypted-*` are encrypted by the keys in keys-of-tests, which protect nothing.
+`encrypted-*` are encrypted with the keys in keys-of-tests, which protect nothing.
 """
 
 import base64
@@ -37,11 +37,11 @@ from urllib.parse import quote
 
 KEYS = "keys-of-tests"
 PASSWORD = "a password of tests"
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 LONG_S = 300 * 86_400
-SHOWN_CHARS_MAX = 120
-AGE_S = 4  # of times to live, when they are stored
-STEP_S = 32  # after so long a stop, log time steps
+TEXT_CHARS_MAX = 120
+AGE_S = 4  # how long times to live have run when they are stored
+STEP_S = 32  # a downtime after which log time steps
 
 
 def b64(data: bytes) -> str:
@@ -53,10 +53,10 @@ def key_line(number: int) -> str:
     return f"{number} {b64(hashlib.sha256(b'key %d of tests' % number).digest())}\n"
 
 
-def wait_until(holds, what: str):
-    """What `holds` gives, once that is something."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not (found := holds()):
+def wait_until(condition, what: str):
+    """Poll `condition` until it returns a true value, and return that."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (found := condition()):
         if time.monotonic() > deadline:
             raise TimeoutError(what)
         time.sleep(0.02)
@@ -71,16 +71,16 @@ class HttpClient:
         self.token: str | None = None
 
     def open(self, method: str, path: str, body: bytes | None = None, headers=None):
-        """The answer, to be read and closed."""
-        allowed = {} if self.token is None else {"Authorization": f"Bearer {self.token}"}
-        request = urllib.request.Request(self.url + path, body, allowed | (headers or {}), method=method)
+        """Return the response, which the caller must close."""
+        authorization = {} if self.token is None else {"Authorization": f"Bearer {self.token}"}
+        request = urllib.request.Request(self.url + path, body, authorization | (headers or {}), method=method)
         try:
-            return urllib.request.urlopen(request, timeout=PATIENCE_S)
-        except urllib.error.HTTPError as refused:
-            return refused
+            return urllib.request.urlopen(request, timeout=TIMEOUT_S)
+        except urllib.error.HTTPError as error:
+            return error
 
     def request(self, method: str, path: str, body=None, headers=None):
-        """Status and JSON of the answer. A body that is not bytes goes as JSON."""
+        """Return the status and the JSON body of the response. A `body` that is not bytes is sent as JSON."""
         if body is not None and not isinstance(body, bytes):
             body, headers = json.dumps(body).encode(), {"Content-Type": "application/json", **(headers or {})}
         with self.open(method, path, body, headers) as response:
@@ -88,14 +88,14 @@ class HttpClient:
             return response.status, json.loads(data) if data else None
 
     def __call__(self, method: str, path: str, body=None, headers=None):
-        """The answer to a request that must succeed."""
+        """The response to a request that must succeed."""
         status, response = self.request(method, path, body, headers)
         if status >= 300:
             raise RuntimeError(f"{method} {path}: {status} {response}")
         return response
 
     def log_in(self) -> None:
-        """Come as root from now on, by its password."""
+        """Authenticate all further requests as root."""
         self.token = self("POST", "/v1/auth/token", {"user": "root", "password": PASSWORD})["token"]
 
     def ready(self) -> bool:
@@ -111,7 +111,7 @@ def redis(port: int, commands: list) -> list:
     """[command, its reply as Latin-1 text] for each of `commands`, whose words are separated by spaces."""
     end = b"$3\r\nend\r\n"
     replies = []
-    with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection:
+    with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
         for command in commands:
             connection.sendall(f"{command}\r\nECHO end\r\n".encode())
             reply = b""
@@ -170,24 +170,24 @@ def write_times_to_live(port: int, part: str) -> list:
 
 
 def abbreviate(response):
-    """`response` with a digest in place of each long string."""
+    """Replace each long string by its digest."""
     if isinstance(response, dict):
         return {name: abbreviate(value) for name, value in response.items()}
     if isinstance(response, list):
         return [abbreviate(value) for value in response]
-    if isinstance(response, str) and len(response) > SHOWN_CHARS_MAX:
+    if isinstance(response, str) and len(response) > TEXT_CHARS_MAX:
         return f"{len(response)} characters, sha256 {hashlib.sha256(response.encode()).hexdigest()}"
     return response
 
 
 def stable_fields(response: dict) -> dict:
-    """The fields that must be equal in the response to a retry: not the replication status, nor messages for people."""
+    """Return the fields that must be equal when the request is repeated."""
     changing = ("acked", "missing", "leader", "request_id", "title", "detail")
     return {name: value for name, value in response.items() if name not in changing}
 
 
 def changes(client: HttpClient, after: int, upto: int) -> list:
-    """The history: every change of the revisions behind `after`, with the record before it."""
+    """Return every change in the revisions `after` + 1 to `upto`, with the previous record."""
     found = []
     with client.open("GET", f"/v1/watch?prefix=&from={after + 1}&previous=true") as stream:
         event: dict = {}
@@ -209,7 +209,7 @@ def changes(client: HttpClient, after: int, upto: int) -> list:
 
 
 def contents(client: HttpClient, compacted: int, revision: int, *, history: bool = True, receipts=()) -> dict:
-    """All that the API tells of the store at `revision`, and of its history since `compacted`."""
+    """Return everything that the API reports about the store at `revision`, and its history since `compacted`."""
     page = "/v1/kv?prefix=&limit=10000"
     leases = [client("GET", f"/v1/leases/{lease}") for lease in client("GET", "/v1/leases")["leases"]]
     for lease in leases:
@@ -239,13 +239,13 @@ def contents(client: HttpClient, compacted: int, revision: int, *, history: bool
 
 
 def stream(client: HttpClient, name: str) -> list:
-    """What is known of a stream, and its events."""
+    """Return the description and the events of a stream."""
     at = f"/v1/streams/{quote(name, safe='')}"
-    about = client("GET", f"{at}/info")
-    for group in about["groups"]:
+    info = client("GET", f"{at}/info")
+    for group in info["groups"]:
         for consumer in group["consumers"]:
             del consumer["idle_seconds"]
-    return [about, client("GET", f"{at}?limit=1000")]
+    return [info, client("GET", f"{at}?limit=1000")]
 
 
 class Node:
@@ -259,22 +259,22 @@ class Node:
         self._command = [kv, "serve", f"--name={name}", f"--data-dir={home / name}", *listen, *peers, *settings]
 
     def start(self) -> None:
-        """Without waiting for anything."""
+        """Start the process without waiting for it."""
         env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
         with (self.home / f"{self.name}.log").open("ab") as log:
             self.process = subprocess.Popen(self._command, env=env, stderr=log)
 
-    def stop(self, how: int = signal.SIGTERM) -> None:
-        """Wait for the end, too. Harmless when repeated."""
+    def stop(self, signal_number: int = signal.SIGTERM) -> None:
+        """Signal the process if it is running, and wait for it to exit."""
         if self.process.poll() is None:
-            self.process.send_signal(how)
-        self.process.wait(PATIENCE_S)
+            self.process.send_signal(signal_number)
+        self.process.wait(TIMEOUT_S)
 
 
 def free_ports(names: list) -> dict:
-    """Name -> two ports of the loopback interface that nobody uses."""
-    with ExitStack() as held:
-        sockets = [held.enter_context(socket.socket()) for _ in range(2 * len(names))]
+    """Return two free loopback ports for each name."""
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket()) for _ in range(2 * len(names))]
         for each in sockets:
             each.bind(("127.0.0.1", 0))
         ports = [each.getsockname()[1] for each in sockets]
@@ -282,7 +282,7 @@ def free_ports(names: list) -> dict:
 
 
 class Writer:
-    """Writes a bit of everything, and keeps what must be answered the same when it is sent again."""
+    """Writes every kind of data, and records the requests whose repetition must get the same response."""
 
     def __init__(self, client: HttpClient) -> None:
         self.client = client
@@ -292,7 +292,7 @@ class Writer:
         self.receipts: list = []
 
     def idempotent_write(self, method: str, path: str, body=None, *, session: bool = False, **headers: str) -> None:
-        """Send a write with a session sequence or an idempotency key, and record its response."""
+        """Write with an idempotency key or in the session, and record the request for repetition."""
         if session:
             self.sequence += 1
             headers["KV-Session"] = f"{self.session}/{self.sequence}/1"
@@ -307,20 +307,20 @@ class Writer:
         """A write at level ONE."""
         self.receipts.append(self.client(method, f"{path}?level=one", body, headers)["receipt"])
 
-    def settle(self) -> None:
+    def wait_for_receipts(self) -> None:
         """Wait until the cluster has what was written at level ONE."""
         for receipt in self.receipts:
             wait_until(lambda at=receipt: self.client("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
 
     def write(self, part: str) -> None:
-        """Everything there is; the second time also over what the first has left."""
+        """Write every kind of data. A second call also overwrites some data of the first."""
         client, at = self.client, f"/v1/kv/{part}"
-        every = bytes(range(256))
+        all_bytes = bytes(range(256))
         client("PUT", "/v1/kv/shared", part.encode())
         for path, value in (
             (f"{at}/text", "grün".encode()),
-            (f"{at}/binary", every),
-            (f"{at}/long", every * 8),
+            (f"{at}/binary", all_bytes),
+            (f"{at}/long", all_bytes * 8),
             (f"{at}/empty", b""),
             (f"/v1/kv/%FF%00{part}%2F..%2F", b"a key of bytes"),
             (f"{at}/gone", b"deleted below"),
@@ -330,12 +330,12 @@ class Writer:
         client("DELETE", f"{at}/gone")
         client("DELETE", f"{at}/back")
         client("PUT", f"{at}/back", b"second life")
-        lease, ended = (client("POST", "/v1/leases", {"ttl_seconds": LONG_S + more})["id"] for more in (0, 0.5))
+        lease, revoked_lease = (client("POST", "/v1/leases", {"ttl_seconds": LONG_S + more})["id"] for more in (0, 0.5))
         client("PUT", f"{at}/leased?lease={lease}", b"goes with its lease")
-        soon = client("POST", "/v1/leases", {"ttl_seconds": 1})["id"]
-        client("PUT", f"{at}/expired?lease={soon}", b"gone in a second")
-        client("PUT", f"{at}/ended?lease={ended}", b"went with its lease")
-        client("DELETE", f"/v1/leases/{ended}")
+        expiring_lease = client("POST", "/v1/leases", {"ttl_seconds": 1})["id"]
+        client("PUT", f"{at}/expired?lease={expiring_lease}", b"gone in a second")
+        client("PUT", f"{at}/ended?lease={revoked_lease}", b"went with its lease")
+        client("DELETE", f"/v1/leases/{revoked_lease}")
         swap = {
             "compare": [{"key": "shared", "target": "value", "to": part}],
             "then": [
@@ -367,13 +367,13 @@ class Writer:
         self.idempotent_write("POST", events, {"fields": {"order": "by a name"}})
         client("PUT", f"{events}/bounds", {"events": 100, "seconds": LONG_S})
         client("POST", f"{events}/groups", {"group": "billing", "after": "0"})
-        given = client("POST", f"{events}/consume", {"group": "billing", "consumer": "b1", "limit": 3})["events"]
-        client("POST", f"{events}/acknowledge", {"group": "billing", "ids": [given[0]["id"]]})
+        delivered = client("POST", f"{events}/consume", {"group": "billing", "consumer": "b1", "limit": 3})["events"]
+        client("POST", f"{events}/acknowledge", {"group": "billing", "ids": [delivered[0]["id"]]})
         self.write_at_level_one("PUT", f"{at}/one", b"at level one")
         self.write_at_level_one("PUT", f"{at}/one-once", b"by a name", **{"Idempotency-Key": f"one {part}"})
         self.write_at_level_one("DELETE", f"{at}/text")
-        self.settle()
-        wait_until(lambda: client.request("GET", f"/v1/leases/{soon}")[0] == 404, "a lease does not end")
+        self.wait_for_receipts()
+        wait_until(lambda: client.request("GET", f"/v1/leases/{expiring_lease}")[0] == 404, "a lease does not end")
 
     def expectations(self, compacted: int) -> dict:
         """What the store holds now, and what has to be answered as before."""
@@ -389,14 +389,14 @@ class Writer:
         }
 
 
-class Maker:
+class DataSetWriter:
     """Writes FOLDER."""
 
     def __init__(self, kv: str, folder: Path, scratch: Path) -> None:
         self.kv, self.folder, self.scratch = kv, folder, scratch
 
-    def keep(self, name: str, expected: dict) -> None:
-        """The directories of `name`, as they are, and what is in them."""
+    def archive(self, name: str, expected: dict) -> None:
+        """Archive the data directories of `name`, and write their recorded contents."""
         home = self.scratch / name
         nodes = sorted(path.name for path in home.iterdir() if path.is_dir())
         archive = self.folder / f"{name}.tar.xz"
@@ -409,12 +409,12 @@ class Maker:
         print(f"{name}: {len(nodes)} nodes, revision {expected['revision']}, {archive.stat().st_size:,} bytes")
 
     def write(self, name: str, document) -> None:
-        """One line for each member."""
+        """Write a JSON object with one line per member."""
         lines = [f"{json.dumps(member)}: {json.dumps(value)}" for member, value in document.items()]
         (self.folder / name).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
     def backup(self, name: str, client: HttpClient, expected: dict, settings: list) -> None:
-        """By the command, as people make them."""
+        """Make and verify a backup with `kv snapshot`."""
         file = str(self.folder / f"{name}.kvsnap")
         kv = [self.kv, "--endpoints", client.url, "-o", "json", "snapshot"]
         subprocess.run([*kv, "save", file], check=True, stdout=subprocess.DEVNULL)
@@ -422,27 +422,27 @@ class Maker:
         expected["verified"] = {name: value for name, value in json.loads(verified.stdout).items() if name != "file"}
         self.write(f"{name}.kvsnap.json", expected)
 
-    def nodes(self, held: ExitStack, name: str, count: int, settings: list) -> list:
-        """New nodes, all ready."""
+    def nodes(self, stack: ExitStack, name: str, count: int, settings: list) -> list:
+        """Create and start new nodes, and wait until they are ready."""
         home = self.scratch / name
         home.mkdir()
         ports = free_ports([f"n{number + 1}" for number in range(count)])
         nodes = [Node(self.kv, home, each, ports, settings) for each in ports]
-        self.start(held, nodes)
+        self.start(stack, nodes)
         return nodes
 
-    def start(self, held: ExitStack, nodes: list) -> None:
+    def start(self, stack: ExitStack, nodes: list) -> None:
         """Start all, and wait until all are ready."""
         for node in nodes:
             node.start()
-            held.callback(node.stop, signal.SIGKILL)
+            stack.callback(node.stop, signal.SIGKILL)
         for node in nodes:
             wait_until(node.client.ready, f"{node.name} is not ready: {node.home}")
 
     def journal(self, prefix: str, settings: list) -> None:
         """One node whose log begins at the beginning: no snapshot."""
-        with ExitStack() as held:
-            (node,) = self.nodes(held, f"{prefix}journal", 1, settings)
+        with ExitStack() as stack:
+            (node,) = self.nodes(stack, f"{prefix}journal", 1, settings)
             writer = Writer(node.client)
             writer.write("1")
             compacted = node.client("PUT", "/v1/kv/shared", b"last before")["revision"]
@@ -450,13 +450,13 @@ class Maker:
             writer.write("2")
             expected = writer.expectations(compacted)
             node.stop()
-            self.keep(f"{prefix}journal", expected)
+            self.archive(f"{prefix}journal", expected)
 
     def snapshot(self, prefix: str, settings: list, keys: Path | None) -> None:
         """One node with a snapshot, log behind it, and auth enabled; a backup; and with another key, if it has some."""
         name = f"{prefix}snapshot"
-        with ExitStack() as held:
-            (node,) = self.nodes(held, name, 1, settings)
+        with ExitStack() as stack:
+            (node,) = self.nodes(stack, name, 1, settings)
             client = node.client
             writer = Writer(client)
             writer.write("1")
@@ -468,10 +468,10 @@ class Maker:
             client.log_in()
             expected = writer.expectations(compacted) | {"token": client.token}
             node.stop()
-            self.keep(name, expected)
+            self.archive(name, expected)
             if keys is None:
                 return
-            self.start(held, [node])
+            self.start(stack, [node])
             write_key_file(keys, 2, 1)
             node.process.send_signal(signal.SIGHUP)
             wait_until(lambda: files_by_key(client).get("2"), "no file by the new key")
@@ -480,7 +480,7 @@ class Maker:
                 raise RuntimeError("the files by the old key are gone already")
             node.stop(signal.SIGKILL)
             (self.scratch / name).rename(self.scratch / f"{prefix}rotated")
-            self.keep(f"{prefix}rotated", expected)
+            self.archive(f"{prefix}rotated", expected)
             write_key_file(keys, 1)
 
     def collections(self) -> None:
@@ -489,8 +489,8 @@ class Maker:
         """
         redis_port, etcd_port = free_ports(["n1"])["n1"]
         listen = [f"--listen-redis=127.0.0.1:{redis_port}", f"--listen-etcd=127.0.0.1:{etcd_port}"]
-        with ExitStack() as held:
-            (node,) = self.nodes(held, "collections", 1, listen)
+        with ExitStack() as stack:
+            (node,) = self.nodes(stack, "collections", 1, listen)
             client, etcd, reads = node.client, HttpClient(f"http://127.0.0.1:{etcd_port}"), []
             writer = Writer(client)
             compacted = [client("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
@@ -502,7 +502,7 @@ class Maker:
                 etcd("POST", "/v3/kv/txn", {"success": [{"request_put": large}]})
                 node.stop()
                 time.sleep(STEP_S)
-                self.start(held, [node])
+                self.start(stack, [node])
                 client("PUT", f"/v1/kv/{part}/later", b"after a step")
                 if part == "1":
                     with client.open("GET", "/v1/snapshot") as backup:
@@ -511,13 +511,13 @@ class Maker:
                 raise RuntimeError("log time has not stepped twice")
             expected = writer.expectations(compacted) | {"redis": redis(redis_port, reads)}
             node.stop()
-            self.keep("collections", expected)
+            self.archive("collections", expected)
 
     def expiring(self) -> None:
         """One node whose snapshot, and the log after it, have running times to live and a restart; and its backup."""
         (redis_port, _) = free_ports(["n1"])["n1"]
-        with ExitStack() as held:
-            (node,) = self.nodes(held, "expiring", 1, [f"--listen-redis=127.0.0.1:{redis_port}"])
+        with ExitStack() as stack:
+            (node,) = self.nodes(stack, "expiring", 1, [f"--listen-redis=127.0.0.1:{redis_port}"])
             client, reads = node.client, []
             writer = Writer(client)
             compacted = [client("PUT", "/v1/kv/shared", b"first")["revision"] for _ in range(2)][-1]
@@ -530,18 +530,18 @@ class Maker:
                 client("PUT", f"/v1/kv/{part}/own?ttl_seconds={LONG_S}", b"has a lease of its own")
                 redis(redis_port, [f"SET expired-{part} v PX 1000"])
                 node.stop()
-                self.start(held, [node])
+                self.start(stack, [node])
                 time.sleep(AGE_S)
                 expected = writer.expectations(compacted) | {"pttls": redis(redis_port, reads)}
                 if part == "1":
                     self.backup("expiring", client, expected, [])
             node.stop()
-            self.keep("expiring", expected)
+            self.archive("expiring", expected)
 
     def cluster(self, prefix: str, settings: list) -> None:
         """Three nodes that were stopped; and the same with writes at level ONE that only one of them has."""
-        with ExitStack() as held:
-            nodes = self.nodes(held, f"{prefix}cluster", 3, settings)
+        with ExitStack() as stack:
+            nodes = self.nodes(stack, f"{prefix}cluster", 3, settings)
             client = nodes[0].client
             writer = Writer(client)
             writer.write("1")
@@ -553,9 +553,9 @@ class Maker:
             expected = writer.expectations(compacted)
             for node in nodes:
                 node.stop()
-            self.keep(f"{prefix}cluster", expected)
+            self.archive(f"{prefix}cluster", expected)
 
-            self.start(held, nodes)
+            self.start(stack, nodes)
             for node in nodes[1:]:
                 node.stop()
             for key, value, name in (
@@ -573,11 +573,11 @@ class Maker:
                 expected["pending"].append([key, None if value is None else b64(value), response["receipt"]])
             nodes[0].stop(signal.SIGKILL)
             (self.scratch / f"{prefix}cluster").rename(self.scratch / f"{prefix}hinted")
-            self.keep(f"{prefix}hinted", expected | {"now_ms": time.time_ns() // 1_000_000})
+            self.archive(f"{prefix}hinted", expected | {"now_ms": time.time_ns() // 1_000_000})
 
 
 def write_key_file(path: Path, *numbers: int) -> None:
-    """Put a new key file in the place of the old one."""
+    """Replace the key file atomically."""
     new = path.with_suffix(".new")
     new.write_text("".join(map(key_line, numbers)))
     new.chmod(0o600)
@@ -585,7 +585,7 @@ def write_key_file(path: Path, *numbers: int) -> None:
 
 
 def files_by_key(client: HttpClient) -> dict:
-    """Number of a key -> how many files need it, of those that are needed."""
+    """Return the number of files encrypted with each key that is in use."""
     with client.open("GET", "/metrics") as response:
         lines = response.read().decode().splitlines()
     found = [line.split('key="')[1].split('"} ') for line in lines if line.startswith("kv_encryption_files{")]
@@ -593,7 +593,7 @@ def files_by_key(client: HttpClient) -> dict:
 
 
 def main(kv: str, folder: Path) -> None:
-    """Everything, in a folder that is not there yet."""
+    """Write all data sets into `folder`, which must not exist."""
     folder.mkdir()
     kv = os.path.abspath(kv)
     frames = subprocess.run(
@@ -601,15 +601,15 @@ def main(kv: str, folder: Path) -> None:
     )
     (folder / "frames.json").write_bytes(frames.stdout)
     with tempfile.TemporaryDirectory() as scratch:
-        maker = Maker(kv, folder, Path(scratch))
+        data_sets = DataSetWriter(kv, folder, Path(scratch))
         keys = Path(scratch) / "keys"
         write_key_file(keys, 1)
         for prefix, settings in (("", []), ("encrypted-", [f"--encryption-key-file={keys}"])):
-            maker.journal(prefix, settings)
-            maker.snapshot(prefix, settings, keys if prefix else None)
-            maker.cluster(prefix, settings)
-        maker.collections()
-        maker.expiring()
+            data_sets.journal(prefix, settings)
+            data_sets.snapshot(prefix, settings, keys if prefix else None)
+            data_sets.cluster(prefix, settings)
+        data_sets.collections()
+        data_sets.expiring()
     (folder / KEYS).write_text(key_line(2) + key_line(1))
 
 

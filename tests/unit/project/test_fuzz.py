@@ -10,8 +10,19 @@ from kvstore.net.http2 import frames
 from kvstore.transport import messages
 from kvstore.transport import messages as m
 from tests.fuzz import http2, requests
-from tests.fuzz.campaign import wrong
-from tests.fuzz.frames import BAD, CLOSED, ENDS, REFUSED, TRUNCATED, Facts, Talker, dangers, foretold, hello
+from tests.fuzz.campaign import failures
+from tests.fuzz.frames import (
+    BAD,
+    CLOSED,
+    ENDS,
+    REFUSED,
+    TRUNCATED,
+    ConversationGenerator,
+    Facts,
+    can_change_state,
+    hello,
+    predict_outcome,
+)
 from tests.fuzz.load import Ledger
 from tests.fuzz.mutations import damaged
 
@@ -29,8 +40,8 @@ RECORDED = (
 
 
 def talk(count: int) -> list[tuple[str, int, bytes]]:
-    talker = Talker(RECORDED, FACTS)
-    made = [talker.conversation(random.Random(number)) for number in range(count)]
+    generator = ConversationGenerator(RECORDED, FACTS)
+    made = [generator.conversation(random.Random(number)) for number in range(count)]
     return [(each.ends, each.mutated, each.data) for each in made]
 
 
@@ -43,27 +54,30 @@ def test_conversations_are_deterministic_and_cover_every_ending() -> None:
 
 
 def test_no_generated_message_is_dangerous() -> None:
-    received = [message for _, _, data in talk(400) for message in foretold(data, FACTS)[1]]
+    received = [message for _, _, data in talk(400) for message in predict_outcome(data, FACTS)[1]]
     assert len(received) > 1_000
-    assert not [message for message in received if dangers(message, FACTS.floor)]
+    assert not [message for message in received if can_change_state(message, FACTS.min_term)]
     assert {type(message) for message in received} > {m.Append, m.AppendReply, m.Call, m.Return, m.SnapshotChunk}
-    assert dangers(RECORDED[0], FACTS.floor)
-    assert dangers(RECORDED[6], FACTS.floor)
+    assert can_change_state(RECORDED[0], FACTS.min_term)
+    assert can_change_state(RECORDED[6], FACTS.min_term)
 
 
 def test_conversation_ending_is_predicted() -> None:
-    sound = messages.encode_greeting(hello(FACTS, random.Random(1)))
-    assert foretold(sound, FACTS) == (CLOSED, [])
-    assert foretold(sound[:-1], FACTS)[0] == TRUNCATED
-    assert foretold(b"GET / HTTP/1.1\r\n\r\n", FACTS)[0] == BAD
-    assert foretold(messages.encode_greeting(hello(FACTS, random.Random(1), cluster_id="d")), FACTS)[0] == REFUSED
+    valid = messages.encode_greeting(hello(FACTS, random.Random(1)))
+    assert predict_outcome(valid, FACTS) == (CLOSED, [])
+    assert predict_outcome(valid[:-1], FACTS)[0] == TRUNCATED
+    assert predict_outcome(b"GET / HTTP/1.1\r\n\r\n", FACTS)[0] == BAD
     assert (
-        foretold(messages.encode_greeting(hello(FACTS, random.Random(1), name="n1", identity="a")), FACTS)[0] == REFUSED
+        predict_outcome(messages.encode_greeting(hello(FACTS, random.Random(1), cluster_id="d")), FACTS)[0] == REFUSED
+    )
+    assert (
+        predict_outcome(messages.encode_greeting(hello(FACTS, random.Random(1), name="n1", identity="a")), FACTS)[0]
+        == REFUSED
     )
     message = messages.encode_message(RECORDED[0])
-    assert foretold(sound + message, FACTS) == (CLOSED, [RECORDED[0]])
+    assert predict_outcome(valid + message, FACTS) == (CLOSED, [RECORDED[0]])
     flipped = message[:-1] + bytes((message[-1] ^ 1,))
-    assert foretold(sound + message + flipped, FACTS) == (BAD, [RECORDED[0]])
+    assert predict_outcome(valid + message + flipped, FACTS) == (BAD, [RECORDED[0]])
 
 
 def test_damage_leaves_markers_whole() -> None:
@@ -83,17 +97,17 @@ def test_requests_and_commands_name_no_key_without_the_marker(make) -> None:
 
 
 def test_forbidden_responses_are_detected() -> None:
-    assert requests.judge_http(b"HTTP/1.1 200 OK\r\n\r\n{}HTTP/1.1 500 Internal Server Error\r\n\r\n")
-    assert requests.judge_http(b"HTTP/1.1 400 Bad Request\r\n\r\n") is None
-    assert requests.judge_http(b"HTTP/1.1 503 Service Unavailable\r\n\r\n") is None
-    assert requests.judge_http(b"+OK\r\n")
-    assert requests.judge_redis(b"+OK\r\n-ERR no\r\n") is None
-    assert requests.judge_redis(b"HTTP/1.1 400 Bad Request\r\n")
+    assert requests.check_http_response(b"HTTP/1.1 200 OK\r\n\r\n{}HTTP/1.1 500 Internal Server Error\r\n\r\n")
+    assert requests.check_http_response(b"HTTP/1.1 400 Bad Request\r\n\r\n") is None
+    assert requests.check_http_response(b"HTTP/1.1 503 Service Unavailable\r\n\r\n") is None
+    assert requests.check_http_response(b"+OK\r\n")
+    assert requests.check_redis_reply(b"+OK\r\n-ERR no\r\n") is None
+    assert requests.check_redis_reply(b"HTTP/1.1 400 Bad Request\r\n")
     begin = frames.settings({})
-    assert http2.judge(begin + frames.rst_stream(1, frames.REFUSED_STREAM) + frames.goaway(1, 0)[:5]) is None
-    assert http2.judge(begin + frames.rst_stream(1, frames.INTERNAL_ERROR))
-    assert http2.judge(frames.goaway(1, 0))
-    assert http2.judge(begin + b"HTTP/1.1 200 OK\r\n")
+    assert http2.check_response(begin + frames.rst_stream(1, frames.REFUSED_STREAM) + frames.goaway(1, 0)[:5]) is None
+    assert http2.check_response(begin + frames.rst_stream(1, frames.INTERNAL_ERROR))
+    assert http2.check_response(frames.goaway(1, 0))
+    assert http2.check_response(begin + b"HTTP/1.1 200 OK\r\n")
 
 
 def put(key: bytes, value: bytes, revision: int) -> WatchEvent:
@@ -102,52 +116,52 @@ def put(key: bytes, value: bytes, revision: int) -> WatchEvent:
 
 def test_ledger_finds_unrequested_and_lost_writes() -> None:
     ledger = Ledger()
-    ledger.asked |= {b"1", b"2"}
-    ledger.wrote(b"1", "quorum")
-    ledger.saw(put(b"load/a", b"1", 1))
-    assert (ledger.unasked_total, ledger.lost()) == (0, set())
-    ledger.saw(put(b"load/a", b"1", 2))  # twice
-    ledger.saw(put(b"load/a", b"?", 3))  # never asked for
-    ledger.saw(put(b"other", b"1", 4))  # a key that is nobody's now
-    ledger.saw(WatchEvent("delete", b"load/a", 5, None, None))
-    assert ledger.unasked_total == 4
+    ledger.requested |= {b"1", b"2"}
+    ledger.record_ack(b"1", "quorum")
+    ledger.record_event(put(b"load/a", b"1", 1))
+    assert (ledger.unrequested_count, ledger.lost()) == (0, set())
+    ledger.record_event(put(b"load/a", b"1", 2))  # twice
+    ledger.record_event(put(b"load/a", b"?", 3))  # never asked for
+    ledger.record_event(put(b"other", b"1", 4))  # a key that may not change now
+    ledger.record_event(WatchEvent("delete", b"load/a", 5, None, None))
+    assert ledger.unrequested_count == 4
     ledger.allowed = lambda key: key == b"other"
-    ledger.saw(put(b"other", b"1", 6))
-    assert ledger.unasked_total == 4
-    ledger.wrote(b"2", "all")
+    ledger.record_event(put(b"other", b"1", 6))
+    assert ledger.unrequested_count == 4
+    ledger.record_ack(b"2", "all")
     assert ledger.lost() == {b"2"}
 
 
 def test_only_a_key_with_a_lease_may_be_deleted_after_its_phase() -> None:
     ledger = Ledger()
     for lease, unrequested in ((7, 0), (0, 1)):
-        ledger.saw(WatchEvent("delete", b"other", 2, None, Record(b"1", 1, 1, 1, lease, None)))
-        assert ledger.unasked_total == unrequested
+        ledger.record_event(WatchEvent("delete", b"other", 2, None, Record(b"1", 1, 1, 1, lease, None)))
+        assert ledger.unrequested_count == unrequested
 
 
 def test_a_run_is_a_success_only_if_all_is_well() -> None:
-    arm = {"odd_total": 0, "odd": [], "ends": {"bad": 3}}
-    load = {"changes_unasked_for": 0, "acknowledged_and_lost": 0, "writes_acknowledged": 9, "longest_gap_s": 0.1}
-    sound = {
+    progress = {"anomaly_count": 0, "anomalies": [], "ends": {"bad": 3}}
+    load = {"changes_unrequested": 0, "acknowledged_and_lost": 0, "writes_acknowledged": 9, "longest_gap_s": 0.1}
+    valid = {
         "problem": None,
-        "arms": {"peer": arm},
+        "protocols": {"peer": progress},
         "api": {"failures": ""},
         "load": load,
-        "memory": {"n1": {"rss_mib_most": 90.0}},
+        "memory": {"n1": {"rss_mib_max": 90.0}},
         "unexpected_in_logs": {},
-        "counters_risen_by": {"peer": {"kv_peer_bad_frames_total": 3}},
+        "counter_increases": {"peer": {"kv_peer_bad_frames_total": 3}},
     }
-    assert wrong(sound) == []
+    assert failures(valid) == []
     for bad in (
         {"problem": "n1 has ended"},
-        {"arms": {"peer": {**arm, "odd_total": 1}}},
+        {"protocols": {"peer": {**progress, "anomaly_count": 1}}},
         {"api": {"failures": "500"}},
-        {"load": {**load, "changes_unasked_for": 1, "examples": []}},
+        {"load": {**load, "changes_unrequested": 1, "examples": []}},
         {"load": {**load, "acknowledged_and_lost": 1}},
         {"load": {**load, "writes_acknowledged": 0}},
         {"load": {**load, "longest_gap_s": 60.0}},
-        {"memory": {"n1": {"rss_mib_most": 5_000.0}}},
+        {"memory": {"n1": {"rss_mib_max": 5_000.0}}},
         {"unexpected_in_logs": {"n1": ["1 lines"]}},
-        {"counters_risen_by": {"peer": {}}},
+        {"counter_increases": {"peer": {}}},
     ):
-        assert len(wrong(sound | bad)) == 1, bad
+        assert len(failures(valid | bad)) == 1, bad

@@ -14,7 +14,7 @@ from kvcluster.supervisor import Cluster
 from tests.bench.support.processes import rss_mib
 
 SAMPLE_S: Final = 1.0
-ANSWER_S_MAX: Final = 20.0
+RESPONSE_S_MAX: Final = 20.0
 COUNTERS: Final = (
     "kv_peer_bad_frames_total",
     "kv_peer_truncated_frames_total",
@@ -25,7 +25,7 @@ COUNTERS: Final = (
     "kv_redis_commands_total",
     "kv_etcd_requests_total",
 )
-# Of the log: what no input may lead to.
+# Log lines that no input may cause.
 UNEXPECTED: Final = re.compile(
     rb"Traceback \(most recent|call_failed|Fatal error|Task exception|never retrieved|\"level\": \"(?:error|critical)\""
 )
@@ -35,59 +35,59 @@ class NodeDied(Exception):
     """A node has exited or stopped responding."""
 
 
-class Eyes:
+class NodeMonitor:
     """Polls all nodes of a cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.samples: list[dict[str, float]] = []
-        self.slowest_answer_s = 0.0
+        self.slowest_response_s = 0.0
         self._context = None if cluster.tls is None else cluster.tls.context()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Until `stop`. Raises NodeDied."""
-        begun = time.monotonic()
+        """Sample the nodes until `stop` is set. Raises NodeDied."""
+        started_at = time.monotonic()
         while not stop.is_set():
-            await asyncio.to_thread(self._look, time.monotonic() - begun)
+            await asyncio.to_thread(self._sample, time.monotonic() - started_at)
             try:
                 await asyncio.wait_for(stop.wait(), SAMPLE_S)
             except TimeoutError:
                 continue
 
-    def _look(self, at_s: float) -> None:
+    def _sample(self, at_s: float) -> None:
         sample = {"at_s": round(at_s, 1)}
         for name in self._cluster.topology.names:
             process = self._cluster.process(name)
             if process is None or self._cluster.state(name) != "running":
-                raise NodeDied(f"{name} has ended; its log ends: {self._cluster.log_tail(name)}")
+                raise NodeDied(f"{name} has exited; the end of its log: {self._cluster.log_tail(name)}")
             sample[name] = round(rss_mib(process.pid), 1)
             sample[f"{name} files"] = len(list(Path(f"/proc/{process.pid}/fd").iterdir()))
             started = time.monotonic()
             try:
-                self.ask(name, "/livez")
-            except OSError as problem:
-                raise NodeDied(f"{name} does not answer /livez: {problem}") from problem
-            self.slowest_answer_s = max(self.slowest_answer_s, time.monotonic() - started)
+                self.get(name, "/livez")
+            except OSError as error:
+                raise NodeDied(f"{name} does not answer /livez: {error}") from error
+            self.slowest_response_s = max(self.slowest_response_s, time.monotonic() - started)
         self.samples.append(sample)
 
-    def ask(self, name: str, path: str) -> bytes:
-        """What the node answers."""
+    def get(self, name: str, path: str) -> bytes:
+        """Return the body of the node's response to GET `path`."""
         url = f"{self._cluster.topology.node(name).http}{path}"
         context: ssl.SSLContext | None = self._context
-        with urllib.request.urlopen(url, timeout=ANSWER_S_MAX, context=context) as answer:
-            return bytes(answer.read())
+        with urllib.request.urlopen(url, timeout=RESPONSE_S_MAX, context=context) as response:
+            return bytes(response.read())
 
     def counters(self) -> dict[str, float]:
-        """COUNTERS, of all nodes together."""
+        """Return each of COUNTERS, summed over all nodes."""
         found = dict.fromkeys(COUNTERS, 0.0)
         for name in self._cluster.topology.names:
-            samples = read(self.ask(name, "/metrics").decode())
+            samples = read(self.get(name, "/metrics").decode())
             for metric in COUNTERS:
                 found[metric] += samples.total(metric) or 0.0
         return found
 
     def memory(self) -> dict[str, Any]:
-        """MiB by node: at the beginning, in the middle, at the end, at most; and open files at most and at the end."""
+        """Return each node's resident memory (first, middle, last and maximum sample) and its number of open files."""
         names = self._cluster.topology.names
         first, middle, last = self.samples[0], self.samples[len(self.samples) // 2], self.samples[-1]
         return {
@@ -95,15 +95,15 @@ class Eyes:
                 "rss_mib_first": first[name],
                 "rss_mib_middle": middle[name],
                 "rss_mib_last": last[name],
-                "rss_mib_most": max(sample[name] for sample in self.samples),
-                "files_most": max(sample[f"{name} files"] for sample in self.samples),
+                "rss_mib_max": max(sample[name] for sample in self.samples),
+                "files_max": max(sample[f"{name} files"] for sample in self.samples),
                 "files_last": last[f"{name} files"],
             }
             for name in names
         }
 
-    def unexpected(self) -> dict[str, list[str]]:
-        """Lines of logs that no input may lead to, a few of each node."""
+    def unexpected_log_lines(self) -> dict[str, list[str]]:
+        """Return the first few log lines of each node that match UNEXPECTED."""
         found: dict[str, list[str]] = {}
         for name in self._cluster.topology.names:
             with self._cluster.topology.log_path(name).open("rb") as log:
@@ -117,6 +117,6 @@ class Eyes:
         return sum(self._cluster.topology.log_path(name).stat().st_size for name in self._cluster.topology.names)
 
 
-def risen(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, int]:
-    """By how much counters have risen."""
+def counter_increases(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, int]:
+    """Return the increase of each counter."""
     return {name: int(after[name] - before[name]) for name in after}
