@@ -87,12 +87,12 @@ def run_scenario(
     )
     try:
         monitor.wait(scenario.alerts, "inactive", RESOLVED_S_MAX)
-        began = time.monotonic()
+        started_at = time.monotonic()
         with scenario.inject(lab):
-            injected_s = time.monotonic() - began
+            injected_s = time.monotonic() - started_at
             fired = {name: at + injected_s for name, at in monitor.wait(scenario.alerts, "firing", timeout_s).items()}
-            began = time.monotonic()
-        healed_s = time.monotonic() - began
+            started_at = time.monotonic()
+        healed_s = time.monotonic() - started_at
         resolved = {
             name: at + healed_s for name, at in monitor.wait(scenario.alerts, "inactive", RESOLVED_S_MAX).items()
         }

@@ -63,9 +63,11 @@ class AlertCluster:
             data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
             headers = {"Authorization": f"Bearer {token}"} if token else {}
             connection.request(method, target, data, headers)
-            answer = connection.getresponse()
-            content = answer.read()
-            return answer.status, json.loads(content) if "json" in answer.headers.get("Content-Type", "") else content
+            response = connection.getresponse()
+            content = response.read()
+            return response.status, json.loads(content) if "json" in response.headers.get(
+                "Content-Type", ""
+            ) else content
         finally:
             connection.close()
 

@@ -38,13 +38,13 @@ class Prometheus:
 
     def wait(self, names: Sequence[str], state: str, timeout_s: float) -> dict[str, float]:
         """Wait until each alert in `names` reaches `state`; return the seconds that each took. Raises TimeoutError."""
-        began, reached_s = time.monotonic(), dict[str, float]()
+        started_at, reached_s = time.monotonic(), dict[str, float]()
         while len(reached_s) < len(names):
             states = self.states()
             for name in names:
                 if states[name] == state:
-                    reached_s.setdefault(name, time.monotonic() - began)
-            if time.monotonic() - began > timeout_s:
+                    reached_s.setdefault(name, time.monotonic() - started_at)
+            if time.monotonic() - started_at > timeout_s:
                 late = {name: states[name] for name in names if name not in reached_s}
                 raise TimeoutError(f"after {timeout_s:g} s still not {state}: {late}; rules: {self.broken_rules()}")
             time.sleep(POLL_S)  # Prometheus has nothing to wait on
@@ -64,8 +64,8 @@ class Prometheus:
             time.sleep(POLL_S)
 
     def _get(self, path: str) -> Any:
-        with urlopen(self._url + path, timeout=10) as answer:
-            return json.loads(answer.read())["data"]
+        with urlopen(self._url + path, timeout=10) as response:
+            return json.loads(response.read())["data"]
 
 
 @contextmanager

@@ -71,7 +71,7 @@ def create_config_maps(plane: ControlPlane, count: int) -> None:
     def client(first: int) -> None:
         with closing(plane.api()) as api:
             for number in range(first, count, CLIENTS):
-                api.must("POST", CONFIG_MAPS, {"metadata": {"name": f"map-{number}"}, "data": {"a": "x" * 1_000}})
+                api.request_ok("POST", CONFIG_MAPS, {"metadata": {"name": f"map-{number}"}, "data": {"a": "x" * 1_000}})
 
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(client, range(CLIENTS)))

@@ -46,8 +46,8 @@ def test_up_prints_one_json_line_when_every_node_is_ready(cluster_dir: Path) -> 
         assert node["name"] == f"n{number}"
         assert Path(node["data_dir"]).is_dir()
         os.kill(node["pid"], 0)
-        with urllib.request.urlopen(f"{node['http']}/readyz", timeout=30) as answer:
-            assert answer.status == 200
+        with urllib.request.urlopen(f"{node['http']}/readyz", timeout=30) as response:
+            assert response.status == 200
 
 
 def test_env_prints_the_cluster_variables(shared_cluster_dir: Path) -> None:
@@ -55,8 +55,8 @@ def test_env_prints_the_cluster_variables(shared_cluster_dir: Path) -> None:
     variables = dict(line.removeprefix("export ").split("=", 1) for line in done.stdout.splitlines())
     assert variables == kv_json("cluster", "env", "--dir", str(shared_cluster_dir))
     assert variables["KV_CLUSTER_DIR"] == str(shared_cluster_dir)
-    with urllib.request.urlopen(f"{variables['KV_ENDPOINTS'].split(',')[0]}/readyz", timeout=30) as answer:
-        assert answer.status == 200
+    with urllib.request.urlopen(f"{variables['KV_ENDPOINTS'].split(',')[0]}/readyz", timeout=30) as response:
+        assert response.status == 200
 
 
 def test_status_adds_state_and_role(shared_cluster_dir: Path) -> None:

@@ -146,8 +146,8 @@ def test_traefik_routes_by_keys_and_follows_a_change(kv_cluster: ClusterFactory,
         assert etcdctl(endpoints, "put", f"traefik/http/{key}", value).returncode == 0
 
     def serves(body: bytes) -> bool:
-        with suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/", timeout=2) as answer:
-            return bool(answer.read() == body)
+        with suppress(OSError), urllib.request.urlopen(f"http://{HOST}:{port}/", timeout=2) as response:
+            return bool(response.read() == body)
         return False
 
     def wait_until_served(body: bytes) -> None:

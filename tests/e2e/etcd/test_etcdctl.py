@@ -93,9 +93,9 @@ def test_etcdctl_manages_users_and_saves_a_backup(cluster: Cluster, tmp_path: Pa
     run_etcdctl(endpoints, "auth", "enable")
     alice, root = "--user=alice:secret of nobody", "--user=root:secret of nobody"
     assert run_etcdctl(endpoints, alice, "get", "app/a") == "app/a\n1\n"
-    for arguments, why in (((alice, "get", "b"), "permission denied"), (("get", "app/a"), "user name is empty")):
+    for arguments, reason in (((alice, "get", "b"), "permission denied"), (("get", "app/a"), "user name is empty")):
         process = start_etcdctl(endpoints, *arguments)
-        assert why in process.communicate(timeout=30)[1]
+        assert reason in process.communicate(timeout=30)[1]
         assert process.returncode == 1
     run_etcdctl(endpoints[:1], root, "snapshot", "save", str(tmp_path / "backup"))
     kv = [str(Path(sys.executable).parent / "kv"), "snapshot", "get", str(tmp_path / "backup"), "app/a"]

@@ -15,7 +15,7 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import CLIENT
 from tests.support.commands import kv
 from tests.support.programs.etcd import Clients
-from tests.support.programs.patroni import SCOPE, Lab, Writer, seconds
+from tests.support.programs.patroni import SCOPE, PatroniCluster, Writer, time_until
 
 PATIENCE_S = 120.0
 RECOVERY_S_MAX = 10.0
@@ -61,15 +61,15 @@ def test_primary_failover_loses_no_acknowledged_write(
         "username": USER,
         "password": USER_PASSWORD,
     }
-    lab = Lab(directory, etcd_clients.postgres, etcd_clients.python, etcd)
+    lab = PatroniCluster(directory, etcd_clients.postgres, etcd_clients.python, etcd)
     writer = Writer(lab)
 
-    def timed_wait(step: str, condition: Callable[[], object], began: float | None = None) -> float:
+    def timed_wait(step: str, condition: Callable[[], object], started_at: float | None = None) -> float:
         """Wait for `condition`, and record the duration in the test report."""
-        if began is None:
-            began = time.monotonic()
-        seconds(condition, PATIENCE_S)
-        elapsed_s = time.monotonic() - began
+        if started_at is None:
+            started_at = time.monotonic()
+        time_until(condition, PATIENCE_S)
+        elapsed_s = time.monotonic() - started_at
         record_property(step, round(elapsed_s, 1))
         print(f"{step}: {elapsed_s:.1f} s")
         return elapsed_s
@@ -80,7 +80,7 @@ def test_primary_failover_loses_no_acknowledged_write(
     try:
         for server in lab.servers:
             server.start()
-        timed_wait("start", lab.whole)
+        timed_wait("start", lab.is_fully_replicated)
         assert lab.sql("CREATE TABLE seen (n int)") is not None
         writer.start()
 
@@ -91,12 +91,12 @@ def test_primary_failover_loses_no_acknowledged_write(
         timed_wait("another primary", lambda: lab.leader() not in (None, first), killed_at)
         timed_wait("writes again", accepts_writes, killed_at)
         lab.server(first).start()
-        timed_wait("the old one is a replica", lab.whole)
+        timed_wait("the old one is a replica", lab.is_fully_replicated)
 
         switchover_at = time.monotonic()
         lab.ctl("switchover", "--leader", str(lab.leader()), "--candidate", first, "--force", SCOPE)
         timed_wait("switchover", lambda: lab.leader() == first and accepts_writes(), switchover_at)
-        timed_wait("synchronous again", lab.whole)
+        timed_wait("synchronous again", lab.is_fully_replicated)
 
         started = lab.sql("SELECT pg_postmaster_start_time()")
         cluster.kill(str(cluster.leader()))
@@ -113,7 +113,7 @@ def test_primary_failover_loses_no_acknowledged_write(
         restarted_at = time.monotonic()
         assert timed_wait("a primary after it is back", accepts_writes, restarted_at) <= RECOVERY_S_MAX
 
-        writer.ends.set()
+        writer.stop_requested.set()
         writer.join()
         stored = {int(row) for row in (lab.sql("SELECT n FROM seen") or "").split()}
         assert len(writer.acknowledged) > 100
@@ -123,6 +123,6 @@ def test_primary_failover_loses_no_acknowledged_write(
             print(f"{server.name}:\n{server.log()[-4000:]}")
         raise
     finally:
-        writer.ends.set()
+        writer.stop_requested.set()
         for server in lab.servers:
             server.kill()

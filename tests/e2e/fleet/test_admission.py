@@ -59,7 +59,7 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
 
     Each phase lasts until its event has occurred, however slow the machine is.
     """
-    ledger, answers, nodes = Ledger(), Counter[str](), cluster.topology.nodes
+    ledger, responses, nodes = Ledger(), Counter[str](), cluster.topology.nodes
     leader = cluster.leader()
     leader_node, *others = sorted(nodes, key=lambda node: node.name != leader)
     pids = [process.pid for node in nodes if (process := cluster.process(node.name)) is not None]
@@ -67,21 +67,21 @@ async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds
         await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(50, 200))
     filler, stop = random.Random(1).randbytes(value_bytes), asyncio.Event()
     writers = [
-        Writer(number, leader_node if number % 2 == 0 else others[number // 2 % 2], filler, ledger, answers)
+        Writer(number, leader_node if number % 2 == 0 else others[number // 2 % 2], filler, ledger, responses)
         for number in range(connections)
     ]
     tasks = [asyncio.create_task(writer.run(stop)) for writer in writers]
-    begun, rss_max = time.monotonic(), 0
+    started_at, rss_max = time.monotonic(), 0
     while not all(task.done() for task in tasks):
-        elapsed = time.monotonic() - begun
+        elapsed = time.monotonic() - started_at
         # A megabyte on each connection is more than the queues hold.
-        overloaded = value_bytes < 1 << 20 or answers["429 not_applied"] > 0
+        overloaded = value_bytes < 1 << 20 or responses["429 not_applied"] > 0
         if elapsed >= (seconds if overloaded else PATIENCE_S):
             stop.set()
         rss_max = max(rss_max, *map(rss_bytes, pids))
         await asyncio.sleep(0.05)
     await asyncio.gather(*tasks)
-    assert overloaded, answers
+    assert overloaded, responses
     for node in nodes:
         await asyncio.to_thread(send_command, cluster, node.name, slow_sync_ms=(0, 0))
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client, asyncio.timeout(PATIENCE_S):
@@ -103,12 +103,12 @@ def rss_bytes(pid: int) -> int:
 class Writer:
     """Writes one key over one connection, and reconnects when that breaks."""
 
-    def __init__(self, number: int, node: NodeSpec, filler: bytes, ledger: Ledger, answers: Counter[str]) -> None:
+    def __init__(self, number: int, node: NodeSpec, filler: bytes, ledger: Ledger, responses: Counter[str]) -> None:
         self._key = b"admission/%d" % number
         self._node = node
         self._filler = filler
         self._ledger = ledger
-        self._responses = answers
+        self._responses = responses
         self._connection: Connection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -129,20 +129,20 @@ class Writer:
             if self._connection is None:
                 self._connection = await Connection.open(self._node.http_port)
             target = f"/v1/kv/{self._key.decode()}?timeout_ms={int(DEADLINE_S * 1000)}"
-            answer = await self._connection.request("PUT", target, value)
+            response = await self._connection.request("PUT", target, value)
         except (OSError, EOFError):
             self._disconnect()
             return False
-        if answer.headers.get("connection", "").lower() == "close":
+        if response.headers.get("connection", "").lower() == "close":
             self._disconnect()
-        payload = answer.json()
-        self._responses[f"{answer.status} {payload['outcome']}"] += 1
-        if answer.status == 200:
+        payload = response.json()
+        self._responses[f"{response.status} {payload['outcome']}"] += 1
+        if response.status == 200:
             self._ledger.acknowledge(attempt, payload["revision"], "quorum")
         elif payload["outcome"] == "not_applied":
             self._ledger.refuse(attempt)
-        assert_consistent_response(answer, payload["outcome"])
-        return answer.status == 200
+        assert_consistent_response(response, payload["outcome"])
+        return response.status == 200
 
     def _disconnect(self) -> None:
         if self._connection is not None:
@@ -150,10 +150,10 @@ class Writer:
             self._connection = None
 
 
-def assert_consistent_response(answer: HttpResponse, outcome: str) -> None:
-    assert answer.status in (200, 429, 503, 504), answer.body[:200]
-    if answer.status == 429:
+def assert_consistent_response(response: HttpResponse, outcome: str) -> None:
+    assert response.status in (200, 429, 503, 504), response.body[:200]
+    if response.status == 429:
         assert outcome == "not_applied"
-        assert int(answer.headers["retry-after"]) >= 1
-    if answer.status == 504:
+        assert int(response.headers["retry-after"]) >= 1
+    if response.status == 504:
         assert outcome == "unknown"

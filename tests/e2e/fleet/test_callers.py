@@ -119,8 +119,8 @@ def http_status(host: Host, url: str, *options: str) -> int:
 
 @pytest.mark.root
 def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
-    if why := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
-        pytest.skip(why)
+    if reason := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
+        pytest.skip(reason)
     with Network(world_readable_dir, ["web", "lb", "other"]) as hosts:
         web, lb, other = hosts.values()
         env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}
@@ -179,8 +179,8 @@ def test_firewall_blocks_bypassing_haproxy(world_readable_dir: Path) -> None:
 
 @pytest.mark.root
 def test_agent_without_net_admin_refuses_a_restricted_service(world_readable_dir: Path) -> None:
-    if why := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
-        pytest.skip(why)
+    if reason := skip_reason() or ("" if shutil.which("nft", path="/usr/sbin:/sbin") else "needs nftables"):
+        pytest.skip(reason)
     with Network(world_readable_dir, ["web"]) as hosts:
         web, cli = hosts["web"], (sys.executable, "-m", "kvcli")
         env = environment() | {"KV_ENDPOINTS": "http://127.0.0.1:8480", "KV_TIMEOUT": "60"}

@@ -21,7 +21,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from tests.support.cli.json_shapes import shape_of
 from tests.support.fleet import wheels
-from tests.support.fleet.callers import Told, call
+from tests.support.fleet.callers import Outcomes, send_requests
 from tests.support.steady import wait_for
 
 pytestmark = [
@@ -98,10 +98,10 @@ def host(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[DeployHost]:
     host.kv("agent", "--stop")
 
 
-async def outcomes_under_load(host: DeployHost, action: Awaitable[object]) -> Told:
+async def outcomes_under_load(host: DeployHost, action: Awaitable[object]) -> Outcomes:
     """Send requests through HAProxy while `action` runs, and count their outcomes."""
     stop = asyncio.Event()
-    load = asyncio.create_task(call(f"http://{host.proxy}", stop))
+    load = asyncio.create_task(send_requests(f"http://{host.proxy}", stop))
     try:
         await action
     finally:
@@ -145,12 +145,12 @@ async def test_bad_releases_change_nothing(host: DeployHost) -> None:
     )
 
     async def deploy() -> None:
-        for version, why in (
+        for version, reason in (
             ("1.1", "ended with status 3"),
             ("1.2", "not ready within 8 s"),
         ):
             output = await asyncio.to_thread(host.kv, "deploy", "-f", "shop.toml", "shop==" + version, code=4)
-            assert why in output
+            assert reason in output
             assert ("no licence" in output) is (version == "1.1")
             assert ("waits for shop-" in output) or version == "1.1"
             assert host.instance_pids().items() >= before.items()
@@ -244,10 +244,10 @@ async def test_update_continues_whichever_process_is_killed(kv_cluster: ClusterF
         host.kv("deploy", "shop==1.0", *DEPLOY_OPTIONS)
 
         async def updates() -> None:
-            chance = random.Random(5)
+            rng = random.Random(5)
             await asyncio.to_thread(host.kv, "deploy", "shop==1.1", "--detach")
             for _ in range(6):
-                await asyncio.sleep(chance.uniform(0.5, 2.5))
+                await asyncio.sleep(rng.uniform(0.5, 2.5))
                 host.agent.kill()
                 host.agent.wait()
                 host.agent = host.start()

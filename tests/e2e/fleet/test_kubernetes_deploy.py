@@ -50,17 +50,17 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         return json.loads(done.stdout) if done.stdout else done.stderr
 
     def names(path: str) -> list[str]:
-        return [each["metadata"]["name"] for each in api.must("GET", path)["items"]]
+        return [each["metadata"]["name"] for each in api.request_ok("GET", path)["items"]]
 
     def container() -> dict[str, Any]:
-        return api.must("GET", DEPLOYMENT)["spec"]["template"]["spec"]["containers"][0]
+        return api.request_ok("GET", DEPLOYMENT)["spec"]["template"]["spec"]["containers"][0]
 
     with plane, FakeKubelet(plane), closing(plane.api()) as api:
         restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
-        api.must("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": restricted}})
-        api.must("POST", f"{CORE}/services", {"metadata": {"name": "shop"}, "spec": {"ports": [{"port": 1}]}})
+        api.request_ok("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": restricted}})
+        api.request_ok("POST", f"{CORE}/services", {"metadata": {"name": "shop"}, "spec": {"ports": [{"port": 1}]}})
         assert "was not made by 'kv deploy'" in deploy("apply", "-f", "shop.toml", code=7)
-        api.must("DELETE", f"{CORE}/services/shop")
+        api.request_ok("DELETE", f"{CORE}/services/shop")
 
         crashed = deploy("apply", "-f", "shop.toml", "--image", "shop:crashing", code=4)
         assert crashed["reason"].endswith("CrashLoopBackOff: no such module")
@@ -68,7 +68,7 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
 
         assert deploy("apply", "-f", "shop.toml", "--secrets", "secrets.env")["status"] == "success"
         first = container()
-        assert api.must("GET", DEPLOYMENT)["status"]["availableReplicas"] == 2
+        assert api.request_ok("GET", DEPLOYMENT)["status"]["availableReplicas"] == 2
         assert (names(f"{CORE}/services"), names(INGRESSES)) == (["shop"], ["shop"])
 
         file.write_text(table.replace("route =", "# route ="))
@@ -88,7 +88,7 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         file.write_text(table + 'callers = ["web"]\nscaling = {min_replicas = 1, max_replicas = 5}\n')
         assert deploy("apply", "-f", "shop.toml")["status"] == "success"
         assert (names(AUTOSCALERS), names(POLICIES), names(INGRESSES)) == (["shop"], ["shop"], [])
-        assert api.must("GET", DEPLOYMENT)["spec"]["replicas"] == 2
+        assert api.request_ok("GET", DEPLOYMENT)["spec"]["replicas"] == 2
 
         deploy("remove", "shop")
         assert not any(map(names, (f"{CORE}/pods", f"{CORE}/services", f"{CORE}/secrets", AUTOSCALERS, POLICIES)))

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from tests.support.fleet.separate_hosts import Fleet, fleet
+from tests.support.fleet.separate_hosts import MultiHostFleet, fleet
 from tests.support.steady import wait_for
 
 __all__ = ["fleet"]
@@ -23,7 +23,7 @@ print(urllib.request.urlopen(f"http://{sys.argv[1]}:8500/v1/health/service/shop?
 """
 
 
-def test_no_request_fails_during_host_and_store_failures(fleet: Fleet) -> None:
+def test_no_request_fails_during_host_and_store_failures(fleet: MultiHostFleet) -> None:
     command = ["--command", "LISTEN=0.0.0.0 exec python -m shop", "--health", "/up", "--route", "/", "--replicas", "3"]
     fleet.deploy("deploy", "wheels/shop-1.0-py3-none-any.whl", *command)
     fleet.deploy("config", "set", "shop", "--secret", "TOKEN", stdin="correct horse")
@@ -37,7 +37,7 @@ def test_no_request_fails_during_host_and_store_failures(fleet: Fleet) -> None:
     assert {each["Service"]["ID"] for each in json.loads(lookup[1])} == instances.keys()
 
     cut_off = next(host for host in instances.values() if host != "web-1")
-    with fleet.calls(cuts=4):
+    with fleet.checked_requests(cuts=4):
         fleet.hosts[cut_off].unplug()
         wait_for(lambda: len(fleet.instances().keys() - instances.keys()) == 1, 120)  # another host has taken over
         fleet.hosts[cut_off].plug()
@@ -45,7 +45,7 @@ def test_no_request_fails_during_host_and_store_failures(fleet: Fleet) -> None:
 
     # A new version is deployed while one host is powered off, and the store has no majority for a minute.
     before = fleet.instances(also_silent=True)
-    with fleet.calls(cuts=4, lost=4):
+    with fleet.checked_requests(cuts=4, lost=4):
         fleet.deploy("deploy", "shop==1.1", "--detach")
         wait_for(lambda: fleet.instances().keys() - before.keys(), within_s=120)
         fleet.hosts["kv3"].power_off()

@@ -87,7 +87,7 @@ def agent(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Host]:
     host = Host("web", tmp_path, ",".join(kv_cluster(1).endpoints), AGENT_CONFIG)
     host.start()
     yield host
-    host.end()
+    host.stop()
 
 
 @pytest.fixture
@@ -117,8 +117,8 @@ def run_program(extras: Path, name: str, *arguments: object, directory: Path) ->
 def http_get(url: str, host: str = "") -> str:
     """The body of the response; "" after an error."""
     request = urllib.request.Request(url, headers={"Host": host} if host else {})
-    with suppress(OSError), urllib.request.urlopen(request, timeout=2) as answer:
-        return answer.read().decode()
+    with suppress(OSError), urllib.request.urlopen(request, timeout=2) as response:
+        return response.read().decode()
     return ""
 
 
@@ -244,11 +244,11 @@ while True:
         try:
             for _ in range(3):
                 location = shop.move()
-                began = time.monotonic()
+                started_at = time.monotonic()
                 lines = 0
                 while process.stdout.readline().strip() != location:
                     lines += 1
-                assert time.monotonic() - began < PATIENCE_S
+                assert time.monotonic() - started_at < PATIENCE_S
                 assert lines < 10  # its queries block; it does not poll
         finally:
             process.kill()

@@ -98,7 +98,7 @@ def test_service_is_discovered_from_another_host_until_deregistered(
         wait_for(lambda: "news" not in service_json(web, "list"))
     finally:
         for host in (web, other):
-            host.end()
+            host.stop()
     assert "start one with 'kv agent'" in other.kv("list").stderr
 
 

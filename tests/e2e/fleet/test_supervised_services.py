@@ -65,7 +65,7 @@ def host(tmp_path: Path) -> Iterator[AgentHost]:
 @pytest.mark.long
 def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost) -> None:
     """Each agent has one instance more to start, and is killed about when it does: before, during or after the fork."""
-    chance, rounds = random.Random(7), 20
+    rng, rounds = random.Random(7), 20
     for number in range(1, rounds + 1):
         (host.directory / "agent.toml").write_text(f"{AGENT_CONFIG}replicas = {number}\n")
         agent = host.start()
@@ -74,7 +74,7 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost
                 each["task"] == f"printer-{expected}" for each in host.log_events("starting task")
             )
         )
-        time.sleep(chance.uniform(0.0, 0.05))
+        time.sleep(rng.uniform(0.0, 0.05))
         agent.kill()
         agent.wait()
     agents = len(host.log_events("agent"))

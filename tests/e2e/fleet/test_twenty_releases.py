@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.support.fleet import wheels
-from tests.support.fleet.separate_hosts import Fleet, fleet
+from tests.support.fleet.separate_hosts import MultiHostFleet, fleet
 
 __all__ = ["fleet"]
 
@@ -41,7 +41,7 @@ BAD_RELEASES = {
 }
 
 
-def deploy(fleet: Fleet, number: int) -> dict:
+def deploy(fleet: MultiHostFleet, number: int) -> dict:
     before, strategy, _ = BAD_RELEASES.get(number, ("", {}, ""))
     for host in [fleet.operator] if number == 18 else fleet.hosts.values():
         wheels.shop(host.directory / "wheels", f"2.{number}", before)
@@ -50,7 +50,7 @@ def deploy(fleet: Fleet, number: int) -> dict:
     return json.loads(fleet.deploy("deploy", "-f", "shop.toml", f"shop==2.{number}", "-o", "json", code=None))
 
 
-def test_no_request_fails_and_each_bad_release_is_reported_with_its_reason(fleet: Fleet) -> None:
+def test_no_request_fails_and_each_bad_release_is_reported_with_its_reason(fleet: MultiHostFleet) -> None:
     assert deploy(fleet, 0)["status"] == "success"
     with fleet.steady_load("http://web-1/kb", "--stream", "http://web-1/events") as outcomes:
         for number in range(1, 21):

@@ -32,7 +32,7 @@ def test_the_set_up_has_eleven_plain_commands() -> None:
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[Site]:
-    if why := systemd.missing() or namespaces.skip_reason():
+    if why := systemd.skip_reason() or namespaces.skip_reason():
         pytest.skip(why)
     if not all(shutil.which(program, path="/usr/bin") for program in ("prometheus", "curl")):
         pytest.skip("needs prometheus and curl: cluster/install-extras.sh")
@@ -187,7 +187,7 @@ def replace_disk_and_host(hosts: Site) -> None:
     same_host, other_host = commands("runbooks/lost-disk")
     hosts.hosts["kv2"].shell("systemctl kill --signal=KILL kvstore@kv2; rm -r /var/lib/kvstore/kv2")
     follow(hosts, same_host)
-    hosts.hosts["kv2"].end()
+    hosts.hosts["kv2"].destroy()
     hosts.type("kv --timeout 60 put shop/size large")
     follow(hosts, other_host)
     assert hosts.type("kv get shop/size --level one --endpoints https://kv4:8480") == ["large"]
@@ -195,7 +195,7 @@ def replace_disk_and_host(hosts: Site) -> None:
 
 
 def replace_majority(hosts: Site) -> None:
-    hosts.hosts["kv3"].end()
+    hosts.hosts["kv3"].destroy()
     stop(hosts, "kv4")
     follow(hosts, commands("runbooks/majority-lost")[1])
     assert hosts.type(f"{AS_SHOP} kv get shop/size") == ["large"]

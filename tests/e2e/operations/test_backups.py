@@ -102,7 +102,7 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
     backup = tmp_path / "store.kvsnap"
     async with AsyncClient(cluster.endpoints, timeout_s=PATIENCE_S, batching=True) as client:
         writer = Writer(client)
-        began = time.monotonic()
+        started_at = time.monotonic()
         writing = [asyncio.create_task(writer.run(number)) for number in range(WRITERS)]
         await writer.wait_for_writes(3_000)
         await asyncio.to_thread(kv, "snapshot", "save", str(backup))
@@ -110,7 +110,7 @@ async def test_a_backup_under_load_restores_to_the_state_at_its_revision(
         await writer.wait_for_writes(writes_at_backup + 1_000)
         writer.stopped = True
         await asyncio.gather(*writing)
-        record_property("writes_per_s", round(len(writer.acknowledged) / (time.monotonic() - began)))
+        record_property("writes_per_s", round(len(writer.acknowledged) / (time.monotonic() - started_at)))
         backup_info, _ = verify(OsDisk(), str(backup))
         assert 3_000 <= backup_info.revision <= writes_at_backup + WRITERS
         expected = writer.state_at(backup_info.revision)

@@ -67,7 +67,7 @@ class Workload:
 
     def __enter__(self) -> Self:
         with closing(self._plane.api()) as api:
-            self._version = resource_version(api.must("GET", self._path))
+            self._version = resource_version(api.request_ok("GET", self._path))
         self._watcher.start()
         self._writer.start()
         return self
@@ -141,9 +141,9 @@ class Workload:
         """Stops writing. No acknowledged write is lost, no read was stale, and the watch has seen each write once."""
         self._writing = False
         self._writer.join(WAIT_S)
-        api.must("POST", self._path, {"metadata": {"name": "last", "annotations": {"value": "last"}}})
+        api.request_ok("POST", self._path, {"metadata": {"name": "last", "annotations": {"value": "last"}}})
         wait_for("the last event", lambda: "last" in self.watched)
-        stored = written_values(api.must("GET", self._path)["items"])
+        stored = written_values(api.request_ok("GET", self._path)["items"])
         assert {
             name: stored.get(name) for name, allowed in self.possible.items() if stored.get(name) not in allowed
         } == {}
@@ -209,16 +209,16 @@ def test_api_server_handles_large_objects_compaction_and_a_restore(
     )
     with plane, closing(plane.api()) as api:
         largest = {"metadata": {"name": "largest"}, "data": {"a": "x" * (1 << 20)}}
-        created = api.must("POST", CONFIG_MAPS, largest)
+        created = api.request_ok("POST", CONFIG_MAPS, largest)
         assert api.request("POST", CONFIG_MAPS, largest)[0] == 409
-        api.must("PATCH", f"{CONFIG_MAPS}/largest", {"metadata": {"annotations": {"value": "kept"}}})
+        api.request_ok("PATCH", f"{CONFIG_MAPS}/largest", {"metadata": {"annotations": {"value": "kept"}}})
         assert api.request("PUT", f"{CONFIG_MAPS}/largest", created)[0] == 409
 
         past = f"{CONFIG_MAPS}?resourceVersionMatch=Exact&resourceVersion={resource_version(created)}"
         wait_for("a compaction", lambda: api.request("GET", past)[0] == 410)
 
         assert kv("snapshot", "save", backup, *as_api_server).returncode == 0
-        api.must("POST", CONFIG_MAPS, {"metadata": {"name": "later", "annotations": {"value": "lost"}}})
+        api.request_ok("POST", CONFIG_MAPS, {"metadata": {"name": "later", "annotations": {"value": "lost"}}})
         cluster.down()
         restore_cluster(cluster, backup)
         cluster.up(WAIT_S)

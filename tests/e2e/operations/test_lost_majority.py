@@ -22,8 +22,8 @@ def http_put(endpoint: str, key: str, value: bytes) -> tuple[int, dict[str, Any]
     request = urllib.request.Request(f"{endpoint}/v1/kv/{key}", data=value, method="PUT")
     started = time.monotonic()
     try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return answer.status, json.load(answer), time.monotonic() - started
+        with urllib.request.urlopen(request, timeout=10) as response:
+            return response.status, json.load(response), time.monotonic() - started
     except urllib.error.HTTPError as refused:
         return refused.code, json.load(refused), time.monotonic() - started
 

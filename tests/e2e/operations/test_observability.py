@@ -40,10 +40,10 @@ def test_a_node_exports_every_metric_of_the_table_and_no_other(tmp_path: Path) -
         context = ssl.create_default_context(cafile=cluster.tls.cacert)
         with urlopen(
             f"https://{cluster.topology.nodes[0].etcd}/v3/kv/range", b'{"key":"YQ=="}', context=context
-        ) as answer:
-            assert b'"value":"MQ=="' in answer.read()
-        with urlopen(cluster.endpoints[0] + "/metrics", context=context) as answer:
-            text = answer.read().decode()
+        ) as response:
+            assert b'"value":"MQ=="' in response.read()
+        with urlopen(cluster.endpoints[0] + "/metrics", context=context) as response:
+            text = response.read().decode()
     finally:
         cluster.down()
     rows = {name: row for name, row in ROWS.items() if not name.startswith("kv_worker")}  # see test_workers.py
@@ -81,8 +81,8 @@ def test_slow_request_id_is_logged_by_receiving_node_and_leader(tmp_path: Path) 
             TRACEPARENT,
             follower.name,
         )
-        with urlopen(follower.http + "/metrics") as answer:
-            assert re.search(r"^kv_slow_requests_total [1-9]", answer.read().decode(), re.MULTILINE)
+        with urlopen(follower.http + "/metrics") as response:
+            assert re.search(r"^kv_slow_requests_total [1-9]", response.read().decode(), re.MULTILINE)
     finally:
         cluster.down()
 
@@ -114,11 +114,11 @@ def test_trace_records_a_killed_leader_and_the_next_election(
     granted = [event for event in trace_events(cluster, voter) if event["event"] == "vote_granted"]
     assert (granted[-1]["to"], granted[-1]["term"]) == (after, won[-1]["term"])
     request = Request(cluster.topology.node(after).http + f"/debug/trace?from={won[-1]['seq']}&limit=1")
-    with urlopen(request) as answer:
-        assert answer.headers["Content-Type"] == "application/x-ndjson"
-        assert json.loads(answer.read()) == won[-1]
+    with urlopen(request) as response:
+        assert response.headers["Content-Type"] == "application/x-ndjson"
+        assert json.loads(response.read()) == won[-1]
 
 
 def trace_events(cluster: Cluster, name: str) -> list[dict[str, object]]:
-    with urlopen(cluster.topology.node(name).http + "/debug/trace") as answer:
-        return [json.loads(line) for line in answer.read().splitlines()]
+    with urlopen(cluster.topology.node(name).http + "/debug/trace") as response:
+        return [json.loads(line) for line in response.read().splitlines()]

@@ -22,9 +22,9 @@ async def test_a_rolling_restart_fails_no_write(kv_cluster: ClusterFactory) -> N
         count = 0
         async with RecordingClient(cluster.topology.endpoints, ledger) as client:
             while not stop.is_set():
-                began = time.monotonic()
+                started_at = time.monotonic()
                 await client.put(b"writer%d/%d" % (number, count), b"value")
-                longest = max(longest, time.monotonic() - began)
+                longest = max(longest, time.monotonic() - started_at)
                 written[number] = count = count + 1
         return count
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.alerts.rules import DEPLOY
 from tests.support.commands import SOURCES
-from tests.support.programs.systemd import Machine, missing
+from tests.support.programs.systemd import Machine, skip_reason
 from tests.support.steady import wait_for
 
 # The units hide these from what they start.
@@ -33,18 +33,18 @@ def agent_state(machine: Machine) -> list[str]:
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[Machine]:
-    if why := missing():
-        pytest.skip(why)
+    if reason := skip_reason():
+        pytest.skip(reason)
     sources = [Path(each).resolve() for each in (sys.executable, sys.prefix, *SOURCES.split(":"))]
     if any(each.is_relative_to(hidden) for each in sources for hidden in PATHS_HIDDEN_BY_UNITS):
         pytest.skip("the sources are in a directory that the units hide")
     machine = Machine(tmp_path)
     try:
-        if why := machine.begin():
-            pytest.skip(f"systemd does not run here: {why}")
+        if reason := machine.boot():
+            pytest.skip(f"systemd does not run here: {reason}")
         yield machine
     finally:
-        machine.end()
+        machine.destroy()
 
 
 @pytest.mark.long

@@ -155,7 +155,7 @@ def test_cloudevents_reads_what_it_has_sent(extras_python: Path, cluster: Cluste
         )
         wait_for(lambda: len(WebhookReceiver.received) == 4)
     finally:
-        host.end()
+        host.stop()
         server.shutdown()
         server.server_close()
     lines = "".join(json.dumps(each) + "\n" for each in WebhookReceiver.received)

@@ -229,10 +229,10 @@ def test_many_connections_and_partial_commands_do_no_harm(cluster: Cluster) -> N
             ]
         )
     client = connect(cluster, "n2")
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert client.set("harm", 1)
     assert client.get("harm") == b"1"
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - started_at < 5
     for connection in connections[3::4]:
         connection.settimeout(10)
         assert connection.recv(100) == b"+PONG\r\n"

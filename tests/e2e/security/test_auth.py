@@ -141,8 +141,8 @@ def all_get_responses(cluster: Cluster, token: str) -> list[bytes]:
         for path in paths:
             request = urllib.request.Request(f"{node.http}{path}", headers={"Authorization": f"Bearer {token}"})
             try:
-                with urllib.request.urlopen(request, timeout=10) as answer:
-                    responses.append(answer.read())
+                with urllib.request.urlopen(request, timeout=10) as response:
+                    responses.append(response.read())
             except urllib.error.HTTPError as refused:
                 responses.append(refused.read())
     return responses

@@ -30,13 +30,13 @@ class NodeConnection:
     def request(self, method: str, target: str, token: str | None, data: bytes | None) -> tuple[int, dict[str, Any]]:
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         self._connection.request(method, target, body=data, headers=headers)
-        answer = self._connection.getresponse()
-        if answer.status == 200 and ("watch" in target or "snapshot" in target):
+        response = self._connection.getresponse()
+        if response.status == 200 and ("watch" in target or "snapshot" in target):
             self._connection.close()  # the response is endless or large
             self._connection = http.client.HTTPConnection(HOST, self._port, timeout=20)
-            return answer.status, {}
-        payload = answer.read()
-        return answer.status, json.loads(payload) if payload.startswith(b"{") else {}
+            return response.status, {}
+        payload = response.read()
+        return response.status, json.loads(payload) if payload.startswith(b"{") else {}
 
 
 def create_users(cluster: Cluster) -> dict[str, str]:

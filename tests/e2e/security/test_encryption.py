@@ -35,8 +35,8 @@ def files_containing(directory: Path, marker: bytes) -> list[Path]:
 
 def files_by_key(cluster: Cluster, name: str) -> dict[str, float]:
     """The number of a node's files that each key encrypts, by key number. Unused keys are left out."""
-    with urllib.request.urlopen(f"{cluster.topology.node(name).http}/metrics", timeout=10) as answer:
-        lines = answer.read().decode().splitlines()
+    with urllib.request.urlopen(f"{cluster.topology.node(name).http}/metrics", timeout=10) as response:
+        lines = response.read().decode().splitlines()
     samples = [
         sample.removeprefix("kv_encryption_files{key=").split("} ")
         for sample in lines

@@ -17,8 +17,8 @@ from kvcluster.topology import HOST
 def request_json(url: str, *, method: str = "PUT", body: bytes = b"x") -> tuple[int, dict[str, Any]]:
     request = urllib.request.Request(url, data=body, method=method)
     try:
-        with urllib.request.urlopen(request, timeout=10) as answer:
-            return answer.status, json.load(answer)
+        with urllib.request.urlopen(request, timeout=10) as response:
+            return response.status, json.load(response)
     except urllib.error.HTTPError as refused:
         return refused.code, json.load(refused)
 
@@ -28,13 +28,13 @@ def send_raw(port: int, data: bytes) -> bytes:
     with socket.create_connection((HOST, port), timeout=10) as connection:
         connection.sendall(data)
         connection.shutdown(socket.SHUT_WR)
-        answer = b""
+        response = b""
         try:
             while chunk := connection.recv(65_536):
-                answer += chunk
+                response += chunk
         except ConnectionResetError:
             pass
-        return answer
+        return response
 
 
 @pytest.fixture
@@ -84,8 +84,8 @@ def test_garbage_on_the_peer_port_is_counted_and_survived(cluster: Cluster) -> N
     ):
         assert request_json(f"{node.http}/v1/kv/before")[0] == 200
         assert send_raw(node.peer_port, data) == b"" or data == b"", "the peer port responded to garbage"
-    with urllib.request.urlopen(f"{node.http}/metrics", timeout=10) as answer:
-        lines = answer.read().decode().splitlines()
+    with urllib.request.urlopen(f"{node.http}/metrics", timeout=10) as response:
+        lines = response.read().decode().splitlines()
     bad = sum(float(line.split()[1]) for line in lines if line.startswith("kv_peer_bad_frames_total"))
     assert bad >= 3
     assert request_json(f"{node.http}/v1/kv/after?level=all")[0] == 200

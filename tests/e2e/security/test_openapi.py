@@ -11,8 +11,8 @@ from tests.support.openapi.fuzzing import fuzz
 
 
 def fetch(url: str, method: str = "GET", body: bytes | None = None) -> bytes:
-    with urllib.request.urlopen(urllib.request.Request(url, data=body, method=method), timeout=10) as answer:
-        return answer.read()
+    with urllib.request.urlopen(urllib.request.Request(url, data=body, method=method), timeout=10) as response:
+        return response.read()
 
 
 def test_every_node_serves_the_document(kv_cluster: ClusterFactory) -> None:

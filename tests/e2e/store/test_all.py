@@ -76,10 +76,10 @@ async def put_at_all(port: int, key: bytes) -> tuple[int, Any]:
     """Status and body of one write over plain HTTP, so that no library retries it."""
     connection = await Connection.open(port)
     try:
-        answer = await connection.request("PUT", f"/v1/kv/{key.decode()}?level=all&timeout_ms={WRITE_MS}", b"after")
+        response = await connection.request("PUT", f"/v1/kv/{key.decode()}?level=all&timeout_ms={WRITE_MS}", b"after")
     finally:
         connection.close()
-    return answer.status, answer.json()
+    return response.status, response.json()
 
 
 async def value_at(cluster: Cluster, name: str, key: bytes, level: str) -> bytes | None:

@@ -188,8 +188,8 @@ async def test_keepalive_stream_survives_leader_failures(steady_cluster: Cluster
         while killing is None or not killing.done():
             writer.write(b"%x\r\n%b\r\n" % (len(line), line))
             size = int(await asyncio.wait_for(reader.readline(), PATIENCE_S), 16)
-            answer = json.loads((await reader.readexactly(size + 2))[:-2])
-            assert answer.get("gone", []) == []  # renewed or an error, but never expired
+            response = json.loads((await reader.readexactly(size + 2))[:-2])
+            assert response.get("gone", []) == []  # renewed or an error, but never expired
             killing = killing or asyncio.create_task(kill_and_outlast_the_ttl())
             await asyncio.sleep(0.2)  # as a client paces itself
         await killing

@@ -53,7 +53,7 @@ def endpoints(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[str]:
     host = Host("web", tmp_path, endpoints, config)
     host.start()
     yield endpoints
-    host.end()
+    host.stop()
 
 
 def test_documented_commands_work(endpoints: str, webhook_url: str, tmp_path: Path) -> None:

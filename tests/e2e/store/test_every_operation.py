@@ -41,18 +41,18 @@ class RouteRecorder:
         connection = http.client.HTTPConnection(self._address, timeout=PATIENCE_S)
         try:
             connection.request(method, target, data, {name.replace("_", "-"): text for name, text in headers.items()})
-            answer = connection.getresponse()
-            payload = answer.readline() if "watch" in target else answer.read()
+            response = connection.getresponse()
+            payload = response.readline() if "watch" in target else response.read()
         finally:
             connection.close()
-        assert answer.status == code, (method, target, answer.status, payload)
+        assert response.status == code, (method, target, response.status, payload)
         path = target.partition("?")[0]
         for prefix, suffix, template in TEMPLATES:
             if path.startswith(prefix) and path.endswith(suffix) and path not in {route.path for route in ROUTES}:
                 path = template
                 break
         self.seen.add((method, path))
-        return json.loads(payload) if "json" in answer.headers.get("Content-Type", "") else payload
+        return json.loads(payload) if "json" in response.headers.get("Content-Type", "") else payload
 
 
 def test_every_http_route_works(steady_cluster: ClusterFactory, tmp_path: Path) -> None:

@@ -43,10 +43,10 @@ async def put_once(endpoint: str, timeout_ms: int) -> tuple[int, str, float]:
     started = time.monotonic()
     async with (
         aiohttp.ClientSession() as session,
-        session.put(f"{endpoint}/v1/kv/cut-off?timeout_ms={timeout_ms}", data=b"x") as answer,
+        session.put(f"{endpoint}/v1/kv/cut-off?timeout_ms={timeout_ms}", data=b"x") as response,
     ):
-        payload: dict[str, Any] = json.loads(await answer.read())
-    return answer.status, payload.get("code", payload["outcome"]), time.monotonic() - started
+        payload: dict[str, Any] = json.loads(await response.read())
+    return response.status, payload.get("code", payload["outcome"]), time.monotonic() - started
 
 
 async def read_after_healing(endpoint: str, key: bytes) -> bytes | None:

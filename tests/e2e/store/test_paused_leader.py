@@ -36,13 +36,13 @@ RESPONSE_S_MAX = 15.0
 @pytest.mark.parametrize("times", [2, pytest.param(200, marks=pytest.mark.long)])
 async def test_resumed_leader_serves_no_stale_read(kv_cluster: ClusterFactory, times: int) -> None:
     cluster, ledger, rng = kv_cluster(3, proxy=True), Ledger(), random.Random(times)
-    answers, replaced = Counter[bytes | int | None](), 0
+    responses, replaced = Counter[bytes | int | None](), 0
     async with load(cluster.topology.endpoints, ledger, times, writers=6, keys_per_writer=20):
         for number in range(times):
             await asyncio.sleep(rng.uniform(0, 0.3))
             new, replies, deposed = await read_from_resumed_leader(cluster, number, "quorum", isolated=number % 2 == 0)
             assert {value for value in replies if isinstance(value, bytes)} <= {new}
-            answers += Counter(replies)
+            responses += Counter(replies)
             replaced += deposed
         # Control: the same procedure does find stale reads at level ONE, where they are allowed.
         new, replies, _ = await read_from_resumed_leader(cluster, times, "one", isolated=True)
@@ -50,7 +50,7 @@ async def test_resumed_leader_serves_no_stale_read(kv_cluster: ClusterFactory, t
     await wait_converged(cluster)
     assert ledger.findings == []
     assert replaced >= int(0.9 * times)  # a resumed node may win the next election
-    assert any(isinstance(answer, bytes) for answer in answers), answers
+    assert any(isinstance(response, bytes) for response in responses), responses
 
 
 async def read_from_resumed_leader(
@@ -81,16 +81,16 @@ async def read_from_resumed_leader(
                 read.send("GET", request)
         finally:
             await asyncio.to_thread(cluster.resume, paused)
-        answers = [asyncio.create_task(read_response(read)) for read in reads]
+        responses = [asyncio.create_task(read_response(read)) for read in reads]
         for _ in range(READS):
             read = await Connection.open(port)
             read.send("GET", request)
-            answers.append(asyncio.create_task(read_response(read)))
+            responses.append(asyncio.create_task(read_response(read)))
             await asyncio.sleep(0.002)
         if isolated:
             await asyncio.sleep(ISOLATION_S)
             await asyncio.to_thread(heal, topology)
-        return new, await asyncio.gather(*answers), await wait_for_leader(client, topology.names) != paused
+        return new, await asyncio.gather(*responses), await wait_for_leader(client, topology.names) != paused
 
 
 async def read_response(read: Connection) -> bytes | int | None:

@@ -40,10 +40,10 @@ async def collect_events(watch: AsyncWatch, seen: list[WatchEvent]) -> None:
 
 async def disconnect(watch: AsyncWatch, times: int, done: asyncio.Event) -> int:
     """Cuts the connection of the watch at random moments, until `times` or `done`."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     cut = 0
     while cut < times and not done.is_set():
-        await asyncio.sleep(chance.uniform(0.0, 0.1))
+        await asyncio.sleep(rng.uniform(0.0, 0.1))
         stream = watch._line.stream
         if stream is not None:
             stream.close()

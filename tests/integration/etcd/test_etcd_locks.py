@@ -47,7 +47,7 @@ async def test_kv_lock_and_etcdctl_lock_exclude_each_other(endpoints: tuple[Asyn
         await asyncio.wait([waiting], timeout=0.3)
         assert not waiting.done()
     assert await waiting == "mine\n"
-    holder = await ctl.begin("lock", "job")
+    holder = await ctl.start("lock", "job")
     assert holder.stdout is not None
     await holder.stdout.readline()
     assert await is_held_by_another(client)

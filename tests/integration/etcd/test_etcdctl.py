@@ -31,7 +31,7 @@ async def test_key_commands_work(ctl: Ctl) -> None:
 
 
 async def test_etcdctl_recognizes_the_errors(ctl: Ctl) -> None:
-    process = await ctl.begin("get", "a", "--rev", "99")
+    process = await ctl.start("get", "a", "--rev", "99")
     _, err = await process.communicate()
     assert process.returncode == 1
     assert err.endswith(b"Error: etcdserver: mvcc: required revision is a future revision\n")
@@ -39,7 +39,7 @@ async def test_etcdctl_recognizes_the_errors(ctl: Ctl) -> None:
 
 async def test_watch_command_works(ctl: Ctl) -> None:
     await ctl("put", "w1", "1")
-    watch = await ctl.begin("watch", "w", "--prefix", "--prev-kv", "--rev", "2")
+    watch = await ctl.start("watch", "w", "--prefix", "--prev-kv", "--rev", "2")
     assert watch.stdout is not None
     seen = [await watch.stdout.readline() for _ in range(3)]
     await ctl("put", "w1", "2")
@@ -60,11 +60,11 @@ async def test_lease_commands_work(ctl: Ctl) -> None:
 
 
 async def test_lock_and_elect_commands_work(ctl: Ctl) -> None:
-    first = await ctl.begin("lock", "name")
+    first = await ctl.start("lock", "name")
     assert first.stdout is not None
     assert re.fullmatch(rb"name/[0-9a-f]{16}\n", await first.stdout.readline())
     second = asyncio.create_task(ctl("lock", "name", "echo", "mine"))
-    leader = await ctl.begin("elect", "who", "me")
+    leader = await ctl.start("elect", "who", "me")
     assert leader.stdout is not None
     assert (await leader.stdout.readline()).startswith(b"who/")
     assert not second.done()
@@ -77,7 +77,7 @@ async def test_lock_and_elect_commands_work(ctl: Ctl) -> None:
 async def test_auth_commands_work(ctl: Ctl) -> None:
     await ctl("user", "add", "root:a long password")
     assert await ctl("auth", "enable") == "Authentication Enabled\n"
-    refused = await ctl.begin("get", "a")
+    refused = await ctl.start("get", "a")
     assert b"user name is empty" in (await refused.communicate())[1]
     assert await ctl("--user=root:a long password", "put", "a", "1") == "OK\n"
     assert await ctl("--user=root:a long password", "auth", "disable") == "Authentication Disabled\n"

@@ -32,13 +32,13 @@ __all__ = ["client", "hosts"]
 SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
 
 
-def project(directory: Path, version: str) -> Code:
+def project_code(directory: Path, version: str) -> Code:
     (directory / "version").write_text(f"{version}\n")
     archive = bundles.pack({"app/version": directory / "version"})
     return Code(bundle=Bundle.from_archive(archive, f"shop@{version}"), archive=archive)
 
 
-async def run(client: AsyncClient, name: str, script: str) -> tuple[int, bytes]:
+async def run_one_off(client: AsyncClient, name: str, script: str) -> tuple[int, bytes]:
     output = bytearray()
     async with asyncio.timeout(60):
         return await remote_run.run(client, name, ["sh", "-c", script], output.extend), bytes(output)
@@ -59,20 +59,20 @@ async def test_services_of_an_application_share_code_secrets_and_releases(
         ports=("metrics",),
     )
     specs = {"shop": spec, "worker": spec}
-    assert await deployments.deploy_application(specs, project(tmp_path, "v1")) == {"shop": 1, "worker": 1}
+    assert await deployments.deploy_application(specs, project_code(tmp_path, "v1")) == {"shop": 1, "worker": 1}
     assert await final_status(deployments, "worker", 1) is SUCCESS
     for host, task_id in ((web, "shop-1-1"), (back, "worker-1-1")):
         await host.wait_for_output(task_id, b"v1 hunter2 1 second")
     running = web.pids() | back.pids()
 
-    await deployments.deploy_application(specs, project(tmp_path, "broken"))
+    await deployments.deploy_application(specs, project_code(tmp_path, "broken"))
     assert await final_status(deployments, "worker", 2) is FAILED
     latest = (await deployments.history("worker"))[-1]
     assert latest.reason == "service shop: the release command on web ended with status 1"
     assert (latest.log, web.pids() | back.pids()) == (("no table for ***",), running)
 
     await deployments.deploy_application(
-        specs | {"worker": replace(spec, command="exit 3", check=NEVER_HEALTHY)}, project(tmp_path, "v3")
+        specs | {"worker": replace(spec, command="exit 3", check=NEVER_HEALTHY)}, project_code(tmp_path, "v3")
     )
     assert await final_status(deployments, "shop", 3) is FAILED
     assert (await deployments.history("shop"))[-1].reason == "service worker: worker-3-1 on back: ended with status 3"
@@ -87,15 +87,18 @@ async def test_one_off_command_runs_in_the_serving_release(
     monkeypatch.setattr(limits, "FLEET_LOG_RESPONSE_BYTES_MAX", 1_000)
     one, deployments = await hosts("one"), Deployments(client)
     with pytest.raises(NotFound, match="no release of 'shop' is complete"):
-        await run(client, "shop", "true")
+        await run_one_off(client, "shop", "true")
     await deployments.configure("shop", {"COLOR": Value("blue")})
-    await deployments.deploy("shop", SLEEPER, code=project(tmp_path, "v1"))
+    await deployments.deploy("shop", SLEEPER, code=project_code(tmp_path, "v1"))
     assert await final_status(deployments, "shop", 1) is SUCCESS
     numbers = "".join(f"{number}\n" for number in range(1, 801)).encode()
-    assert await run(client, "shop", "cat version; echo $COLOR >&2; seq 800; exit 7") == (7, b"v1\nblue\n" + numbers)
+    assert await run_one_off(client, "shop", "cat version; echo $COLOR >&2; seq 800; exit 7") == (
+        7,
+        b"v1\nblue\n" + numbers,
+    )
 
     script = f"trap 'touch {tmp_path}/ended; exit' TERM; touch {tmp_path}/begun; sleep 1000 & wait"
-    interrupted = asyncio.create_task(run(client, "shop", script))
+    interrupted = asyncio.create_task(run_one_off(client, "shop", script))
     await eventually((tmp_path / "begun").exists)
     interrupted.cancel()
     await asyncio.gather(interrupted, return_exceptions=True)
@@ -117,7 +120,7 @@ async def test_bundles_are_removed_with_their_releases(
 ) -> None:
     monkeypatch.setattr(limits, "FLEET_BUNDLES_KEPT", 2)
     monkeypatch.setattr(bundles, "_PART_BYTES", 50)
-    deployments, codes = Deployments(client), [project(tmp_path, f"v{number}") for number in range(5)]
+    deployments, codes = Deployments(client), [project_code(tmp_path, f"v{number}") for number in range(5)]
     await bundles.upload(client, "shop", codes[0].bundle, codes[0].archive)  # by a command that was interrupted
     for code in codes[1:]:
         await deployments.deploy("shop", SLEEPER, code=code)

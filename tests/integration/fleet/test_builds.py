@@ -26,26 +26,26 @@ def run(folder, *command, **variables):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def installed(environment: Path) -> dict[str, str]:
+def installed_packages(environment: Path) -> dict[str, str]:
     folders = [str(path) for path in environment.glob("lib/python*/site-packages")]
     versions = {each.name: each.version for each in importlib.metadata.distributions(path=folders)}
     return {name: version for name, version in versions.items() if name not in ("pip", "setuptools")}
 
 
-async def on_host(tmp_path, source, settings=None, **options) -> dict[str, str]:
+async def install_like_a_host(tmp_path, source, settings=None, **options) -> dict[str, str]:
     code = await projects.build(str(source), **options)
     bundles.unpack(code.archive, tmp_path / "release", None)
     environment, wheels = Environment(code.requirements, None), tmp_path / "release" / bundles.WHEELS
     commands = await Environments(tmp_path / "host").make(
         environment, wheels, installers.index_variables(settings or {})
     )
-    return installed(commands.parent)
+    return installed_packages(commands.parent)
 
 
-def by_pip(tmp_path, folder) -> dict[str, str]:
+def install_with_pip(tmp_path, folder) -> dict[str, str]:
     run(folder, sys.executable, "-m", "venv", "--without-pip", tmp_path / "pip")
     run(folder, *installers.pip(str(tmp_path / "pip/bin/python")), "install", "-r", "requirements.txt")
-    return installed(tmp_path / "pip")
+    return installed_packages(tmp_path / "pip")
 
 
 @needs_uv
@@ -64,9 +64,13 @@ async def test_workspace_member_gets_its_sibling_its_groups_and_the_locked_versi
         for command in (["init"], ["add", "."], ["commit", "-m", "first"]):
             git(root, *command)
         source = f"git+{root.as_uri()}#subdirectory=packages/api"
-    deployed = await on_host(tmp_path, source, groups=["prod"])
+    deployed = await install_like_a_host(tmp_path, source, groups=["prod"])
     run(root / "packages/api", installers.uv(), "sync", "--no-dev", "--group=prod", "--python", sys.executable)
-    assert deployed == installed(root / ".venv") == {"api": "0.1", "common": "0.1", "tools": "1.0", "server": "1.0"}
+    assert (
+        deployed
+        == installed_packages(root / ".venv")
+        == {"api": "0.1", "common": "0.1", "tools": "1.0", "server": "1.0"}
+    )
 
 
 @pytest.mark.long
@@ -82,8 +86,8 @@ async def test_requirements_are_parsed_like_pip(tmp_path, index, monkeypatch, in
     files = package("libs/tools", "tools") | package("libs/more", "more") | {"requirements.txt": requirements}
     folder = write(tmp_path / "shop", files)
     assert "hunter2" not in (await projects.build(str(folder))).requirements
-    deployed = await on_host(tmp_path, folder)
-    assert deployed == by_pip(tmp_path, folder)
+    deployed = await install_like_a_host(tmp_path, folder)
+    assert deployed == install_with_pip(tmp_path, folder)
     assert deployed.keys() == {"first", "second", "tools", "more", "private"}
 
 
@@ -93,10 +97,10 @@ async def test_extra_index_does_not_hide_the_main_one(tmp_path, index, hashed):
     with serve(tmp_path / "extra") as extra:
         extra.add("tools", "1.0")
         pins = [index.add("tools", "2.0"), extra.add("special", "1.0")]
-        lines = [f"--extra-index-url {extra.url}", *(pins if hashed else ["tools", "special"])]
+        lines = [f"--extra-index-url {extra.url}", *(pins if hashed else ["project_tools", "special"])]
         folder = write(tmp_path / "shop", {"requirements.txt": "\n".join(lines)})
-        deployed = await on_host(tmp_path, folder, {"PIP_EXTRA_INDEX_URL": extra.url})
-        assert deployed == by_pip(tmp_path, folder) == {"tools": "2.0", "special": "1.0"}
+        deployed = await install_like_a_host(tmp_path, folder, {"PIP_EXTRA_INDEX_URL": extra.url})
+        assert deployed == install_with_pip(tmp_path, folder) == {"tools": "2.0", "special": "1.0"}
 
 
 @pytest.mark.parametrize("repository", [False, True])
@@ -113,7 +117,7 @@ async def test_build_is_clean_and_leaves_the_folder_untouched(tmp_path, index, r
 
 
 @pytest.fixture(scope="module")
-def tools(tmp_path_factory) -> Path:
+def project_tools(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("tools")
     command = [ROOT / "cluster/install-extras.sh", "--project-tools", folder]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SSL_CERT_")}
@@ -125,8 +129,8 @@ def tools(tmp_path_factory) -> Path:
 
 @pytest.mark.long
 @pytest.mark.parametrize("tool", ["poetry", "pipenv"])
-async def test_poetry_and_pipenv_projects_get_their_locked_packages(tools, tmp_path, index, tool):
-    for name, *requires in (["web", "tools"], ["tools"], ["server"], ["tester"]):
+async def test_poetry_and_pipenv_projects_get_their_locked_packages(project_tools, tmp_path, index, tool):
+    for name, *requires in (["web", "tools"], ["project_tools"], ["server"], ["tester"]):
         index.add(name, "1.0", *requires)
     if tool == "poetry":
         groups = (
@@ -142,8 +146,8 @@ async def test_poetry_and_pipenv_projects_get_their_locked_packages(tools, tmp_p
     folder = write(tmp_path / "shop", files)
     run(folder, sys.executable, "-m", "venv", "--without-pip", tmp_path / "own")
     active = {"VIRTUAL_ENV": str(tmp_path / "own"), "POETRY_KEYRING_ENABLED": "false"}
-    run(folder, tools / tool, "lock", **active)
+    run(folder, project_tools / tool, "lock", **active)
     index.add("tools", "2.0")
-    deployed = await on_host(tmp_path, folder, groups=["prod"])
-    run(folder, tools / tool, *install, **active)
-    assert deployed == installed(tmp_path / "own") == {"web": "1.0", "tools": "1.0", "server": "1.0"}
+    deployed = await install_like_a_host(tmp_path, folder, groups=["prod"])
+    run(folder, project_tools / tool, *install, **active)
+    assert deployed == installed_packages(tmp_path / "own") == {"web": "1.0", "tools": "1.0", "server": "1.0"}

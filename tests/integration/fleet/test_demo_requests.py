@@ -11,18 +11,18 @@ from tests.support.steady import eventually
 HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
 
 
-@pytest.mark.parametrize(("kill", "cut", "failed"), [("before", 0, 1), ("during", 1, 0), ("never", 0, 1)])
-async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, cut, failed):
-    broken = False
+@pytest.mark.parametrize(("kill", "interrupted", "failed"), [("before", 0, 1), ("during", 1, 0), ("never", 0, 1)])
+async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, interrupted, failed):
+    has_broken_off = False
 
     async def respond(reader, writer):
-        nonlocal broken
+        nonlocal has_broken_off
         try:
             await reader.readuntil(b"\r\n\r\n")
-            writer.write(HEAD + (b"ok" if broken else b""))
-            if not broken and kill == "during":
+            writer.write(HEAD + (b"ok" if has_broken_off else b""))
+            if not has_broken_off and kill == "during":
                 requests.kill(instance.pid)
-            broken = True
+            has_broken_off = True
         except (asyncio.IncompleteReadError, ConnectionError):  # the clients have stopped
             pass
         finally:
@@ -35,4 +35,4 @@ async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, cut, fai
                 requests.kill(instance.pid)
             async with requests.running():
                 await eventually(lambda: requests.succeeded and (requests.interrupted or requests.failed))
-    assert (requests.interrupted, len(requests.failed)) == (cut, failed)
+    assert (requests.interrupted, len(requests.failed)) == (interrupted, failed)

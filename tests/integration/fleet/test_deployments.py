@@ -105,8 +105,10 @@ async def test_good_release_replaces_the_current_one_and_bad_release_does_not(
     await deployments.scale("shop", 3)
     await eventually(lambda: len(one.pids() | other.pids()) == 3)
     published = [(event.text("type"), event.text("release")) for event in await client.events("deployments", after="0")]
-    ends = [(f"deployment.{result}", str(number)) for result, number in (("success", 1), ("failed", 2), ("success", 3))]
-    assert [each for each in published if each in ends] == ends
+    final_events = [
+        (f"deployment.{result}", str(number)) for result, number in (("success", 1), ("failed", 2), ("success", 3))
+    ]
+    assert [each for each in published if each in final_events] == final_events
 
 
 async def test_release_reaches_more_hosts_than_fit_in_one_transaction(
@@ -139,10 +141,10 @@ async def test_agent_deploys_only_with_the_callers_permissions(
     host = await hosts("one")
     endpoint = client.endpoints[0]
     application = AgentApi(host.agent).application
-    reported: list[str | None] = []
+    tokens: list[str | None] = []
 
     def client_of(token: str | None) -> AsyncClient:
-        reported.append(token)
+        tokens.append(token)
         return AsyncClient([endpoint], token=token)
 
     DeployApi(host.runner, host.assignments, RUN_AS, client_of).add_to(application)
@@ -162,13 +164,13 @@ async def test_agent_deploys_only_with_the_callers_permissions(
         host.agent.components += [host.runner, host.controller, proxy]
         assert metric_readers(host.agent).keys() == AGENT_ROWS.keys()
         async with aiohttp.ClientSession() as http, http.get(f"{agent.endpoints[0]}/metrics") as answer:
-            told_metrics = (await answer.text()).splitlines()
+            metric_lines = (await answer.text()).splitlines()
         assert {
             "fleet_controller 1.0",
             'fleet_deployments{status="success"} 1.0',
             'fleet_deployed_instances_wanted{service="shop"} 2.0',
             "fleet_proxy_reloads_total 1.0",
-        } <= {*told_metrics}
+        } <= {*metric_lines}
         with pytest.raises(MembershipRefused, match="the agent of one is alive"):
             await agent.ask("DELETE", "/v1/hosts/one")
         await statuses_table(client).put("gone", HostStatus(("*",)))
@@ -179,7 +181,7 @@ async def test_agent_deploys_only_with_the_callers_permissions(
             await agent.ask("POST", "/v1/deployments/shop", {"comand": "x"})
         with pytest.raises(NotFound):
             await agent.ask("POST", "/v1/deployments/news/rollback")
-    assert set(reported) == {None}
+    assert set(tokens) == {None}
 
 
 async def test_unused_environments_are_removed(
@@ -254,8 +256,8 @@ def test_environment_survives_a_python_patch_update(tmp_path: Path, monkeypatch:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can run something as others")
 async def test_installer_running_as_another_user_can_read_its_input() -> None:
     """The installer opens its standard input by name, as `pip install -r /dev/stdin` does."""
-    nobody = resolve_user(Program(user="nobody"), "")
-    assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=nobody) == "shop==1"
+    user = resolve_user(Program(user="nobody"), "")
+    assert await installers.run(["cat", "/dev/stdin"], "/", stdin="shop==1", user=user) == "shop==1"
 
 
 async def test_pip_locks_packages_from_a_wheel_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -273,7 +275,7 @@ async def test_package_name_cannot_inject_installer_options(package: str) -> Non
         await lock(package)
 
 
-SHOWS = "echo $COLOR $PASSWORD; cat $CERTIFICATE; exec sleep 1000"
+PRINT_SETTINGS_COMMAND = "echo $COLOR $PASSWORD; cat $CERTIFICATE; exec sleep 1000"
 
 
 async def test_setting_applies_to_the_newest_release_during_its_rollout(client: AsyncClient) -> None:
@@ -295,11 +297,11 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     deployments = Deployments(client)
     await eventually(lambda: b"fleet/status/one" in node.store.records)
     assert await deployments.configure("shop", {"COLOR": Value("blue")}) == (1, 0)
-    spec = msgspec.structs.replace(SLEEPER, command=SHOWS, env={"CERTIFICATE": "/dev/null"})
+    spec = msgspec.structs.replace(SLEEPER, command=PRINT_SETTINGS_COMMAND, env={"CERTIFICATE": "/dev/null"})
     assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
-    given = {"PASSWORD": Value("hunter2-hunter2", encrypted=True), "CERTIFICATE": Value("x509-x509", True, True)}
-    given["BEGINNING"] = Value("hunter2", encrypted=True)
-    version, release = await deployments.configure("shop", given)
+    settings = {"PASSWORD": Value("hunter2-hunter2", encrypted=True), "CERTIFICATE": Value("x509-x509", True, True)}
+    settings["BEGINNING"] = Value("hunter2", encrypted=True)
+    version, release = await deployments.configure("shop", settings)
     assert (version, await final_status(deployments, "shop", release)) == (2, DeploymentStatus.SUCCESS)
     lines = b"blue hunter2-hunter2", b"x509-x509"
     await one.wait_for_output(f"shop-{release}-1", *lines)
@@ -319,12 +321,12 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     assert "***" in (await deployments.history("shop"))[-1].log
     await outsider.stack.aclose()  # so that its temporary files do not vanish while they are read
     stored = b"".join(record.value for record in node.store.records.values())
-    kept = b"".join(path.read_bytes() for path in (tmp_path / "outsider").rglob("*") if path.is_file())
-    kept += b"".join(
+    on_disk = b"".join(path.read_bytes() for path in (tmp_path / "outsider").rglob("*") if path.is_file())
+    on_disk += b"".join(
         (tmp_path / name / file).read_bytes() for name in ("one", "other") for file in ("run.json", "agent.json")
     )
     assert b"blue" in stored
-    assert (b"hunter2" in stored + kept, b"x509" in stored + kept) == (False, False)
+    assert (b"hunter2" in stored + on_disk, b"x509" in stored + on_disk) == (False, False)
     assert outsider.pids() == {}
 
     # A freshly started agent has not decrypted the secrets of instances that are still stopping.
@@ -332,7 +334,7 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     assert one.assignments._preparer.redact(f"shop/{release}", "hunter2") == "***"
 
 
-async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
+async def reinstall(client: AsyncClient, hosts: Callable, host: Host) -> Host:
     """Starts a host with the same name and an empty disk, once the previous one no longer counts as alive."""
     name, home = host.agent.name, host.runner.supervisor.task_dir("x").parents[1]
     await host.stack.aclose()
@@ -342,7 +344,7 @@ async def reinstalled(client: AsyncClient, hosts: Callable, host: Host) -> Host:
     return await hosts(name)
 
 
-async def key_of(client: AsyncClient, name: str, other_than: str = "") -> str:
+async def published_key(client: AsyncClient, name: str, other_than: str = "") -> str:
     """The public key that a host has published."""
     async with asyncio.timeout(60):
         while (entry := await statuses_table(client).get(name)) is None or entry.row.public_key == other_than:
@@ -350,25 +352,31 @@ async def key_of(client: AsyncClient, name: str, other_than: str = "") -> str:
     return entry.row.public_key
 
 
-PRINTS = msgspec.structs.replace(SLEEPER, command="echo $PASSWORD; exec sleep 1000", replicas=2)
+PASSWORD_PRINTER = msgspec.structs.replace(SLEEPER, command="echo $PASSWORD; exec sleep 1000", replicas=2)
 
 
 async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one"), await hosts("other")
     await wait_until_placeable(one, other)
     deployments = Deployments(client)
-    before = await key_of(client, "one")
+    before = await published_key(client, "one")
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
-    assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", PASSWORD_PRINTER))
+        is DeploymentStatus.SUCCESS
+    )
     assert (len(one.pids()), len(other.pids())) == (1, 1)
     with pytest.raises(BadRequest, match="one has the same key as at the last deployment of shop"):
         await deployments.trust("shop", "one")
 
-    one = await reinstalled(client, hosts, one)
-    await key_of(client, "one", before)
+    one = await reinstall(client, hosts, one)
+    await published_key(client, "one", before)
     await wait_until_placeable(one, other)
     assert await deployments.changed_hosts("shop") == ["one"]
-    assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", PASSWORD_PRINTER))
+        is DeploymentStatus.SUCCESS
+    )
     await eventually(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
     with pytest.raises(CannotOpen):
         one.assignments._keys._service_key("shop")
@@ -383,13 +391,13 @@ async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncC
 async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts: Callable) -> None:
     one = await hosts("one")
     deployments, password = Deployments(client), {"PASSWORD": Value("hunter2", encrypted=True)}
-    before = await key_of(client, "one")
+    before = await published_key(client, "one")
     await deployments.configure("shop", password | {"TOKEN": Value("t", encrypted=True)})
-    spec = msgspec.structs.replace(PRINTS, replicas=1)
+    spec = msgspec.structs.replace(PASSWORD_PRINTER, replicas=1)
     assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
 
-    one = await reinstalled(client, hosts, one)
-    await key_of(client, "one", before)
+    one = await reinstall(client, hosts, one)
+    await published_key(client, "one", before)
     with pytest.raises(BadRequest, match="no live host can decrypt the secrets of shop.*TOKEN"):
         await deployments.configure("shop", password)
     with pytest.raises(BadRequest, match="'kv config trust shop one'"):
@@ -402,12 +410,12 @@ async def test_undecryptable_secrets_can_be_set_again(client: AsyncClient, hosts
 
 async def test_invalid_host_key_does_not_block_secrets_for_other_hosts(client: AsyncClient, hosts: Callable) -> None:
     await hosts("one")
-    await key_of(client, "one")
+    await published_key(client, "one")
     for name, public in (("short", "AAAA"), ("zero", "A" * 43 + "="), ("text", "?")):
         await statuses_table(client).put(name, HostStatus(("*",), public_key=public))
     deployments = Deployments(client)
     await deployments.configure("shop", {"PASSWORD": Value("hunter2", encrypted=True)})
-    spec = msgspec.structs.replace(PRINTS, replicas=1)
+    spec = msgspec.structs.replace(PASSWORD_PRINTER, replicas=1)
     assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
 
 
@@ -420,9 +428,12 @@ async def test_removed_service_leaves_nothing_and_can_be_redeployed(
     assert (
         await final_status(deployments, "news", await deployments.deploy("news", SLEEPER)) is DeploymentStatus.SUCCESS
     )
-    given = {"PASSWORD": Value("hunter2", encrypted=True), "CERTIFICATE": Value("x509", True, True)}
-    await deployments.configure("shop", given)
-    assert await final_status(deployments, "shop", await deployments.deploy("shop", PRINTS)) is DeploymentStatus.SUCCESS
+    settings = {"PASSWORD": Value("hunter2", encrypted=True), "CERTIFICATE": Value("x509", True, True)}
+    await deployments.configure("shop", settings)
+    assert (
+        await final_status(deployments, "shop", await deployments.deploy("shop", PASSWORD_PRINTER))
+        is DeploymentStatus.SUCCESS
+    )
     await read_logs(client, "shop", 1)
     assert len(one.pids() | other.pids()) == 3
 
@@ -431,10 +442,10 @@ async def test_removed_service_leaves_nothing_and_can_be_redeployed(
         await deployments.ended("shop")
     assert {task_id[:6] for task_id in one.pids() | other.pids()} == {"news-1"}
     assert [key for key in node.store.records if b"shop" in key] == []
-    memories = [host.assignments._file.path for host in (one, other)]
-    memories += [path.with_name("service_keys.json") for path in memories]
+    state_files = [host.assignments._file.path for host in (one, other)]
+    state_files += [path.with_name("service_keys.json") for path in state_files]
     await eventually(lambda: not any(b"shop" in record.value for record in node.store.records.values()))
-    await eventually(lambda: not any("shop" in path.read_text() for path in memories))
+    await eventually(lambda: not any("shop" in path.read_text() for path in state_files))
     with pytest.raises(NotFound, match="no service 'shop' is deployed"):
         await deployments.remove("shop")
     assert (await client.events("deployments", after="0"))[-1].text("type") == "deployment.removed"
@@ -454,7 +465,7 @@ async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Cal
         await final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)) is DeploymentStatus.SUCCESS
     )
     await one.controller.stop()
-    waits = asyncio.create_task(final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
+    waiting = asyncio.create_task(final_status(deployments, "shop", await deployments.deploy("shop", SLEEPER)))
     await deployments.remove("shop")
     await deployments.remove("shop")  # a retry after a lost response
     with pytest.raises(PreconditionFailed, match="shop was removed, and its instances are still stopping"):
@@ -465,7 +476,7 @@ async def test_next_controller_resumes_a_removal(client: AsyncClient, hosts: Cal
     async with asyncio.timeout(60):
         await deployments.ended("shop")
     assert one.pids() == {}
-    assert await waits is DeploymentStatus.FAILED
+    assert await waiting is DeploymentStatus.FAILED
     assert await deployments.deploy("shop", SLEEPER) == 1
 
 
@@ -478,8 +489,8 @@ async def test_returning_host_runs_the_new_release_with_a_reused_number(client: 
     )
     await one.stack.aclose()
     await client.delete_range(prefix="fleet/")
-    anew = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000")
-    assert await deployments.deploy("shop", anew) == 1
+    new_spec = msgspec.structs.replace(SLEEPER, command="echo anew; exec sleep 1000")
+    assert await deployments.deploy("shop", new_spec) == 1
     await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     one = await hosts("one")
     await eventually(lambda: b"anew" in last_lines(one.runner.supervisor.task_dir("shop-1-1"), 1))
@@ -505,12 +516,12 @@ async def test_controller_without_a_store_reports_each_problem_once(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvfleet.controller.controller._RETRY_S", 0.001)
-    tries = Mock(side_effect=(Unavailable(f"n{number % 2} has no leader") for number in range(1000)))
-    monkeypatch.setattr(client, "elect", tries)
+    elect = Mock(side_effect=(Unavailable(f"n{number % 2} has no leader") for number in range(1000)))
+    monkeypatch.setattr(client, "elect", elect)
     controller = Controller(client, "one", Registry(lambda: 0.0))
     with capture_logs() as logs:
         await controller.start()
-        await eventually(lambda: tries.call_count > 10)
+        await eventually(lambda: elect.call_count > 10)
         monkeypatch.setattr("kvfleet.leader_election._LOG_AGAIN_AFTER_S", 0.0)  # as if it had been healthy for a while
         await eventually(lambda: len(logs) > 2)
         await controller.stop()
@@ -541,12 +552,12 @@ async def test_removed_host_is_unlisted_and_its_instances_move(
     with pytest.raises(NotFound, match="no host 'other' is known"):
         await remove_host(client, "other")
 
-    again = await hosts("other")  # it can still come back
-    await eventually(lambda: not again.pids())
-    await wait_until_placeable(one, again)
+    restarted = await hosts("other")  # it can still come back
+    await eventually(lambda: not restarted.pids())
+    await wait_until_placeable(one, restarted)
     assert len(one.pids()) == 2
     await deployments.scale("shop", 4)
-    await eventually(lambda: (len(one.pids()), len(again.pids())) == (2, 2))
+    await eventually(lambda: (len(one.pids()), len(restarted.pids())) == (2, 2))
 
 
 async def test_old_releases_and_settings_are_pruned_except_rollback_targets(
@@ -593,16 +604,16 @@ async def test_logs_are_read_across_hosts_without_plaintext_in_the_store(
     deployments = Deployments(client)
     spec = msgspec.structs.replace(SLEEPER, command="seq 1000; echo from $SERVICE_ID; exec sleep 1000", replicas=2)
     assert await final_status(deployments, "shop", await deployments.deploy("shop", spec)) is DeploymentStatus.SUCCESS
-    (mine,), (theirs,) = one.pids(), other.pids()
-    for host, task_id in ((one, mine), (other, theirs)):
+    (local_id,), (remote_id,) = one.pids(), other.pids()
+    for host, task_id in ((one, local_id), (other, remote_id)):
         await host.wait_for_output(task_id, f"from {task_id}".encode())
     response = await read_logs(client, "shop", 2, exclude_host="one", within_s=60)
-    assert response == {"other": {theirs: ["1000", f"from {theirs}"]}}
+    assert response == {"other": {remote_id: ["1000", f"from {remote_id}"]}}
     assert b'"said"' in stored_values(node)
     assert b"from shop-" not in stored_values(node)
     assert await read_logs(client, "news", 2) == {}
     found = await read_logs(client, "shop", 1, within_s=60)
-    assert found == {"one": {mine: [f"from {mine}"]}, "other": {theirs: [f"from {theirs}"]}}
+    assert found == {"one": {local_id: [f"from {local_id}"]}, "other": {remote_id: [f"from {remote_id}"]}}
     await other.stack.aclose()  # its agent is silent, but not yet known to be gone
     assert await read_logs(client, "shop", 2, exclude_host="one", within_s=0.1) == {"other": None}
 
@@ -613,15 +624,15 @@ def test_log_response_budget_is_shared_among_instances(monkeypatch: pytest.Monke
     assert found == {"a": ["y" * 10, "z" * 10], "b": ["\0" * 5]}
 
 
-async def failures(client: AsyncClient, host: str) -> list[str]:
+async def failed_instance_problems(client: AsyncClient, host: str) -> list[str]:
     """The problems of the instances that a host reports as failed."""
     entry = await statuses_table(client).get(host)
     return [] if entry is None else [task.problem for task in entry.row.tasks.values() if task.failed]
 
 
 async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hosts: Callable) -> None:
-    own = local_assignments({"shop-1": LocalService(command="exec sleep 1000")})
-    one = await hosts("one", local=own)
+    local = local_assignments({"shop-1": LocalService(command="exec sleep 1000")})
+    one = await hosts("one", local=local)
     await eventually(lambda: one.pids().get("shop-1-1") is not None)
     pid = one.pids()["shop-1-1"]
     await wait_until_placeable(one)
@@ -635,8 +646,10 @@ async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hos
     await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: [*one.pids()] == ["shop-1-1"])
     assert one.pids()["shop-1-1"] == pid
-    await eventually(partial(failures, client, "one"))
-    assert (await failures(client, "one"))[0].startswith("the agent's configuration file has an instance with this id")
+    await eventually(partial(failed_instance_problems, client, "one"))
+    assert (await failed_instance_problems(client, "one"))[0].startswith(
+        "the agent's configuration file has an instance with this id"
+    )
 
 
 async def test_host_file_service_avoids_ids_used_by_a_release(client: AsyncClient, hosts: Callable) -> None:
@@ -700,8 +713,8 @@ async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, ho
     await assignments_table(client).put("one", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await assignments_table(client).put("other", HostRun({"shop-1-1": Assigned("shop", 1)}))
     await eventually(lambda: "one" in other.agent.registry.hosts)
-    await eventually(partial(failures, client, "one"))
-    assert await failures(client, "one") == ["this host may not run it"]
+    await eventually(partial(failed_instance_problems, client, "one"))
+    assert await failed_instance_problems(client, "one") == ["this host may not run it"]
     assert (one.pids(), other.pids()) == ({}, {})
 
 
@@ -714,11 +727,11 @@ async def test_restarted_agent_still_refuses_what_it_refused_before(client: Asyn
     await eventually(lambda: one.assignments._preparer.results.get("shop/1"))
     await one.stack.aclose()
     with capture_logs() as logs:
-        again = await hosts("one", ("news",))
-        await eventually(lambda: again.assignments._preparer.results.get("shop/1"))
+        restarted = await hosts("one", ("news",))
+        await eventually(lambda: restarted.assignments._preparer.results.get("shop/1"))
     assert "cannot prepare" in {each["event"] for each in logs}
     assert "starting task" not in {each["event"] for each in logs}
-    assert again.pids() == {}
+    assert restarted.pids() == {}
 
 
 def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
@@ -730,13 +743,13 @@ def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
     assert not is_task_id("a/../../b-1-1", Assigned("a/../../b", 1))
     program = ServiceSpec(command="id", user="root")
     check_user(program, "root")
-    for own in ("", "nobody"):
+    for agent_user in ("", "nobody"):
         with pytest.raises(BadRequest, match="runs nothing as root unless the agent's configuration file allows it"):
-            check_user(program, own)
+            check_user(program, agent_user)
 
 
 @pytest.mark.parametrize(
-    ("spec", "said"),
+    ("spec", "message"),
     [
         (ServiceSpec(), "a command is missing"),
         (ServiceSpec(command="x", replicas=2, single=True), "replicas must be 0 to 1"),
@@ -749,8 +762,8 @@ def test_store_cannot_choose_a_host_directory_or_the_root_user() -> None:
         ),
     ],
 )
-async def test_unrunnable_service_is_refused(client: AsyncClient, spec: ServiceSpec, said: str) -> None:
-    with pytest.raises(BadRequest, match=said):
+async def test_unrunnable_service_is_refused(client: AsyncClient, spec: ServiceSpec, message: str) -> None:
+    with pytest.raises(BadRequest, match=message):
         await Deployments(client).deploy("shop", spec)
 
 

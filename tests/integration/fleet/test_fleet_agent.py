@@ -19,11 +19,11 @@ from tests.support.fleet.in_process_hosts import wait_until_connected
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
-QUICK = Check(tcp=True, interval_s=0.1, timeout_s=60.0, rise=1, fall=2)
+FAST_CHECK = Check(tcp=True, interval_s=0.1, timeout_s=60.0, rise=1, fall=2)
 
 
 def instance(name: str, port: int, **more: object) -> ServiceInstance:
-    return ServiceInstance(f"{name}-{port}", name, "127.0.0.1", port, 0, **{"check": QUICK} | more)
+    return ServiceInstance(f"{name}-{port}", name, "127.0.0.1", port, 0, **{"check": FAST_CHECK} | more)
 
 
 @pytest.fixture
@@ -51,22 +51,24 @@ async def agents(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @pytest.fixture
-async def port() -> AsyncIterator[int]:
+async def listening_port() -> AsyncIterator[int]:
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with server:
         yield server.sockets[0].getsockname()[1]
 
 
-async def test_registered_instance_is_visible_on_other_hosts_once_healthy(agents: Callable, port: int) -> None:
+async def test_registered_instance_is_visible_on_other_hosts_once_healthy(
+    agents: Callable, listening_port: int
+) -> None:
     one, other = await agents("one"), await agents("other")
-    await one.register(instance("shop", port))
+    await one.register(instance("shop", listening_port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1 and "one" in other.registry.hosts)
     (found,) = other.registry.service("shop").healthy
-    assert (found.host_name, found.connected, found.instance.port) == ("one", True, port)
+    assert (found.host_name, found.connected, found.instance.port) == ("one", True, listening_port)
     assert other.registry.names() == ["shop"]
     await one.register(instance("shop", 1))  # nothing listens there
     await eventually(lambda: len(other.registry.service("shop").instances) == 2)
-    assert [each.instance.port for each in other.registry.service("shop").healthy] == [port]
+    assert [each.instance.port for each in other.registry.service("shop").healthy] == [listening_port]
     bad = next(each.instance for each in other.registry.service("shop").instances if each.instance.port == 1)
     await eventually(lambda: one.instances[1].health_status.status is HealthState.UNHEALTHY)
     assert one.instances[1].health_status.error_message == "nothing listens at 127.0.0.1:1"
@@ -76,11 +78,16 @@ async def test_registered_instance_is_visible_on_other_hosts_once_healthy(agents
         await one.deregister(bad.id)
 
 
-async def test_service_listening_only_on_loopback_is_reported(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_service_listening_only_on_loopback_is_reported(
+    listening_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_S_MAX", 60.0)
     checker = HealthChecker()
-    elsewhere = msgspec.structs.replace(instance("shop", port), host="127.0.0.2")
-    expected = f"listens at 127.0.0.1:{port} alone, which other hosts do not reach, and not at 127.0.0.2:{port}"
+    elsewhere = msgspec.structs.replace(instance("shop", listening_port), host="127.0.0.2")
+    expected = (
+        f"listens at 127.0.0.1:{listening_port} alone, which other hosts do not reach, "
+        f"and not at 127.0.0.2:{listening_port}"
+    )
     assert await checker.problem(elsewhere) == expected
 
 
@@ -95,12 +102,12 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
     await eventually(lambda: other.registry.service("shop").healthy == ())
     await one.register(shop)  # nor is this
     await one.stop()
-    again = await agents("one")
-    await again.register(instance("news", 1, check=shop.check))
+    restarted = await agents("one")
+    await restarted.register(instance("news", 1, check=shop.check))
     await eventually(lambda: len(other.registry.service("news").instances) == 1)
     await edit_instance(client, "one", "news-1", lambda _: None)
-    await eventually(lambda: len(again.instances) == 1)
-    await again.deregister(shop.id)
+    await eventually(lambda: len(restarted.instances) == 1)
+    await restarted.deregister(shop.id)
     await eventually(lambda: other.registry.names() == [])
     events = await client.events("services", after="0")
     published = [(event.text("instance"), event.text("type"), event.text("reason")) for event in events]
@@ -119,16 +126,16 @@ async def test_instance_changes_are_published_once(agents: Callable, client: Asy
 
 @pytest.mark.parametrize("refusal", [Forbidden, UpgradeIncomplete, StreamFull, RouteNotFound])
 async def test_registry_works_when_the_store_refuses_events(
-    agents: Callable, client: AsyncClient, port: int, monkeypatch: pytest.MonkeyPatch, refusal: type[KvError]
+    agents: Callable, client: AsyncClient, listening_port: int, monkeypatch: pytest.MonkeyPatch, refusal: type[KvError]
 ) -> None:
-    refuses = AsyncMock(side_effect=refusal("cannot publish events"))
-    monkeypatch.setattr(client, "stream", refuses)
+    stream_mock = AsyncMock(side_effect=refusal("cannot publish events"))
+    monkeypatch.setattr(client, "stream", stream_mock)
     one, other = await agents("one"), await agents("other")
-    await one.register(instance("shop", port))
+    await one.register(instance("shop", listening_port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
-    await one.deregister(f"shop-{port}")
+    await one.deregister(f"shop-{listening_port}")
     await eventually(lambda: not other.registry.service("shop").instances)
-    assert (one.problems, refuses.await_count) == ({}, 1)
+    assert (one.problems, stream_mock.await_count) == ({}, 1)
 
 
 async def test_more_instances_than_events_per_write_are_published(agents: Callable) -> None:
@@ -138,13 +145,13 @@ async def test_more_instances_than_events_per_write_are_published(agents: Callab
 
 
 async def test_temporarily_full_disk_stops_nothing(
-    agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch
+    agents: Callable, listening_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = await agents("one"), await agents("other")
-    shop = await one.register(instance("shop", port))
+    shop = await one.register(instance("shop", listening_port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
-    with monkeypatch.context() as full:
-        full.setattr(
+    with monkeypatch.context() as patch:
+        patch.setattr(
             "kvfleet.registry.agent.write_atomically", Mock(side_effect=OSError(errno.ENOSPC, "the disk is full"))
         )
         one.record_exit(shop.id, "its process has ended")
@@ -153,27 +160,29 @@ async def test_temporarily_full_disk_stops_nothing(
     await eventually(lambda: not other.registry.service("shop").instances and not one.problems)
 
 
-async def test_agent_restart_is_invisible_to_other_hosts(agents: Callable, client: AsyncClient, port: int) -> None:
+async def test_agent_restart_is_invisible_to_other_hosts(
+    agents: Callable, client: AsyncClient, listening_port: int
+) -> None:
     one, other = await agents("one"), await agents("other")
-    await one.register(instance("shop", port))
+    await one.register(instance("shop", listening_port))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     await eventually(lambda: "one" in other.registry.hosts)
     index, leases = other.registry.index, await client.leases()
     await one.stop()
-    again = await agents("one")
-    await eventually(lambda: again.registry.names() == ["shop"] and not again.problems)
-    assert [each.id for each in again.instances] == [f"shop-{port}"]
-    await again.register(instance("shop", port))  # as its service does when it starts
+    restarted = await agents("one")
+    await eventually(lambda: restarted.registry.names() == ["shop"] and not restarted.problems)
+    assert [each.id for each in restarted.instances] == [f"shop-{listening_port}"]
+    await restarted.register(instance("shop", listening_port))  # as its service does when it starts
     await asyncio.sleep(0.1)
     assert (other.registry.index, await client.leases()) == (index, leases)
 
 
 async def test_deregistration_and_maintenance_by_others_persist(
-    agents: Callable, client: AsyncClient, port: int
+    agents: Callable, client: AsyncClient, listening_port: int
 ) -> None:
     one = await agents("one")
-    await one.register(instance("shop", port))
-    await one.register(instance("news", port))
+    await one.register(instance("shop", listening_port))
+    await one.register(instance("news", listening_port))
     await eventually(lambda: one.is_published)
     table = instances_table(client)
 
@@ -183,17 +192,17 @@ async def test_deregistration_and_maintenance_by_others_persist(
 
     await one.stop()
     await table.update("one", edit)
-    again = await agents("one")
-    await eventually(lambda: len(again.instances) == 1)
-    assert [(each.service_name, each.maintenance) for each in again.instances] == [("news", "moving")]
-    await eventually(lambda: again.registry.service("news").healthy == ())
-    await again.maintain(f"news-{port}", "")
-    await eventually(lambda: len(again.registry.service("news").healthy) == 1)
+    restarted = await agents("one")
+    await eventually(lambda: len(restarted.instances) == 1)
+    assert [(each.service_name, each.maintenance) for each in restarted.instances] == [("news", "moving")]
+    await eventually(lambda: restarted.registry.service("news").healthy == ())
+    await restarted.maintain(f"news-{listening_port}", "")
+    await eventually(lambda: len(restarted.registry.service("news").healthy) == 1)
 
 
-async def test_emptied_store_is_repopulated(agents: Callable, client: AsyncClient, port: int) -> None:
+async def test_emptied_store_is_repopulated(agents: Callable, client: AsyncClient, listening_port: int) -> None:
     one = await agents("one")
-    await one.register(instance("shop", port))
+    await one.register(instance("shop", listening_port))
     await eventually(lambda: one.is_published)
     await one.stop()
     await client.delete_range(prefix="fleet/")
@@ -203,25 +212,25 @@ async def test_emptied_store_is_repopulated(agents: Callable, client: AsyncClien
 
 
 async def test_second_agent_with_the_same_name_does_not_displace_the_first(
-    agents: Callable, client: AsyncClient, tmp_path: Path, port: int
+    agents: Callable, client: AsyncClient, tmp_path: Path, listening_port: int
 ) -> None:
     one = await agents("one")
-    await one.register(instance("shop", port))
+    await one.register(instance("shop", listening_port))
     await eventually(lambda: one.is_published)
-    double = Agent(client, tmp_path / "elsewhere", name="one", address="127.0.0.2")
-    await double.start()
+    duplicate = Agent(client, tmp_path / "elsewhere", name="one", address="127.0.0.2")
+    await duplicate.start()
     try:
-        await eventually(lambda: bool(double.problems))
-        assert double.problems["_renew_lease"].startswith("another agent named one is alive at 127.0.0.1: give")
+        await eventually(lambda: bool(duplicate.problems))
+        assert duplicate.problems["_renew_lease"].startswith("another agent named one is alive at 127.0.0.1: give")
         assert one.registry.names() == ["shop"]
         with pytest.raises(BadRequest, match="another agent named one is alive"):
-            await double.register(instance("news", port))
+            await duplicate.register(instance("news", listening_port))
     finally:
-        await double.stop()
+        await duplicate.stop()
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("invalid", "message"),
     [
         (instance("Shop", 80), "is not the name of a service"),
         (instance("shop", 0), "0 is not a port"),
@@ -235,16 +244,16 @@ async def test_second_agent_with_the_same_name_does_not_displace_the_first(
         (msgspec.structs.replace(instance("shop", 80), host="a" * 70), "a is not an address of this host"),
     ],
 )
-async def test_invalid_registration_is_refused(agents: Callable, wrong: ServiceInstance, said: str) -> None:
+async def test_invalid_registration_is_refused(agents: Callable, invalid: ServiceInstance, message: str) -> None:
     agent = await agents("one")
-    with pytest.raises(BadRequest, match=said):
-        await agent.register(wrong)
+    with pytest.raises(BadRequest, match=message):
+        await agent.register(invalid)
     assert agent.instances == []
 
 
-async def test_reregistered_instance_stays_in_service(agents: Callable, port: int) -> None:
+async def test_reregistered_instance_stays_in_service(agents: Callable, listening_port: int) -> None:
     one, other = await agents("one"), await agents("other")
-    shop = instance("shop", port)
+    shop = instance("shop", listening_port)
     await one.register(shop)
     await eventually(lambda: len(other.registry.service("shop").healthy) == 1)
     healthy_counts: list[int] = []
@@ -266,22 +275,22 @@ async def test_reregistered_instance_stays_in_service(agents: Callable, port: in
 
 
 async def test_failure_in_one_agent_task_is_reported_and_stops_nothing(
-    agents: Callable, port: int, monkeypatch: pytest.MonkeyPatch
+    agents: Callable, listening_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = await agents("one"), await agents("other")
     with monkeypatch.context() as patch:
         patch.setattr(one, "_row", Mock(side_effect=ZeroDivisionError))
-        await one.register(instance("shop", port))
+        await one.register(instance("shop", listening_port))
         await eventually(lambda: one.problems.get("_publish") == "internal error in the agent: ZeroDivisionError")
-    await one.register(instance("news", port))
+    await one.register(instance("news", listening_port))
     await eventually(lambda: other.registry.names() == ["news", "shop"])
 
 
 async def test_heartbeats_keep_an_instance_healthy_until_they_stop(agents: Callable) -> None:
     agent = await agents("one")
-    beating = instance("worker", 9, check=Check(ttl_s=0.3))
-    await agent.register(beating)
-    agent.beat(beating.id)
+    worker = instance("worker", 9, check=Check(ttl_s=0.3))
+    await agent.register(worker)
+    agent.beat(worker.id)
     assert agent.instances[0].health_status.status is HealthState.HEALTHY
     await eventually(lambda: agent.instances[0].health_status.status is HealthState.UNHEALTHY)
     assert agent.instances[0].health_status.error_message == "no heartbeat for 0.3 s"

@@ -42,7 +42,7 @@ async def _serve(application: web.Application) -> HttpServer:
 
 
 @pytest.fixture
-async def at(agent: Agent) -> AsyncIterator[str]:
+async def api_url(agent: Agent) -> AsyncIterator[str]:
     """The address of the agent's API."""
     server = await _serve(AgentApi(agent).application)
     yield f"http://127.0.0.1:{server.listener.address[1]}"
@@ -54,7 +54,7 @@ async def _up(_request: web.Request) -> web.Response:
 
 
 @pytest.fixture
-async def port() -> AsyncIterator[int]:
+async def service_port() -> AsyncIterator[int]:
     """The port of a healthy service."""
     application = web.Application()
     application.add_routes([web.get("/up", _up)])
@@ -65,19 +65,19 @@ async def port() -> AsyncIterator[int]:
     await runner.cleanup()
 
 
-async def test_a_program_registers_itself_and_finds_others(at: str, port: int) -> None:
-    async with Fleet(at) as fleet, Fleet(at) as other:
-        async with fleet.register("shop", port=port, http="/up", tags=["blue"]) as name:
+async def test_a_program_registers_itself_and_finds_others(api_url: str, service_port: int) -> None:
+    async with Fleet(api_url) as fleet, Fleet(api_url) as other:
+        async with fleet.register("shop", port=service_port, http="/up", tags=["blue"]) as name:
             await eventually(lambda: len(other.healthy("shop")) == 1)
             (found,) = other.healthy("shop", tag="blue")
-            assert (found.id, found.host, found.port, found.host_name) == (name, "127.0.0.1", port, "one")
+            assert (found.id, found.host, found.port, found.host_name) == (name, "127.0.0.1", service_port, "one")
             assert (other.healthy("shop", tag="green"), other.services()) == ([], ["shop"])
             assert other.age_s() < 60
         await eventually(lambda: other.services() == [])
 
 
-async def test_invalid_requests_are_refused_like_in_the_store(at: str) -> None:
-    async with AgentClient(at) as agent:
+async def test_invalid_requests_are_refused_like_in_the_store(api_url: str) -> None:
+    async with AgentClient(api_url) as agent:
         with pytest.raises(BadRequest, match="not the name of a service"):
             await agent.register("a", {"service_name": "A B", "port": 80})
         with pytest.raises(BadRequest, match="unknown field `colour`"):
@@ -92,59 +92,61 @@ async def test_invalid_requests_are_refused_like_in_the_store(at: str) -> None:
     "headers",
     [{"Origin": "http://evil.example"}, {"Sec-Fetch-Site": "cross-site"}, {"Host": "evil.example"}],
 )
-async def test_requests_from_web_pages_are_refused(at: str, headers: dict[str, str]) -> None:
-    async with aiohttp.ClientSession() as http, http.get(f"{at}/v1/services", headers=headers) as answer:
+async def test_requests_from_web_pages_are_refused(api_url: str, headers: dict[str, str]) -> None:
+    async with aiohttp.ClientSession() as http, http.get(f"{api_url}/v1/services", headers=headers) as answer:
         assert (answer.status, (await answer.json(content_type=None))["code"]) == (Forbidden.status, Forbidden.code)
 
 
-async def test_long_poll_returns_on_the_next_change(at: str, agent: Agent, port: int) -> None:
-    async with AgentClient(at) as own, aiohttp.ClientSession() as http:
-        async with http.get(f"{at}/v1/services/shop") as answer:
+async def test_long_poll_returns_on_the_next_change(api_url: str, agent: Agent, service_port: int) -> None:
+    async with AgentClient(api_url) as agent_client, aiohttp.ClientSession() as http:
+        async with http.get(f"{api_url}/v1/services/shop") as answer:
             index = answer.headers["KV-Index"]
             assert await answer.json() == {"service": "shop", "instances": []}
-        waiting = asyncio.create_task(_json(http, f"{at}/v1/services/shop?index={index}&wait=30"))
-        await own.register("a", {"service_name": "shop", "port": port, "check": {"tcp": True}})
+        waiting = asyncio.create_task(_get_json(http, f"{api_url}/v1/services/shop?index={index}&wait=30"))
+        await agent_client.register("a", {"service_name": "shop", "port": service_port, "check": {"tcp": True}})
         assert [each["id"] for each in (await waiting)["instances"]] == ["a"]
         await eventually(lambda: agent.registry.service("shop").healthy)
-        targets = await _json(http, f"{at}/v1/targets?service=shop")
+        targets = await _get_json(http, f"{api_url}/v1/targets?service=shop")
         assert targets == [
             {
-                "targets": [f"127.0.0.1:{port}"],
+                "targets": [f"127.0.0.1:{service_port}"],
                 "labels": {"service": "shop", "instance_id": "a", "host": "one", "tags": ""},
             }
         ]
-        assert (await own.maintain("a", "disk")).maintenance == "disk"
+        assert (await agent_client.maintain("a", "disk")).maintenance == "disk"
         await eventually(lambda: not agent.registry.service("shop").healthy)
-        assert not (await own.service("shop"))[0].usable
-        assert (await own.maintain("a", "")).maintenance == ""
+        assert not (await agent_client.service("shop"))[0].usable
+        assert (await agent_client.maintain("a", "")).maintenance == ""
 
 
-async def _json(http: aiohttp.ClientSession, url: str) -> object:
+async def _get_json(http: aiohttp.ClientSession, url: str) -> object:
     async with http.get(url) as answer:
         return await answer.json()
 
 
-async def test_consul_clients_find_services(at: str, agent: Agent, port: int) -> None:
-    async with AgentClient(at) as own, aiohttp.ClientSession() as http:
-        await own.register("a", {"service_name": "shop", "port": port, "tags": ["blue"], "check": {"tcp": True}})
+async def test_consul_clients_find_services(api_url: str, agent: Agent, service_port: int) -> None:
+    async with AgentClient(api_url) as agent_client, aiohttp.ClientSession() as http:
+        await agent_client.register(
+            "a", {"service_name": "shop", "port": service_port, "tags": ["blue"], "check": {"tcp": True}}
+        )
         # The service gets one more index when the store confirms the row, which would end the long poll below.
         await eventually(lambda: "one" in agent._instance_rows and agent._instance_rows["one"].row.instances[0].healthy)
         server = await _serve(ConsulApi(agent, "dc1").application)
         consul = f"http://127.0.0.1:{server.listener.address[1]}/v1"
-        assert await _json(http, f"{consul}/catalog/services") == {"shop": ["blue"]}
+        assert await _get_json(http, f"{consul}/catalog/services") == {"shop": ["blue"]}
         async with http.get(f"{consul}/health/service/shop?passing=1&tag=blue&dc=dc1&stale=") as answer:
             (found,) = await answer.json()
             index = answer.headers["X-Consul-Index"]
             assert answer.headers["X-Consul-KnownLeader"] == "true"
-        assert (found["Service"]["Address"], found["Service"]["Port"]) == ("127.0.0.1", port)
+        assert (found["Service"]["Address"], found["Service"]["Port"]) == ("127.0.0.1", service_port)
         assert [(each["CheckID"], each["Status"]) for each in found["Checks"]] == [("service:a", "passing")]
-        waiting = asyncio.create_task(_json(http, f"{consul}/health/service/shop?passing&index={index}&wait=30s"))
-        await own.maintain("a", "disk")
+        waiting = asyncio.create_task(_get_json(http, f"{consul}/health/service/shop?passing&index={index}&wait=30s"))
+        await agent_client.maintain("a", "disk")
         assert await waiting == []
-        (state,) = await _json(http, f"{consul}/health/state/critical")
+        (state,) = await _get_json(http, f"{consul}/health/state/critical")
         assert (state["ServiceID"], state["Output"]) == ("a", "disk")
         for zone, services in (("a", {"shop": ["blue"]}), ("b", {})):
-            assert await _json(http, f"{consul}/catalog/services?node-meta=zone:{zone}&wait=5m0s") == services
+            assert await _get_json(http, f"{consul}/catalog/services?node-meta=zone:{zone}&wait=5m0s") == services
         for invalid in (
             "catalog/nodes?filter=Node==a",
             "health/service/shop?passing=maybe",
@@ -157,17 +159,17 @@ async def test_consul_clients_find_services(at: str, agent: Agent, port: int) ->
         await server.close()
 
 
-async def test_first_instance_changes_the_consul_index(at: str, agent: Agent, port: int) -> None:
+async def test_first_instance_changes_the_consul_index(api_url: str, agent: Agent, service_port: int) -> None:
     """Consul clients treat a response with an index that they already know as unchanged."""
     server = await _serve(ConsulApi(agent, "dc1").application)
     url = f"http://127.0.0.1:{server.listener.address[1]}/v1/health/service/shop"
-    async with AgentClient(at) as own, aiohttp.ClientSession() as http:
+    async with AgentClient(api_url) as agent_client, aiohttp.ClientSession() as http:
         async with http.get(f"{url}?index=0&wait=30s") as answer:
             assert await answer.json() == []
             index = answer.headers["X-Consul-Index"]
         assert int(index) > 0
         waiting = asyncio.create_task(http.get(f"{url}?index={index}&wait=30s"))
-        await own.register("a", {"service_name": "shop", "port": port, "check": {"tcp": True}})
+        await agent_client.register("a", {"service_name": "shop", "port": service_port, "check": {"tcp": True}})
         async with await waiting as answer:
             assert len(await answer.json()) == 1
             assert int(answer.headers["X-Consul-Index"]) > int(index)

@@ -15,20 +15,20 @@ from tests.support.steady import eventually
 LONG_S = 600.0
 
 
-class Served:
+class ServerUnderTest:
     """A server whose route /held responds once `release` is set."""
 
     def __init__(self, **options) -> None:
         self.entered, self.release = asyncio.Event(), asyncio.Event()
         application = web.Application()
-        application.add_routes([web.get("/", self._at_once), web.get("/held", self._held)])
+        application.add_routes([web.get("/", self._respond_at_once), web.get("/held", self._respond_when_released)])
         self.server = HttpServer(application, ("127.0.0.1", 0), **options)
         self.connections: list[HttpConnection] = []
 
-    async def _at_once(self, _request: web.Request) -> web.Response:
+    async def _respond_at_once(self, _request: web.Request) -> web.Response:
         return web.Response(text="ok")
 
-    async def _held(self, _request: web.Request) -> web.Response:
+    async def _respond_when_released(self, _request: web.Request) -> web.Response:
         self.entered.set()
         await self.release.wait()
         return web.Response(text="released")
@@ -37,12 +37,12 @@ class Served:
         self.connections.append(HttpConnection(*await asyncio.open_connection(*self.server.listener.address)))
         return self.connections[-1]
 
-    async def admitted(self) -> HttpConnection:
+    async def accepted_connection(self) -> HttpConnection:
         conn = await self.connect()
         assert (await conn.request("GET", "/")).status == 200
         return conn
 
-    async def holding(self) -> HttpConnection:
+    async def busy_connection(self) -> HttpConnection:
         conn = await self.connect()
         await conn.send(b"GET /held HTTP/1.1\r\nHost: x\r\n\r\n")
         await self.entered.wait()
@@ -50,8 +50,8 @@ class Served:
 
 
 @asynccontextmanager
-async def serving(**options) -> AsyncIterator[Served]:
-    served = Served(**options)
+async def serving(**options) -> AsyncIterator[ServerUnderTest]:
+    served = ServerUnderTest(**options)
     await served.server.start()
     try:
         async with asyncio.timeout(60):
@@ -64,26 +64,26 @@ async def serving(**options) -> AsyncIterator[Served]:
 
 
 @pytest.mark.parametrize(
-    ("in_all", "per_address", "detail"),
+    ("total", "per_address", "detail"),
     [(2, 9, "2 connections are open already"), (9, 2, "2 connections of this address are open already")],
 )
 async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
-    monkeypatch: pytest.MonkeyPatch, in_all: int, per_address: int, detail: str
+    monkeypatch: pytest.MonkeyPatch, total: int, per_address: int, detail: str
 ) -> None:
-    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", in_all)
+    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", total)
     async with serving(per_address=per_address) as served:
-        first, _ = await served.admitted(), await served.admitted()
+        first, _ = await served.accepted_connection(), await served.accepted_connection()
         refusal = await (await served.connect()).reply()
         assert (refusal.status, refusal.headers["Retry-After"]) == (429, "1")
         assert (refusal.json["code"], refusal.json["detail"]) == ("overloaded", detail)
         first.writer.close()
         await eventually(lambda: served.server.listener.connections == 1)
-        await served.admitted()
+        await served.accepted_connection()
 
 
 async def test_while_draining_each_connection_gets_one_more_response() -> None:
     async with serving(drain_s=LONG_S) as served:
-        idle, busy = await served.admitted(), await served.holding()
+        idle, busy = await served.accepted_connection(), await served.busy_connection()
         closed = asyncio.create_task(served.server.close())
         await eventually(lambda: served.server.closing)
         served.release.set()
@@ -98,7 +98,7 @@ async def test_while_draining_each_connection_gets_one_more_response() -> None:
 
 async def test_idle_connections_and_endless_requests_do_not_block_close() -> None:
     async with serving(drain_s=0, shutdown_s=0.01) as served:
-        conns = await served.admitted(), await served.holding()
+        conns = await served.accepted_connection(), await served.busy_connection()
         await served.server.close()
         assert [await conn.reader.read() for conn in conns] == [b"", b""]
         await eventually(lambda: served.server.listener.connections == 0)

@@ -122,9 +122,9 @@ async def test_logs_are_followed_while_an_instance_leaves_a_drained_host(
     other = await hosts("other")
     await wait_until_placeable(one, other)
     await one.wait_for_output("shop-1-1", b"from shop-1-1")
-    for refused in (drains.drain(client, "none"), drains.undrain(client, "one")):
+    for call in (drains.drain(client, "none"), drains.undrain(client, "one")):
         with pytest.raises(NotFound):
-            await refused
+            await call
     lines = []
     async with asyncio.timeout(60), aclosing(follow_logs(client, "shop", 5)) as batches:
         async for host, batch, _ in batches:

@@ -42,13 +42,13 @@ SUCCESS = DeploymentStatus.SUCCESS
 ENDED = Status("ended")
 
 
-async def complete(client: AsyncClient, *numbers: int) -> None:
-    """As a controller would record it."""
+async def record_as_complete(client: AsyncClient, *numbers: int) -> None:
+    """Record these releases as deployed, as a controller would."""
     done = tuple(Deployment(number, "", SUCCESS, 0, 0) for number in numbers)
     await rollouts_table(client).put("shop", Rollout(numbers[-1], done))
 
 
-async def overview_with(client: AsyncClient, condition: Callable[[Overview], object]) -> Overview:
+async def wait_for_overview(client: AsyncClient, condition: Callable[[Overview], object]) -> Overview:
     async with asyncio.timeout(60):
         while not condition(fleet := await overview(client)):
             await asyncio.sleep(0.02)
@@ -60,17 +60,21 @@ async def test_a_rollback_changes_the_code_and_keeps_the_settings(client: AsyncC
     spec = replace(SLEEPER, package="Shop>=1")
     await deployments.deploy("shop", spec, requirements="shop==1.0 --hash=sha256:00\n")
     await deployments.configure("shop", {"PASSWORD": Value("old")})
-    await complete(client, 1, 2)
+    await record_as_complete(client, 1, 2)
     with pytest.raises(NotFound, match="no recent release of 'shop' has other code.*kv config rollback"):
         await deployments.rollback("shop")
     await deployments.deploy("shop", spec, requirements="shop==2.0 \\\n    --hash=sha256:00\n")
     await deployments.configure("shop", {"PASSWORD": Value("new")})
-    await complete(client, 1, 2, 3, 4)
-    back = await deployments._store.release("shop", await deployments.rollback("shop"))
-    assert (back.version, back.config, back.change) == ("shop==1.0", 2, "rollback to 2: packages: shop 2.0 -> 1.0")
-    named = await deployments._store.release("shop", await deployments.rollback("shop", 2))
-    assert (named.config, named.change) == (1, "rollback to 2: settings: PASSWORD")
-    assert named.deployed_by
+    await record_as_complete(client, 1, 2, 3, 4)
+    rollback = await deployments._store.release("shop", await deployments.rollback("shop"))
+    assert (rollback.version, rollback.config, rollback.change) == (
+        "shop==1.0",
+        2,
+        "rollback to 2: packages: shop 2.0 -> 1.0",
+    )
+    explicit_rollback = await deployments._store.release("shop", await deployments.rollback("shop", 2))
+    assert (explicit_rollback.config, explicit_rollback.change) == (1, "rollback to 2: settings: PASSWORD")
+    assert explicit_rollback.deployed_by
 
 
 async def test_rollback_runs_release_command_only_for_a_never_completed_release(
@@ -81,8 +85,10 @@ async def test_rollback_runs_release_command_only_for_a_never_completed_release(
         await deployments.deploy("shop", replace(SLEEPER, command=f"v{number}", release="migrate"))
     history = {2: SUCCESS, 3: failed, 5: SUCCESS, 6: failed}  # 1 is older than the history; 4 never started
     await rollouts_table(client).put("shop", Rollout(5, tuple(Deployment(n, "", s, 0, 0) for n, s in history.items())))
-    again = {n: await deployments._store.release("shop", await deployments.rollback("shop", n)) for n in range(1, 7)}
-    assert [number for number, release in again.items() if not release.repeated] == [3, 4, 6]
+    rollbacks = {
+        n: await deployments._store.release("shop", await deployments.rollback("shop", n)) for n in range(1, 7)
+    }
+    assert [number for number, release in rollbacks.items() if not release.repeated] == [3, 4, 6]
 
 
 @pytest.mark.parametrize(("good", "change"), [(0, "first release, again"), (1, "no change")])
@@ -130,8 +136,8 @@ def test_a_port_is_exact_if_clients_or_the_command_depend_on_it(spec: ServiceSpe
 def test_no_process_is_started_on_an_occupied_port(tmp_path) -> None:
     agent = Mock(instances=[], address="127.0.0.1")
     runner = Runner(agent, tmp_path)
-    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as held:
-        port = held.getsockname()[1]
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener:
+        port = listener.getsockname()[1]
         exact, before = Assignment("shop", Program(), port), ServiceInstance("shop-2-1", "shop", "127.0.0.1", port, 0)
         assert runner._choose_port("shop-2-1", replace(exact, exact_port=False), None, ENDED) > port
         assert runner._choose_port("shop-2-1", replace(exact, port=0), before, ENDED) != port  # after a power cut
@@ -181,7 +187,7 @@ async def test_a_full_disk_on_one_host_and_restarts_are_reported(
     )
     assert (len(full.pids()), len(other.pids())) == (0, 2)
     os.kill(other.pids()["shop-1-1"], signal.SIGKILL)
-    fleet = await overview_with(client, lambda fleet: fleet.services["shop"].restarts)
+    fleet = await wait_for_overview(client, lambda fleet: fleet.services["shop"].restarts)
     assert (fleet.services["shop"].restarts, fleet.services["shop"].serving) == (1, "command")
     await eventually(lambda: [each.restarts for each in other.agent.instances if each.id == "shop-1-1"] == [1])
     findings = [each.detail for each in (await services(client)).findings]
@@ -208,14 +214,14 @@ async def test_after_a_restore_the_newer_release_keeps_running_and_is_reported(
     await one.assignments._file.save()
 
     one = await hosts("one")
-    await overview_with(client, lambda _: b"shop-2-1" in node.store.records[b"fleet/run/one"].value)
+    await wait_for_overview(client, lambda _: b"shop-2-1" in node.store.records[b"fleet/run/one"].value)
     (problem,) = (await overview(client)).problems
     assert problem.detail.startswith("'shop' runs release 2 on one, which the store does not have")
     assert problem.remedy.endswith("'kv deploy rollback shop --to 1'")
     assert one.pids() == running
     assert await deployments.rollback("shop", 1) == 3
     assert await final_status(deployments, "shop", 3) is SUCCESS
-    await overview_with(client, lambda fleet: not fleet.problems and [*one.pids()] == ["shop-3-1"])
+    await wait_for_overview(client, lambda fleet: not fleet.problems and [*one.pids()] == ["shop-3-1"])
 
 
 async def test_the_response_to_a_failed_check_is_published_without_secrets(

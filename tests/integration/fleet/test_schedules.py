@@ -42,7 +42,7 @@ def ms(text: str, zone: str = "UTC") -> int:
     return round(datetime.fromisoformat(text).replace(tzinfo=ZoneInfo(zone)).timestamp() * 1_000)
 
 
-def dues(cron: str, after: str, until: str) -> list[str]:
+def due_times(cron: str, after: str, until: str) -> list[str]:
     """The due times in Berlin local time, with their UTC offset."""
     schedule, at, end = Schedule(cron=cron, timezone="Europe/Berlin", stream="s"), ms(after), ms(until)
     found = []
@@ -52,29 +52,29 @@ def dues(cron: str, after: str, until: str) -> list[str]:
 
 
 def test_due_time_skipped_or_repeated_by_daylight_saving_fires_once() -> None:
-    assert dues("30 2 * * *", "2026-03-28T12:00", "2026-03-30T12:00") == [
+    assert due_times("30 2 * * *", "2026-03-28T12:00", "2026-03-30T12:00") == [
         "2026-03-29T03:00:00+02:00",  # there is no half past two
         "2026-03-30T02:30:00+02:00",
     ]
-    assert dues("30 2 * * *", "2026-10-24T12:00", "2026-10-26T12:00") == [
+    assert due_times("30 2 * * *", "2026-10-24T12:00", "2026-10-26T12:00") == [
         "2026-10-25T02:30:00+02:00",
         "2026-10-26T02:30:00+01:00",
     ]
-    assert len(dues("0 * * * *", "2026-10-24T23:00", "2026-10-25T03:00")) == 3  # hourly runs are unaffected
+    assert len(due_times("0 * * * *", "2026-10-24T23:00", "2026-10-25T03:00")) == 3  # hourly runs are unaffected
 
 
 def test_only_the_last_missed_run_starts_unless_too_old() -> None:
     schedule = Schedule(cron="*/10 * * * *", stream="s")
-    begin = ms("2026-01-01T00:00")
-    assert last_due_ms(schedule, begin, ms("2026-01-01T00:35")) == ms("2026-01-01T00:30")
-    assert last_due_ms(schedule, begin, ms("2026-01-01T00:09")) is None
+    midnight = ms("2026-01-01T00:00")
+    assert last_due_ms(schedule, midnight, ms("2026-01-01T00:35")) == ms("2026-01-01T00:30")
+    assert last_due_ms(schedule, midnight, ms("2026-01-01T00:09")) is None
     daily = Schedule(cron="0 0 * * *", stream="s")
-    assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T00:59")) == begin
+    assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T00:59")) == midnight
     assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T01:01")) is None
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         Schedule(cron="* * * *", stream="s"),
         Schedule(cron="* * * * * *", stream="s"),
@@ -85,9 +85,9 @@ def test_only_the_last_missed_run_starts_unless_too_old() -> None:
         Schedule(cron="* * * * *", stream="s", retry=-1),
     ],
 )
-def test_schedule_that_is_never_due_or_does_nothing_is_refused(wrong: Schedule) -> None:
+def test_schedule_that_is_never_due_or_does_nothing_is_refused(invalid: Schedule) -> None:
     with pytest.raises(BadRequest):
-        validate_schedule(wrong)
+        validate_schedule(invalid)
 
 
 START_MS = ms("2026-01-01T00:00:30")
@@ -129,14 +129,14 @@ async def test_each_due_time_publishes_one_event_under_any_leader(client: AsyncC
         scheduler = Scheduler(client, f"h{minute}", clock)
         await scheduler.start()
         clock.now_ms += 60_000
-        await eventually(lambda count=minute: published(client, count))
+        await eventually(lambda count=minute: has_ticks(client, count))
         await scheduler.stop()
     assert [event.text("due") for event in await client.events("ticks")] == [
         f"2026-01-01T00:0{minute}:00+00:00" for minute in range(1, 4)
     ]
 
 
-async def published(client: AsyncClient, count: int) -> bool:
+async def has_ticks(client: AsyncClient, count: int) -> bool:
     return len(await client.events("ticks")) >= count
 
 
@@ -162,9 +162,9 @@ async def test_command_runs_on_one_host_and_its_result_is_published(client: Asyn
     assert (tmp_path / "ran").read_text() == "2026-01-01T00:01:00+00:00\n"
 
 
-@pytest.mark.parametrize("runs", [False, True])
+@pytest.mark.parametrize("already_running", [False, True])
 async def test_no_command_runs_for_a_world_writable_store(
-    client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, runs: bool
+    client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, already_running: bool
 ) -> None:
     """This holds whether the store was writable by all when the agent started or became so later."""
     members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
@@ -172,14 +172,14 @@ async def test_no_command_runs_for_a_world_writable_store(
     program = Program(command=f"touch {tmp_path}/ran")
     await schedules_table(client).put("backup", Schedule(cron="* * * * *", program=program))
     host = ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER)
-    if runs:
+    if already_running:
         await host.start()
         async with asyncio.timeout(60):
             while not host._runs.revision:
                 await asyncio.sleep(0.01)
     monkeypatch.setattr(AsyncClient, "cluster_document", cluster_mock)
     await last_runs_table(client).put("backup", Run(1))
-    if not runs:
+    if not already_running:
         await host.start()
     async with asyncio.timeout(60):
         while cluster_mock.await_count < 3:
@@ -227,7 +227,7 @@ async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: A
             await asyncio.sleep(0.01)
     assert await client.events("ticks") == []
     clock.now_ms = START_MS + 60_000
-    await eventually(lambda: published(client, 1))
+    await eventually(lambda: has_ticks(client, 1))
     await scheduler.stop()
     (event,) = await client.events("ticks")
     assert event.text("due") == "2026-01-01T00:01:00+00:00"
@@ -239,14 +239,14 @@ async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatc
     await client.bound_stream("full", events=1)
     await client.add_group("full", "nobody", after="0")
     await client.publish("full", {"n": "0"})
-    each = Schedule(cron="* * * * *", stream="full", since_ms=clock.now_ms)
-    await schedules_table(client).put("a", each)
-    await schedules_table(client).put("b", msgspec.structs.replace(each, since_ms=1 << 62))
-    await schedules_table(client).put("tick", msgspec.structs.replace(each, stream="ticks"))
+    schedule = Schedule(cron="* * * * *", stream="full", since_ms=clock.now_ms)
+    await schedules_table(client).put("a", schedule)
+    await schedules_table(client).put("b", msgspec.structs.replace(schedule, since_ms=1 << 62))
+    await schedules_table(client).put("tick", msgspec.structs.replace(schedule, stream="ticks"))
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
     clock.now_ms += 60_000
-    await eventually(lambda: published(client, 1))
+    await eventually(lambda: has_ticks(client, 1))
     async with asyncio.timeout(60):
         while "schedule a: the stream is full" not in scheduler.problem or "schedule b: " not in scheduler.problem:
             await asyncio.sleep(0.01)
@@ -261,13 +261,13 @@ async def test_command_not_started_by_the_next_due_time_is_reported(client: Asyn
     await scheduler.start()
     for _ in range(2):
         clock.now_ms += 60_000
-        await eventually(lambda: due_at(client, clock.now_ms - 30_000))
+        await eventually(lambda: is_due_at(client, clock.now_ms - 30_000))
     await scheduler.stop()
     (event,) = await client.events(SCHEDULES)
     assert (event.text("type"), event.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
 
 
-async def due_at(client: AsyncClient, due_ms: int) -> bool:
+async def is_due_at(client: AsyncClient, due_ms: int) -> bool:
     entry = await last_runs_table(client).get("backup")
     return entry is not None and entry.row.due_ms == due_ms
 
@@ -330,11 +330,15 @@ def test_macros_are_stored_as_five_fields() -> None:
 
 def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
     command, event = Schedule(cron="@daily", program=Program(command="true")), Schedule(cron="@daily", stream="s")
-    clock, worker, old = (Host("", "", "", 0, each) for each in (Roles(events=True), Roles(schedules=("back*",)), None))
+    scheduler, worker, old = (
+        Host("", "", "", 0, each) for each in (Roles(events=True), Roles(schedules=("back*",)), None)
+    )
     assert "'events = true'" in no_runner_reason("backup", event, [])
     assert "'events = true'" in no_runner_reason("backup", command, [worker])
-    assert 'schedules = ["report"]' in no_runner_reason("report", command, [clock, worker])
-    assert no_runner_reason("backup", command, [clock, worker]) == no_runner_reason("backup", event, [clock]) == ""
+    assert 'schedules = ["report"]' in no_runner_reason("report", command, [scheduler, worker])
+    assert (
+        no_runner_reason("backup", command, [scheduler, worker]) == no_runner_reason("backup", event, [scheduler]) == ""
+    )
     assert no_runner_reason("backup", command, [old]) == ""
 
 

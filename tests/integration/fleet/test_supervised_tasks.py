@@ -27,7 +27,7 @@ from tests.support.steady import wait_for
 
 ME = "root" if os.geteuid() == 0 else ""
 PATIENCE_S = 60.0
-PATHS = {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
+PYTHONPATH_ENV = {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
 
 
 @pytest.fixture
@@ -66,19 +66,19 @@ def test_new_supervisor_adopts_the_task_without_starting_a_duplicate(supervisor:
     start(supervisor, "a", "exec sleep 100")
     wait_for(lambda: supervisor.status("a").state == "running")
     pid = supervisor.status("a").pid
-    again = Supervisor(tmp_path / "tasks")
-    assert again.status("a") == supervisor.status("a")
-    start(again, "a", "exec sleep 200")  # by an agent unaware of the running task
-    wait_for(lambda: not again._children or again._children["a"].poll() is not None)
-    assert again.status("a").pid == pid
-    asyncio.run(again.stop("a"))
-    assert again.status("a").state == "ended"
+    successor = Supervisor(tmp_path / "tasks")
+    assert successor.status("a") == supervisor.status("a")
+    start(successor, "a", "exec sleep 200")  # by an agent unaware of the running task
+    wait_for(lambda: not successor._children or successor._children["a"].poll() is not None)
+    assert successor.status("a").pid == pid
+    asyncio.run(successor.stop("a"))
+    assert successor.status("a").state == "ended"
     assert not Path(f"/proc/{pid}").exists()
-    assert again.remove("a")
-    assert again.statuses() == {}
+    assert successor.remove("a")
+    assert successor.statuses() == {}
 
 
-DIES = """
+CRASHING_AGENT_SCRIPT = """
 import os, signal, subprocess, sys
 from pathlib import Path
 from kvfleet.process.program import Program, build_task
@@ -103,8 +103,10 @@ def count_shims(home: Path) -> int:
 
 @pytest.mark.parametrize("when", ["before the task is sent", "at once"])
 def test_agent_killed_during_a_start_starts_the_task_once(supervisor: Supervisor, tmp_path: Path, when: str) -> None:
-    dead = subprocess.run([sys.executable, "-c", DIES, tmp_path / "tasks", ME, when], env=os.environ | PATHS)
-    assert dead.returncode == -signal.SIGKILL
+    result = subprocess.run(
+        [sys.executable, "-c", CRASHING_AGENT_SCRIPT, tmp_path / "tasks", ME, when], env=os.environ | PYTHONPATH_ENV
+    )
+    assert result.returncode == -signal.SIGKILL
     start(supervisor, "a", "echo begins; exec sleep 100")  # by the next agent, which cannot know of it
     wait_for(lambda: supervisor.status("a").state == "running" and last_lines(supervisor.task_dir("a"), 9))
     wait_for(lambda: count_shims(supervisor.task_dir("a")) == 1)  # a shim that started a duplicate would stay
@@ -143,8 +145,8 @@ def test_no_line_is_lost_during_log_rotation(supervisor: Supervisor) -> None:
     assert [int(each.split()[0]) for each in followed] == list(range(count))
     kept = log_files(supervisor.task_dir("a"))
     assert len(kept) >= 4
-    whole = b"".join(path.read_bytes() for path in reversed(kept)).splitlines()
-    assert whole == followed
+    all_lines = b"".join(path.read_bytes() for path in reversed(kept)).splitlines()
+    assert all_lines == followed
     assert all(path.stat().st_size < (1 << 20) + 100 for path in kept)
     assert last_lines(supervisor.task_dir("a"), 30_000) == followed[-30_000:]
 
@@ -160,8 +162,8 @@ def test_a_single_file_is_bounded_too(tmp_path: Path) -> None:
 
 def test_logging_continues_when_the_file_cannot_be_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log = shim.RotatingLog(str(tmp_path / "log"), 1000, 5)
-    with monkeypatch.context() as full:
-        full.setattr(shim.os, "open", Mock(side_effect=OSError))
+    with monkeypatch.context() as patch:
+        patch.setattr(shim.os, "open", Mock(side_effect=OSError))
         for number in range(15):
             log.write(b"%099d\n" % number)
     for number in range(15, 100):
@@ -250,23 +252,23 @@ def first_line(supervisor: Supervisor, task_id: str) -> bytes:
 
 
 # Its worker has no handler, and reports only if no signal has reached it.
-POOL = """
+WORKER_POOL_SCRIPT = """
 import os, signal, sys
-told, tell = os.pipe()
+read_end, write_end = os.pipe()
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGQUIT})
 if os.fork() == 0:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGQUIT})
     print("works", flush=True)
-    os.read(told, 1)
+    os.read(read_end, 1)
     sys.exit("job done")
 signal.sigwait({signal.SIGQUIT})
-os.write(tell, b".")
+os.write(write_end, b".")
 os.wait()
 """
 
 
 def test_only_the_main_process_receives_the_stop_signal(supervisor: Supervisor) -> None:
-    start(supervisor, "a", (sys.executable, "-S", "-c", POOL), stop_signal="SIGQUIT", stop_s=60)
+    start(supervisor, "a", (sys.executable, "-S", "-c", WORKER_POOL_SCRIPT), stop_signal="SIGQUIT", stop_s=60)
     assert first_line(supervisor, "a") == b"works"
     asyncio.run(supervisor.stop("a"))
     assert last_lines(supervisor.task_dir("a"), 2) == [b"job done", b"[agent] ended with status 0"]
@@ -282,15 +284,15 @@ def test_a_program_below_a_shell_receives_the_stop_signal_too(supervisor: Superv
     assert b"in order" in last_lines(supervisor.task_dir("a"), 9)
 
 
-@pytest.mark.parametrize("how", ["stopped", "crashed", "shim killed"])
-def test_process_in_its_own_session_ends_with_its_service(supervisor: Supervisor, how: str) -> None:
+@pytest.mark.parametrize("cause", ["stopped", "crashed", "shim killed"])
+def test_process_in_its_own_session_ends_with_its_service(supervisor: Supervisor, cause: str) -> None:
     daemon = "setsid sh -c 'trap \"\" TERM; echo $$; exec sleep 300' &"
-    start(supervisor, "a", f"{daemon if how == 'shim killed' else f'({daemon});'} exec sleep 300", stop_s=0.1)
+    start(supervisor, "a", f"{daemon if cause == 'shim killed' else f'({daemon});'} exec sleep 300", stop_s=0.1)
     pid = int(first_line(supervisor, "a"))
-    if how == "crashed":
+    if cause == "crashed":
         os.kill(supervisor.status("a").pid, signal.SIGKILL)
     else:
-        if how == "shim killed":
+        if cause == "shim killed":
             supervisor._children["a"].kill()
         asyncio.run(supervisor.stop("a"))
     wait_for(lambda: is_dead(pid))

@@ -31,28 +31,28 @@ from tests.support.store.machines import with_settings
 
 
 class Receiver:
-    """`answers` holds the status for each request; the last one repeats."""
+    """A webhook endpoint. `statuses` holds the status of each response; the last one repeats."""
 
     def __init__(self) -> None:
-        self.answers = [204]
+        self.statuses = [204]
         self.headers: dict[str, str] = {}
-        self.got: list[tuple[dict[str, str], bytes]] = []
+        self.requests: list[tuple[dict[str, str], bytes]] = []
         self.url = ""
         self.hanging = 0
 
-    async def take(self, request: web.Request) -> web.Response:
-        self.got.append((dict(request.headers), await request.read()))
-        status = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+    async def respond(self, request: web.Request) -> web.Response:
+        self.requests.append((dict(request.headers), await request.read()))
+        status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
         return web.Response(status=status, headers=self.headers)
 
     async def hang(self, request: web.Request) -> web.Response:
         self.hanging += 1
         await asyncio.sleep(30)
-        raise AssertionError("nobody waited so long")
+        raise AssertionError("the sender should have given up")
 
-    async def talk(self, request: web.Request) -> web.StreamResponse:
+    async def respond_endlessly(self, request: web.Request) -> web.StreamResponse:
         """Sends an endless response."""
-        self.got.append((dict(request.headers), await request.read()))
+        self.requests.append((dict(request.headers), await request.read()))
         answer = web.StreamResponse()
         await answer.prepare(request)
         with suppress(ConnectionError):
@@ -62,15 +62,15 @@ class Receiver:
 
     @property
     def ids(self) -> list[str]:
-        return [headers["ce-id"] for headers, _ in self.got]
+        return [headers["ce-id"] for headers, _ in self.requests]
 
 
 @pytest.fixture
 async def receiver() -> AsyncIterator[Receiver]:
     receiver, application = Receiver(), web.Application()
-    application.router.add_post("/hook", receiver.take)
+    application.router.add_post("/hook", receiver.respond)
     application.router.add_post("/hang", receiver.hang)
-    application.router.add_post("/talk", receiver.talk)
+    application.router.add_post("/talk", receiver.respond_endlessly)
     runner = web.AppRunner(application, shutdown_timeout=0.1)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()
@@ -97,7 +97,7 @@ async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
         yield client
 
 
-async def acknowledged(client: AsyncClient) -> None:
+async def wait_until_acknowledged(client: AsyncClient) -> None:
     """Waits until no event is pending. The receiver has an event before the sender acknowledges it."""
     async with asyncio.timeout(10):
         while any(group["pending"] for group in (await client.stream("orders"))["groups"]):
@@ -112,11 +112,11 @@ async def test_events_arrive_in_their_order_as_cloud_events(
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, structured, "whsec_c2VjcmV0"))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.requests) == 3)
     await sender.stop()
-    headers, body = receiver.got[0]
+    headers, body = receiver.requests[0]
     if structured:
-        bodies = [json.loads(body) for _, body in receiver.got]
+        bodies = [json.loads(body) for _, body in receiver.requests]
         assert [each["id"] for each in bodies] == ids
         assert (bodies[0]["type"], bodies[2]["data"], bodies[0]["source"]) == (
             "order.created",
@@ -133,12 +133,12 @@ async def test_events_arrive_in_their_order_as_cloud_events(
 async def test_rejected_event_is_resent_with_its_id_before_later_events(
     client: AsyncClient, receiver: Receiver
 ) -> None:
-    receiver.answers = [500, 302, 429, 200]
+    receiver.statuses = [500, 302, 429, 200]
     ids = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 5)
+    await eventually(lambda: len(receiver.requests) == 5)
     await sender.stop()
     assert receiver.ids == [ids[0]] * 4 + [ids[1]]
 
@@ -146,34 +146,34 @@ async def test_rejected_event_is_resent_with_its_id_before_later_events(
 async def test_undeliverable_event_becomes_a_dead_letter_and_can_be_replayed(
     node: HttpFixture, client: AsyncClient, receiver: Receiver
 ) -> None:
-    receiver.answers = [400, 400, 200]
+    receiver.statuses = [400, 400, 200]
     first, second = [await client.publish("orders", {"n": str(number)}) for number in range(2)]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=2))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.requests) == 3)
     assert receiver.ids == [first, first, second]
     (letter,) = await client.events("orders.dead")
     assert (letter.text("deadid"), letter.text("deadgroup")) == (first, "webhook/billing")
     assert (letter.text("deadreason"), letter.text("deadtries"), letter.text("n")) == ("answered 400", "2", "0")
     bounds = (await client.stream("orders.dead"))["bounds"]
     assert (bounds["events"], bounds["discard"]) == (10_000, True)
-    await acknowledged(client)
+    await wait_until_acknowledged(client)
     await client.consume("orders", consumer_group_name("billing"), "replay", ids=[first])
     node.store.advance_log_time(10)
-    await eventually(lambda: len(receiver.got) == 4)
+    await eventually(lambda: len(receiver.requests) == 4)
     await sender.stop()
     assert receiver.ids[3] == first
 
 
 async def test_largest_event_does_not_block_later_events(client: AsyncClient, receiver: Receiver) -> None:
-    receiver.answers = [413, 200]
+    receiver.statuses = [413, 200]
     large = await client.publish("orders", {"data": "x" * (limits.EVENT_BYTES_MAX - 100)})
     following = await client.publish("orders", {"n": "1"})
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 2)
+    await eventually(lambda: len(receiver.requests) == 2)
     await sender.stop()
     assert receiver.ids == [large, following]
     (letter,) = await client.events("orders.dead")
@@ -194,7 +194,7 @@ async def test_successor_starts_with_the_pending_events_of_its_predecessor(
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     sender = WebhookDispatcher(client, "h2")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.requests) == 3)
     await sender.stop()
     assert receiver.ids == ids
 
@@ -210,7 +210,7 @@ async def test_any_number_of_inherited_pending_events_precede_later_ones(
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     sender = WebhookDispatcher(client, "h2")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 6)
+    await eventually(lambda: len(receiver.requests) == 6)
     await sender.stop()
     assert receiver.ids == ids
 
@@ -218,7 +218,7 @@ async def test_any_number_of_inherited_pending_events_precede_later_ones(
 async def test_events_of_a_lost_response_precede_later_ones(
     client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def lost_first(self: AsyncClient, stream: str, group: str, consumer: str, **how: Any) -> list[Event]:
+    async def lost_first(self: AsyncClient, stream: str, group: str, consumer: str, **options: Any) -> list[Event]:
         """Simulates a request that was sent twice, where the first copy was executed late."""
         monkeypatch.setattr(AsyncClient, "consume", consume)
         await self.consume(stream, group, consumer, limit=1)
@@ -230,7 +230,7 @@ async def test_events_of_a_lost_response_precede_later_ones(
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: len(receiver.got) == 3)
+    await eventually(lambda: len(receiver.requests) == 3)
     await sender.stop()
     assert receiver.ids == ids
 
@@ -246,8 +246,8 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: receiver.got)
-    await acknowledged(client)
+    await eventually(lambda: receiver.requests)
+    await wait_until_acknowledged(client)
     publishing = asyncio.create_task(publish())
     await client.consume("orders", consumer_group_name("billing"), "replay", ids=[first])
     node.store.advance_log_time(10)
@@ -260,13 +260,13 @@ async def test_dead_letter_without_room_is_kept_and_not_resent(
     node: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_RETRY_S", 0.02)
-    receiver.answers = [400]
+    receiver.statuses = [400]
     await client.publish("orders", {"data": "x" * 1_000})
     node.store.machine = with_settings(node.store.machine, streams_bytes_max=1_100)
     host, port = node.server.address
-    async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as impatient:
+    async with AsyncClient(f"http://{host}:{port}", timeout_s=0.2) as short_timeout_client:
         await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
-        sender = WebhookDispatcher(impatient, "h1")
+        sender = WebhookDispatcher(short_timeout_client, "h1")
         await sender.start()
         await eventually(lambda: "no room for its dead letter" in sender.problem)
         await asyncio.sleep(0.5)
@@ -275,7 +275,7 @@ async def test_dead_letter_without_room_is_kept_and_not_resent(
             while not await client.events("orders.dead"):
                 await asyncio.sleep(0.01)
         await sender.stop()
-    assert len(receiver.got) == 1
+    assert len(receiver.requests) == 1
 
 
 async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiver) -> None:
@@ -289,7 +289,7 @@ async def test_former_leader_sends_nothing(client: AsyncClient, receiver: Receiv
         sender = WebhookSender(client, session, SimpleNamespace(check=lost), "billing", webhook, "h1", lambda *_: None)
         with pytest.raises(LeaseLost):
             await sender._send(events)
-    assert receiver.got == []
+    assert receiver.requests == []
 
 
 async def test_hanging_or_endless_receivers_block_no_other_webhook(client: AsyncClient, receiver: Receiver) -> None:
@@ -302,7 +302,7 @@ async def test_hanging_or_endless_receivers_block_no_other_webhook(client: Async
     await sender.start()
     await eventually(lambda: receiver.hanging == hanging)
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url.replace("/hook", "/talk")))
-    await eventually(lambda: len(receiver.got) == 2)
+    await eventually(lambda: len(receiver.requests) == 2)
     await sender.stop()
     assert receiver.ids == ids
 
@@ -317,7 +317,7 @@ async def test_events_are_sent_to_networks_that_the_host_allows(
     await sender.start()
     await eventually(lambda: "may not send events to" in sender.problem)
     await sender.stop()
-    assert receiver.got == []
+    assert receiver.requests == []
 
 
 def test_link_local_addresses_are_excluded_by_default() -> None:
@@ -366,7 +366,7 @@ async def test_unusable_webhook_is_reported_and_the_others_continue(client: Asyn
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, structured=True))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
-    await eventually(lambda: receiver.got)
+    await eventually(lambda: receiver.requests)
     assert sender.problem.startswith("webhook broken: the URL")
     await sender.stop()
 
@@ -411,14 +411,14 @@ async def test_after_410_nothing_is_sent_until_the_webhook_is_added_again(
     client: AsyncClient, receiver: Receiver
 ) -> None:
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(3)]
-    receiver.answers = [204, 410, 204]
+    receiver.statuses = [204, 410, 204]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()
     await eventually(lambda: "410 (Gone)" in sender.problem)
     assert receiver.ids == ids[:2]
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url))
-    await eventually(lambda: len(receiver.got) == 4)
+    await eventually(lambda: len(receiver.requests) == 4)
     await sender.stop()
     assert receiver.ids == [*ids[:2], *ids[1:]]
 
@@ -430,12 +430,12 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
 
     async def skip_long_pause(seconds: float) -> None:
         if seconds == 500:
-            requests_before_pause.append(len(receiver.got))
+            requests_before_pause.append(len(receiver.requests))
         await sleep(0 if seconds == 500 else seconds)
 
     monkeypatch.setattr(asyncio, "sleep", skip_long_pause)
     ids = [await client.publish("orders", {"n": str(n)}) for n in range(2)]
-    receiver.answers, receiver.headers = [429, 204], {"Retry-After": "500"}
+    receiver.statuses, receiver.headers = [429, 204], {"Retry-After": "500"}
     await webhooks_table(client).put("billing", Webhook("orders", receiver.url, tries=1))
     sender = WebhookDispatcher(client, "h1")
     await sender.start()

@@ -13,24 +13,26 @@ from typing import Final
 
 import aiohttp
 
-Told = collections.Counter[tuple[str, str]]
+Outcomes = collections.Counter[tuple[str, str]]
 
 _BIG: Final = 10_000_000
 _LONG_S: Final = 3.0
 
 
-async def call(url: str, done: asyncio.Event) -> Told:
-    """By method and outcome: a status, "short" or "cut" for half an answer, or how the connection failed."""
-    outcomes: Told = collections.Counter()
+async def send_requests(url: str, stop: asyncio.Event) -> Outcomes:
+    """Count the outcomes by method: a status, "short" or "cut" for a truncated response, or the connection error."""
+    outcomes: Outcomes = collections.Counter()
 
-    async def ask(session: aiohttp.ClientSession, method: str, path: str, size: int, pause_s: float) -> None:
-        while not done.is_set():
+    async def send_repeatedly(
+        session: aiohttp.ClientSession, method: str, path: str, size: int, pause_s: float
+    ) -> None:
+        while not stop.is_set():
             began, outcome = time.monotonic(), ""
             try:
                 data = b"x" * size if method == "POST" else None
                 async with session.request(method, f"{url}{path}", data=data) as answer:
-                    whole = len(await answer.read()) >= size
-                    outcome = f"{answer.status}" if whole or answer.status != 200 else "short"
+                    complete = len(await answer.read()) >= size
+                    outcome = f"{answer.status}" if complete or answer.status != 200 else "short"
             except aiohttp.ClientPayloadError:
                 outcome = "cut"
             except aiohttp.ClientError as error:
@@ -43,18 +45,18 @@ async def call(url: str, done: asyncio.Event) -> Told:
 
     async with aiohttp.ClientSession() as session:
         await asyncio.gather(
-            *(ask(session, "GET", "/kb", 1_000, 0.1) for _ in range(8)),
-            *(ask(session, "GET", "/slow", 1_000, 0.1) for _ in range(4)),
-            *(ask(session, "GET", "/big", _BIG, 1.0) for _ in range(2)),
-            *(ask(session, "POST", "/", 1_000, 0.1) for _ in range(4)),
+            *(send_repeatedly(session, "GET", "/kb", 1_000, 0.1) for _ in range(8)),
+            *(send_repeatedly(session, "GET", "/slow", 1_000, 0.1) for _ in range(4)),
+            *(send_repeatedly(session, "GET", "/big", _BIG, 1.0) for _ in range(2)),
+            *(send_repeatedly(session, "POST", "/", 1_000, 0.1) for _ in range(4)),
         )
     return outcomes
 
 
 async def _main(url: str) -> None:
-    done = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, done.set)
-    outcomes = await call(url, done)
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    outcomes = await send_requests(url, stop)
     print(json.dumps([[method, outcome, count] for (method, outcome), count in outcomes.items()]))
 
 

@@ -1,7 +1,8 @@
 """The two projects of the tutorial on deployments, as git repositories."""
 
-import subprocess
 from pathlib import Path
+
+from tests.support.fleet.package_index import git, write
 
 DJANGO = {
     ".gitignore": "staticfiles/\n",
@@ -113,9 +114,6 @@ def migration(number: int, sql: str) -> dict[str, str]:
 
 def commit(repository: Path, files: dict[str, str]) -> None:
     """Writes `files`, and commits everything to the branch main."""
-    for name, text in files.items():
-        (repository / name).parent.mkdir(parents=True, exist_ok=True)
-        (repository / name).write_text(text)
-    identity = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+    write(repository, files)
     for arguments in (["init", "-b", "main"], ["add", "."], ["commit", "-m", "change"]):
-        subprocess.run(["git", *identity, *arguments], cwd=repository, check=True, capture_output=True)
+        git(repository, *arguments)

@@ -51,6 +51,6 @@ class Host:
         assert ran.stdout, ran.stderr
         return json.loads(ran.stdout)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         self.process.terminate()
         assert self.process.wait(PATIENCE_S) == 0

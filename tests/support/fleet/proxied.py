@@ -55,7 +55,7 @@ http.server.ThreadingHTTPServer((os.environ.get("BIND", "127.0.0.1"), int(os.env
 
 
 def service_table(name: str, settings: str, strategy: str = "") -> str:
-    """The table of APPLICATION, which is in app.py, at NAME.example."""
+    """Return the TOML table of a service that runs APPLICATION (app.py) at NAME.example."""
     return (
         f'[service.{name}]\ncommand = ["{sys.executable}", "app.py"]\nhealth = "/up"\nroute = "{name}.example"\n'
         f"strategy = {{{', '.join(filter(None, ('min_ready_s = 1', strategy)))}}}\n{settings}\n"
@@ -63,7 +63,7 @@ def service_table(name: str, settings: str, strategy: str = "") -> str:
 
 
 class ProxiedHost:
-    """`api`, `port`, `tls_port`: of the agent, and of HAProxy. `settings` may name {tls_port}."""
+    """`api` is the agent's port; `port` and `tls_port` are HAProxy's. `settings` may contain {tls_port}."""
 
     def __init__(self, directory: Path, endpoints: str, settings: str, name: str = "web") -> None:
         self.agent_pid = 0
@@ -94,7 +94,7 @@ class ProxiedHost:
         return self.kv("deploy", "-f", f"{name}.toml", *arguments, code=code)
 
     def curl(self, name: str, path: str, *options: str, tls: bool = False) -> tuple[int, str]:
-        """Status and body. The connection goes to HAProxy, whatever the name."""
+        """Send a request for NAME.example to HAProxy, and return the status and the body."""
         scheme, port = ("https", self.tls_port) if tls else ("http", self.port)
         command = ["curl", "-s", "-m", "60", "--noproxy", "*", "--resolve", f"{name}.example:{port}:127.0.0.1"]
         command += ["-w", "\n%{http_code}", *options, f"{scheme}://{name}.example:{port}{path}"]
@@ -112,7 +112,7 @@ class ProxiedHost:
             return connection.getresponse().read().decode()
 
     def echo(self, name: str, *options: str, tls: bool = False) -> dict[str, Any]:
-        """What the application has received."""
+        """Return the instance id and the request headers as the application saw them."""
         status, body = self.curl(name, "/", *options, tls=tls)
         assert status == 200, body
         return json.loads(body)

@@ -23,8 +23,10 @@ SUCCESS, FAILED = DeploymentStatus.SUCCESS, DeploymentStatus.FAILED
 
 
 @dataclass
-class Fleet:
-    """Hosts that do what their rows say, each a little later; and a controller that remembers nothing."""
+class SimulatedFleet:
+    """Hosts that carry out their assignments after a random delay, and a stateless controller. `run` fails if fewer
+    than `ready_min` instances are ready.
+    """
 
     names: list[str]
     spec: ServiceSpec
@@ -32,20 +34,20 @@ class Fleet:
     behaviour: dict[int, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.chance = random.Random(self.seed)
+        self.rng = random.Random(self.seed)
         self.runs = {name: HostRun() for name in self.names}
         self.statuses = {name: HostStatus(services=("*",)) for name in self.names}
-        self.away: dict[str, int] = {}
+        self.silent_since: dict[str, int] = {}
         self.releases: dict[int, Release] = {}
         self.rollout = Rollout()
         self.now_s = 0
         self.started: list[str] = []
-        self.bad: set[str] = set()
+        self.crashing: set[str] = set()
         self.full: set[str] = set()
         self.draining: set[str] = set()
         self.returning: set[str] = set()
         self.stuck: set[str] = set()
-        self.least = 0
+        self.ready_min = 0
 
     def deploy(self, behaviour: str = "", **spec: object) -> None:
         number = len(self.releases) + 1
@@ -57,18 +59,21 @@ class Fleet:
 
     def ready(self) -> int:
         return sum(
-            task.ready for name, each in self.statuses.items() for task in each.tasks.values() if name not in self.away
+            task.ready
+            for name, each in self.statuses.items()
+            for task in each.tasks.values()
+            if name not in self.silent_since
         )
 
     def run(self, seconds: int = 400) -> DeploymentStatus:
         for _ in range(seconds):
             self.now_s += 1
-            self.control()
+            self.step_controller()
             for name in self.names:
-                if name not in self.away:
-                    self.host(name)
-            assert self.ready() >= self.least
-            if self.settled():
+                if name not in self.silent_since:
+                    self.step_host(name)
+            assert self.ready() >= self.ready_min
+            if self.is_settled():
                 break
         return self.rollout.deployments[-1].status
 
@@ -85,15 +90,15 @@ class Fleet:
             }
             self.statuses[name] = msgspec.structs.replace(status, tasks=status.tasks | changed)
 
-    def settled(self) -> bool:
+    def is_settled(self) -> bool:
         deployment = self.rollout.deployments[-1]
         done = deployment.release == self.service.release and deployment.status in (SUCCESS, FAILED)
         return done and self.ready() == (serving_target(self.service, self.rollout)[1] if self.rollout.good else 0)
 
-    def control(self) -> None:
+    def step_controller(self) -> None:
         hosts = {}
         for name in self.names:
-            silent_s = self.now_s - self.away.get(name, self.now_s)
+            silent_s = self.now_s - self.silent_since.get(name, self.now_s)
             alive = silent_s < limits.FLEET_LEASE_S
             drain = {"draining": name in self.draining, "returning": name in self.returning}
             hosts[name] = HostState(
@@ -103,7 +108,7 @@ class Fleet:
         self.rollout, changed = step("shop", self.service, self.rollout, self.releases.__getitem__, hosts, now_ms)
         self.runs |= changed
 
-    def host(self, name: str) -> None:
+    def step_host(self, name: str) -> None:
         run, status = self.runs[name], self.statuses[name]
         prepared, tasks = dict(status.prepared), dict(status.tasks)
         for key in run.prepare:
@@ -111,7 +116,7 @@ class Fleet:
             if name not in self.stuck:
                 prepared[key] = "no such version\nERROR: none" if fails else "no room" if name in self.full else ""
         for task_id in [each for each in tasks if each not in run.tasks]:
-            if self.chance.random() < 0.5:
+            if self.rng.random() < 0.5:
                 del tasks[task_id]
         for task_id, each in run.tasks.items():
             behaviour = self.behaviour[each.release]
@@ -122,11 +127,11 @@ class Fleet:
                 tasks[task_id] = TaskStatus(each.service_name, each.release, blocked_by=holder)
             elif task_id not in status.tasks:
                 continue
-            elif behaviour == "crashes" and self.chance.random() < 0.3:
+            elif behaviour == "crashes" and self.rng.random() < 0.3:
                 tasks[task_id] = msgspec.structs.replace(tasks[task_id], failed=True, problem="exit 3", log=("boom",))
-            elif name in self.bad:  # now and then it is well for a moment
-                crashes, ready = limits.FLEET_CRASHES_MAX, self.chance.random() < 0.2
+            elif name in self.crashing:  # it is briefly ready now and then
+                crashes, ready = limits.FLEET_CRASHES_MAX, self.rng.random() < 0.2
                 tasks[task_id] = msgspec.structs.replace(tasks[task_id], crashes=crashes, ready=ready, problem="exit 3")
-            elif not behaviour and self.chance.random() < 0.3:
+            elif not behaviour and self.rng.random() < 0.3:
                 tasks[task_id] = msgspec.structs.replace(tasks[task_id], ready=True)
         self.statuses[name] = msgspec.structs.replace(status, prepared=prepared, tasks=tasks)

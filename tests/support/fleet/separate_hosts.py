@@ -29,14 +29,14 @@ PACKAGES = {
 }
 
 
-def shown(page: str, word: str, language: str = "sh") -> str:
-    """The block of a page that has this word."""
+def code_block(page: str, word: str, language: str = "sh") -> str:
+    """Return the one code block of a page that contains `word`."""
     (found,) = (block.text for block in blocks(page) if block.language == language and word in block.text)
     return found
 
 
-class Fleet:
-    """Three hosts with a node and an agent each, one with an agent and HAProxy, and one from which all is done."""
+class MultiHostFleet:
+    """Three hosts with a node and an agent each, one with an agent and HAProxy, and the operator's machine ("desk")."""
 
     def __init__(self, hosts: dict[str, Host]) -> None:
         self.hosts = hosts
@@ -44,19 +44,21 @@ class Fleet:
         self.running: dict[str, Process] = {}
 
     def kv(self, *arguments: str, host: Host | None = None, stdin: str = "", code: int | None = 0, **env: str) -> str:
-        """A command at the desk, or on a host."""
+        """Run a `kv` command on the operator's machine, or on `host`."""
         words = [sys.executable, "-m", "kvcli", *arguments]
         # On a busy machine passwords take long to check.
         variables = environment() | CLIENT | PACKAGES | {"KV_TIMEOUT": f"{PATIENCE_S:g}"} | env
         return (host or self.operator).run(*words, env=variables, stdin=stdin, code=code)
 
-    def type(self, script: str, **env: str) -> None:
-        """The lines of a page, one after the other; in one process, because that is quicker."""
+    def run_in_shell(self, script: str, **env: str) -> None:
+        """Run the `kv` lines of `script` in one `kv shell`, which is faster than a process for each."""
         lines = [line.removeprefix("kv ") for line in script.splitlines() if line.startswith("kv ")]
         self.kv("shell", stdin="\n".join(lines), KV_NEW_PASSWORD=PASSWORD, **env)
 
-    def found_store(self) -> None:
-        """From bundles. These hosts share /etc and the users with this machine, so each installs below its own disk."""
+    def create_store(self) -> None:
+        """Install the nodes from bundles, each under its host's own disk, since the hosts share /etc with this
+        machine.
+        """
         self.kv("cluster", "init", *(f"{node}={host}" for host, node in STORE.items()))
         for host, node in STORE.items():
             shutil.copy(self.operator.directory / "kv-production" / f"{node}.pyz", self.hosts[host].directory)
@@ -64,7 +66,7 @@ class Fleet:
             self.start_node(host)
         admin = {"KV_CONFIG": "kv-production/admin.toml"}
         wait_for(lambda: "leader n" in self.kv("status", code=None, **admin), within_s=120)
-        self.type("kv user passwd root", **admin)
+        self.run_in_shell("kv user passwd root", **admin)
 
     def start_node(self, host: str) -> None:
         words = [sys.executable, "-m", "kvcli", "serve", "--config", f"{DISK}/etc/kvstore/{STORE[host]}/kvstore.toml"]
@@ -72,20 +74,22 @@ class Fleet:
 
     def admit_agents(self) -> None:
         root = {"KV_USER": "root", "KV_PASSWORD": PASSWORD}
-        admit, grant = shown("docs/services/permissions.md", "kv agent admit").splitlines()
-        self.type("\n".join([*(admit.replace("web-1", host) for host in HOSTS), grant]), **root)
+        admit, grant = code_block("docs/services/permissions.md", "kv agent admit").splitlines()
+        self.run_in_shell("\n".join([*(admit.replace("web-1", host) for host in HOSTS), grant]), **root)
 
     def start_agent(self, host: str) -> None:
-        there = self.hosts[host]
+        machine = self.hosts[host]
         proxy = 'listen_proxy = "0.0.0.0:80"\n' if host == "web-1" else ""
-        (there.directory / "agent.toml").write_text(
+        (machine.directory / "agent.toml").write_text(
             f'[agent]\nservices = ["*"]\nuser = "{self.user}"\n{proxy}'
             f'listen_dns = "{host}:8600"\nlisten_consul = "{host}:8500"\n'
         )
-        shutil.copy(self.operator.directory / CA, there.directory)
-        me = {"KV_CACERT": "ca.pem", "KV_USER": f"agent-{host}", "KV_PASSWORD": PASSWORD}
+        shutil.copy(self.operator.directory / CA, machine.directory)
+        credentials = {"KV_CACERT": "ca.pem", "KV_USER": f"agent-{host}", "KV_PASSWORD": PASSWORD}
         words = [sys.executable, "-m", "kvcli", "agent", "--config", "agent.toml"]
-        self.running[f"{host} agent"] = there.start("agent", *words, env=environment() | CLIENT | PACKAGES | me)
+        self.running[f"{host} agent"] = machine.start(
+            "agent", *words, env=environment() | CLIENT | PACKAGES | credentials
+        )
 
     @property
     def user(self) -> str:
@@ -97,7 +101,7 @@ class Fleet:
         return self.kv(*arguments, stdin=stdin, code=code, KV_USER="ann", KV_PASSWORD=PASSWORD)
 
     def instances(self, *, also_silent: bool = False) -> dict[str, str]:
-        """The host of each instance that is healthy, by its id; `also_silent`: of every one that is there at all."""
+        """Map the id of each healthy instance to its host. With `also_silent`, include every listed instance."""
         listed = json.loads(self.kv("service", "show", "shop", "-o", "json", host=self.hosts["web-1"]) or "[]")
         return {
             each["id"]: each["host_name"] for each in listed if also_silent or (each["healthy"] and each["connected"])
@@ -115,7 +119,7 @@ class Fleet:
         outcomes |= json.loads((self.operator.directory / "load.log").read_text().splitlines()[-1])
 
     @contextmanager
-    def calls(self, cuts: int = 0, lost: int = 0) -> Iterator[None]:
+    def checked_requests(self, cuts: int = 0, lost: int = 0) -> Iterator[None]:
         """Check that every request during the block is answered, except that `cuts` responses may be truncated and
         `lost` POSTs may have reached an instance that no longer responds."""
         name = f"calls-{len(list(self.operator.directory.glob('calls-*.log')))}"
@@ -135,7 +139,7 @@ class Fleet:
 
 
 @pytest.fixture
-def fleet(world_readable_dir: Path) -> Iterator[Fleet]:
+def fleet(world_readable_dir: Path) -> Iterator[MultiHostFleet]:
     if why := skip_reason():
         pytest.skip(why)
     if shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None:
@@ -147,9 +151,9 @@ def fleet(world_readable_dir: Path) -> Iterator[Fleet]:
             wheels.shop(index, f"1.{minor}")
         for host in hosts.values():
             shutil.copytree(index, host.directory / "wheels")
-        fleet = Fleet(hosts)
+        fleet = MultiHostFleet(hosts)
         try:
-            fleet.found_store()
+            fleet.create_store()
             fleet.admit_agents()
             for host in HOSTS:
                 fleet.start_agent(host)

@@ -46,14 +46,14 @@ async def stream(session: aiohttp.ClientSession, url: str, outcomes: Counter[str
 
 
 async def main(urls: list[str], stream_url: str | None) -> None:
-    done, outcomes = asyncio.Event(), Counter[str]()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, done.set)
+    stop, outcomes = asyncio.Event(), Counter[str]()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as requests:
         streaming = requests.create_task(stream(session, stream_url, outcomes) if stream_url else asyncio.sleep(0))
         began = time.monotonic()
         for number, url in enumerate(itertools.cycle(urls)):
             await asyncio.sleep(began + number / RATE - time.monotonic())
-            if done.is_set():
+            if stop.is_set():
                 break
             requests.create_task(get(session, url, outcomes))
         streaming.cancel()

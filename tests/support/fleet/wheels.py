@@ -5,18 +5,18 @@ import hashlib
 import zipfile
 from pathlib import Path
 
-# Ends in order when asked, as servers of this kind do. GET /up, /kb, /big, /slow and /events; POST says what it was
-# sent. It is at the address LISTEN.
+# Shuts down gracefully on SIGTERM. Serves GET /up, /kb, /big, /slow and /events, and echoes a POST. Listens at the
+# address LISTEN.
 _SHOP = """
 import os, signal, sys, threading, time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 VERSION = "{version}"
-ENDING = threading.Event()
+STOPPING = threading.Event()
 BIG = (VERSION.encode() + b"\\n") * 2_500_000
 
 
-class Answers(BaseHTTPRequestHandler):
+class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self):
@@ -25,17 +25,17 @@ class Answers(BaseHTTPRequestHandler):
             self.send_header("Content-Type", "text/event-stream")
             self.send_header("Connection", "close")
             self.end_headers()
-            while not ENDING.wait(0.2):
+            while not STOPPING.wait(0.2):
                 self.wfile.write(f"data: {{VERSION}}\\n\\n".encode())
             return
         if self.path == "/slow":
             time.sleep(2)
-        self.answer(BIG if self.path == "/big" else VERSION.encode().ljust(1000))
+        self.respond(BIG if self.path == "/big" else VERSION.encode().ljust(1000))
 
     def do_POST(self):
-        self.answer(self.rfile.read(int(self.headers["Content-Length"])))
+        self.respond(self.rfile.read(int(self.headers["Content-Length"])))
 
-    def answer(self, body):
+    def respond(self, body):
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
@@ -51,16 +51,16 @@ class Server(ThreadingHTTPServer):
 
 
 {before}
-server = Server((os.environ.get("LISTEN", "127.0.0.1"), int(os.environ["PORT"])), Answers)
+server = Server((os.environ.get("LISTEN", "127.0.0.1"), int(os.environ["PORT"])), Handler)
 signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=server.shutdown).start())
 server.serve_forever()
-ENDING.set()
+STOPPING.set()
 server.server_close()
 """
 
 
 def shop(directory: Path, version: str, before: str = "", needs: str = "") -> None:
-    """Version `version` of the package shop, which runs `before` first, and needs another package."""
+    """Write a wheel of the package shop. It runs the code `before` at startup, and depends on `needs`."""
     metadata = f"Metadata-Version: 2.1\nName: shop\nVersion: {version}\n" + (
         f"Requires-Dist: {needs}\n" if needs else ""
     )

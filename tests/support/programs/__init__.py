@@ -1,1 +1,1 @@
-"""Other people's programs as the tests run them: etcd, Kubernetes, Patroni, systemd, Chromium and job queues."""
+"""Third-party programs as the tests run them: etcd, Kubernetes, Patroni, systemd, Chromium and job queues."""

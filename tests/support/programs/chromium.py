@@ -1,4 +1,4 @@
-"""Debian's Chromium, if it is there: the one way in which tests find it."""
+"""Finds Chromium for the browser tests."""
 
 import os
 import shutil
@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-# Root has no sandbox of Chromium's; what is shown is this project's own.
+# Chromium's sandbox does not work as root. Only this project's own pages are loaded.
 SANDBOX = ["--no-sandbox"] if os.geteuid() == 0 else []
 
 needs_chromium = pytest.mark.skipif(

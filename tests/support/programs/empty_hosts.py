@@ -88,13 +88,13 @@ class Site:
 
 @contextmanager
 def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
-    """Hosts with these names, and DESK. `directory` has been through `fill_index`."""
+    """Boot hosts with these names, and DESK. `fill_index` must have filled `directory`."""
     hosts = {name: EmptyHost(directory, name, f"10.80.0.{number}") for number, name in enumerate([*names, DESK], 1)}
     network = Network(directory, [])
     with network, ExitStack() as running:
         for host in hosts.values():
-            running.callback(host.end)
-            assert not (problem := host.begin()), problem
+            running.callback(host.destroy)
+            assert not (problem := host.boot()), problem
             network.connect(host)
             # Debian's installer maps the machine's own name to a loopback address.
             lines = [f"{'127.0.1.1' if each is host else each.address} {each.name}\n" for each in hosts.values()]

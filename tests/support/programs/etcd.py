@@ -20,16 +20,16 @@ MISSING = "etcd is not here: cluster/install-extras.sh"
 
 
 class Etcd:
-    """One node of etcd, with nothing in it, for the time of a `with` block."""
+    """A context manager that runs an empty single-node etcd."""
 
     def __init__(self, directory: Path) -> None:
         client, peer = free_ports(2)
         self.address = f"{HOST}:{client}"
         self._log = directory / "etcd.log"
-        where = [f"http://{self.address}", f"http://{HOST}:{peer}"]
+        urls = [f"http://{self.address}", f"http://{HOST}:{peer}"]
         program = PROGRAM or "etcd"  # it may have been installed since
-        self._command = [program, "--data-dir", str(directory / "etcd"), "--initial-cluster", f"default={where[1]}"]
-        for kind, url in (("client", where[0]), ("peer", where[1])):
+        self._command = [program, "--data-dir", str(directory / "etcd"), "--initial-cluster", f"default={urls[1]}"]
+        for kind, url in (("client", urls[0]), ("peer", urls[1])):
             advertised = "advertise-client-urls" if kind == "client" else "initial-advertise-peer-urls"
             self._command += [f"--listen-{kind}-urls", url, f"--{advertised}", url]
 
@@ -39,8 +39,8 @@ class Etcd:
         with grpc.insecure_channel(self.address, [("grpc.enable_http_proxy", 0)]) as channel:
             grpc.channel_ready_future(channel).result(30)
             status = METHODS["/etcdserverpb.Maintenance/Status"]
-            ask = channel.unary_unary(status.path, status.request.SerializeToString, status.response.FromString)
-            while not ask(status.request()).leader:
+            get_status = channel.unary_unary(status.path, status.request.SerializeToString, status.response.FromString)
+            while not get_status(status.request()).leader:
                 time.sleep(0.05)
         return self
 
@@ -66,8 +66,8 @@ class Stub:
     async def put(self, key: bytes, value: bytes = b"v", **more: Any) -> Any:
         return await self.Put(rpc_pb2.PutRequest(key=key, value=value, **more))
 
-    async def range(self, **asked: Any) -> Any:
-        return await self.Range(rpc_pb2.RangeRequest(**asked))
+    async def range(self, **fields: Any) -> Any:
+        return await self.Range(rpc_pb2.RangeRequest(**fields))
 
 
 def channel(address: str) -> grpc.aio.Channel:
@@ -81,13 +81,13 @@ class Clients:
     """Programs that keep their state in etcd, installed into `directory`. Raises Missing."""
 
     def __init__(self, directory: Path) -> None:
-        whole = directory / "whole"
-        if not whole.exists():
+        marker = directory / "whole"
+        if not marker.exists():
             script = ROOT / "cluster/install-extras.sh"
             done = subprocess.run([script, "--etcd-clients", directory], capture_output=True, text=True, check=False)
             if done.returncode or not (directory / "etcetra").exists():
                 raise Missing((done.stdout + done.stderr).strip().rpartition("\n")[2])
-            whole.touch()
+            marker.touch()
         if not shutil.which("etcd") or not shutil.which("etcdctl"):
             raise Missing(MISSING)
         self.postgres = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent

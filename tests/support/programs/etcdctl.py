@@ -13,7 +13,7 @@ class Ctl:
     def __init__(self, endpoint: str) -> None:
         self._env = {"PATH": os.environ["PATH"], "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": endpoint}
 
-    async def begin(self, *args: str) -> asyncio.subprocess.Process:
+    async def start(self, *args: str) -> asyncio.subprocess.Process:
         pipe = asyncio.subprocess.PIPE
         return await asyncio.create_subprocess_exec(
             str(ETCDCTL), *args, env=self._env, stdin=pipe, stdout=pipe, stderr=pipe
@@ -21,7 +21,7 @@ class Ctl:
 
     async def __call__(self, *args: str, stdin: str = "") -> str:
         """Return the output. If etcdctl fails, fail with its error message."""
-        process = await self.begin(*args)
+        process = await self.start(*args)
         async with asyncio.timeout(10):
             out, err = await process.communicate(stdin.encode())
         assert process.returncode == 0, err.decode()

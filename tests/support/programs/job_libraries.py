@@ -23,7 +23,7 @@ ACKNOWLEDGED_WITHIN_S = 2.0
 
 
 def install(folder):
-    """The `bin` of an environment with the libraries in `folder`; None if they cannot be installed."""
+    """Install the libraries into `folder`, and return its `bin`; None if the installation fails."""
     last = folder / "bin" / "arq"
     if not last.exists():
         subprocess.run([ROOT / "cluster" / "install-extras.sh", "--jobs", folder], check=False, timeout=900)
@@ -39,7 +39,7 @@ class Event(NamedTuple):
 
 class Fault(NamedTuple):
     name: str
-    begin: float
+    start: float
     end: float
 
 
@@ -56,7 +56,7 @@ def unexplained_repetitions(events, faults):
         job
         for job, times in runs.items()
         for count, ended in enumerate(times[:-1], 1)
-        if count > sum(fault.end >= sent[job] and fault.begin <= ended + ACKNOWLEDGED_WITHIN_S for fault in faults)
+        if count > sum(fault.end >= sent[job] and fault.start <= ended + ACKNOWLEDGED_WITHIN_S for fault in faults)
     ]
 
 

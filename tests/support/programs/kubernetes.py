@@ -29,7 +29,7 @@ NETWORK_ERRORS = (OSError, http.client.HTTPException, ValueError)
 
 
 def install(directory: Path) -> Path:
-    """The folder of Kubernetes' programs, installed into `directory` unless they are there. Raises Missing."""
+    """Install Kubernetes into `directory` if necessary, and return the directory of its programs. Raises Missing."""
     programs = directory / "bin"
     if not (programs / "kube-apiserver").exists():
         command = [ROOT / "cluster/install-extras.sh", "--kubernetes", directory]
@@ -51,7 +51,7 @@ def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
         "KV_CACERT": str(tls.ca),
         "KV_NEW_PASSWORD": "of root 123",
     }
-    # `Cluster` asks the nodes how they are as the user "admin".
+    # `Cluster` polls the nodes' status as the user "admin".
     script = "kv user add admin --no-password\n" + blocks("docs/operations/kubernetes.md")[0].text
     env = environment_with_kv(directory) | variables
     subprocess.run(
@@ -66,7 +66,7 @@ def set_up_store(cluster: Cluster, directory: Path) -> list[str]:
 
 
 def wait_for(what: str, condition: Callable[[], Any]) -> Any:
-    """The first true result of `condition`, which may fail for the network in between."""
+    """Poll `condition`, ignoring network errors, and return its first true result."""
     deadline = time.monotonic() + WAIT_S
     while time.monotonic() < deadline:
         with suppress(*NETWORK_ERRORS):
@@ -95,8 +95,8 @@ class Api:
             raise
         return response.status, json.loads(data) if data[:1] == b"{" else data
 
-    def must(self, method: str, path: str, body: Any = None) -> Any:
-        """The body of a request that has to succeed."""
+    def request_ok(self, method: str, path: str, body: Any = None) -> Any:
+        """Send a request that must succeed, and return the body."""
         status, document = self.request(method, path, body)
         assert status < 300, f"{method} {path}: {status} {str(document)[:500]}"
         return document
@@ -119,7 +119,7 @@ class Api:
 
 
 class ControlPlane:
-    """Runs for the time of a `with` block. `store`: the API server's flags that begin with --etcd."""
+    """A context manager that runs the control plane. `store`: the API server's --etcd flags."""
 
     def __init__(self, programs: Path, directory: Path, store: Sequence[str], *, controllers: bool = True) -> None:
         directory.mkdir()
@@ -160,7 +160,7 @@ class ControlPlane:
             self.kill(name)
 
     def start_api_server(self) -> None:
-        """Returns once it is ready."""
+        """Start the API server, and wait until it is ready."""
         self._run(
             "kube-apiserver",
             *self._store,
@@ -191,7 +191,7 @@ class ControlPlane:
         return Api(self.port, self._token, self._context)
 
     def environment(self) -> dict[str, str]:
-        """Variables with which `kubectl` is found, and talks to this control plane."""
+        """Return the variables that put `kubectl` on the PATH and point it at this control plane."""
         path = f"{self.programs}{os.pathsep}{os.environ['PATH']}"
         return {"PATH": path, "KUBECONFIG": str(self.kubeconfig), "KUBECACHEDIR": str(self.directory / "cache")}
 
@@ -206,8 +206,8 @@ class ControlPlane:
 
 
 class FakeKubelet:
-    """One node, for the time of a `with` block. Its pods run nothing: they are ready at once, unless their image has
-    the tag `broken` or `crashing`, and end at once.
+    """A context manager that fakes one node. Its pods run nothing: they become ready at once, unless their image has
+    the tag `broken` or `crashing`, and are deleted at once.
     """
 
     def __init__(self, plane: ControlPlane) -> None:
@@ -216,10 +216,10 @@ class FakeKubelet:
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def __enter__(self) -> Self:
-        room = {"cpu": "64", "memory": "256Gi", "pods": "250"}
-        status = {"capacity": room, "allocatable": room, "conditions": [_condition("Ready")]}
-        self._api.must("POST", "/api/v1/nodes", {"metadata": {"name": "node"}, "status": status})
-        self._api.must("PATCH", "/api/v1/nodes/node", {"spec": {"taints": None}})
+        capacity = {"cpu": "64", "memory": "256Gi", "pods": "250"}
+        status = {"capacity": capacity, "allocatable": capacity, "conditions": [_condition("Ready")]}
+        self._api.request_ok("POST", "/api/v1/nodes", {"metadata": {"name": "node"}, "status": status})
+        self._api.request_ok("PATCH", "/api/v1/nodes/node", {"spec": {"taints": None}})
         self._thread.start()
         return self
 

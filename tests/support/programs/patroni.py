@@ -26,24 +26,24 @@ PASSWORD = "of the database"
 class Server:
     """One PostgreSQL with its Patroni."""
 
-    def __init__(self, lab: "Lab", name: str) -> None:
+    def __init__(self, cluster: "PatroniCluster", name: str) -> None:
         self.name = name
         self.port, self.rest = free_ports(2)
-        self._lab = lab
-        self._home = lab.directory / name
+        self._cluster = cluster
+        self._home = cluster.directory / name
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
         """Starts Patroni, which does the rest."""
         if not self._home.exists():
             self._home.mkdir()
-            lab = self._lab
+            cluster = self._cluster
             address = f"127.0.0.1:{self.port}"
             settings = {
                 "scope": SCOPE,
                 "name": self.name,
                 "restapi": {"listen": f"127.0.0.1:{self.rest}", "connect_address": f"127.0.0.1:{self.rest}"},
-                "etcd3": lab.etcd,
+                "etcd3": cluster.etcd,
                 "bootstrap": {
                     "dcs": {"ttl": 20, "loop_wait": 3, "retry_timeout": 5, "synchronous_mode": True},
                     "initdb": [{"encoding": "UTF8"}, {"locale": "C"}, "data-checksums"],
@@ -51,7 +51,7 @@ class Server:
                 "postgresql": {
                     "listen": address,
                     "connect_address": address,
-                    "bin_dir": str(lab.postgres),
+                    "bin_dir": str(cluster.postgres),
                     "data_dir": str(self._home / "data"),
                     "pgpass": str(self._home / "pgpass"),
                     "authentication": {
@@ -63,16 +63,16 @@ class Server:
                     "use_pg_rewind": True,
                 },
             }
-            (self._home / "patroni.yml").write_text(json.dumps(settings))  # YAML has JSON in it
-            lab.give(self._home)
+            (self._home / "patroni.yml").write_text(json.dumps(settings))  # JSON is valid YAML
+            cluster.chown(self._home)
         with (self._home / "log").open("ab") as log:
-            command = [*self._lab.user, str(self._lab.patroni / "patroni"), str(self._home / "patroni.yml")]
+            command = [*self._cluster.user, str(self._cluster.patroni / "patroni"), str(self._home / "patroni.yml")]
             self._process = subprocess.Popen(
-                command, stdout=log, stderr=log, cwd=self._home, start_new_session=True, env=self._lab.env
+                command, stdout=log, stderr=log, cwd=self._home, start_new_session=True, env=self._cluster.env
             )
 
     def kill(self) -> None:
-        """Ends Patroni and its PostgreSQL at once, as a machine that fails does."""
+        """Kill Patroni and its PostgreSQL, as a machine failure would."""
         if self._process is not None:
             postmaster = self._home / "data/postmaster.pid"
             with suppress(ProcessLookupError):
@@ -88,7 +88,7 @@ class Server:
         return (self._home / "log").read_text()
 
 
-class Lab:
+class PatroniCluster:
     """Two servers. `etcd`: Patroni's settings of that name."""
 
     def __init__(self, directory: Path, postgres: Path, patroni: Path, etcd: dict[str, Any]) -> None:
@@ -99,9 +99,9 @@ class Lab:
         self.user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"] if not os.geteuid() else []
         self.env = {"PATH": f"{postgres}:/usr/bin:/bin", "HOME": str(directory), "LANG": "C.UTF-8"}
         self.servers = [Server(self, "pg1"), Server(self, "pg2")]
-        self.give(directory)
+        self.chown(directory)
 
-    def give(self, path: Path) -> None:
+    def chown(self, path: Path) -> None:
         """Give ownership to PostgreSQL's user."""
         if self.user:
             for each in (path, *path.rglob("*")):
@@ -110,8 +110,8 @@ class Lab:
     def members(self) -> dict[str, dict[str, Any]]:
         """Patroni's status of each member, by name; empty while no server responds."""
         for server in self.servers:
-            where = f"http://127.0.0.1:{server.rest}/cluster"
-            with suppress(OSError, ValueError), urllib.request.urlopen(where, timeout=2) as response:
+            url = f"http://127.0.0.1:{server.rest}/cluster"
+            with suppress(OSError, ValueError), urllib.request.urlopen(url, timeout=2) as response:
                 return {member["name"]: member for member in json.load(response)["members"]}
         return {}
 
@@ -119,7 +119,7 @@ class Lab:
         """The running primary."""
         return next((n for n, m in self.members().items() if m["role"] == "leader" and m["state"] == "running"), None)
 
-    def whole(self) -> bool:
+    def is_fully_replicated(self) -> bool:
         """Whether there are a primary and a replica that is synchronous."""
         roles = sorted((member["role"], member["state"]) for member in self.members().values())
         return roles == [("leader", "running"), ("sync_standby", "streaming")]
@@ -130,18 +130,18 @@ class Lab:
 
     def ctl(self, *arguments: str) -> str:
         """Runs patronictl."""
-        where = self.directory / "pg1/patroni.yml"
-        command = [*self.user, str(self.patroni / "patronictl"), "-c", str(where), *arguments]
+        config = self.directory / "pg1/patroni.yml"
+        command = [*self.user, str(self.patroni / "patronictl"), "-c", str(config), *arguments]
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60, env=self.env)
         return done.stdout
 
     def sql(self, statement: str, *, writes: bool = True) -> str | None:
-        """What the primary answers; None if there is none, or it did not answer in time."""
+        """Run a statement on the primary, and return its output; None if there is no primary or it times out."""
         ports = ",".join(str(server.port) for server in self.servers)
         hosts = ",".join("127.0.0.1" for _ in self.servers)
         kind = "read-write" if writes else "any"
-        where = f"host={hosts} port={ports} user=postgres dbname=postgres connect_timeout=2 target_session_attrs={kind}"
-        command = [str(self.postgres / "psql"), "-XAtq", "-v", "ON_ERROR_STOP=1", where, "-c", statement]
+        dsn = f"host={hosts} port={ports} user=postgres dbname=postgres connect_timeout=2 target_session_attrs={kind}"
+        command = [str(self.postgres / "psql"), "-XAtq", "-v", "ON_ERROR_STOP=1", dsn, "-c", statement]
         with suppress(subprocess.TimeoutExpired):
             env = self.env | {"PGPASSWORD": PASSWORD}
             done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=10, env=env)
@@ -152,27 +152,27 @@ class Lab:
 class Writer(threading.Thread):
     """Inserts one number after the other, and notes those that were acknowledged, and when."""
 
-    def __init__(self, lab: Lab) -> None:
+    def __init__(self, cluster: PatroniCluster) -> None:
         super().__init__(daemon=True)
         self.acknowledged: list[tuple[int, float]] = []
-        self.ends = threading.Event()
-        self._lab = lab
+        self.stop_requested = threading.Event()
+        self._cluster = cluster
 
     def run(self) -> None:
-        """Until it `ends`."""
+        """Insert until `stop_requested` is set."""
         number = 0
-        while not self.ends.is_set():
+        while not self.stop_requested.is_set():
             number += 1
-            if self._lab.sql(f"INSERT INTO seen VALUES ({number})") is not None:
+            if self._cluster.sql(f"INSERT INTO seen VALUES ({number})") is not None:
                 self.acknowledged.append((number, time.monotonic()))
-            self.ends.wait(0.1)
+            self.stop_requested.wait(0.1)
 
 
-def seconds(holds: Callable[[], object], patience_s: float) -> float:
-    """The seconds until `holds` became true. Raises TimeoutError."""
-    began = time.monotonic()
-    while not holds():
-        if time.monotonic() - began > patience_s:
-            raise TimeoutError(f"not within {patience_s:g} s")
+def time_until(condition: Callable[[], object], timeout_s: float) -> float:
+    """The seconds until `condition` became true. Raises TimeoutError."""
+    started_at = time.monotonic()
+    while not condition():
+        if time.monotonic() - started_at > timeout_s:
+            raise TimeoutError(f"not within {timeout_s:g} s")
         time.sleep(0.25)
-    return time.monotonic() - began
+    return time.monotonic() - started_at

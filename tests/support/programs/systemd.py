@@ -1,6 +1,6 @@
-"""Debian's systemd as the first process of a machine of its own: namespaces, and this root with all changes in memory.
+"""Boots Debian's systemd as PID 1 of a container: new namespaces, and an in-memory overlay of this machine's root.
 
-It starts nothing that this machine would, and is gone with the process that has made it.
+None of this machine's units are started, and the container dies with the process that created it.
 """
 
 import os
@@ -13,8 +13,8 @@ from typing import Final
 PATIENCE_S = 60.0
 
 SYSTEMD: Final = "/lib/systemd/systemd"
-_KINDS: Final = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
-# `$1` is a directory to work in. What systemd may change of the kernel's settings would be those of this machine, too.
+_NAMESPACES: Final = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
+# `$1` is a work directory. /proc/sys is read-only, because the kernel's settings are shared with this machine.
 _BOOT: Final = """
 set -e
 mount -t tmpfs tmpfs "$1"
@@ -49,7 +49,7 @@ exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin "$2" --system --lo
 """
 
 
-def missing() -> str:
+def skip_reason() -> str:
     """The reason why such a machine cannot be created here, or "" if it can be tried."""
     if not Path(SYSTEMD).exists() or os.geteuid() != 0:
         return "needs root and systemd"
@@ -64,7 +64,7 @@ def _cgroups() -> Path | None:
 
 
 class Machine:
-    """Up between `begin` and `end`."""
+    """A container that runs between `boot` and `destroy`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -73,28 +73,30 @@ class Machine:
         self._cgroup = cgroups / f"kv-test-{os.getpid()}-{directory.name}"
         self.pid = 0
 
-    def begin(self) -> str:
+    def boot(self) -> str:
         """Boot the machine. Returns the reason for a failure, or "" once it is up."""
         self._cgroup.mkdir()
         (self._directory / "root").mkdir()
-        into = 'echo $$ > "$0/cgroup.procs"; exec "$@"'
-        command = ["sh", "-c", into, str(self._cgroup), "setpriv", "--pdeathsig=KILL", "unshare", *_KINDS]
+        join_cgroup = 'echo $$ > "$0/cgroup.procs"; exec "$@"'
+        command = ["sh", "-c", join_cgroup, str(self._cgroup), "setpriv", "--pdeathsig=KILL", "unshare", *_NAMESPACES]
         command += ["--kill-child", "sh", "-c", _BOOT, "boot", str(self._directory / "root"), SYSTEMD]
         with (self._directory / "boot.log").open("wb") as log:
-            self._first = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._init_process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         deadline = time.monotonic() + PATIENCE_S
-        while time.monotonic() < deadline and self._first.poll() is None:
-            children = Path(f"/proc/{self._first.pid}/task/{self._first.pid}/children").read_text().split()
+        while time.monotonic() < deadline and self._init_process.poll() is None:
+            children = (
+                Path(f"/proc/{self._init_process.pid}/task/{self._init_process.pid}/children").read_text().split()
+            )
             self.pid = int(children[0]) if children else 0
             if self.pid and self.run("systemctl is-system-running", code=None).strip() in ("running", "degraded"):
                 return ""
             time.sleep(0.2)
         return (self._directory / "boot.log").read_text(errors="replace")[-500:] or "systemd does not come up"
 
-    def end(self) -> None:
+    def destroy(self) -> None:
         """Remove the machine completely. Idempotent."""
-        self._first.kill()
-        self._first.wait()
+        self._init_process.kill()
+        self._init_process.wait()
         groups = [path.parent for path in self._cgroup.rglob("cgroup.procs")]
         deadline = time.monotonic() + PATIENCE_S
         for group in sorted(groups, key=lambda path: len(path.parts), reverse=True):
@@ -108,7 +110,7 @@ class Machine:
 
     def run(self, script: str, *, stdin: str = "", code: int | None = 0, timeout_s: float = PATIENCE_S) -> str:
         """Run a script on the machine, and return its output."""
-        command = ["nsenter", f"--target={self.pid}", *_KINDS, "sh", "-ec", script]
+        command = ["nsenter", f"--target={self.pid}", *_NAMESPACES, "sh", "-ec", script]
         done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=timeout_s)
         assert code in (None, done.returncode), (script, done.returncode, done.stdout, done.stderr)
         return done.stdout

@@ -34,17 +34,17 @@ NOT_RUNNING = Mock(return_value=False)
 OPEN = ServiceInstance("shop-1-1", "shop", "127.0.0.1", 8002, 0)
 
 
-def test_the_list_comes_from_the_release_and_without_it_nobody_gets_in() -> None:
+def test_callers_come_from_the_release_and_default_to_none() -> None:
     assert current_route(Mock(), DeployedService(Service(1, 1), Rollout(1), {1: Release(SPEC, 0)})).callers == (
         "billing",
     )
     assert route_from_metadata(RESTRICTED.metadata).callers == ()
 
 
-@pytest.mark.parametrize("wrong", [{"route": ""}, {"callers": ("a b",)}, {"callers": None, "callers_dry_run": True}])
-def test_callers_that_cannot_be_enforced_are_refused(wrong: dict) -> None:
+@pytest.mark.parametrize("invalid", [{"route": ""}, {"callers": ("a b",)}, {"callers": None, "callers_dry_run": True}])
+def test_callers_that_cannot_be_enforced_are_refused(invalid: dict) -> None:
     with pytest.raises(BadRequest):
-        validate_spec("users", ServiceSpec(**{"command": "true", "route": "/", "callers": ()} | wrong))
+        validate_spec("users", ServiceSpec(**{"command": "true", "route": "/", "callers": ()} | invalid))
 
 
 def test_a_token_is_valid_while_its_release_runs() -> None:
@@ -88,7 +88,7 @@ def agent_with(*instances: ServiceInstance) -> Mock:
     return agent
 
 
-def loaded(nft: AsyncMock) -> list[str]:
+def loaded_rulesets(nft: AsyncMock) -> list[str]:
     return [call.kwargs["text"] for call in nft.await_args_list if call.kwargs]
 
 
@@ -99,14 +99,14 @@ async def test_a_flushed_table_is_restored_and_a_silent_proxy_keeps_its_address(
     await first.before_start(RESTRICTED, [8001, 9001])
     await first.start()
     await first.before_start(OPEN, [8002])
-    assert len(loaded(nft)) == 1
+    assert len(loaded_rulesets(nft)) == 1
     nft.return_value = "flushed"
     await first.stop()
     agent.registry.hosts, agent.registry.silent = {}, ["lb"]
     second = Firewall(agent, tmp_path, ["lb"], NOT_RUNNING)
     await second.start()
     await second.stop()
-    assert loaded(nft) == [ruleset("kv_agent_web_1", [8001, 9001], ["10.0.0.7"])] * 3
+    assert loaded_rulesets(nft) == [ruleset("kv_agent_web_1", [8001, 9001], ["10.0.0.7"])] * 3
 
 
 @pytest.mark.parametrize(("allowed", "reason"), [([], "'firewall'"), (["10.0.0.9"], "not permitted"), (["*"], "")])
@@ -114,9 +114,9 @@ async def test_a_host_that_cannot_close_ports_refuses_the_service(
     nft: AsyncMock, tmp_path: Path, allowed: list[str], reason: str
 ) -> None:
     nft.side_effect = NoFirewall("not permitted")
-    own = Firewall(agent_with(RESTRICTED), tmp_path, allowed, NOT_RUNNING)
-    await own.before_start(OPEN, [8002])
-    status = own.report(HostStatus(("*",)))
+    host_firewall = Firewall(agent_with(RESTRICTED), tmp_path, allowed, NOT_RUNNING)
+    await host_firewall.before_start(OPEN, [8002])
+    status = host_firewall.report(HostStatus(("*",)))
     refusal = status.refuses("web-1", "users", Release(SPEC, 0))
     assert (reason in refusal, bool(refusal)) == (True, bool(reason))
     assert not status.refuses("web-1", "shop", Release(ServiceSpec(), 0))
@@ -130,7 +130,7 @@ async def test_a_process_starts_only_once_its_port_is_closed(nft: AsyncMock, tmp
     runner.before_start = Firewall(agent, tmp_path, ["10.0.0.9"], runner.is_running).before_start
     runner._build_task = Mock()
     runner.supervisor.start = lambda *_: closed_at_start.append(
-        f"{{ {agent.instances[0].port} }}" in "".join(loaded(nft))
+        f"{{ {agent.instances[0].port} }}" in "".join(loaded_rulesets(nft))
     )
     start = runner._ensure_running("users-1-1", Assignment("users", Program(), metadata=RESTRICTED.metadata))
     if works:

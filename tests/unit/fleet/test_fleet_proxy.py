@@ -37,8 +37,8 @@ from tests.support.security.pki import Pki
 HAPROXY = shutil.which("haproxy", path="/usr/sbin:/usr/bin")
 A, B, C = (Server("10.0.0.1", port, 1, "ready") for port in (1001, 1002, 1003))
 
-ANY = Route((("", "/"),))
-ODD = "/a-._~!$&()*+,;=:@%20%s"
+ANY_ROUTE = Route((("", "/"),))
+UNUSUAL_PATH = "/a-._~!$&()*+,;=:@%20%s"
 """Every kind of character that a path may have."""
 
 
@@ -46,14 +46,14 @@ def instance(
     port: int, state: HealthState = HealthState.HEALTHY, maintenance: str = "", route: str = "/"
 ) -> RegisteredInstance:
     health = HealthStatus(state, 1 if state is not HealthState.UNKNOWN else 0)
-    told = ServiceInstance(
+    service_instance = ServiceInstance(
         f"shop-{port}", "shop", "10.0.0.1", port, port, metadata={"route": route}, health_status=health
     )
-    return RegisteredInstance(_maintained(told, maintenance), "a", True)
+    return RegisteredInstance(_maintained(service_instance, maintenance), "a", True)
 
 
-def _maintained(told: ServiceInstance, maintenance: str) -> ServiceInstance:
-    return msgspec.structs.replace(told, maintenance=maintenance)
+def _maintained(service_instance: ServiceInstance, maintenance: str) -> ServiceInstance:
+    return msgspec.structs.replace(service_instance, maintenance=maintenance)
 
 
 def service(*instances: RegisteredInstance) -> Service:
@@ -61,23 +61,23 @@ def service(*instances: RegisteredInstance) -> Service:
 
 
 def wanted_servers(service: Service) -> dict[tuple[str, int], Server]:
-    return {each.address: each for each in backend_members(service, ANY, lambda host: host)}
+    return {each.address: each for each in backend_members(service, ANY_ROUTE, lambda host: host)}
 
 
-def checked_by(route: str, path: str = "/up", timeout_s: float = 2.0, port: int = 1) -> ServiceInstance:
+def instance_with_check(route: str, path: str = "/up", timeout_s: float = 2.0, port: int = 1) -> ServiceInstance:
     check = Check(http=path, timeout_s=timeout_s)
     return ServiceInstance(f"shop-{port}", "shop", "127.0.0.1", port, 0, metadata={"route": route}, check=check)
 
 
 def test_servers_keep_their_slots_and_new_ones_fill_free_slots() -> None:
     free = Server()
-    places = fill_slots([free] * 3, {A.address: A, B.address: B})
-    assert places == [A, B, free]
-    places = fill_slots(places, {B.address: B, C.address: C})
-    assert places == [free, B, C]  # that of A may still have requests
-    places = fill_slots(places, {each.address: each for each in (A, B, C, Server("10.0.0.2", 1))})
-    assert places[1:3] == [B, C]
-    assert len(places) > 4
+    slots = fill_slots([free] * 3, {A.address: A, B.address: B})
+    assert slots == [A, B, free]
+    slots = fill_slots(slots, {B.address: B, C.address: C})
+    assert slots == [free, B, C]  # that of A may still have requests
+    slots = fill_slots(slots, {each.address: each for each in (A, B, C, Server("10.0.0.2", 1))})
+    assert slots[1:3] == [B, C]
+    assert len(slots) > 4
 
 
 def test_new_requests_go_only_to_healthy_instances_not_draining() -> None:
@@ -85,7 +85,7 @@ def test_new_requests_go_only_to_healthy_instances_not_draining() -> None:
     assert {port: server.state for (_, port), server in found.items()} == {1: "ready", 2: "drain"}
 
 
-def test_where_every_check_fails_the_last_instances_stay() -> None:
+def test_last_instances_stay_when_every_check_fails() -> None:
     """HAProxy checks them itself; an instance that was never checked has only just started."""
     found = wanted_servers(service(instance(1, HealthState.UNHEALTHY), instance(2, HealthState.UNKNOWN)))
     assert {port: server.state for (_, port), server in found.items()} == {1: "ready"}
@@ -99,7 +99,7 @@ def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"host": "10.0.0.1:1\n    server evil 10.0.0.9"},
         {"service_name": "shop\nbackend evil"},
@@ -108,18 +108,18 @@ def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
         {"metadata": {"route": "/it's"}},
     ],
 )
-def test_another_host_cannot_inject_configuration_lines(wrong: dict[str, Any]) -> None:
+def test_another_host_cannot_inject_configuration_lines(invalid: dict[str, Any]) -> None:
     good = instance(1, route="/")
-    bad = RegisteredInstance(msgspec.structs.replace(good.instance, id="bad", **wrong), "b", True)
+    bad = RegisteredInstance(msgspec.structs.replace(good.instance, id="bad", **invalid), "b", True)
     assert registered_route(service(bad)) is None
-    if "metadata" not in wrong:
+    if "metadata" not in invalid:
         assert [*wanted_servers(service(good, bad))] == [("10.0.0.1", 1)]
 
 
 def test_path_with_every_allowed_character_is_a_valid_route() -> None:
-    found = registered_route(service(instance(1, route=f"odd.example{ODD}")))
+    found = registered_route(service(instance(1, route=f"odd.example{UNUSUAL_PATH}")))
     assert found is not None
-    assert found.patterns == (("odd.example", ODD),)
+    assert found.patterns == (("odd.example", UNUSUAL_PATH),)
 
 
 def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
@@ -137,11 +137,15 @@ def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
         Backend("shop", Route((("shop.example", ""),), "source", 5), Probe("/up", "shop.example", 5.0)),
         Backend("cart", Route((("shop.example", "/cart"),), errors_max=5, timeout_s=600), Probe("", "", 2.0)),
         Backend("other", Route((("*.example", "/"),), body_mib=1, sticky=True, encrypted=True), Probe("", "", 2.0)),
-        Backend("odd", Route((("odd.example", ODD),), errors_max=1_000_000), Probe(ODD, "odd.example", 2.0)),
+        Backend(
+            "odd",
+            Route((("odd.example", UNUSUAL_PATH),), errors_max=1_000_000),
+            Probe(UNUSUAL_PATH, "odd.example", 2.0),
+        ),
     ]
-    places = {each.name: [A, Server("::1", 8000, 3, "drain"), Server(), Server()] for each in backends}
+    slots = {each.name: [A, Server("::1", 8000, 3, "drain"), Server(), Server()] for each in backends}
     text = render_config(
-        Frontend(Address("::1", 8080), trusted=("10.0.0.0/8", "::1/128"), tokens={"0" * 64: "a"}), backends, places
+        Frontend(Address("::1", 8080), trusted=("10.0.0.0/8", "::1/128"), tokens={"0" * 64: "a"}), backends, slots
     )
     order = [line.split()[1] for line in text.splitlines() if "use_backend" in line]
     assert order == ["odd", "cart", "shop", "other", "api", "all"]
@@ -195,7 +199,7 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
     [("Shop.example/api", "shop.example"), ("*.example", "www.example"), ("/api", "localhost"), ("", ""), ("a_b", "")],
 )
 def test_a_check_has_the_host_of_the_route(route: str, host: str) -> None:
-    assert probe_for(checked_by(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
+    assert probe_for(instance_with_check(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
 
 
 async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
@@ -204,7 +208,9 @@ async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
 
     checker = HealthChecker()
     async with RawTestServer(only_its_own_name) as server:
-        good, bad = (checked_by(route, timeout_s=60.0, port=server.port) for route in ("shop.example", "a.example"))
+        good, bad = (
+            instance_with_check(route, timeout_s=60.0, port=server.port) for route in ("shop.example", "a.example")
+        )
         assert await checker.problem(good) is None
         assert "400" in await checker.problem(bad)
     await checker.close()
@@ -212,10 +218,10 @@ async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
 
 
 def test_instances_with_different_checks_get_only_a_connect_check() -> None:
-    assert common_probe([checked_by("a"), checked_by("a", timeout_s=5.0)]) == Probe("/up", "a", 5.0)
-    assert common_probe([checked_by("a"), checked_by("a", "/health")]).path == ""
-    assert common_probe([checked_by("a"), checked_by("b")]).path == ""
-    assert common_probe([checked_by("a", "/up ver HTTP/1.0")]).path == ""
+    assert common_probe([instance_with_check("a"), instance_with_check("a", timeout_s=5.0)]) == Probe("/up", "a", 5.0)
+    assert common_probe([instance_with_check("a"), instance_with_check("a", "/health")]).path == ""
+    assert common_probe([instance_with_check("a"), instance_with_check("b")]).path == ""
+    assert common_probe([instance_with_check("a", "/up ver HTTP/1.0")]).path == ""
 
 
 def test_commands_are_sent_in_lines_that_fit_the_buffer_of_haproxy() -> None:
@@ -228,11 +234,11 @@ def test_commands_are_sent_in_lines_that_fit_the_buffer_of_haproxy() -> None:
 async def test_an_instance_that_is_registered_by_name_gets_its_address() -> None:
     named = RegisteredInstance(msgspec.structs.replace(instance(1).instance, host="localhost"), "a", True)
     resolver = Resolver()
-    assert backend_members(service(named), ANY, resolver.resolve) == {}
+    assert backend_members(service(named), ANY_ROUTE, resolver.resolve) == {}
     async with asyncio.timeout(60):
         while not resolver.changes:
             await asyncio.sleep(0.001)
-    assert [*backend_members(service(named), ANY, resolver.resolve)] == [Server("127.0.0.1", 1, 1, "ready")]
+    assert [*backend_members(service(named), ANY_ROUTE, resolver.resolve)] == [Server("127.0.0.1", 1, 1, "ready")]
     await resolver.close()
 
 
@@ -240,13 +246,13 @@ def test_a_result_of_haproxy_counts_only_for_the_instance_that_was_checked() -> 
     text = "# pxname,svname,check_status,check_code\nshop,s1,L7OK,200\nshop,s2,L7STS,400\nshop,s3,* L7OK,200\n\n"
     stats = parse_stats(text)
     assert stats[1] == Stats("shop", "s2", "status 400")
-    results, slots = CheckResults(), {("shop", f"s{port}"): checked_by("a", port=port) for port in (1, 2, 3)}
+    results, slots = CheckResults(), {("shop", f"s{port}"): instance_with_check("a", port=port) for port in (1, 2, 3)}
     results.set_instances(slots, 0.0)
     results.observe(stats, 0.5)
     assert results.status() == ProxyStatus()
     results.observe(stats, 2.0)
     assert results.status() == ProxyStatus(("shop-1",), {"shop-2": "status 400"})
-    results.set_instances(slots | {("shop", "s1"): checked_by("a", port=4)}, 3.0)
+    results.set_instances(slots | {("shop", "s1"): instance_with_check("a", port=4)}, 3.0)
     results.observe(stats, 3.5)
     assert results.status() == ProxyStatus((), {"shop-2": "status 400"})
 
@@ -275,7 +281,7 @@ def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() 
 
 def test_sticky_route_keeps_no_client_on_a_draining_instance() -> None:
     ending = service(instance(1), instance(2, maintenance="ends"))
-    assert {each.state for each in backend_members(ending, ANY._replace(sticky=True), str)} == {"ready", "maint"}
+    assert {each.state for each in backend_members(ending, ANY_ROUTE._replace(sticky=True), str)} == {"ready", "maint"}
 
 
 def test_a_certificate_is_replaced_only_by_one_that_works(tmp_path: Path) -> None:
@@ -343,7 +349,7 @@ async def test_check_reaches_the_health_page_behind_a_redirect(path: str, proble
 
     checker = HealthChecker()
     async with RawTestServer(broken) as server:
-        found = await checker.problem(checked_by("shop.example", path, 60.0, server.port))
+        found = await checker.problem(instance_with_check("shop.example", path, 60.0, server.port))
     await checker.close()
     assert found is None if problem is None else problem in found
 

@@ -29,50 +29,50 @@ def instance(number: int, health: HealthStatus = HEALTHY, **more: object) -> Ser
     return ServiceInstance(f"shop-{number}", "shop", f"10.0.0.{number}", 8000, 1, health_status=health, **more)
 
 
-class Fleet:
+class FakeFleet:
     """Hosts h1 to hN with an instance of shop each."""
 
     def __init__(self, count: int) -> None:
         self.clock = Clock()
         self.registry = Registry(self.clock)
         self.hosts = {f"h{number}": host(number) for number in range(1, count + 1)}
-        self.placed = {f"h{number}": HostInstances((instance(number),)) for number in range(1, count + 1)}
+        self.instances = {f"h{number}": HostInstances((instance(number),)) for number in range(1, count + 1)}
         self.revision = 1
-        self.tell(*self.hosts)
+        self.publish(*self.hosts)
 
-    def tell(self, *changed: str) -> None:
+    def publish(self, *changed: str) -> None:
         self.revision += 1
-        self.registry.update(self.hosts, self.placed, self.revision, changed)
+        self.registry.update(self.hosts, self.instances, self.revision, changed)
 
     def silence(self, *numbers: int) -> None:
         for number in numbers:
             del self.hosts[f"h{number}"]
-            self.tell(f"h{number}")
+            self.publish(f"h{number}")
 
     def healthy(self) -> list[str]:
         return [each.host_name for each in self.registry.service("shop").healthy]
 
 
 def test_instance_is_listed_while_healthy_and_its_host_reports() -> None:
-    fleet = Fleet(4)
+    fleet = FakeFleet(4)
     assert fleet.healthy() == ["h1", "h2", "h3", "h4"]
-    fleet.placed["h2"] = HostInstances((instance(2, UNHEALTHY),))
-    fleet.placed["h3"] = HostInstances((instance(3, maintenance="disk"),))
-    fleet.tell("h2", "h3")
+    fleet.instances["h2"] = HostInstances((instance(2, UNHEALTHY),))
+    fleet.instances["h3"] = HostInstances((instance(3, maintenance="disk"),))
+    fleet.publish("h2", "h3")
     assert fleet.healthy() == ["h1", "h4"]
     fleet.silence(4)
     assert fleet.healthy() == ["h1"]
     assert [each.host_name for each in fleet.registry.service("shop").instances] == ["h1", "h2", "h3", "h4"]
     fleet.hosts["h4"] = host(4)
-    fleet.tell("h4")
+    fleet.publish("h4")
     assert fleet.healthy() == ["h1", "h4"]
 
 
 def test_silent_agents_remove_at_most_half_of_a_service() -> None:
-    fleet = Fleet(9)
+    fleet = FakeFleet(9)
     for number in range(3, 10):
-        fleet.placed[f"h{number}"] = HostInstances(())
-        fleet.tell(f"h{number}")
+        fleet.instances[f"h{number}"] = HostInstances(())
+        fleet.publish(f"h{number}")
     fleet.silence(1)
     assert fleet.healthy() == ["h2"]  # half is left
     fleet.silence(2)
@@ -81,7 +81,7 @@ def test_silent_agents_remove_at_most_half_of_a_service() -> None:
 
 
 def test_nothing_is_removed_when_a_third_of_hosts_are_silent() -> None:
-    fleet = Fleet(6)
+    fleet = FakeFleet(6)
     fleet.silence(1)
     assert (fleet.healthy(), fleet.registry.widespread_outage) == (["h2", "h3", "h4", "h5", "h6"], False)
     fleet.silence(2)
@@ -89,18 +89,18 @@ def test_nothing_is_removed_when_a_third_of_hosts_are_silent() -> None:
     fleet.clock.now += limits.FLEET_HOST_EXPIRY_S
     assert fleet.registry.expire_silent_hosts() == []
     fleet.hosts["h2"] = host(2)
-    fleet.tell("h2")
+    fleet.publish("h2")
     assert (fleet.registry.widespread_outage, fleet.registry.expire_silent_hosts()) == (False, ["h1"])
     assert [each.host_name for each in fleet.registry.service("shop").instances] == ["h2", "h3", "h4", "h5", "h6"]
 
 
 async def test_waiter_wakes_only_for_its_own_service() -> None:
-    fleet = Fleet(3)
+    fleet = FakeFleet(3)
     index = fleet.registry.service("shop").index
     shop = asyncio.create_task(fleet.registry.wait("shop", index, 60))
     news = asyncio.create_task(fleet.registry.wait("news", 0, 60))
     await asyncio.sleep(0)
-    fleet.tell("h1")  # nothing is another than before
+    fleet.publish("h1")  # nothing has changed
     assert fleet.registry.service("shop").index == index
     fleet.silence(3)
     await shop
@@ -109,75 +109,75 @@ async def test_waiter_wakes_only_for_its_own_service() -> None:
     news.cancel()
 
 
-def ask(names: DnsResponder, name: str, kind: str, *, udp: bool = True, edns: int = 0) -> DNSRecord:
+def resolve(responder: DnsResponder, name: str, kind: str, *, udp: bool = True, edns: int = 0) -> DNSRecord:
     query = DNSRecord(q=DNSQuestion(name, getattr(QTYPE, kind)), ar=[EDNS0(udp_len=edns)] if edns else [])
-    answer = names.answer(bytes(query.pack()), udp=udp)
-    assert answer is not None
-    assert not udp or len(answer) <= (edns or 512)
-    return DNSRecord.parse(answer)
+    response = responder.answer(bytes(query.pack()), udp=udp)
+    assert response is not None
+    assert not udp or len(response) <= (edns or 512)
+    return DNSRecord.parse(response)
 
 
 def test_dns_returns_shuffled_addresses_and_ports_with_short_ttl() -> None:
-    names = DnsResponder(Fleet(4).registry, "consul")
+    responder = DnsResponder(FakeFleet(4).registry, "consul")
     seen = set()
     for _ in range(50):
-        answer = ask(names, "shop.service.consul", "A")
-        seen.add(tuple(str(each.rdata) for each in answer.rr))
-        assert {each.ttl for each in answer.rr} == {0}
+        response = resolve(responder, "shop.service.consul", "A")
+        seen.add(tuple(str(each.rdata) for each in response.rr))
+        assert {each.ttl for each in response.rr} == {0}
     assert {tuple(sorted(each)) for each in seen} == {("10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4")}
     assert len(seen) > 1
-    answer = ask(names, "_shop._tcp.service.consul", "SRV")
-    assert {(each.rdata.port, str(each.rdata.target)) for each in answer.rr} == {
+    response = resolve(responder, "_shop._tcp.service.consul", "SRV")
+    assert {(each.rdata.port, str(each.rdata.target)) for each in response.rr} == {
         (8000, f"0a00000{number}.addr.consul.") for number in range(1, 5)
     }
-    assert {str(each.rdata) for each in answer.ar} == {f"10.0.0.{number}" for number in range(1, 5)}
-    assert str(ask(names, "0a000002.addr.consul", "A").rr[0].rdata) == "10.0.0.2"
-    assert str(ask(names, "h3.node.consul", "A").rr[0].rdata) == "10.0.0.3"
+    assert {str(each.rdata) for each in response.ar} == {f"10.0.0.{number}" for number in range(1, 5)}
+    assert str(resolve(responder, "0a000002.addr.consul", "A").rr[0].rdata) == "10.0.0.2"
+    assert str(resolve(responder, "h3.node.consul", "A").rr[0].rdata) == "10.0.0.3"
 
 
 def test_dns_distinguishes_missing_names_from_foreign_names() -> None:
-    fleet = Fleet(1)
-    names = DnsResponder(fleet.registry, "consul")
-    assert ask(names, "news.service.consul", "A").header.rcode == RCODE.NXDOMAIN
-    assert ask(names, "www.example.com", "A").header.rcode == RCODE.REFUSED
-    v6 = ask(names, "shop.service.consul", "AAAA")
+    fleet = FakeFleet(1)
+    responder = DnsResponder(fleet.registry, "consul")
+    assert resolve(responder, "news.service.consul", "A").header.rcode == RCODE.NXDOMAIN
+    assert resolve(responder, "www.example.com", "A").header.rcode == RCODE.REFUSED
+    v6 = resolve(responder, "shop.service.consul", "AAAA")
     assert (v6.header.rcode, v6.rr, len(v6.auth)) == (RCODE.NOERROR, [], 1)
-    fleet.placed["h1"] = HostInstances((instance(1, UNHEALTHY),))
-    fleet.tell("h1")
-    none = ask(names, "shop.service.consul", "A")  # there is such a service, and nowhere to go
+    fleet.instances["h1"] = HostInstances((instance(1, UNHEALTHY),))
+    fleet.publish("h1")
+    none = resolve(responder, "shop.service.consul", "A")  # the service exists, but has no healthy instance
     assert (none.header.rcode, none.rr) == (RCODE.NOERROR, [])
 
 
 def test_dns_truncates_large_replies_and_serves_them_over_tcp() -> None:
-    fleet = Fleet(1)
-    fleet.placed["h1"] = HostInstances(tuple(instance(number) for number in range(1, 101)))
-    fleet.tell("h1")
-    names = DnsResponder(fleet.registry, "consul")
-    short = ask(names, "shop.service.consul", "A")
+    fleet = FakeFleet(1)
+    fleet.instances["h1"] = HostInstances(tuple(instance(number) for number in range(1, 101)))
+    fleet.publish("h1")
+    responder = DnsResponder(fleet.registry, "consul")
+    short = resolve(responder, "shop.service.consul", "A")
     assert (short.header.tc, str(short.q.qname), len(short.rr)) == (1, "shop.service.consul.", 29)
     subsets = set()
     for _ in range(10):
-        cut = ask(names, "_shop._tcp.service.consul", "SRV", edns=1232)
+        cut = resolve(responder, "_shop._tcp.service.consul", "SRV", edns=1232)
         *addresses, options = cut.ar
         assert (cut.header.tc, len(cut.rr), options.rtype) == (1, 18, QTYPE.OPT)
         assert {each.rdata.target for each in cut.rr} == {each.rname for each in addresses}
         subsets.add(frozenset(str(each.rdata) for each in cut.rr))
     assert len(subsets) == 1
-    assert len(ask(names, "shop.service.consul", "A", udp=False).rr) == 100
+    assert len(resolve(responder, "shop.service.consul", "A", udp=False).rr) == 100
 
 
 @pytest.mark.parametrize("packet", [b"", b"\0", b"\xff" * 600, bytes(12)])
 def test_dns_ignores_packets_that_are_not_queries(packet: bytes) -> None:
-    assert DnsResponder(Fleet(1).registry, "consul").answer(packet, udp=True) is None
+    assert DnsResponder(FakeFleet(1).registry, "consul").answer(packet, udp=True) is None
 
 
 def test_dns_knows_the_names_of_consul() -> None:
-    fleet = Fleet(1)
+    fleet = FakeFleet(1)
     named = ServiceInstance("db-1", "db", "db.example", 5432, 1, health_status=HEALTHY)
     fleet.hosts["web.example"] = host(9)
-    fleet.placed["h1"] = HostInstances((instance(1, tags=("v1.2", "blue"), weight=7), named))
-    fleet.tell("h1", "web.example")
-    names = DnsResponder(fleet.registry, "consul", "fra")
+    fleet.instances["h1"] = HostInstances((instance(1, tags=("v1.2", "blue"), weight=7), named))
+    fleet.publish("h1", "web.example")
+    responder = DnsResponder(fleet.registry, "consul", "fra")
     for name in (
         "shop.service.fra",
         "v1.2.shop.service",
@@ -185,22 +185,22 @@ def test_dns_knows_the_names_of_consul() -> None:
         "_shop._tcp",
         "_shop._tcp.service.fra",
     ):
-        assert [each.rdata.weight for each in ask(names, f"{name}.consul", "SRV").rr] == [7], name
-    assert str(ask(names, "web.example.node.fra.consul", "A").rr[0].rdata) == "10.0.0.9"
-    assert ask(names, "shop.service.dc2.consul", "A").header.rcode == RCODE.NXDOMAIN
-    assert ask(names, "service.consul", "A").header.rcode == RCODE.NOERROR
-    assert str(ask(names, "db.service.consul", "SRV").rr[0].rdata) == "1 1 5432 db.example."
-    assert str(ask(names, "db.service.consul", "A").rr[0].rdata) == "db.example."
+        assert [each.rdata.weight for each in resolve(responder, f"{name}.consul", "SRV").rr] == [7], name
+    assert str(resolve(responder, "web.example.node.fra.consul", "A").rr[0].rdata) == "10.0.0.9"
+    assert resolve(responder, "shop.service.dc2.consul", "A").header.rcode == RCODE.NXDOMAIN
+    assert resolve(responder, "service.consul", "A").header.rcode == RCODE.NOERROR
+    assert str(resolve(responder, "db.service.consul", "SRV").rr[0].rdata) == "1 1 5432 db.example."
+    assert str(resolve(responder, "db.service.consul", "A").rr[0].rdata) == "db.example."
 
 
 def test_dns_fails_rather_than_deny_a_name_before_it_has_reached_the_store() -> None:
-    names = DnsResponder(Fleet(1).registry, "consul", has_registry=lambda: False)
-    assert ask(names, "news.service.consul", "A").header.rcode == RCODE.SERVFAIL
-    assert len(ask(names, "shop.service.consul", "A").rr) == 1
+    responder = DnsResponder(FakeFleet(1).registry, "consul", has_registry=lambda: False)
+    assert resolve(responder, "news.service.consul", "A").header.rcode == RCODE.SERVFAIL
+    assert len(resolve(responder, "shop.service.consul", "A").rr) == 1
 
 
 async def test_dns_responds_from_the_address_that_was_queried() -> None:
-    server, loop = DnsServer(DnsResponder(Fleet(1).registry, "consul")), asyncio.get_running_loop()
+    server, loop = DnsServer(DnsResponder(FakeFleet(1).registry, "consul")), asyncio.get_running_loop()
     port = await server.start("0.0.0.0", 0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as client:
         client.sendto(DNSRecord.question("shop.service.consul").pack(), ("127.0.0.2", port))
@@ -226,9 +226,9 @@ def test_agents_give_a_change_the_same_index_and_a_new_one_reuses_none() -> None
 
 
 def test_dns_repeats_the_address_for_each_instance_on_one_host() -> None:
-    fleet = Fleet(1)
+    fleet = FakeFleet(1)
     instances = (ServiceInstance(f"shop-{n}", "shop", "10.0.0.1", 8000 + n, 1, health_status=HEALTHY) for n in range(9))
-    fleet.placed["h1"] = HostInstances(tuple(instances))
-    fleet.tell("h1")
-    answer = ask(DnsResponder(fleet.registry, "consul"), "_shop._tcp.service.consul", "SRV")
-    assert [str(each.rdata) for each in answer.ar] == ["10.0.0.1"] * len(answer.rr) == ["10.0.0.1"] * 8
+    fleet.instances["h1"] = HostInstances(tuple(instances))
+    fleet.publish("h1")
+    response = resolve(DnsResponder(fleet.registry, "consul"), "_shop._tcp.service.consul", "SRV")
+    assert [str(each.rdata) for each in response.ar] == ["10.0.0.1"] * len(response.rr) == ["10.0.0.1"] * 8

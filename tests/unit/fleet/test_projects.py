@@ -69,7 +69,7 @@ directory = {path = "libs/ours"}
 """
 
 
-def names(code: projects.Code) -> list[str]:
+def archived_names(code: projects.Code) -> list[str]:
     return zipfile.ZipFile(io.BytesIO(code.archive)).namelist()
 
 
@@ -174,7 +174,7 @@ async def test_include_ships_ignored_files_but_no_secrets(tmp_path: Path) -> Non
     folder = write(tmp_path, {".gitignore": "dist", "dist/js/app.js": "", "dist/.env": "", "dist/index.html": ""})
     git(folder, "init")
     code = await projects.build(str(folder), include=["dist"])
-    assert names(code) == ["app/.gitignore", "app/dist/index.html", "app/dist/js/app.js"]
+    assert archived_names(code) == ["app/.gitignore", "app/dist/index.html", "app/dist/js/app.js"]
     assert code.bundle.include == ("dist",)
     for pattern, message in (
         ("out/*", "matches no file"),
@@ -193,7 +193,7 @@ async def test_a_folder_is_shipped_with_its_local_wheels_and_without_its_secrets
     folder = write(tmp_path / "My_Site", files | {".python-version": "3.12.4\n", "requirements.txt": requirements})
     wheels.shop(tmp_path, "1.0")
     code = await projects.build(str(folder))
-    assert names(code) == [
+    assert archived_names(code) == [
         "app/.python-version",
         "app/manage.py",
         "app/requirements.txt",
@@ -210,14 +210,14 @@ async def test_a_repository_is_shipped_at_its_reference_without_what_git_ignores
         git(folder, *command)
     write(folder, {"web/second.py": ""})
     dirty = await projects.build(str(folder))
-    assert (names(dirty), dirty.bundle.label[-6:]) == (
+    assert (archived_names(dirty), dirty.bundle.label[-6:]) == (
         ["app/.gitignore", "app/web/first.py", "app/web/second.py"],
         "+dirty",
     )
     git(folder, "add", ".")
     git(folder, "commit", "-m", "second")
     tagged = await projects.build(f"git+{folder.as_uri()}@v1#subdirectory=web")
-    assert (names(tagged), f"{tagged.bundle.label}+dirty") == (["app/first.py"], dirty.bundle.label)
+    assert (archived_names(tagged), f"{tagged.bundle.label}+dirty") == (["app/first.py"], dirty.bundle.label)
     (folder / "link").symlink_to(write(tmp_path, {"outside": ""}) / "outside")
     with pytest.raises(CannotInstall, match="'link' is a link that leads out of the project"):
         await projects.build(str(folder))

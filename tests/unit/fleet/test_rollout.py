@@ -21,17 +21,17 @@ from kvfleet.deploy.releases import (
     TaskStatus,
 )
 from kvfleet.deploy.reports import ProxyStatus
-from tests.support.fleet.rollouts import FAILED, SUCCESS, Fleet
+from tests.support.fleet.rollouts import FAILED, SUCCESS, SimulatedFleet
 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("surge", [(1, 0), (0, 1), (3, 1)])
 def test_ten_updates_in_a_row_never_have_too_few_ready(seed: int, surge: tuple[int, int]) -> None:
     strategy = DeploymentStrategy(max_surge=surge[0], max_unavailable=surge[1])
-    fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=4, strategy=strategy), seed)
+    fleet = SimulatedFleet(["a", "b", "c"], ServiceSpec(command="x", replicas=4, strategy=strategy), seed)
     fleet.deploy()
     assert fleet.run() is SUCCESS
-    fleet.least = 4 - surge[1]
+    fleet.ready_min = 4 - surge[1]
     for _ in range(10):
         fleet.deploy()
         assert fleet.run() is SUCCESS
@@ -52,11 +52,11 @@ def test_ten_updates_in_a_row_never_have_too_few_ready(seed: int, surge: tuple[i
 def test_bad_release_is_removed_without_losing_capacity(
     behaviour: str, reason: str, log: tuple[str, ...], seed: int
 ) -> None:
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=3), seed)
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=3), seed)
     fleet.deploy()
     fleet.run()
     before = {task_id for run in fleet.runs.values() for task_id in run.tasks}
-    fleet.least = 3
+    fleet.ready_min = 3
     fleet.deploy(behaviour)
     assert fleet.run() is FAILED
     deployment = fleet.rollout.deployments[-1]
@@ -69,7 +69,7 @@ def test_bad_release_is_removed_without_losing_capacity(
 
 def test_deadline_failure_reports_that_the_old_release_is_incomplete_too() -> None:
     """A dependency of both releases may be gone."""
-    fleet = Fleet(["a"], ServiceSpec(command="x", replicas=2))
+    fleet = SimulatedFleet(["a"], ServiceSpec(command="x", replicas=2))
     fleet.deploy()
     fleet.run()
     fleet.deploy("crashes")
@@ -90,23 +90,23 @@ def test_deadline_failure_reports_that_the_old_release_is_incomplete_too() -> No
 
 
 def test_a_first_release_that_fails_leaves_nothing() -> None:
-    fleet = Fleet(["a"], ServiceSpec(command="x", replicas=2))
+    fleet = SimulatedFleet(["a"], ServiceSpec(command="x", replicas=2))
     fleet.deploy("crashes")
     assert fleet.run() is FAILED
     assert fleet.runs["a"].tasks == {}
 
 
 def test_release_that_fails_halfway_restores_the_old_instances() -> None:
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=6), 3)
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=6), 3)
     fleet.deploy()
     fleet.run()
-    fleet.least = 6
+    fleet.ready_min = 6
     fleet.deploy()
     while sum(each.release == 2 for run in fleet.runs.values() for each in run.tasks.values()) < 4:
         fleet.now_s += 1
-        fleet.control()
+        fleet.step_controller()
         for name in fleet.names:
-            fleet.host(name)
+            fleet.step_host(name)
     fleet.behaviour[2] = "crashes"
     assert fleet.run() is FAILED
     assert {each.release for run in fleet.runs.values() for each in run.tasks.values()} == {1}
@@ -114,21 +114,21 @@ def test_release_that_fails_halfway_restores_the_old_instances() -> None:
 
 @pytest.mark.parametrize(("before", "after"), [(4, 1), (1, 4)])
 def test_resized_release_replaces_nothing_before_it_is_ready(before: int, after: int) -> None:
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=before), 2)
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=before), 2)
     fleet.deploy()
     fleet.run()
-    fleet.least = before
+    fleet.ready_min = before
     fleet.deploy("crashes", replicas=after)
     assert fleet.run() is FAILED
     assert fleet.ready() == before
-    fleet.least = min(before, after)
+    fleet.ready_min = min(before, after)
     fleet.deploy(replicas=after)
     assert fleet.run() is SUCCESS
     assert fleet.ready() == after
 
 
 def test_an_old_release_that_is_broken_does_not_block_the_next() -> None:
-    fleet = Fleet(["a"], ServiceSpec(command="x", replicas=3))
+    fleet = SimulatedFleet(["a"], ServiceSpec(command="x", replicas=3))
     fleet.deploy()
     fleet.run()
     tasks = {task_id: TaskStatus("shop", 1) for task_id in fleet.statuses["a"].tasks}
@@ -139,47 +139,47 @@ def test_an_old_release_that_is_broken_does_not_block_the_next() -> None:
 
 
 def test_instances_of_a_lost_host_are_replaced_and_later_stopped() -> None:
-    fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=3))
+    fleet = SimulatedFleet(["a", "b", "c"], ServiceSpec(command="x", replicas=3))
     fleet.deploy()
     fleet.run()
-    fleet.away["a"] = fleet.now_s
+    fleet.silent_since["a"] = fleet.now_s
     fleet.now_s += 15
-    fleet.control()
+    fleet.step_controller()
     assert [len(fleet.runs[name].tasks) for name in "abc"] == [1, 1, 1]  # silent, not lost
     fleet.now_s += 20
     fleet.run(60)
     assert [len(fleet.runs[name].tasks) for name in "abc"] in ([1, 1, 2], [1, 2, 1])
-    del fleet.away["a"]
-    fleet.least = 3
+    del fleet.silent_since["a"]
+    fleet.ready_min = 3
     fleet.run(60)
-    fleet.control()
+    fleet.step_controller()
     assert sum(len(run.tasks) for run in fleet.runs.values()) == 3
 
 
 @pytest.mark.parametrize("behaviour", ["crashes", "never ready", ""])
 def test_instances_on_silent_hosts_stay_until_replacements_are_ready(behaviour: str) -> None:
     """The instances keep serving although their agents are down."""
-    fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3))
+    fleet = SimulatedFleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3))
     fleet.deploy()
     fleet.run()
     silent = [name for name in "abcd" if fleet.runs[name].tasks][:2]
-    fleet.away = dict.fromkeys(silent, fleet.now_s - int(limits.FLEET_LEASE_S))
+    fleet.silent_since = dict.fromkeys(silent, fleet.now_s - int(limits.FLEET_LEASE_S))
     for _ in range(2):  # the second comes while the first is under way
         fleet.deploy(behaviour)
         for _ in range(int(limits.FLEET_HOST_LOST_S - limits.FLEET_LEASE_S) // 2 - 1):
             fleet.now_s += 1
-            fleet.control()
+            fleet.step_controller()
             for name in set("abcd") - {*silent}:
-                fleet.host(name)
-            unheard = sum(
+                fleet.step_host(name)
+            on_silent_hosts = sum(
                 task_id in fleet.runs[name].tasks for name in silent for task_id in fleet.statuses[name].tasks
             )
-            assert fleet.ready() + unheard >= 3
+            assert fleet.ready() + on_silent_hosts >= 3
 
 
 def test_instances_move_off_a_host_that_no_longer_serves_them() -> None:
     """The host's file now names other services, or the host was reinstalled and cannot read the secrets."""
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=4))
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=4))
     fleet.deploy()
     fleet.run()
     tasks = {task_id: TaskStatus("shop", 1, failed=True) for task_id in fleet.runs["a"].tasks}
@@ -188,17 +188,17 @@ def test_instances_move_off_a_host_that_no_longer_serves_them() -> None:
     assert [len(fleet.runs[name].tasks) for name in "ab"] == [0, 4]
     fleet.statuses["b"] = HostStatus(services=("news",), tasks=fleet.statuses["b"].tasks)
     fleet.run(10)
-    assert [len(fleet.runs[name].tasks) for name in "ab"] == [0, 4]  # nobody else would
+    assert [len(fleet.runs[name].tasks) for name in "ab"] == [0, 4]  # no other host would run them
 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("surge", [(1, 0), (0, 1)])
 def test_instance_that_crashes_on_one_host_moves_to_another(seed: int, surge: tuple[int, int]) -> None:
     strategy = DeploymentStrategy(max_surge=surge[0], max_unavailable=surge[1])
-    fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3, strategy=strategy), seed)
+    fleet = SimulatedFleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=3, strategy=strategy), seed)
     fleet.deploy()
     fleet.run()
-    fleet.bad, fleet.least = {"b"}, 2
+    fleet.crashing, fleet.ready_min = {"b"}, 2
     for _ in range(60):
         fleet.run(1)
     assert [len(fleet.runs[name].tasks) for name in "abcd"] == [1, 0, 1, 1]
@@ -208,81 +208,81 @@ def test_instance_that_crashes_on_one_host_moves_to_another(seed: int, surge: tu
 
 @pytest.mark.parametrize("seed", range(6))
 def test_instance_that_crashes_everywhere_is_not_moved_endlessly(seed: int) -> None:
-    fleet = Fleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=seed % 3 + 1), seed)
+    fleet = SimulatedFleet(["a", "b", "c", "d"], ServiceSpec(command="x", replicas=seed % 3 + 1), seed)
     fleet.deploy()
     fleet.run()
-    fleet.bad = {*fleet.names}
+    fleet.crashing = {*fleet.names}
     for _ in range(300):
         fleet.run(1)
-    begun = len(fleet.started)
-    assert begun <= fleet.service.replicas + len(fleet.names)
+    started_before = len(fleet.started)
+    assert started_before <= fleet.service.replicas + len(fleet.names)
     for _ in range(100):
         fleet.run(1)
-    assert len(fleet.started) == begun
-    fleet.bad.clear()
+    assert len(fleet.started) == started_before
+    fleet.crashing.clear()
     tasks = {name: fleet.statuses[name].tasks for name in fleet.names}
     for name, each in tasks.items():
-        well = {task_id: TaskStatus("shop", 1) for task_id in each}
-        fleet.statuses[name] = msgspec.structs.replace(fleet.statuses[name], tasks=well)
+        healthy = {task_id: TaskStatus("shop", 1) for task_id in each}
+        fleet.statuses[name] = msgspec.structs.replace(fleet.statuses[name], tasks=healthy)
     for _ in range(60):
         fleet.run(1)
     assert fleet.ready() == fleet.service.replicas
 
 
 def test_host_where_everything_crashes_does_not_fail_a_deployment() -> None:
-    fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=3))
-    fleet.bad = {"c"}
+    fleet = SimulatedFleet(["a", "b", "c"], ServiceSpec(command="x", replicas=3))
+    fleet.crashing = {"c"}
     fleet.deploy()
     assert fleet.run() is SUCCESS
     assert len(fleet.runs["c"].tasks) == 0
 
 
 def test_singleton_service_never_has_two_instances() -> None:
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", single=True), 5)
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", single=True), 5)
     fleet.deploy()
     fleet.run()
     for _ in range(5):
         fleet.deploy()
         for _ in range(40):
             fleet.now_s += 1
-            fleet.control()
+            fleet.step_controller()
             for name in fleet.names:
-                fleet.host(name)
+                fleet.step_host(name)
             assert sum(len(status.tasks) for status in fleet.statuses.values()) <= 1
         assert fleet.rollout.deployments[-1].status is SUCCESS
     (home,) = (name for name in "ab" if fleet.runs[name].tasks)
-    fleet.bad = {home}  # it has to move
+    fleet.crashing = {home}  # it has to move
     for _ in range(40):
         fleet.now_s += 1
-        fleet.control()
+        fleet.step_controller()
         for name in fleet.names:
-            fleet.host(name)
+            fleet.step_host(name)
         assert sum(len(status.tasks) for status in fleet.statuses.values()) <= 1
     assert fleet.runs[home].tasks == {}
-    fleet.bad = set()
+    fleet.crashing = set()
     (home,) = (name for name in "ab" if fleet.runs[name].tasks)
-    fleet.away[home] = fleet.now_s
+    fleet.silent_since[home] = fleet.now_s
     fleet.now_s += 31
-    fleet.control()
+    fleet.step_controller()
     assert [name for name in "ab" if fleet.runs[name].tasks] == ["b" if home == "a" else "a"]
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_singleton_stays_single_across_restarts_and_moves(seed: int) -> None:
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", single=True), seed)
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", single=True), seed)
     fleet.deploy()
     fleet.run()
     for _ in range(40):
-        fleet.service = Service(1, fleet.chance.choice((0, 1, 1)))
-        home = fleet.chance.choice(fleet.names)  # the other one does not run it any more
+        fleet.service = Service(1, fleet.rng.choice((0, 1, 1)))
+        home = fleet.rng.choice(fleet.names)  # the other one does not run it any more
         for name in fleet.names:
             tasks = {task_id: TaskStatus("shop", 1) for task_id in fleet.statuses[name].tasks}
             fleet.statuses[name] = HostStatus(services=("shop" if name == home else "news",), tasks=tasks)
-        for _ in range(fleet.chance.randint(1, 5)):
+        for _ in range(fleet.rng.randint(1, 5)):
             fleet.now_s += 1
-            fleet.control()
+            fleet.step_controller()
             for name in fleet.names:
-                fleet.host(name)
+                fleet.step_host(name)
             assert sum(len(status.tasks) for status in fleet.statuses.values()) <= 1
     fleet.service = Service(1, 1)
     fleet.run(20)
@@ -291,15 +291,15 @@ def test_singleton_stays_single_across_restarts_and_moves(seed: int) -> None:
 
 def test_recreate_ends_the_old_release_first_and_scale_changes_the_number() -> None:
     strategy = DeploymentStrategy(strategy_type=StrategyType.RECREATE)
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=2, strategy=strategy))
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=2, strategy=strategy))
     fleet.deploy()
     fleet.run()
     fleet.deploy()
     for _ in range(60):
         fleet.now_s += 1
-        fleet.control()
+        fleet.step_controller()
         for name in fleet.names:
-            fleet.host(name)
+            fleet.step_host(name)
         assert len({task.release for status in fleet.statuses.values() for task in status.tasks.values()}) <= 1
     assert fleet.rollout.deployments[-1].status is SUCCESS
     for replicas in (5, 1, 0):
@@ -309,7 +309,7 @@ def test_recreate_ends_the_old_release_first_and_scale_changes_the_number() -> N
 
 
 def test_instances_run_only_on_eligible_hosts() -> None:
-    fleet = Fleet(["a", "b", "c"], ServiceSpec(command="x", replicas=2, labels={"disk": "ssd"}))
+    fleet = SimulatedFleet(["a", "b", "c"], ServiceSpec(command="x", replicas=2, labels={"disk": "ssd"}))
     fleet.statuses["b"] = HostStatus(services=("sh*",), labels={"disk": "ssd"})
     fleet.statuses["c"] = HostStatus(services=("news",), labels={"disk": "ssd"})
     fleet.deploy()
@@ -322,8 +322,8 @@ def test_instances_run_only_on_eligible_hosts() -> None:
     )
 
 
-def deployed(names: str, **spec: object) -> Fleet:
-    fleet = Fleet([*names], ServiceSpec(command="x", **spec))
+def deployed(names: str, **spec: object) -> SimulatedFleet:
+    fleet = SimulatedFleet([*names], ServiceSpec(command="x", **spec))
     fleet.deploy()
     assert fleet.run() is SUCCESS
     return fleet
@@ -340,7 +340,7 @@ def test_surplus_instances_stop_on_the_fullest_host(replicas: int, spread: list[
 @pytest.mark.parametrize(("trouble", "reason"), [("full", "no room"), ("stuck", "not done within 150 s")])
 def test_a_host_that_cannot_prepare_a_release_is_skipped(trouble: str, reason: str) -> None:
     fleet = deployed("abc", replicas=3)
-    fleet.least = 3
+    fleet.ready_min = 3
     getattr(fleet, trouble).add("a")
     fleet.deploy()
     assert fleet.run() is SUCCESS
@@ -389,10 +389,10 @@ def test_the_wait_for_each_instance_does_not_count_towards_the_deadline() -> Non
     assert fleet.rollout.latest.updated_at_ms - fleet.rollout.latest.created_at_ms > 60_000
 
 
-@pytest.mark.parametrize(("names", "least"), [("a", 0), ("abc", 2), ("abcd", 3)])
-def test_instances_that_need_the_same_port_are_replaced_one_at_a_time(names: str, least: int) -> None:
+@pytest.mark.parametrize(("names", "ready_min"), [("a", 0), ("abc", 2), ("abcd", 3)])
+def test_instances_that_need_the_same_port_are_replaced_one_at_a_time(names: str, ready_min: int) -> None:
     fleet = deployed(names, replicas=min(3, len(names)), port=8000)
-    fleet.least = least
+    fleet.ready_min = ready_min
     for behaviour, outcome in (("", SUCCESS), ("crashes", FAILED), ("", SUCCESS)):
         fleet.deploy(behaviour)
         assert fleet.run() is outcome
@@ -415,7 +415,7 @@ def test_a_release_that_the_store_has_lost_stays_until_the_next_deployment() -> 
     backup = fleet.service, fleet.rollout
     fleet.deploy()
     fleet.run()
-    running, fleet.least = dict(fleet.runs), 2
+    running, fleet.ready_min = dict(fleet.runs), 2
     fleet.service, fleet.rollout = backup
     for _ in range(20):
         fleet.run(1)
@@ -424,14 +424,14 @@ def test_a_release_that_the_store_has_lost_stays_until_the_next_deployment() -> 
     assert fleet.run() is SUCCESS
 
 
-def job_hosts(fleet: Fleet) -> list[str]:
+def job_hosts(fleet: SimulatedFleet) -> list[str]:
     for _ in range(5):
         fleet.run(1)
     return [name for name in fleet.names if fleet.runs[name].jobs]
 
 
 def test_release_command_runs_on_one_host_and_never_concurrently() -> None:
-    fleet = Fleet(["a", "b"], ServiceSpec(command="x", replicas=2, release="migrate"))
+    fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=2, release="migrate"))
     fleet.statuses["b"] = HostStatus(("*",), jobs={"shop/7": JobStatus(), "shop/run-1": JobStatus()})
     fleet.deploy()
     assert job_hosts(fleet) == []
@@ -448,7 +448,7 @@ def test_a_release_command_without_a_result_fails_the_deployment_and_is_not_repe
     fleet = deployed("ab", replicas=2)
     fleet.deploy(release="migrate")
     assert job_hosts(fleet) == ["a"]
-    fleet.away = {"a": fleet.now_s} if lost else {}
+    fleet.silent_since = {"a": fleet.now_s} if lost else {}
     assert fleet.run() is FAILED
     assert fleet.rollout.latest.reason.startswith(f"the release command on a {reason}")
     assert job_hosts(fleet) == []
@@ -457,16 +457,20 @@ def test_a_release_command_without_a_result_fails_the_deployment_and_is_not_repe
 @pytest.mark.parametrize(("replicas", "returned"), [(1, 0), (3, 1), (7, 2)])
 def test_a_drained_host_is_emptied_and_filled_again_without_a_gap(replicas: int, returned: int) -> None:
     fleet = deployed("abc", replicas=replicas)
-    fleet.least, fleet.draining = replicas, {"a"}
+    fleet.ready_min, fleet.draining = replicas, {"a"}
     for _ in range(60):
         fleet.run(1)
     assert (fleet.spread()[0], sum(fleet.spread())) == (0, replicas)
     fleet.deploy()
     assert (fleet.run(), fleet.spread()[0]) == (SUCCESS, 0)
-    fleet.draining, fleet.returning, begun = set(), {"a"}, len(fleet.started)
+    fleet.draining, fleet.returning, started_before = set(), {"a"}, len(fleet.started)
     for _ in range(60):
         fleet.run(1)
-    assert (fleet.spread()[0], sum(fleet.spread()), len(fleet.started) - begun) == (returned, replicas, returned)
+    assert (fleet.spread()[0], sum(fleet.spread()), len(fleet.started) - started_before) == (
+        returned,
+        replicas,
+        returned,
+    )
 
 
 def test_the_only_host_keeps_its_instances_when_it_is_drained() -> None:

@@ -47,15 +47,15 @@ def steps(
     replicas: int, load: Callable[[int], Load], seconds: int = 900, policy: ScalingPolicy = POLICY
 ) -> list[tuple[int, int]]:
     """The second and the new number of each step. `load`: the report for a number of instances."""
-    scaled, history, made = Scaled(replicas), DemandHistory(), []
+    scaled, history, changes = Scaled(replicas), DemandHistory(), []
     for second in range(seconds):
         report = load(scaled.replicas)
         figures = aggregate_metrics(policy, 100, [report])
-        seen = Observation(figures, report.instances, scaled.replicas, report.requests_per_s)
-        before, scaled = scaled, decide(policy, scaled, seen, history, 1000 * (START_S + second))
+        observation = Observation(figures, report.instances, scaled.replicas, report.requests_per_s)
+        before, scaled = scaled, decide(policy, scaled, observation, history, 1000 * (START_S + second))
         if (scaled.replicas, scaled.would) != (before.replicas, before.would):
-            made.append((second, scaled.would or scaled.replicas))
-    return made
+            changes.append((second, scaled.would or scaled.replicas))
+    return changes
 
 
 def test_scales_up_to_the_maximum() -> None:
@@ -76,9 +76,9 @@ def test_unknown_instances_count_as_idle_upwards_and_busy_downwards() -> None:
     assert steps(10, lambda _: Load(2, 0.0)) == []
 
 
-@pytest.mark.parametrize("useless", [{"response_ms": 3000.0, "requests_per_s": 50.0}, {"memory_mib": 90.0}])
-def test_a_step_that_did_not_help_is_not_repeated(useless: dict[str, float]) -> None:
-    assert [step for step in steps(2, lambda n: Load(n, 0.1, **useless)) if step[1] > 2] == [(0, 3)]
+@pytest.mark.parametrize("metrics", [{"response_ms": 3000.0, "requests_per_s": 50.0}, {"memory_mib": 90.0}])
+def test_a_step_that_did_not_help_is_not_repeated(metrics: dict[str, float]) -> None:
+    assert [step for step in steps(2, lambda n: Load(n, 0.1, **metrics)) if step[1] > 2] == [(0, 3)]
 
 
 def test_a_step_that_served_more_requests_is_repeated() -> None:
@@ -98,19 +98,19 @@ def test_a_gap_in_the_observations_starts_the_five_minutes_again() -> None:
     assert history.peak(1.0, 400.0) == float("inf")
 
 
-@pytest.mark.parametrize("hindrance", ["", "frozen", "deployment", "silent proxy", "no response time"])
-def test_some_conditions_block_scaling_down(hindrance: str) -> None:
-    status = DeploymentStatus.IN_PROGRESS if hindrance == "deployment" else DeploymentStatus.SUCCESS
+@pytest.mark.parametrize("blocker", ["", "frozen", "deployment", "silent proxy", "no response time"])
+def test_some_conditions_block_scaling_down(blocker: str) -> None:
+    status = DeploymentStatus.IN_PROGRESS if blocker == "deployment" else DeploymentStatus.SUCCESS
     rollout, autoscaler = Rollout(1, (Deployment(1, "", status, 0, 0),)), Autoscaler()
-    load = Load(4, 0.0, response_ms=None if hindrance == "no response time" else 0.0)
+    load = Load(4, 0.0, response_ms=None if blocker == "no response time" else 0.0)
     hosts = {
         "web": HostState(HostRun(), HostStatus(load={"shop": load})),
-        "lb": HostState(HostRun(), HostStatus(proxy=ProxyStatus()), alive=hindrance != "silent proxy"),
+        "lb": HostState(HostRun(), HostStatus(proxy=ProxyStatus()), alive=blocker != "silent proxy"),
     }
     service, spec = Service(1, 4, 0, 2, 10), ServiceSpec(scaling=POLICY)
     for second in range(START_S, START_S + 310, 5):
-        rollout = autoscaler.step("shop", service, rollout, spec, hosts, 1000 * second, frozen=hindrance == "frozen")
-    assert desired_replicas(service, rollout) == (4 if hindrance else 3)
+        rollout = autoscaler.step("shop", service, rollout, spec, hosts, 1000 * second, frozen=blocker == "frozen")
+    assert desired_replicas(service, rollout) == (4 if blocker else 3)
 
 
 def test_a_deployment_leaves_the_number_alone_and_a_new_range_applies_at_once() -> None:
@@ -123,12 +123,12 @@ def test_a_deployment_leaves_the_number_alone_and_a_new_range_applies_at_once() 
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [{"min_replicas": 0}, {"max_replicas": 1}, {"cpus": float("nan")}, {"cpu_threshold": 80}, {"scale_up_factor": 1}],
 )
-def test_a_policy_that_cannot_work_is_refused(wrong: dict[str, float]) -> None:
+def test_a_policy_that_cannot_work_is_refused(invalid: dict[str, float]) -> None:
     with pytest.raises(BadRequest, match="scaling: "):
-        validate_spec("shop", ServiceSpec(command="true", route="/", scaling=replace(POLICY, **wrong)))
+        validate_spec("shop", ServiceSpec(command="true", route="/", scaling=replace(POLICY, **invalid)))
 
 
 def test_host_reports_after_30_s_and_then_only_changes() -> None:

@@ -19,7 +19,7 @@ from kvfleet.proxy.backends import with_shares
 from kvfleet.proxy.haproxy_config import Server
 from kvfleet.registry.rows import ServiceInstance
 from kvstore.errors import BadRequest
-from tests.support.fleet.rollouts import Fleet
+from tests.support.fleet.rollouts import SimulatedFleet
 
 CANARY, BLUE_GREEN = StrategyType.CANARY, StrategyType.BLUE_GREEN
 
@@ -63,23 +63,23 @@ def test_verdict_compares_the_new_release_with_the_old(
 
 
 def test_a_rejected_candidate_gets_nothing_without_the_store_and_its_verdict_outlasts_the_watch() -> None:
-    judge = CanaryAnalyzer()
-    judge.update_traffic({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
-    assert not judge.observe([("shop", 1, RequestTally(90, 0)), ("shop", 2, RequestTally(10, 2))], 1.0)
-    assert judge.trials() == {"shop": Trial(2)}
-    assert judge.observe([("shop", 2, RequestTally(15, 3))], 2.0)
-    assert judge.traffic("shop").is_idle(2)
-    judge.update_traffic({"shop": Traffic(2)}, 3.0)
-    assert judge.trials()["shop"].verdict == "5 of 25 requests failed, against 0 of 90 of the old release"
+    analyzer = CanaryAnalyzer()
+    analyzer.update_traffic({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
+    assert not analyzer.observe([("shop", 1, RequestTally(90, 0)), ("shop", 2, RequestTally(10, 2))], 1.0)
+    assert analyzer.trials() == {"shop": Trial(2)}
+    assert analyzer.observe([("shop", 2, RequestTally(15, 3))], 2.0)
+    assert analyzer.traffic("shop").is_idle(2)
+    analyzer.update_traffic({"shop": Traffic(2)}, 3.0)
+    assert analyzer.trials()["shop"].verdict == "5 of 25 requests failed, against 0 of 90 of the old release"
 
 
 def test_blue_green_is_compared_with_the_time_before() -> None:
-    judge = CanaryAnalyzer()
-    judge.update_traffic({"shop": Traffic(0)}, 0.0)
-    judge.observe([("shop", 1, RequestTally(100, 10))], 1.0)
-    judge.update_traffic({"shop": Traffic(2, 0.0, phase=Phase.STARTING, watch_ms=60_000)}, 30.0)
-    assert not judge.observe([("shop", 2, RequestTally(100, 10))], 40.0)
-    assert judge.observe([("shop", 2, RequestTally(100, 60))], 41.0)
+    analyzer = CanaryAnalyzer()
+    analyzer.update_traffic({"shop": Traffic(0)}, 0.0)
+    analyzer.observe([("shop", 1, RequestTally(100, 10))], 1.0)
+    analyzer.update_traffic({"shop": Traffic(2, 0.0, phase=Phase.STARTING, watch_ms=60_000)}, 30.0)
+    assert not analyzer.observe([("shop", 2, RequestTally(100, 10))], 40.0)
+    assert analyzer.observe([("shop", 2, RequestTally(100, 60))], 41.0)
 
 
 def test_a_trial_needs_a_route() -> None:
@@ -87,7 +87,7 @@ def test_a_trial_needs_a_route() -> None:
         validate_spec("shop", ServiceSpec(command="true", strategy=DeploymentStrategy(CANARY)))
 
 
-class Watched(Fleet):
+class FleetInTrial(SimulatedFleet):
     """Four instances of release 1, and release 2 at the start of its watch."""
 
     def __init__(self, strategy: StrategyType) -> None:
@@ -95,11 +95,11 @@ class Watched(Fleet):
         super().__init__(["a", "b"], ServiceSpec(command="true", route="/", replicas=4, strategy=chosen))
         self.deploy()
         self.run()
-        self.least = 4
+        self.ready_min = 4
         self.deploy()
-        self.until_watched()
+        self.run_until_watching()
 
-    def until_watched(self) -> None:
+    def run_until_watching(self) -> None:
         for _ in range(100):
             self.run(1)
             if self.rollout.traffic.phase is Phase.WATCHING:
@@ -110,16 +110,16 @@ class Watched(Fleet):
         return sorted(task.release for run in self.runs.values() for task in run.tasks.values())
 
     def add_proxy(self, **trials: Trial) -> None:
-        every = tuple(f"shop-{release}-{number}" for release in range(1, 4) for number in range(1, 9))
+        healthy_ids = tuple(f"shop-{release}-{number}" for release in range(1, 4) for number in range(1, 9))
         self.names.append("lb")
-        self.runs["lb"], self.statuses["lb"] = HostRun(), HostStatus(proxy=ProxyStatus(every, {}, trials))
+        self.runs["lb"], self.statuses["lb"] = HostRun(), HostStatus(proxy=ProxyStatus(healthy_ids, {}, trials))
 
 
 @pytest.mark.parametrize(("strategy", "share", "new"), [(CANARY, 0.1, 1), (BLUE_GREEN, 1.0, 4)])
 def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadline(
     strategy: StrategyType, share: float, new: int
 ) -> None:
-    fleet = Watched(strategy)
+    fleet = FleetInTrial(strategy)
     fleet.run(190)
     assert fleet.releases_running() == [1] * 4 + [2] * new
     assert fleet.rollout.traffic.describe_watch(1000 * fleet.now_s) == f"{100 * share:g} % for 10 s more"
@@ -129,7 +129,7 @@ def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadlin
 
 @pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
 def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType) -> None:
-    fleet = Watched(strategy)
+    fleet = FleetInTrial(strategy)
     started = len(fleet.started)
     fleet.add_proxy(shop=Trial(2, "5 of 25"))
     assert fleet.run() is DeploymentStatus.FAILED
@@ -138,30 +138,30 @@ def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType)
 
 
 def test_promote_ends_the_watch() -> None:
-    fleet = Watched(CANARY)
+    fleet = FleetInTrial(CANARY)
     fleet.add_proxy(shop=Trial(2))
     fleet.service = replace(fleet.service, promoted=2)
     assert (fleet.run(90), fleet.rollout.latest.reason) == (DeploymentStatus.SUCCESS, "")
 
 
 def test_watch_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
-    fleet = Watched(CANARY)
+    fleet = FleetInTrial(CANARY)
     fleet.add_proxy()
-    fleet.away["lb"] = fleet.now_s
+    fleet.silent_since["lb"] = fleet.now_s
     fleet.run(60)
-    del fleet.away["lb"]
+    del fleet.silent_since["lb"]
     fleet.run(1)
     assert fleet.rollout.traffic.watch_left_ms(1000 * fleet.now_s) == 190_000
-    fleet.away["lb"] = fleet.now_s
+    fleet.silent_since["lb"] = fleet.now_s
     assert fleet.run() is DeploymentStatus.FAILED
     assert "lb runs HAProxy and is silent" in fleet.rollout.latest.reason
 
 
 @pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
 def test_third_release_replaces_the_canary(strategy: StrategyType) -> None:
-    fleet = Watched(strategy)
+    fleet = FleetInTrial(strategy)
     fleet.deploy()
     fleet.run(1)
     assert (fleet.rollout.traffic.is_idle(2), fleet.rollout.traffic.is_idle(1)) == (True, False)
-    fleet.until_watched()
+    fleet.run_until_watching()
     assert {*fleet.releases_running()} == {1, 3}

@@ -18,13 +18,13 @@ async def main(host: str, port: str) -> None:
         assert [each.key for each in found] == [b"aetcd/2", b"aetcd/1", b"aetcd/0"]
         assert await client.replace(b"aetcd/1", b"-1", b"new")
         assert not await client.replace(b"aetcd/1", b"-1", b"newer")
-        succeeded, answers = await client.transaction(
+        succeeded, responses = await client.transaction(
             compare=[client.transactions.value(b"aetcd/1") == b"new", client.transactions.version(b"aetcd/1") > 1],
             success=[client.transactions.get(b"aetcd/0"), client.transactions.delete(b"aetcd/0")],
             failure=[],
         )
         assert succeeded
-        assert answers[0][0][0] == b"0"
+        assert responses[0][0][0] == b"0"
         seen = []
         async for event in watch:
             seen.append((event.kind, event.kv.key))
