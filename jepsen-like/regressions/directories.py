@@ -11,7 +11,7 @@ from kvstore.testing.disk import SimDisk
 SEGMENT_BYTES = 16 << 10
 
 
-def opened(disk: SimDisk) -> DataDirectory:
+def open_node(disk: SimDisk) -> DataDirectory:
     """Recover the directory of node a, which works alone, as a start of the server does."""
     alone = Bootstrap("a", {"a": "a:1"}, "")
     return open_directory(disk, "data", alone, random.Random(1), segment_bytes=SEGMENT_BYTES)

@@ -13,7 +13,9 @@ from typing import Any
 SCRIPT_S_MAX = 60.0
 
 
-def published(script: str, directory: Path, *, python: str = sys.executable, wrap: tuple[str, ...] = ()) -> Any:
+def run_on_published_engine(
+    script: str, directory: Path, *, python: str = sys.executable, wrap: tuple[str, ...] = ()
+) -> Any:
     """The JSON object that `regressions.stock.<script>` prints. It may write to `directory`."""
     command = [*wrap, python, "-m", f"regressions.stock.{script}", str(directory)]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTHONHASHSEED": "0"}

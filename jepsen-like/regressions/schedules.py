@@ -1,17 +1,17 @@
 """Directed schedules on members of this store that are stepped by hand (tests.support.store.lab).
 
-The same shape as `regressions.stock.bench` gives the published engine: `cut` are nodes that lose what goes to or comes
-from them, `held` are connections that stall.
+The same shape as `regressions.stock.stepped_cluster` gives the published engine: `cut` are nodes that lose what goes to
+or comes from them, `held` are connections that stall.
 """
 
 from collections.abc import Collection
 
 from tests.support.store.lab import Lab, LabNode
 
-Wire = tuple[str, str]
+Link = tuple[str, str]
 
 
-def settle(lab: Lab, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> None:
+def settle(lab: Lab, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
     """Deliver all remaining messages."""
     going = True
     while going:
@@ -22,7 +22,7 @@ def settle(lab: Lab, *, cut: Collection[str] = (), held: Collection[Wire] = ()) 
         going = bool(wires) and lab.deliver(*wires)
 
 
-def advance(lab: Lab, seconds: float, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> None:
+def advance(lab: Lab, seconds: float, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
     """Let time pass for everybody."""
     end = lab.now + seconds
     while lab.now < end:
@@ -32,7 +32,7 @@ def advance(lab: Lab, seconds: float, *, cut: Collection[str] = (), held: Collec
         settle(lab, cut=cut, held=held)
 
 
-def elect(lab: Lab, name: str, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> LabNode:
+def elect(lab: Lab, name: str, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> LabNode:
     """Make `name` the leader: the elected node transfers leadership to it."""
     node = lab.nodes[name]
     for _ in range(50):

@@ -14,13 +14,13 @@ import pytest
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, SimFile
 from kvstore.transport import messages as wire
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import followers, restart
 from tests.support.store.lab import Lab
 
 
 def test_published_engine_acknowledges_unsynced_entries(tmp_path: Path) -> None:
-    found = published("never_fsyncs", tmp_path)
+    found = run_on_published_engine("never_fsyncs", tmp_path)
     assert found["acknowledged"]
     assert found["on_every_node"]
     assert found["synced_by_then"] == []
@@ -51,7 +51,7 @@ def test_kvstore_acknowledges_nothing_before_it_is_synced(monkeypatch: pytest.Mo
     assert sorted(holders) == sorted([leader.name, follower.name])
 
 
-def asked_twice(lab: Lab) -> list[int]:
+def request_vote_twice(lab: Lab) -> list[int]:
     """Votes of a for b, and after a loss of power for c, in one term; and its term in between."""
     votes = []
     for candidate in ("b", "c"):
@@ -66,11 +66,11 @@ def asked_twice(lab: Lab) -> list[int]:
 
 
 def test_kvstore_vote_survives_power_loss() -> None:
-    assert asked_twice(Lab("a", "b", "c")) == [1, 0]
+    assert request_vote_twice(Lab("a", "b", "c")) == [1, 0]
 
 
 def test_published_engine_now_survives_a_kill(tmp_path: Path) -> None:
-    found = published("forgets_vote", tmp_path)
+    found = run_on_published_engine("forgets_vote", tmp_path)
     assert found == {"version": "0.3.17", "first_vote": 1, "term_after_restart": 5, "second_vote_in_the_same_term": 0}
 
 
@@ -87,5 +87,5 @@ def test_earlier_published_engine_votes_twice_in_a_term(tmp_path: Path, version:
     if installed.returncode:
         pytest.skip(f"pysyncobj {version} cannot be had from the registry: {installed.stderr.strip()[-300:]}")
     (tmp_path / "data").mkdir()
-    found = published("forgets_vote", tmp_path / "data", python=python)
+    found = run_on_published_engine("forgets_vote", tmp_path / "data", python=python)
     assert found == {"version": version, "first_vote": 1, "term_after_restart": 0, "second_vote_in_the_same_term": 1}

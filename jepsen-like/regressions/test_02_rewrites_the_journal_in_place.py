@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
-from regressions.published import published
+from regressions.published import run_on_published_engine
 
 SEGMENT_BYTES = 16 << 10
 ENTRIES = 200
@@ -16,7 +16,7 @@ SNAPSHOT_INDEX = 150
 
 
 def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None:
-    runs = published("killed_while_compacting", tmp_path)["runs"]
+    runs = run_on_published_engine("killed_while_compacting", tmp_path)["runs"]
     assert not runs[-1]["killed"]
     assert runs[-1]["lost"] == 0
     # Where all five are lost, the rewriting had hardly begun: that is fact 10 as well. One to four is this one alone.
@@ -24,7 +24,7 @@ def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None
     assert {run["acknowledged"] for run in runs} == {10}
 
 
-def compacted(disk: SimDisk, crash_after: int | None) -> bool:
+def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
     """Fill a journal, cut it behind a snapshot, with the power going in the middle; whether that happened."""
     journal = Journal.open(disk, "/journal", segment_bytes=SEGMENT_BYTES)
     for index in range(2, ENTRIES + 1):
@@ -44,12 +44,12 @@ def compacted(disk: SimDisk, crash_after: int | None) -> bool:
 
 def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
     whole = SimDisk()
-    assert not compacted(whole, None)
+    assert not compact_with_crash(whole, None)
     assert Journal.open(whole, "/journal", segment_bytes=SEGMENT_BYTES).entries[0][1] > 1, "nothing was cut"
     crashes = 0
     for crash_after in range(1, 1_000):
         disk = SimDisk()
-        if not compacted(disk, crash_after):
+        if not compact_with_crash(disk, crash_after):
             break
         crashes += 1
         for fate in (LOST, KEPT):

@@ -8,13 +8,13 @@ Here: R1 (`rules.normalise_append`), and `Leadership.append_reply` never moves t
 from pathlib import Path
 
 from kvstore.transport import messages as wire
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
 def test_published_engine_truncates_acknowledged_and_applied_entries(tmp_path: Path) -> None:
-    found = published("truncates", tmp_path)
+    found = run_on_published_engine("truncates", tmp_path)
     assert found["acknowledged"] == 5
     assert found["lost"] == 2
     assert found["last_index"] < found["applied_index"]

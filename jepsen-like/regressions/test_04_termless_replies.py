@@ -7,13 +7,13 @@ Here: R4; `Member._receive_reply` drops answers of another term, `AppendReply` c
 from pathlib import Path
 
 from kvstore.transport import messages as wire
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import advance, elect, settle
 from tests.support.store.lab import Lab
 
 
 def test_published_engine_acknowledges_entries_that_only_the_leader_holds(tmp_path: Path) -> None:
-    found = published("stale_replies", tmp_path)
+    found = run_on_published_engine("stale_replies", tmp_path)
     assert found["logs_were_equal"]
     assert min(found["late_answers_say"]) >= found["index"]
     assert found["acknowledged"]

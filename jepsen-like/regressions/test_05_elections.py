@@ -10,14 +10,14 @@ timeout), R9 (`Following.append`, `Member._receive_reply`), R5 (`Elections.vote_
 import pytest
 
 from kvstore.transport import messages as wire
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = published("elections", tmp_path_factory.mktemp("elections"))
+    answer: dict[str, dict[str, object]] = run_on_published_engine("elections", tmp_path_factory.mktemp("elections"))
     return answer
 
 
@@ -61,7 +61,7 @@ def test_published_candidate_is_elected_by_one_nonmember(observed: dict[str, dic
     assert observed["votes"]["leads_by_one_stranger"]
 
 
-def asking(lab: Lab, *, pre: bool) -> int:
+def start_campaign(lab: Lab, *, pre: bool) -> int:
     """Let a campaign until it asks for votes (or pre-votes); the term that it asks for."""
     for _ in range(100):
         lab.now += 0.01
@@ -72,7 +72,7 @@ def asking(lab: Lab, *, pre: bool) -> int:
     raise AssertionError("a does not ask")
 
 
-def answer(lab: Lab, *voters: str, term: int, pre: bool) -> None:
+def send_votes(lab: Lab, *voters: str, term: int, pre: bool) -> None:
     for voter in voters:
         lab.nodes["a"].member.peer_message(voter, wire.VoteReply(term=term, granted=True, pre=pre))
         lab.nodes["a"].run()
@@ -81,14 +81,14 @@ def answer(lab: Lab, *voters: str, term: int, pre: bool) -> None:
 def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
     lab = Lab("a", "b", "c", "d", "e")
     candidate = lab.nodes["a"].member
-    term = asking(lab, pre=True)
-    answer(lab, "b", "b", "b", "stranger", "stranger", term=term, pre=True)
+    term = start_campaign(lab, pre=True)
+    send_votes(lab, "b", "b", "b", "stranger", "stranger", term=term, pre=True)
     assert candidate.term == term - 1, "the pre-vote is not won by two of five"
-    answer(lab, "c", term=term, pre=True)
-    assert asking(lab, pre=False) == candidate.term == term
-    answer(lab, "b", "b", "b", "stranger", "stranger", term=term, pre=False)
+    send_votes(lab, "c", term=term, pre=True)
+    assert start_campaign(lab, pre=False) == candidate.term == term
+    send_votes(lab, "b", "b", "b", "stranger", "stranger", term=term, pre=False)
     assert not candidate.leads
-    answer(lab, "c", term=term, pre=False)
+    send_votes(lab, "c", term=term, pre=False)
     assert candidate.leads
 
 

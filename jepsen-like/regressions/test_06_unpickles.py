@@ -18,7 +18,7 @@ import pytest
 
 from kvstore.transport import messages
 from kvstore.transport.messages import FrameDecoder, decode_greeting, decode_message, encode_frame
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
@@ -34,7 +34,7 @@ class Payload:
 
 
 def test_the_published_engine_runs_code_from_the_network_and_from_its_log(tmp_path: Path) -> None:
-    ran = published("unpickles", tmp_path)["ran"]
+    ran = run_on_published_engine("unpickles", tmp_path)["ran"]
     assert ran == dict.fromkeys(["frame", "kind-0", "kind-2", "kind-3", "transmission"], True)
 
 

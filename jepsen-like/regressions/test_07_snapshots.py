@@ -12,12 +12,12 @@ import pytest
 from kvstore.errors import CorruptData
 from kvstore.testing.disk import LOST, SimDisk
 from regressions import directories
-from regressions.published import published
+from regressions.published import run_on_published_engine
 
 
 @pytest.fixture(scope="module")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
-    answer: dict[str, object] = published("dumps", tmp_path_factory.mktemp("dumps"))
+    answer: dict[str, object] = run_on_published_engine("dumps", tmp_path_factory.mktemp("dumps"))
     return answer
 
 
@@ -32,7 +32,7 @@ def test_the_published_engine_starts_empty_on_a_damaged_dump(observed: dict[str,
     assert observed["keys_after_restart"] == 0
 
 
-class NotedDisk(SimDisk):
+class RecordingDisk(SimDisk):
     """A disk that records its operations."""
 
     def __init__(self) -> None:
@@ -46,22 +46,22 @@ class NotedDisk(SimDisk):
 
 def test_kvstore_syncs_a_snapshot_before_renaming_and_never_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fork", lambda: pytest.fail("a fork"))
-    disk = NotedDisk()
-    node = directories.opened(disk)
+    disk = RecordingDisk()
+    node = directories.open_node(disk)
     directories.write(node, 20)
     directories.apply(node, 20)
     disk.done.clear()
     info = directories.snapshot(node)
     assert disk.done[-3:] == ["sync", "rename", "sync_dir"]
     assert disk.done.index("sync") > max(place for place, what in enumerate(disk.done) if what == "pwrite")
-    again = directories.opened(disk.after_crash(LOST))
+    again = directories.open_node(disk.after_crash(LOST))
     assert again.snapshots.latest() == info
     assert again.machine.applied_index == 20
 
 
 def test_kvstore_refuses_to_start_on_a_damaged_snapshot() -> None:
     disk = SimDisk()
-    node = directories.opened(disk)
+    node = directories.open_node(disk)
     directories.write(node, 20)
     directories.apply(node, 20)
     info = directories.snapshot(node)
@@ -69,4 +69,4 @@ def test_kvstore_refuses_to_start_on_a_damaged_snapshot() -> None:
         damaged = disk.copy()
         damaged.flip(info.path, offset)
         with pytest.raises(CorruptData, match=os.path.basename(info.path)):
-            directories.opened(damaged)
+            directories.open_node(damaged)

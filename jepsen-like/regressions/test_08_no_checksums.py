@@ -23,7 +23,7 @@ TINY_BYTES = 1 << 20
 
 
 def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
-    found = published.published("no_checksums", tmp_path)
+    found = published.run_on_published_engine("no_checksums", tmp_path)
     assert found["acknowledged"]
     assert found["starts_and_leads"]
     assert found["reads"] == "a value that was ccknowledged"
@@ -31,7 +31,7 @@ def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
 
 def test_kvstore_refuses_to_start_on_an_altered_entry() -> None:
     disk = SimDisk()
-    node = directories.opened(disk)
+    node = directories.open_node(disk)
     directories.write(node, 10, b"a value that was acknowledged")
     node.journal.close()
     paths = [f"data/journal/{name}" for name in disk.list("data/journal")]
@@ -42,10 +42,10 @@ def test_kvstore_refuses_to_start_on_an_altered_entry() -> None:
         damaged = disk.copy()
         damaged.flip(path, offset, bit=1)
         with pytest.raises(CorruptData, match=os.path.basename(path)):
-            directories.opened(damaged)
+            directories.open_node(damaged)
 
 
-def on_a_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProcess[str]:
+def run_on_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProcess[str]:
     """Run the module on a file system of its own, which only it sees; skips where that cannot be had."""
     if shutil.which("unshare") is None:
         pytest.skip("no unshare: a small file system cannot be mounted here")
@@ -63,13 +63,13 @@ def on_a_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProcess[
 
 
 def test_the_published_engine_dies_of_a_full_disk(tmp_path: Path) -> None:
-    ended = on_a_tiny_disk("regressions.stock.full_disk", tmp_path)
+    ended = run_on_tiny_disk("regressions.stock.full_disk", tmp_path)
     assert ended.returncode == -signal.SIGBUS, ended.stderr
     assert len(ended.stdout.splitlines()) > 1, "it died before it had acknowledged anything"
 
 
 def test_kvstore_refuses_writes_on_a_full_disk_and_loses_nothing(tmp_path: Path) -> None:
-    ended = on_a_tiny_disk("regressions.full_disk", tmp_path)
+    ended = run_on_tiny_disk("regressions.full_disk", tmp_path)
     assert ended.returncode == 0, ended.stderr
     found = json.loads(ended.stdout)
     assert found["acknowledged"] > 100

@@ -14,13 +14,13 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import WriteAnswer
 from kvstore.testing import SimCluster
 from kvstore.testing.cluster import SimNode
-from regressions.published import published
+from regressions.published import run_on_published_engine
 
 TIMEOUT_S = 3.0
 
 
 def test_published_engine_applies_the_command_and_never_replies(tmp_path: Path) -> None:
-    found = published("lost_reply", tmp_path)
+    found = run_on_published_engine("lost_reply", tmp_path)
     assert found["lost"] == ["apply_command_response"]
     assert found["applied_by"] == ["a", "b", "c"]
     assert found["same_leader"]

@@ -10,11 +10,11 @@ import pytest
 
 from kvstore.testing.disk import KEPT, LOST, Fate, SimDisk
 from regressions import directories
-from regressions.published import published
+from regressions.published import run_on_published_engine
 
 
 def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path: Path) -> None:
-    found = published("cleared_log", tmp_path)
+    found = run_on_published_engine("cleared_log", tmp_path)
     assert found["acknowledged"] == 10
     assert found["last_index_in_the_journal"] == found["last_index_when_killed"]
     assert found["last_index_after_the_first_tick"] < found["last_index_in_the_journal"]
@@ -24,11 +24,11 @@ def test_published_engine_loses_entries_acknowledged_after_the_snapshot(tmp_path
 @pytest.mark.parametrize("fate", [LOST, KEPT])
 def test_kvstore_keeps_every_acknowledged_entry(fate: Fate) -> None:
     disk = SimDisk()
-    node = directories.opened(disk)
+    node = directories.open_node(disk)
     directories.write(node, 10)
     directories.apply(node, 7)
     directories.snapshot(node)
-    again = directories.opened(disk.after_crash(fate))
+    again = directories.open_node(disk.after_crash(fate))
     assert again.machine.applied_index == 7
     assert again.journal.entries[-1][1] == 10
     directories.apply(again, 10)

@@ -11,14 +11,14 @@ from kvstore.errors import CorruptData
 from kvstore.testing.disk import SimDisk
 from kvstore.transport import messages as wire
 from regressions import directories
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = published("late_snapshot", tmp_path_factory.mktemp("late"))
+    answer: dict[str, dict[str, object]] = run_on_published_engine("late_snapshot", tmp_path_factory.mktemp("late"))
     return answer
 
 
@@ -61,7 +61,7 @@ def test_kvstore_answers_and_ignores_a_late_snapshot() -> None:
 
 def test_kvstore_refuses_to_start_without_its_snapshot() -> None:
     disk = SimDisk()
-    node = directories.opened(disk)
+    node = directories.open_node(disk)
     directories.write(node, 50, bytes(1_000))
     directories.apply(node, 45)
     info = directories.snapshot(node)
@@ -69,7 +69,7 @@ def test_kvstore_refuses_to_start_without_its_snapshot() -> None:
     for _ in range(10):
         node.journal.sync()
     assert node.journal.entries[0][1] > 1, "nothing was cut: the test shows nothing"
-    assert directories.opened(disk.copy()).machine.applied_index == 45
+    assert directories.open_node(disk.copy()).machine.applied_index == 45
     disk.remove(info.path)
     with pytest.raises(CorruptData, match="there is no snapshot"):
-        directories.opened(disk)
+        directories.open_node(disk)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvstore.storage.journal import Journal
 from kvstore.transport import messages as wire
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import followers
 from tests.support.store.lab import Lab
 
@@ -16,7 +16,7 @@ SEGMENT_BYTES = 16 << 10
 
 
 def test_published_engine_sends_a_snapshot_for_three_missing_entries(tmp_path: Path) -> None:
-    found = published("no_tail", tmp_path)
+    found = run_on_published_engine("no_tail", tmp_path)
     assert found["lag_in_entries"] == 3
     assert found["entries_left_in_the_leaders_log"] == 2
     assert found["snapshots_sent"] == 1

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from tests.support.store.lab import Lab
 
 BATCH_BYTES = 2**16
 
 
 def test_a_published_follower_raises_out_of_its_tick(tmp_path: Path) -> None:
-    found = published("two_final_chunks", tmp_path)
+    found = run_on_published_engine("two_final_chunks", tmp_path)
     assert found["chunks"] == [["start", "finish", "finish"]]
     assert found["errors"] == ["EOFError"]
 

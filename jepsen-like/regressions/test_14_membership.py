@@ -9,14 +9,14 @@ a time.
 import pytest
 
 from kvstore.model.membership import Member
-from regressions.published import published
+from regressions.published import run_on_published_engine
 from regressions.schedules import restart
 from tests.support.store.lab import Lab, LabNode
 
 
 @pytest.fixture(scope="module")
 def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
-    answer: dict[str, dict[str, object]] = published("membership", tmp_path_factory.mktemp("membership"))
+    answer: dict[str, dict[str, object]] = run_on_published_engine("membership", tmp_path_factory.mktemp("membership"))
     return answer
 
 

@@ -36,7 +36,7 @@ from kvstore.model.results import APPLIED, AUTH_OLD
 from kvstore.state.machine import Machine
 from tests.support.store.machines import load
 
-FEW = settings(max_examples=40, deadline=None)
+FEW_EXAMPLES = settings(max_examples=40, deadline=None)
 
 # A small world: every key there is, and bounds between and beside them.
 KEYS = [bytes((a, b)) for a in b"abc" for b in b"xyz"]
@@ -46,11 +46,11 @@ VERB = st.sampled_from(list(VERBS.values()))
 VERBSETS = st.integers(1, ALL_VERBS)
 
 
-def inside(key: bytes, span: tuple[bytes, bytes | None]) -> bool:
+def in_range(key: bytes, span: tuple[bytes, bytes | None]) -> bool:
     return span[0] <= key and (span[1] is None or key < span[1])
 
 
-@FEW
+@FEW_EXAMPLES
 @given(st.lists(st.tuples(VERBSETS, RANGES), max_size=8), VERB, RANGES)
 def test_rights_match_a_key_by_key_check(
     permissions: list[tuple[int, tuple[bytes, bytes | None]]], verb: int, asked: tuple[bytes, bytes | None]
@@ -58,10 +58,10 @@ def test_rights_match_a_key_by_key_check(
     rights = Rights((verbs, *span) for verbs, span in permissions)
     held = [span for verbs, span in permissions if verbs & verb]
     for key in KEYS:
-        assert rights.on_key(verb, key) == any(inside(key, span) for span in held)
+        assert rights.on_key(verb, key) == any(in_range(key, span) for span in held)
     # Every bound there is, and one key behind each, decides about a range as all keys of it would.
     points = {b"", asked[0], *KEYS, b"cz\x01", b"\xff", *(each for span in held for each in span if each is not None)}
-    wanted = all(any(inside(point, span) for span in held) for point in points if inside(point, asked))
+    wanted = all(any(in_range(point, span) for span in held) for point in points if in_range(point, asked))
     assert rights.on_range(verb, *asked) == wanted
     assert rights.anywhere(verb) == bool(held)
 
@@ -88,72 +88,72 @@ class AuthAgainstModel(RuleBasedStateMachine):
         assert results[0] == results[1]
         return results[0][0]
 
-    def change(self, action: int, *arguments: Any, fine: bool) -> bool:
+    def change(self, action: int, *arguments: Any, accepted: bool) -> bool:
         self.old = self.machine.auth.revision
         result = self.apply(checked(commands.auth(action, *arguments), self.old))
-        assert (result.status == APPLIED) == fine, (action, arguments, result)
-        return fine
+        assert (result.status == APPLIED) == accepted, (action, arguments, result)
+        return accepted
 
     @rule(record=st.sampled_from([b"", b"record"]))
     def enable(self, record: bytes) -> None:
-        fine = not self.enabled and (bool(record) or bool(self.users.get("root", (b"",))[0]))
-        if self.change(AUTH_ENABLE, bytes(32), record, fine=fine):
+        accepted = not self.enabled and (bool(record) or bool(self.users.get("root", (b"",))[0]))
+        if self.change(AUTH_ENABLE, bytes(32), record, accepted=accepted):
             self.enabled = True
             if record:
                 self.users["root"] = (record, self.users.get("root", (b"", set()))[1])
 
     @rule()
     def disable(self) -> None:
-        self.change(AUTH_DISABLE, fine=True)
+        self.change(AUTH_DISABLE, accepted=True)
         self.enabled = False
 
     @rule(name=NAMES, record=st.sampled_from([b"", b"record"]))
     def add_user(self, name: str, record: bytes) -> None:
-        if self.change(USER_ADD, name, record, fine=name not in self.users):
+        if self.change(USER_ADD, name, record, accepted=name not in self.users):
             self.users[name] = (record, set())
 
     @rule(name=NAMES)
     def delete_user(self, name: str) -> None:
-        if self.change(USER_DELETE, name, fine=name in self.users and not (name == "root" and self.enabled)):
+        if self.change(USER_DELETE, name, accepted=name in self.users and not (name == "root" and self.enabled)):
             del self.users[name]
 
     @rule(name=NAMES, record=st.sampled_from([b"", b"other"]))
-    def password(self, name: str, record: bytes) -> None:
-        fine = name in self.users and (bool(record) or not (name == "root" and self.enabled))
-        if self.change(USER_PASSWORD, name, record, fine=fine):
+    def set_password(self, name: str, record: bytes) -> None:
+        accepted = name in self.users and (bool(record) or not (name == "root" and self.enabled))
+        if self.change(USER_PASSWORD, name, record, accepted=accepted):
             self.users[name] = (record, self.users[name][1])
 
     @rule(role=NAMES)
     def add_role(self, role: str) -> None:
-        if self.change(ROLE_ADD, role, fine=role not in self.roles):
+        if self.change(ROLE_ADD, role, accepted=role not in self.roles):
             self.roles[role] = {}
 
     @rule(role=NAMES)
     def delete_role(self, role: str) -> None:
-        if self.change(ROLE_DELETE, role, fine=role in self.roles):
+        if self.change(ROLE_DELETE, role, accepted=role in self.roles):
             del self.roles[role]
             for _, held in self.users.values():
                 held.discard(role)
 
     @rule(role=NAMES, verbs=VERBSETS, span=RANGES)
     def grant(self, role: str, verbs: int, span: tuple[bytes, bytes | None]) -> None:
-        if self.change(ROLE_GRANT, role, verbs, *span, fine=role in self.roles):
+        if self.change(ROLE_GRANT, role, verbs, *span, accepted=role in self.roles):
             self.roles[role][span] = self.roles[role].get(span, 0) | verbs
 
     @rule(role=NAMES, verbs=VERBSETS, span=RANGES)
     def revoke(self, role: str, verbs: int, span: tuple[bytes, bytes | None]) -> None:
-        fine = bool(self.roles.get(role, {}).get(span, 0) & verbs)
-        if self.change(ROLE_REVOKE, role, verbs, *span, fine=fine):
+        accepted = bool(self.roles.get(role, {}).get(span, 0) & verbs)
+        if self.change(ROLE_REVOKE, role, verbs, *span, accepted=accepted):
             self.roles[role][span] &= ~verbs
 
     @rule(name=NAMES, role=NAMES)
-    def give(self, name: str, role: str) -> None:
-        if self.change(USER_GRANT, name, role, fine=name in self.users and role in self.roles):
+    def grant_role(self, name: str, role: str) -> None:
+        if self.change(USER_GRANT, name, role, accepted=name in self.users and role in self.roles):
             self.users[name][1].add(role)
 
     @rule(name=NAMES, role=NAMES)
-    def take(self, name: str, role: str) -> None:
-        if self.change(USER_REVOKE, name, role, fine=name in self.users and role in self.users[name][1]):
+    def revoke_role(self, name: str, role: str) -> None:
+        if self.change(USER_REVOKE, name, role, accepted=name in self.users and role in self.users[name][1]):
             self.users[name][1].discard(role)
 
     @rule(how=st.sampled_from(["now", "before", "never"]), key=st.sampled_from(KEYS))
@@ -161,15 +161,15 @@ class AuthAgainstModel(RuleBasedStateMachine):
         present = self.machine.auth.revision
         at = {"now": present, "before": self.old, "never": 0}[how]
         result = self.apply(checked(put(key, b"v"), at))
-        fine = at == present if at else not self.enabled
-        assert result.status == (APPLIED if fine else AUTH_OLD)
+        accepted = at == present if at else not self.enabled
+        assert result.status == (APPLIED if accepted else AUTH_OLD)
 
     @rule()
     def restore(self) -> None:
         self.replica = load(list(self.machine.snapshot()))
 
     @invariant()
-    def same(self) -> None:
+    def matches_model(self) -> None:
         assert self.machine.digest == self.replica.digest
         auth = self.machine.auth
         assert auth.enabled == self.enabled
@@ -179,36 +179,36 @@ class AuthAgainstModel(RuleBasedStateMachine):
             for verb in (READ, 32):
                 for key in (b"ax", b"bz", b"cy"):
                     spans = [span for role in held for span, verbs in self.roles[role].items() if verbs & verb]
-                    assert rights.on_key(verb, key) == (name == "root" or any(inside(key, span) for span in spans))
+                    assert rights.on_key(verb, key) == (name == "root" or any(in_range(key, span) for span in spans))
 
 
 AuthAgainstModel.TestCase.settings = settings(max_examples=20, stateful_step_count=25, deadline=None)
 TestAuthAgainstModel = AuthAgainstModel.TestCase
 
 KEY = [(1, bytes(32)), (2, bytes(range(32)))]
-GOOD = tokens.sign(ShortToken("app", 3, 1_000.0), KEY)
+VALID_TOKEN = tokens.sign(ShortToken("app", 3, 1_000.0), KEY)
 
 
-@FEW
+@FEW_EXAMPLES
 @given(st.text(max_size=200) | st.builds("kvt1.{}.{}".format, st.text(max_size=60), st.text(max_size=60)))
-def test_junk_is_no_token(text: str) -> None:
+def test_arbitrary_text_is_rejected_as_a_token(text: str) -> None:
     with pytest.raises(tokens.BadToken):
         tokens.read_token(text, KEY)
     with pytest.raises(tokens.BadToken):
         tokens.read_jwt(text, {}, "kvstore")
 
 
-@FEW
-@given(st.integers(0, len(GOOD) - 1), st.characters(codec="ascii"))
-def test_no_changed_token_is_good(place: int, character: str) -> None:
-    changed = GOOD[:place] + character + GOOD[place + 1 :]
+@FEW_EXAMPLES
+@given(st.integers(0, len(VALID_TOKEN) - 1), st.characters(codec="ascii"))
+def test_modified_token_is_rejected(place: int, character: str) -> None:
+    changed = VALID_TOKEN[:place] + character + VALID_TOKEN[place + 1 :]
     try:
         parsed = tokens.read_token(changed, KEY)
     except tokens.BadToken:
         return
     # Base64 has spare bits at the end of the signature; what is signed is the same.
     assert parsed == ShortToken("app", 3, 1_000.0, key=KEY[-1][0])
-    assert changed.rpartition(".")[0] == GOOD.rpartition(".")[0]
+    assert changed.rpartition(".")[0] == VALID_TOKEN.rpartition(".")[0]
 
 
 JSON = st.recursive(
@@ -221,14 +221,14 @@ JSON = st.recursive(
 )
 
 
-@FEW
+@FEW_EXAMPLES
 @given(st.binary(max_size=100) | JSON.map(lambda made: json.dumps(made).encode()))
-def test_junk_is_no_key_set(data: bytes) -> None:
+def test_arbitrary_json_is_rejected_as_a_key_set(data: bytes) -> None:
     with suppress(tokens.BadKeyFile):
         assert tokens.parse(data) == {}
 
 
-@FEW
+@FEW_EXAMPLES
 @given(
     st.none()
     | st.fixed_dictionaries(

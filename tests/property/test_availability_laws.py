@@ -28,10 +28,10 @@ from kvstore.availability import (
     steady_state_availability,
     wilson,
 )
-from tests.support.harness.exact_odds import failures
+from tests.support.harness.exact_odds import failure_count_distribution
 
 NODES = st.integers(1, 101)
-CHANCES = st.floats(0, 1) | st.sampled_from([0.0, 1e-9, 0.01, 0.5, 1.0])
+PROBABILITIES = st.floats(0, 1) | st.sampled_from([0.0, 1e-9, 0.01, 0.5, 1.0])
 LEVELS = st.sampled_from(["one", "quorum", "all"])
 CLIENTS = st.sampled_from(list(Client))
 CONFIDENCES = st.sampled_from([0.5, 0.9, 0.95, 0.99, 0.9999])
@@ -42,12 +42,12 @@ ROUNDING = 1e-12
 
 
 class TestSurvival:
-    @given(NODES, CHANCES)
+    @given(NODES, PROBABILITIES)
     def test_a_chance_and_its_complement_sum_to_one(self, n: int, p: float) -> None:
         assert documented_survival(n, p) + documented_failure(n, p) == pytest.approx(1, abs=ROUNDING)
         assert raft_survival(n, p) + raft_failure(n, p) == pytest.approx(1, abs=ROUNDING)
 
-    @given(LEVELS, NODES, CHANCES, CLIENTS)
+    @given(LEVELS, NODES, PROBABILITIES, CLIENTS)
     def test_level_availability_and_its_complement_sum_to_one(
         self, level: str, n: int, p: float, client: Client
     ) -> None:
@@ -56,7 +56,7 @@ class TestSurvival:
         assert 0 <= served <= 1 + ROUNDING
         assert 0 <= lost <= 1 + ROUNDING
 
-    @given(LEVELS, NODES, CHANCES, CHANCES, CLIENTS)
+    @given(LEVELS, NODES, PROBABILITIES, PROBABILITIES, CLIENTS)
     def test_less_reliable_nodes_never_raise_availability(
         self, level: str, n: int, p: float, q: float, client: Client
     ) -> None:
@@ -66,24 +66,24 @@ class TestSurvival:
         )
         assert documented_failure(n, low) <= documented_failure(n, high) * (1 + ROUNDING)
 
-    @given(NODES, CHANCES)
+    @given(NODES, PROBABILITIES)
     def test_stricter_levels_are_less_available(self, n: int, p: float) -> None:
         for client in Client:
             one, quorum, all_ = (level_unavailability(level, n, p, client) for level in ("one", "quorum", "all"))
             assert one * (1 - ROUNDING) <= quorum * (1 + ROUNDING)
             assert quorum * (1 - ROUNDING) <= all_ * (1 + ROUNDING)
 
-    @given(LEVELS, NODES, CHANCES)
-    def test_a_pinned_client_is_never_served_more(self, level: str, n: int, p: float) -> None:
+    @given(LEVELS, NODES, PROBABILITIES)
+    def test_pinned_client_never_has_higher_availability(self, level: str, n: int, p: float) -> None:
         pinned, every = (level_unavailability(level, n, p, client) for client in (Client.PINNED, Client.EVERY))
         assert pinned >= every * (1 - ROUNDING)
 
-    @given(st.integers(0, 50), CHANCES)
+    @given(st.integers(0, 50), PROBABILITIES)
     def test_both_formulas_agree_for_odd_n(self, half: int, p: float) -> None:
         assert documented_survival(2 * half + 1, p) == raft_survival(2 * half + 1, p)
         assert overstatement(2 * half + 1, p) == 0
 
-    @given(st.integers(1, 50), CHANCES)
+    @given(st.integers(1, 50), PROBABILITIES)
     def test_for_even_n_the_gap_is_the_chance_of_exactly_half(self, half: int, p: float) -> None:
         exact = Fraction(p) * (1 - Fraction(p))
         gap = float(math.comb(2 * half, half) * exact**half)
@@ -91,8 +91,8 @@ class TestSurvival:
         assert raft_failure(2 * half, p) - documented_failure(2 * half, p) == pytest.approx(gap, abs=1e-14)
         assert documented_survival(2 * half, p) - raft_survival(2 * half, p) == pytest.approx(gap, abs=1e-14)
 
-    @given(st.integers(1, 50), CHANCES)
-    def test_the_odd_cluster_below_lies_between_the_two_formulas(self, half: int, p: float) -> None:
+    @given(st.integers(1, 50), PROBABILITIES)
+    def test_next_smaller_odd_cluster_lies_between_both_formulas(self, half: int, p: float) -> None:
         """A node more than 2k - 1 makes Raft no better, whatever p is; by the documented formula it never harms."""
         below = raft_failure(2 * half - 1, p)
         assert documented_failure(2 * half, p) * (1 - ROUNDING) <= below <= raft_failure(2 * half, p) * (1 + ROUNDING)
@@ -152,13 +152,13 @@ class TestIntervals:
 
     @pytest.mark.parametrize("trials", [1, 2, 5, 12, 25])
     @pytest.mark.parametrize("confidence", [0.8, 0.95, familywise_confidence(0.95, 20)])
-    def test_clopper_pearson_covers_every_truth_often_enough(self, trials: int, confidence: float) -> None:
+    def test_clopper_pearson_has_nominal_coverage_for_every_p(self, trials: int, confidence: float) -> None:
         """By enumeration: the chance of those outcomes whose interval holds p, for p on a grid and at every bound."""
         intervals = [clopper_pearson(x, trials, confidence) for x in range(trials + 1)]
         bounds = [bound for interval in intervals for bound in interval]
         truths = [*np.linspace(0, 1, 101), *bounds, *(np.nextafter(b, 0) for b in bounds)]
         for p in truths:
-            chances = failures(trials, Fraction(float(p)))
+            chances = failure_count_distribution(trials, Fraction(float(p)))
             covered = sum(chance for chance, (low, high) in zip(chances, intervals, strict=True) if low <= p <= high)
             assert float(covered) >= confidence - 1e-9, p
 
@@ -166,7 +166,7 @@ class TestIntervals:
         intervals = [wilson(x, 20) for x in range(21)]
         covered = []
         for p in np.linspace(0.0025, 0.9975, 200):
-            chances = failures(20, Fraction(float(p)))
+            chances = failure_count_distribution(20, Fraction(float(p)))
             covered.append(float(sum(c for c, (low, high) in zip(chances, intervals, strict=True) if low <= p <= high)))
         assert sum(covered) / len(covered) == pytest.approx(0.95, abs=0.01)
         assert min(covered) < 0.9

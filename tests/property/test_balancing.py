@@ -26,22 +26,22 @@ def clusters(draw: st.DrawFn, weight_min: int = 0) -> list[Node]:
     ]
 
 
-def alive(nodes: list[Node]) -> list[Node]:
+def all_alive(nodes: list[Node]) -> list[Node]:
     return [node._replace(alive=True) for node in nodes]
 
 
-def made(name: str) -> Balancer:
+def new_balancer(name: str) -> Balancer:
     return ALGORITHMS[name]("192.0.2.7")
 
 
-def turns(balancer: Balancer, nodes: list[Node], count: int) -> list[int]:
+def choose_many(balancer: Balancer, nodes: list[Node], count: int) -> list[int]:
     return [balancer.choose(nodes) for _ in range(count)]
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 @given(histories=st.lists(clusters(), min_size=1, max_size=12))
-def test_no_drained_or_dead_node_while_there_is_another(name: str, histories: list[list[Node]]) -> None:
-    balancer = made(name)
+def test_drained_or_dead_node_is_chosen_only_as_last_resort(name: str, histories: list[list[Node]]) -> None:
+    balancer = new_balancer(name)
     for nodes in histories:
         chosen = nodes[balancer.choose(nodes)]
         if any(node.alive for node in nodes):
@@ -53,22 +53,22 @@ def test_no_drained_or_dead_node_while_there_is_another(name: str, histories: li
 @pytest.mark.parametrize("name", ALGORITHMS)
 @given(histories=st.lists(clusters(), min_size=1, max_size=12))
 def test_the_same_history_gives_the_same_choices(name: str, histories: list[list[Node]]) -> None:
-    one, other = made(name), made(name)
+    one, other = new_balancer(name), new_balancer(name)
     assert [one.choose(nodes) for nodes in histories] == [other.choose(nodes) for nodes in histories]
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_no_nodes_and_negative_weights_are_refused(name: str) -> None:
     with pytest.raises(ValueError, match="no node"):
-        made(name).choose([])
+        new_balancer(name).choose([])
     with pytest.raises(ValueError, match="weight"):
-        made(name).choose([Node("a", -1)])
+        new_balancer(name).choose([Node("a", -1)])
 
 
 @given(nodes=clusters(), rounds=st.integers(1, 4))
-def test_round_robin_gives_each_candidate_the_same(nodes: list[Node], rounds: int) -> None:
+def test_round_robin_chooses_each_candidate_equally_often(nodes: list[Node], rounds: int) -> None:
     places = candidates(nodes)
-    assert turns(RoundRobin(), nodes, rounds * len(places)) == places * rounds
+    assert choose_many(RoundRobin(), nodes, rounds * len(places)) == places * rounds
 
 
 def test_round_robin_keeps_its_position_across_a_node_failure() -> None:
@@ -76,16 +76,16 @@ def test_round_robin_keeps_its_position_across_a_node_failure() -> None:
     balancer = RoundRobin()
     nodes = [Node(name) for name in "abcd"]
     without_b = [node._replace(alive=node.name != "b") for node in nodes]
-    assert turns(balancer, nodes, 1) == [0]
-    assert turns(balancer, without_b, 3) == [2, 3, 0]
-    assert turns(balancer, nodes, 4) == [1, 2, 3, 0]
+    assert choose_many(balancer, nodes, 1) == [0]
+    assert choose_many(balancer, without_b, 3) == [2, 3, 0]
+    assert choose_many(balancer, nodes, 4) == [1, 2, 3, 0]
 
 
 @given(nodes=clusters(weight_min=1), periods=st.integers(1, 3))
 def test_smooth_weighted_is_exact_over_every_period(nodes: list[Node], periods: int) -> None:
-    nodes = alive(nodes)
+    nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
-    chosen = turns(SmoothWeighted(), nodes, periods * total)
+    chosen = choose_many(SmoothWeighted(), nodes, periods * total)
     for begin in range(0, len(chosen), total):
         period = Counter(chosen[begin : begin + total])
         assert {place: period[place] for place in range(len(nodes))} == {
@@ -98,10 +98,10 @@ def test_smooth_weighted_keeps_nodes_within_one_turn_of_their_share(nodes: list[
     """At no moment, so that heavy nodes do not have their turns all at once. Who is chosen has a positive credit, and
     pays the sum of all weights: no credit ever falls to minus that sum, which is what a whole turn ahead would be.
     """
-    nodes = alive(nodes)
+    nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
     had: Counter[int] = Counter()
-    for turn, place in enumerate(turns(SmoothWeighted(), nodes, 2 * total), 1):
+    for turn, place in enumerate(choose_many(SmoothWeighted(), nodes, 2 * total), 1):
         had[place] += 1
         assert had[place] * total < turn * nodes[place].weight + total
 
@@ -112,11 +112,11 @@ def test_smooth_weighted_converges_to_the_weights_after_changes(histories: list[
     balancer = SmoothWeighted()
     for before in histories:
         balancer.choose(before)
-    nodes = alive(nodes)
+    nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
     # What is left of the credit of before is worth some turns, once; then the shares are those of the weights.
-    turns(balancer, nodes, 20 * total)
-    seen = Counter(turns(balancer, nodes, total))
+    choose_many(balancer, nodes, 20 * total)
+    seen = Counter(choose_many(balancer, nodes, total))
     for place, node in enumerate(nodes):
         assert abs(seen[place] - node.weight) <= 1
 
@@ -136,7 +136,7 @@ def test_least_connections_keeps_connections_in_proportion_to_weights(weights: l
 
 
 def test_least_connections_takes_turns_while_all_are_idle() -> None:
-    assert turns(LeastConnections(), [Node(name) for name in "abc"], 6) == [0, 1, 2, 0, 1, 2]
+    assert choose_many(LeastConnections(), [Node(name) for name in "abc"], 6) == [0, 1, 2, 0, 1, 2]
 
 
 @given(nodes=clusters(), newcomer=st.text(min_size=7, max_size=9), addresses=st.lists(st.binary(), max_size=40))
@@ -150,7 +150,7 @@ def test_rendezvous_moves_keys_only_to_an_added_node(nodes: list[Node], newcomer
 
 @given(nodes=clusters(weight_min=1), gone=st.integers(0, 6), addresses=st.lists(st.binary(), max_size=40))
 def test_rendezvous_moves_keys_only_from_a_removed_node(nodes: list[Node], gone: int, addresses: list[bytes]) -> None:
-    nodes = alive(nodes)
+    nodes = all_alive(nodes)
     gone %= len(nodes)
     dead = [node._replace(alive=place != gone) for place, node in enumerate(nodes)]
     for address in addresses:

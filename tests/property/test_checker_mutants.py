@@ -32,26 +32,26 @@ SEEDS = range(7_000, 7_040)
 MANY_SEEDS = range(20_000, 20_100)
 
 
-def _of(*keys: str) -> Callable[[History], History]:
+def _select_keys(*keys: str) -> Callable[[History], History]:
     return lambda history: history.select(lambda op: op.key in keys)
 
 
 # Each checker by its name, with the part of the history that it is made for.
 CHECKS: dict[str, Callable[[History], Any]] = {
-    "linearizability": lambda history: checker.check(_of(*REGISTERS)(history)),
-    "revisions": lambda history: revisions.check(_of(*REGISTERS)(history)),
-    "durability": lambda history: durability.check(_of(*REGISTERS)(history)),
-    "sessions": lambda history: sessions.check(_of(*REGISTERS)(history)),
-    "levels": lambda history: levels.check(_of(*REGISTERS)(history)),
-    "staleness": lambda history: staleness.check(_of(*REGISTERS)(history)),
+    "linearizability": lambda history: checker.check(_select_keys(*REGISTERS)(history)),
+    "revisions": lambda history: revisions.check(_select_keys(*REGISTERS)(history)),
+    "durability": lambda history: durability.check(_select_keys(*REGISTERS)(history)),
+    "sessions": lambda history: sessions.check(_select_keys(*REGISTERS)(history)),
+    "levels": lambda history: levels.check(_select_keys(*REGISTERS)(history)),
+    "staleness": lambda history: staleness.check(_select_keys(*REGISTERS)(history)),
     "replicas": replicas.check,
     "agreement": lambda history: agreement.check(history.observations),
-    "counter": lambda history: counter.check(_of(COUNTER)(history)),
-    "list": lambda history: appends.check(_of(LIST)(history)),
-    "set": lambda history: set_full.check(_of(SET)(history)),
+    "counter": lambda history: counter.check(_select_keys(COUNTER)(history)),
+    "list": lambda history: appends.check(_select_keys(LIST)(history)),
+    "set": lambda history: set_full.check(_select_keys(SET)(history)),
 }
 
-RIGHT: dict[str, set[str]] = {
+EXPECTED_CHECKERS: dict[str, set[str]] = {
     "stale read": {"linearizability"},
     "lost acknowledged write": {"durability", "linearizability"},
     "lost tail after restart": {"durability", "linearizability"},
@@ -71,12 +71,12 @@ RIGHT: dict[str, set[str]] = {
 }
 
 
-def accused(history: History) -> set[str]:
+def failing_checkers(history: History) -> set[str]:
     """The checkers that find something wrong."""
     return {name for name, check in CHECKS.items() if check(history).verdict is Verdict.INVALID}
 
 
-def never_accused(seeds: Iterable[int]) -> None:
+def assert_no_false_positives(seeds: Iterable[int]) -> None:
     judged: Counter[str] = Counter()
     undecided = keys = 0
     for seed in seeds:
@@ -96,7 +96,7 @@ def never_accused(seeds: Iterable[int]) -> None:
 
 
 def test_every_bug_has_its_checker() -> None:
-    assert set(RIGHT) == set(BUGS)
+    assert set(EXPECTED_CHECKERS) == set(BUGS)
     assert len(BUGS) == 16
 
 
@@ -105,32 +105,32 @@ def test_a_run_replays_from_its_seed() -> None:
 
 
 def test_correct_store_has_no_violations() -> None:
-    never_accused(SEEDS[:20])
+    assert_no_false_positives(SEEDS[:20])
 
 
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_bug_is_caught_by_the_right_checker(bug: str) -> None:
     for seed in SEEDS:
         history = run(seed, bug)
-        if any(CHECKS[name](history).verdict is Verdict.INVALID for name in RIGHT[bug]):
+        if any(CHECKS[name](history).verdict is Verdict.INVALID for name in EXPECTED_CHECKERS[bug]):
             return
     pytest.fail(f"not caught in {len(SEEDS)} runs")
 
 
 @pytest.mark.long
 def test_correct_store_has_no_violations_over_many_seeds() -> None:
-    never_accused(MANY_SEEDS)
+    assert_no_false_positives(MANY_SEEDS)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
-def test_the_rate_of_detection(bug: str) -> None:
+def test_each_bug_is_detected_often_enough(bug: str) -> None:
     by_checker: Counter[str] = Counter()
     rightly = at_all = 0
     for seed in MANY_SEEDS:
-        found = accused(run(seed, bug))
+        found = failing_checkers(run(seed, bug))
         by_checker.update(found)
-        rightly += bool(found & RIGHT[bug])
+        rightly += bool(found & EXPECTED_CHECKERS[bug])
         at_all += bool(found)
     summary = ", ".join(f"{name} {count}" for name, count in by_checker.most_common())
     print(f"\n{bug}: caught {at_all} of {len(MANY_SEEDS)}, by the right checker {rightly} ({summary})")

@@ -21,13 +21,13 @@ from kvjepsen.checking.search import search
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.checking.witness import find_witness
 from kvjepsen.records import NEVER, Operation
-from tests.support.harness.oracle import linearizable
+from tests.support.harness.oracle import is_linearizable
 from tests.support.harness.random_histories import random_history
 
 KV = MODELS["kv"]
 
 
-def told(operations: list[Operation]) -> str:
+def format_operations(operations: list[Operation]) -> str:
     return "\n".join(str(op) for op in operations)
 
 
@@ -38,13 +38,15 @@ def compare_with_oracle(seeds: range) -> None:
     for seed in seeds:
         versions = seed % 2 == 1
         operations = random_history(seed, ops_max=7 if seed % 20 < 2 else 6, versions=versions)
-        expected = linearizable(operations)
+        expected = is_linearizable(operations)
         found = search(to_calls(operations, KV)).verdict
-        assert found is (Verdict.VALID if expected else Verdict.INVALID), f"seed {seed}:\n{told(operations)}"
+        assert found is (Verdict.VALID if expected else Verdict.INVALID), (
+            f"seed {seed}:\n{format_operations(operations)}"
+        )
         seen[expected] += 1
         if versions:
             second = check_key(operations).verdict
-            assert second in (found, Verdict.UNKNOWN), f"seed {seed}: {second}\n{told(operations)}"
+            assert second in (found, Verdict.UNKNOWN), f"seed {seed}: {second}\n{format_operations(operations)}"
             decided += second is not Verdict.UNKNOWN
     assert min(seen.values()) > len(seeds) // 10
     assert decided > 0.9 * len(seeds) / 2
@@ -59,7 +61,7 @@ def test_search_and_oracle_agree_on_100_000_histories() -> None:
     compare_with_oracle(range(1_000_000, 1_100_000))
 
 
-def plainly(calls: list[Call]) -> bool:
+def plain_search(calls: list[Call]) -> bool:
     """The same search with memoization as its only optimization."""
     first, step = initial_state_and_step(calls)
     seen = set()
@@ -83,8 +85,8 @@ def plainly(calls: list[Call]) -> bool:
 def test_search_pruning_does_not_change_the_verdict(chance: random.Random, ops_max: int, versions: bool) -> None:
     operations = random_history(chance, ops_max=ops_max, versions=versions)
     calls = to_calls(operations, KV)
-    expected = Verdict.VALID if plainly(calls) else Verdict.INVALID
-    assert search(calls).verdict is expected, told(operations)
+    expected = Verdict.VALID if plain_search(calls) else Verdict.INVALID
+    assert search(calls).verdict is expected, format_operations(operations)
 
 
 @settings(max_examples=300, deadline=None)
@@ -93,7 +95,7 @@ def test_the_two_checkers_agree(chance: random.Random, ops_max: int) -> None:
     operations = random_history(chance, ops_max=ops_max, versions=True)
     first, second = search(to_calls(operations, KV)).verdict, check_key(operations).verdict
     assert first is not Verdict.UNKNOWN
-    assert second in (first, Verdict.UNKNOWN), told(operations)
+    assert second in (first, Verdict.UNKNOWN), format_operations(operations)
 
 
 @settings(max_examples=200, deadline=None)

@@ -72,7 +72,7 @@ KEYS: Final = (b"x", b"y")
 JSON: Final = {"Content-Type": "application/json"}
 
 
-class Line:
+class FaultyTransport:
     """One state machine behind a faulty network. Each attempt consumes one of `faults`, until none is left."""
 
     def __init__(self, faults: list[str], rng: random.Random) -> None:
@@ -83,13 +83,13 @@ class Line:
         self.jumped_ms = 0
         self.late: list[Op] = []
         self.executed: defaultdict[bytes, list[int]] = defaultdict(list)
-        self.met: Counter[str] = Counter()
+        self.injected: Counter[str] = Counter()
 
     async def send(self, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
         for _ in range(self.rng.randrange(3)):
             await asyncio.sleep(0)
         fault = self.faults.pop() if self.faults else "fine"
-        self.met[fault] += 1
+        self.injected[fault] += 1
         if fault == "not sent":
             raise NotSent("connection refused")
         if fault == "refused":
@@ -108,11 +108,11 @@ class Line:
                 raise TimedOut("silence")
             return _problem(DeadlineExceeded("not committed in time"))
         if fault == "overtaken":
-            self.let_in()
+            self.deliver_delayed()
         if fault == "expired":
             self.jumped_ms += self.machine.settings[SESSION_WINDOW_MS] + 1
         if fault == "snapshot":
-            self._through_a_snapshot()
+            self._reload_from_snapshot()
         result = self._apply(op)
         if fault == "twice":
             again = self._apply(op)
@@ -123,7 +123,7 @@ class Line:
             return _problem(DeadlineExceeded("the leader is gone"))
         return _reply(op, result)
 
-    def _batch(self, request: Request, fault: str, patience_s: float) -> Reply:
+    def _batch(self, request: Request, fault: str, timeout_s: float) -> Reply:
         """The same faults for all operations of a batch; or, "in part", one for each, which are told one by one."""
         body = batch._decoded(request.body or b"", request.headers["Content-Type"])
         operations = [batch._op(op, body, Level.QUORUM) for op in body.ops]
@@ -132,7 +132,7 @@ class Line:
             raise Broken("reset")
         if fault in ("late", "late, and told"):
             self.late += ops
-            self.clock_s += patience_s if fault == "late" else 0.0
+            self.clock_s += timeout_s if fault == "late" else 0.0
             if fault == "late":
                 raise TimedOut("silence")
             errors = [DeadlineExceeded("not committed in time") for _ in operations]
@@ -140,20 +140,20 @@ class Line:
                 body.ops, [error if op.op is not None else None for error, op in zip(errors, operations, strict=True)]
             )
         if fault == "overtaken":
-            self.let_in()
+            self.deliver_delayed()
         if fault == "expired":
             self.jumped_ms += self.machine.settings[SESSION_WINDOW_MS] + 1
         if fault == "snapshot":
-            self._through_a_snapshot()
-        results = [self._of_batch(op, fault) for op in operations]
+            self._reload_from_snapshot()
+        results = [self._batch_result(op, fault) for op in operations]
         if fault == "twice":
-            again = [self._of_batch(op, fault) for op in operations]
+            again = [self._batch_result(op, fault) for op in operations]
             assert [str(each) for each in again] == [str(each) for each in results]
         if fault == "lost after":
             raise Broken("reset")
         return _batch_reply(body.ops, results)
 
-    def _of_batch(self, op: BatchItem, fault: str) -> BatchResult | None:
+    def _batch_result(self, op: BatchItem, fault: str) -> BatchResult | None:
         if op.op is None:
             return self.machine.get(op.key)
         own = self.rng.choice(("fine", "refused", "late", "unknown")) if fault == "in part" else fault
@@ -176,7 +176,7 @@ class Line:
         self.clock_s += seconds
         await asyncio.sleep(0)
 
-    def let_in(self) -> None:
+    def deliver_delayed(self) -> None:
         """Deliver the delayed attempts in any order, some of them twice."""
         late, self.late = self.late, []
         self.rng.shuffle(late)
@@ -194,7 +194,7 @@ class Line:
             self.executed[op[2] if op[0] == commands.OP_PUT else op[1]].append(self.machine.revision)
         return result
 
-    def _through_a_snapshot(self) -> None:
+    def _reload_from_snapshot(self) -> None:
         loader = Machine.loader()
         for frame in self.machine.snapshot():
             loader.add(frame)
@@ -232,10 +232,10 @@ def _op(request: Request) -> Op:
     return commands.put(_key(request), request.body or b"", condition, once)
 
 
-def _batch_reply(asked: list[object], results: list[BatchResult | None]) -> Reply:
+def _batch_reply(requested: list[object], results: list[BatchResult | None]) -> Reply:
     outcomes = [
         batch._result_body(op, NotFound("absent", read=True) if result is None else result, Level.QUORUM)  # type: ignore[arg-type]
-        for op, result in zip(asked, results, strict=True)
+        for op, result in zip(requested, results, strict=True)
     ]
     return Reply(200, {"Content-Type": MSGPACK}, encode(batch.BatchAnswerBody(outcomes), MSGPACK))
 
@@ -268,8 +268,8 @@ def _problem(error: KvError) -> Reply:
 class Run:
     """Clients that increment counters, and the reported outcome of each write."""
 
-    def __init__(self, line: Line, *, keyed: bool, batching: bool) -> None:
-        self.line = line
+    def __init__(self, transport: FaultyTransport, *, keyed: bool, batching: bool) -> None:
+        self.transport = transport
         self.batching = batching
         self.keyed = keyed
         self.acknowledged: dict[bytes, int] = {}
@@ -278,21 +278,23 @@ class Run:
         self.keys: dict[bytes, bytes] = {}
         self._tokens = 0
 
-    async def go(self, clients: int, tasks: int, increments: int) -> None:
-        pacing = Pacing(now=lambda: self.line.clock_s, sleep=self.line.sleep, uniform=self.line.rng.uniform)
+    async def run_clients(self, clients: int, tasks: int, increments: int) -> None:
+        pacing = Pacing(
+            now=lambda: self.transport.clock_s, sleep=self.transport.sleep, uniform=self.transport.rng.uniform
+        )
         endpoints = ["http://a:1", "http://b:1", "http://c:1"]
         made = [
-            AsyncClient(endpoints, timeout_s=4.0, batching=self.batching, transport=self.line, pacing=pacing)
+            AsyncClient(endpoints, timeout_s=4.0, batching=self.batching, transport=self.transport, pacing=pacing)
             for _ in range(clients)
         ]
         await asyncio.gather(
-            *(self._count(one, KEYS[task % len(KEYS)], increments) for one in made for task in range(tasks))
+            *(self._increment(one, KEYS[task % len(KEYS)], increments) for one in made for task in range(tasks))
         )
         for one in made:
             await one.close()
-        self.line.let_in()
+        self.transport.deliver_delayed()
 
-    async def _count(self, client: AsyncClient, key: bytes, increments: int) -> None:
+    async def _increment(self, client: AsyncClient, key: bytes, increments: int) -> None:
         for _ in range(increments):
             try:
                 record = await client.get(key)
@@ -303,12 +305,12 @@ class Run:
             value = b"%d %d" % (counted, self._tokens)
             self.keys[value] = key
             await self._write(client, key, value, None if record is None else record.mod_revision)
-            if self.line.rng.random() < 0.1:
+            if self.transport.rng.random() < 0.1:
                 await self._delete(client)
 
     async def _write(self, client: AsyncClient, key: bytes, value: bytes, revision: int | None) -> None:
         name = f"key {self._tokens}" if self.keyed else None
-        await self._note(
+        await self._record_outcome(
             value,
             client.put(key, value, if_revision=revision, if_absent=revision is None, idempotency_key=name),
         )
@@ -318,10 +320,10 @@ class Run:
         self._tokens += 1
         key = b"once/%d" % self._tokens
         value = b"1 once %d" % self._tokens
-        await self._note(value, client.put(key, value))
-        await self._note(key, client.delete(key))
+        await self._record_outcome(value, client.put(key, value))
+        await self._record_outcome(key, client.delete(key))
 
-    async def _note(self, token: bytes, write: object) -> None:
+    async def _record_outcome(self, token: bytes, write: object) -> None:
         try:
             result = await write  # type: ignore[misc]
         except IdempotencyConflict:
@@ -333,14 +335,14 @@ class Run:
             self.acknowledged[token] = result.revision
 
     def check(self) -> None:
-        executed = self.line.executed
+        executed = self.transport.executed
         twice = {token: revisions for token, revisions in executed.items() if len(revisions) > 1}
         assert twice == {}
         for token, revision in self.acknowledged.items():
             assert executed[token] == [revision], token
         assert [token for token in self.refused if executed[token]] == []
         for key in KEYS:
-            record = self.line.machine.get(key)
+            record = self.transport.machine.get(key)
             applied = sum(1 for value, of in self.keys.items() if of == key and executed[value])
             assert (0 if record is None else int(record.value.split()[0])) == applied
 
@@ -349,8 +351,8 @@ def run(faults: list[str], seed: int, *, keyed: bool = False, batching: bool = F
     """Two clients with three tasks each. Opaque keys are kept for a window of log time only, so it must not jump."""
     if keyed:
         faults = [fault for fault in faults if fault != "expired"]
-    done = Run(Line(faults, random.Random(seed)), keyed=keyed, batching=batching)
-    asyncio.run(done.go(clients=2, tasks=3, increments=6))
+    done = Run(FaultyTransport(faults, random.Random(seed)), keyed=keyed, batching=batching)
+    asyncio.run(done.run_clients(clients=2, tasks=3, increments=6))
     done.check()
     return done
 
@@ -373,7 +375,7 @@ def test_runs_cover_every_fault_and_every_outcome(batching: bool) -> None:
     ends: Counter[str] = Counter()
     for seed in range(60):
         done = run(many_faults(seed), seed, batching=batching)
-        met += done.line.met
+        met += done.transport.injected
         ends += Counter(acknowledged=len(done.acknowledged), refused=len(done.refused), unknown=len(done.unknown))
     assert min(met[fault] for fault in FAULTS) > 50
     assert min(ends["acknowledged"], ends["refused"]) > 200
@@ -385,15 +387,17 @@ def test_runs_cover_every_fault_and_every_outcome(batching: bool) -> None:
     "broken", ["a new name for each attempt", "a name that is not sent", "the last one is believed"]
 )
 def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    send = Line.send
+    send = FaultyTransport.send
 
-    async def altered(self: Line, endpoint: str, request: Request, *, total_s: float, idle_s: float) -> Reply:
+    async def altered(
+        self: FaultyTransport, endpoint: str, request: Request, *, total_s: float, idle_s: float
+    ) -> Reply:
         headers = dict(request.headers)
         if "KV-Session" in headers and broken == "a name that is not sent":
             del headers["KV-Session"]
         elif "KV-Session" in headers:
             session, sequence, floor = headers["KV-Session"].split("/")
-            headers["KV-Session"] = f"{session}/{int(sequence) + 1_000 * self.met.total()}/{floor}"
+            headers["KV-Session"] = f"{session}/{int(sequence) + 1_000 * self.injected.total()}/{floor}"
         body = request.body
         if request.path == "/v1/batch":
             decoded = msgspec.msgpack.decode(body or b"")
@@ -401,7 +405,7 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
                 if "sequence" in op and broken == "a name that is not sent":
                     del op["sequence"]
                 elif "sequence" in op:
-                    op["sequence"] += 1_000 * self.met.total()
+                    op["sequence"] += 1_000 * self.injected.total()
             body = msgspec.msgpack.encode(decoded)
         request = request._replace(headers=headers, body=body)
         return await send(self, endpoint, request, total_s=total_s, idle_s=idle_s)
@@ -411,7 +415,7 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
         final_error = retry.Attempts.final_error
         monkeypatch.setattr(retry.Attempts, "final_error", lambda history: history._problem or final_error(history))
     else:
-        monkeypatch.setattr(Line, "send", altered)
+        monkeypatch.setattr(FaultyTransport, "send", altered)
     # The fewer attempts a run makes, the more runs it takes; whoever is caught is so within a few.
     for seed in range(400):
         try:

@@ -28,13 +28,13 @@ def apply(machine, *ops):
     return machine.apply(index, 1, commands.decode(commands.encode(list(ops), Stamp(index, 0, "n1", 0))))
 
 
-def run(machine, *to_apply, guards=()):
+def apply_batch(machine, *to_apply, guards=()):
     (result,) = apply(machine, commands.atomic_batch(guards, to_apply))
     assert result.status == APPLIED
     return [error or value for error, value in unpack_results(result.detail)] if result.version else None
 
 
-def loaded(frames):
+def load_snapshot(frames):
     loader = Machine.loader()
     for frame in frames:
         loader.add(frame)
@@ -125,20 +125,20 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
             frames.append(frame)
             op = random_op(rng, machine, guards)
             log.append((op, apply(machine, op), machine.digest))
-        replica = loaded(frames)
+        replica = load_snapshot(frames)
         for op, results, digest in log:
             assert (apply(replica, op), replica.digest) == (results, digest), op
         assert list(replica.snapshot()) == list(machine.snapshot())
-        assert loaded(machine.snapshot()).data_bytes == machine.data_bytes
+        assert load_snapshot(machine.snapshot()).data_bytes == machine.data_bytes
         for name in NAMES:
             others = machine.get(name) is not None or machine.streams.get(name) is not None
             assert machine.collections.get(name) is None or not others
     apply(machine, commands.expire(1, list(machine.leases)))
-    run(machine, *[(steps.DELETE, (name,)) for name in NAMES * 2])
+    apply_batch(machine, *[(steps.DELETE, (name,)) for name in NAMES * 2])
     assert (machine.collections.digest, machine.collections.bytes, len(machine.leases)) == (0, 0, 0)
 
 
-def test_whatever_passes_validation_is_applied_without_an_exception():
+def test_every_valid_batch_applies_without_an_exception():
     rng, machine = random.Random(0), Machine()
     strange = (None, True, -1, 1 << 63, 0.5, math.nan, "text", b"", (), (b"a",), (b"a", math.nan), ((),), (1,), {})
     refused = 0
@@ -151,14 +151,14 @@ def test_whatever_passes_validation_is_applied_without_an_exception():
         else:
             refused += 1
     assert 2_000 < refused < 4_000
-    assert loaded(machine.snapshot()).digest == machine.digest
+    assert load_snapshot(machine.snapshot()).digest == machine.digest
 
 
 def test_the_order_of_a_list_counts_in_the_digest():
     digests = set()
     for elements in ((b"a", b"b", b"c"), (b"a", b"c", b"b"), (b"b", b"a", b"c")):
         machine = Machine()
-        run(machine, (steps.PUSH, (b"q",), 0, elements, 0))
+        apply_batch(machine, (steps.PUSH, (b"q",), 0, elements, 0))
         digests.add(machine.digest)
     assert len(digests) == 3
 
@@ -166,54 +166,54 @@ def test_the_order_of_a_list_counts_in_the_digest():
 @pytest.fixture
 def queue():
     machine = Machine()
-    run(machine, (steps.PUSH, (b"q",), 0, (b"a", b"b", b"c"), 0))
+    apply_batch(machine, (steps.PUSH, (b"q",), 0, (b"a", b"b", b"c"), 0))
     return machine
 
 
 def hand_out(machine):
-    ((_, _, lease),) = run(machine, (steps.POP, (b"q",), LIST, 1, 1, 10_000))
+    ((_, _, lease),) = apply_batch(machine, (steps.POP, (b"q",), LIST, 1, 1, 10_000))
     return lease
 
 
 def test_a_hand_out_is_released_or_returns_to_its_end(queue):
     first, second, third = hand_out(queue), hand_out(queue), hand_out(queue)
     assert (queue.kind_of(b"q"), queue.lease_keys(third)) == (None, [b"q"])
-    assert run(queue, (steps.RELEASE, (), (second, second))) == [1]
+    assert apply_batch(queue, (steps.RELEASE, (), (second, second))) == [1]
     apply(queue, commands.expire(1, [second, third]))
-    assert run(queue, (steps.RETURN, (), (first, third))) == [1]
+    assert apply_batch(queue, (steps.RETURN, (), (first, third))) == [1]
     assert (list(queue.collections.get(b"q").flat()), len(queue.leases)) == ([b"a", b"c"], 0)
 
 
 def test_deleting_a_queue_discards_its_hand_outs(queue):
     lease = hand_out(queue)
-    assert run(queue, (steps.DELETE, (b"q",)), (steps.RETURN, (), (lease,))) == [1, 0]
+    assert apply_batch(queue, (steps.DELETE, (b"q",)), (steps.RETURN, (), (lease,))) == [1, 0]
 
 
 def test_a_guard_notices_a_collection_that_was_created_and_deleted(queue):
     absent, present = queue.guard_of(b"other"), queue.guard_of(b"q")
-    run(queue, (steps.SET_ADD, (b"other",), (b"m",)), (steps.DELETE, (b"other",)))
-    assert run(queue, (steps.DELETE, (b"q",)), guards=[absent]) is None
-    assert run(queue, (steps.DELETE, (b"q",)), guards=[present]) == [1]
+    apply_batch(queue, (steps.SET_ADD, (b"other",), (b"m",)), (steps.DELETE, (b"other",)))
+    assert apply_batch(queue, (steps.DELETE, (b"q",)), guards=[absent]) is None
+    assert apply_batch(queue, (steps.DELETE, (b"q",)), guards=[present]) == [1]
 
 
-def test_only_a_run_replaces_a_collection_by_a_string(queue):
+def test_only_an_atomic_batch_replaces_a_collection_by_a_string(queue):
     puts = [commands.put(b"q", b"v"), commands.put(b"q", b"v", 0), commands.put(b"q", b"v", ttl_ms=5_000)]
     assert {result.status for result in apply(queue, *puts)} == {WRONG_TYPE}
     hint = (commands.OP_PUT, b"q", b"v", 99, 0, None)
     entry = Command(commands.KIND_HINTS, [hint], Stamp(99, 0, "n1", 0), origin=commands.Origin("n2", 7, 0, 1, 99))
     assert queue.apply(queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
-    run(queue, (steps.PUT, (b"q",), b"v", 0))
+    apply_batch(queue, (steps.PUT, (b"q",), b"v", 0))
     assert (queue.get(b"q").value, len(queue.collections)) == (b"v", 0)
 
 
-def test_a_repeated_run_is_applied_once_even_if_its_results_were_not_kept(queue):
-    run(queue, (steps.PUSH, (b"q",), 1, (bytes(100_000),), 0))
+def test_retried_batch_applies_once_even_if_its_results_were_not_kept(queue):
+    apply_batch(queue, (steps.PUSH, (b"q",), 1, (bytes(100_000),), 0))
     pop = commands.atomic_batch((), [(steps.POP, (b"q",), LIST, 1, 1, 0)], idempotency_token=b"once")
     assert [result.status for result in apply(queue, pop, pop)] == [APPLIED, EXPIRED]
     assert len(queue.collections.get(b"q")) == 3
 
 
-def test_without_room_for_a_lease_nothing_is_applied_but_queues_still_drain(queue):
+def test_at_the_lease_limit_batches_are_refused_but_queues_still_drain(queue):
     apply(queue, commands.set_setting("leases_max", 1), commands.grant(5_000))
     op = commands.atomic_batch((), [(steps.DELETE, (b"q",)), (steps.PUT, (b"k",), b"v", 5_000)])
     assert queue.apply(queue.applied_index + 1, 1, Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0)))[0].status == FULL

@@ -33,7 +33,7 @@ ids = st.builds(event_id, st.integers(1, 6), st.sampled_from([0, (1 << 64) - 1])
 groups = st.sampled_from([b"g", b"\xff"])
 
 
-def several(*parts):
+def flat_lists(*parts):
     return st.lists(st.tuples(*parts), min_size=1, max_size=9).map(lambda rows: sum(rows, ()))
 
 
@@ -46,13 +46,13 @@ def step(action, *arguments):
 @st.composite
 def stream(draw):
     name, zero = draw(names), st.just(0)
-    packed = several(data, data).map(streams.pack_fields)
+    packed = flat_lists(data, data).map(streams.pack_fields)
     changes = [(streams.STREAM_ADD, (each, draw(packed), None, 0)) for each in sorted(draw(st.sets(ids, max_size=8)))]
     cursors = ids | st.just(streams.FIRST_ID)
     changes += [(streams.GROUP_CREATE, (group, draw(cursors), -1, 1)) for group in sorted(draw(st.sets(groups)))]
     reads = draw(st.lists(st.tuples(groups, data, st.integers(1, 5), st.just(1 << 20), zero), max_size=3))
     later = st.one_of(
-        st.tuples(st.just(streams.STREAM_DELETE), st.tuples(several(ids))),
+        st.tuples(st.just(streams.STREAM_DELETE), st.tuples(flat_lists(ids))),
         st.tuples(st.just(streams.STREAM_TRIM), st.tuples(st.tuples(zero, st.integers(0, 3), zero))),
         st.tuples(st.just(streams.GROUP_ACK), st.tuples(groups, st.tuples(ids))),
         st.tuples(st.just(streams.STREAM_BOUND), st.tuples(st.integers(0, 9), zero, zero, st.integers(0, 1))),
@@ -66,10 +66,10 @@ def stream(draw):
 
 writes = st.one_of(
     step(steps.PUT, data, st.just(0) | ttls),
-    step(steps.PUSH, st.just(0), several(data), st.just(0)),
-    step(steps.HASH_SET, several(data, data), st.just(0)),
-    step(steps.SET_ADD, several(data)),
-    step(steps.SCORE, several(data, scores), st.just(0)),
+    step(steps.PUSH, st.just(0), flat_lists(data), st.just(0)),
+    step(steps.HASH_SET, flat_lists(data, data), st.just(0)),
+    step(steps.SET_ADD, flat_lists(data)),
+    step(steps.SCORE, flat_lists(data, scores), st.just(0)),
     step(steps.EXPIRE, ttls, st.just(steps.ALWAYS)),
     st.builds(
         lambda key, value, ttl_ms: [commands.put(key, value, None, None, 0, ttl_ms)], names, data, st.just(DAY_MS)
@@ -79,14 +79,14 @@ writes = st.one_of(
 stores = st.lists(writes, max_size=14)
 
 
-def store_of(operations, deadlines: bool) -> MemoryStore:
+def build_store(operations, deadlines: bool) -> MemoryStore:
     store = new_store(deadlines=deadlines)
     for op in (op for ops in operations for op in ops):
         apply(store, op)
     return store
 
 
-async def copy(source: MemoryStore, target: MemoryStore, form: str) -> None:
+async def export_and_import(source: MemoryStore, target: MemoryStore, form: str) -> None:
     async with serving(source) as reader, serving(target) as writer:
         exporter = Exporter(form, b"", strict=True)
         file = (
@@ -109,12 +109,12 @@ def test_export_and_import_give_an_equal_store(examples: int) -> None:
         st.sampled_from([60, 1 << 20]),
     )
     def check(operations, deadlines, form, elements_max, bytes_max):
-        source, target = store_of(operations, deadlines), new_store()
+        source, target = build_store(operations, deadlines), new_store()
         source.now_ms += DAY_MS // 2 * deadlines
         apply(source, commands.expire_keys(0))
         target.advance_log_time(DAY_MS)  # no delivery lies in its future
         with patch.multiple(limits, DUMP_ELEMENTS_MAX=elements_max, DUMP_BYTES_MAX=bytes_max):
-            asyncio.run(copy(source, target, form))
+            asyncio.run(export_and_import(source, target, form))
         original, copied = contents(source.machine), contents(target.machine)
         assert copied.keys() == original.keys()
         for key, (value, ttl_ms) in original.items():

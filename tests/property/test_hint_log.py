@@ -33,7 +33,7 @@ from tests.support.store.hint_logs import HintLogFixture, ManualClock, key_and_v
 UNLIMITED = 1 << 40
 
 
-class Known(NamedTuple):
+class ModelHint(NamedTuple):
     """A queued write: its name, operation and stamp."""
 
     epoch: int
@@ -44,17 +44,17 @@ class Known(NamedTuple):
     idempotency_key: bytes | None
 
     @classmethod
-    def of(cls, hint: Hint) -> "Known":
+    def from_hint(cls, hint: Hint) -> "ModelHint":
         return cls(hint.epoch, hint.sequence, *key_and_value(hint.op), hint.stamp[:2], hint.idempotency_key)
 
 
 KEYS = st.sampled_from([b"a", b"b", b"c"])
 VALUES = st.none() | st.sampled_from([b"", b"1", b"x" * 120, b"y" * 700])
-ONCE = st.none() | st.none() | st.sampled_from([b"i", b"j"])
+IDEMPOTENCY_KEYS = st.none() | st.none() | st.sampled_from([b"i", b"j"])
 FAILURES = st.sampled_from([LOST, KEPT, None, None])
 
 
-class HintLogOnABadDisk(RuleBasedStateMachine):
+class HintLogCrashMachine(RuleBasedStateMachine):
     """`written[dropped:synced]` is what has to be pending; behind `synced` lies what waits for an fsync."""
 
     steps = 0
@@ -76,7 +76,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         self.disk = node_disk()
         self.wall = ManualClock(1_000)
         self.starts = 0
-        self.written: list[Known] = []
+        self.written: list[ModelHint] = []
         self.waiting: list[Any] = []
         self.dropped = self.synced = 0
         self.marks = [(0, 0)]
@@ -89,7 +89,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
 
     # -- what happens to it while it lives
 
-    @rule(key=KEYS, value=VALUES, idempotency_key=ONCE)
+    @rule(key=KEYS, value=VALUES, idempotency_key=IDEMPOTENCY_KEYS)
     def add(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
         pending = self.written[self.dropped : self.synced]
         known = [each for each in pending if idempotency_key is not None and each.idempotency_key == idempotency_key]
@@ -105,11 +105,11 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
             assert self.disk.capacity_bytes < UNLIMITED
         else:
             if future.done():
-                assert Known.of(future.result()) == known[-1]
+                assert ModelHint.from_hint(future.result()) == known[-1]
                 assert (known[-1].key, known[-1].value) == (key, value)
                 return
             assert not known
-            self._lined_up(key, value, idempotency_key)
+            self._record_queued(key, value, idempotency_key)
             self.waiting.append(future)
             return
         assert len(self.log) == count, "what is refused is nowhere"
@@ -124,7 +124,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
             assert all(isinstance(future.exception(), StorageFull) for future in waiting)
             del self.written[self.synced :]
             return
-        self._acknowledged(waiting)
+        self._record_acknowledged(waiting)
         assert (self.opened.wakes > wakes) == bool(waiting)
 
     @precondition(lambda self: self.dropped < self.synced)
@@ -143,7 +143,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         self.wall.wall = max(0, self.wall.wall + ms)
 
     @rule(ahead=st.integers(0, 2_000))
-    def applied_a_stamp(self, ahead: int) -> None:
+    def observe_stamp(self, ahead: int) -> None:
         self.opened.clock.resume(self.wall.wall + ahead, 0)
 
     @rule(full=st.booleans())
@@ -155,7 +155,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
 
     @precondition(lambda self: self.disk.capacity_bytes == UNLIMITED)
     @rule(ahead=st.integers(1, 1 << 34), mark=st.integers(0, 3))
-    def another_process_was_this_node(self, ahead: int, mark: int) -> None:
+    def observe_higher_epoch(self, ahead: int, mark: int) -> None:
         """What this process acknowledged gets new names, in its order; what is older is another's by now."""
         self._settle(self.log.epoch + ahead, mark)
 
@@ -165,7 +165,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
     def lose_power(self, data: st.DataObject, fate: Fate | None, act: str) -> None:
         """At any operation on the disk; what was not synced may be lost, kept, torn or reordered."""
         self.disk.crash_at = self.disk.operations + data.draw(st.integers(1, 8))
-        moved: list[Known] = []
+        moved: list[ModelHint] = []
         try:
             if act == "sync":
                 self.opened.loop.turn()
@@ -176,15 +176,15 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
                 self.opened.settle(last.epoch, last.sequence)
             elif act == "move" and self.disk.capacity_bytes == UNLIMITED:
                 foreign = self.log.epoch + data.draw(st.integers(1, 1 << 34))
-                moved = self._moved(foreign)
+                moved = self._renumber_own_writes(foreign)
                 self.marks.append((foreign, 1))
                 self.opened.settle(foreign, 1)
         except PowerLoss:
             pass
-        self.dropped = self._covered(self.dropped)
+        self.dropped = self._covered_count(self.dropped)
         self.written += moved
         acknowledged = [future for future in self.waiting if future.done() and future.exception() is None]
-        self._acknowledged(acknowledged)
+        self._record_acknowledged(acknowledged)
         self._restart(self.disk.after_crash(fate or data.draw(st.randoms()).randrange), data)
 
     @rule(data=st.data())
@@ -197,7 +197,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         self._restart(disk.after_crash(data.draw(st.randoms()).randrange), data)
 
     @rule(data=st.data())
-    def be_killed(self, data: st.DataObject) -> None:
+    def kill(self, data: st.DataObject) -> None:
         self._restart(self.disk.after_crash(KEPT), data)
 
     @rule(data=st.data())
@@ -213,7 +213,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
             future = self.opened.submit(b"a", b"1")
         except (Overloaded, StorageFull):
             return
-        self._lined_up(b"a", b"1", None)
+        self._record_queued(b"a", b"1", None)
         self.waiting.append(future)
         self.disk.failing[operation] = errno.EIO
         self.opened.loop.turn()
@@ -228,17 +228,17 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
     # -- what must be true after each of them
 
     @invariant()
-    def agree(self) -> None:
+    def matches_model(self) -> None:
         type(self).steps += 1
         if not hasattr(self, "opened"):
             return
         log, pending = self.log, self.written[self.dropped : self.synced]
-        assert [Known.of(hint) for hint in self.opened.pending()] == pending
+        assert [ModelHint.from_hint(hint) for hint in self.opened.pending()] == pending
         assert len(log) == len(self.written) - self.dropped
         positions = [hint.position for hint in self.opened.pending()]
         assert positions == sorted(set(positions))
         batch = log.batch()
-        assert [Known.of(hint) for hint in batch] == pending[: len(batch)]
+        assert [ModelHint.from_hint(hint) for hint in batch] == pending[: len(batch)]
         assert bool(batch) == bool(pending)
         for place, each in enumerate(self.written[: self.synced][-30:], max(self.synced - 30, 0)):
             assert log.is_pending(each.epoch, each.sequence) == (place >= self.dropped)
@@ -260,22 +260,22 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
     def _size(self) -> int:
         return sum(len(each.key) + len(each.value or b"") + 64 for each in self.written[self.dropped :])
 
-    def _lined_up(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
+    def _record_queued(self, key: bytes, value: bytes | None, idempotency_key: bytes | None) -> None:
         here = [each for each in self.written if each.epoch == self.log.epoch]
         stamp = self.opened.clock.highest()[:2]
         assert stamp > self.highest
         assert stamp > max((each.stamp for each in self.written), default=(0, 0))
         self.written.append(
-            Known(self.log.epoch, (here[-1].sequence if here else 0) + 1, key, value, stamp, idempotency_key)
+            ModelHint(self.log.epoch, (here[-1].sequence if here else 0) + 1, key, value, stamp, idempotency_key)
         )
 
-    def _acknowledged(self, waiting: list[Any]) -> None:
-        results = [Known.of(future.result()) for future in waiting]
+    def _record_acknowledged(self, waiting: list[Any]) -> None:
+        results = [ModelHint.from_hint(future.result()) for future in waiting]
         assert results == self.written[self.synced : self.synced + len(results)]
         self.synced += len(results)
         self.highest = max([self.highest, *(each.stamp for each in results)])
 
-    def _covered(self, start: int) -> int:
+    def _covered_count(self, start: int) -> int:
         """How far the newest mark covers what is written, from `start` on."""
         epoch, mark = self.marks[-1]
         while start < len(self.written):
@@ -285,7 +285,7 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
             start += 1
         return start
 
-    def _moved(self, foreign: int) -> list[Known]:
+    def _renumber_own_writes(self, foreign: int) -> list[ModelHint]:
         """What becomes of this process's own writes when a higher epoch shows up; their names are not known yet."""
         if foreign <= self.log.epoch:
             return []
@@ -293,18 +293,18 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         return [each._replace(epoch=0, sequence=place) for place, each in enumerate(own, 1)]
 
     def _settle(self, epoch: int, mark: int) -> None:
-        before, moved = self.log.epoch, self._moved(epoch)
+        before, moved = self.log.epoch, self._renumber_own_writes(epoch)
         self.marks.append((epoch, mark))
         self.opened.settle(epoch, mark)
         if epoch > before:
             # Whoever waited is answered first.
-            self._acknowledged(self.waiting)
+            self._record_acknowledged(self.waiting)
             self.waiting = []
             self.opened.loop.turn()
             assert self.log.epoch > epoch
             self.written += [each._replace(epoch=self.log.epoch) for each in moved]
             self.synced = len(self.written)
-        self.dropped = self._covered(self.dropped)
+        self.dropped = self._covered_count(self.dropped)
 
     def _open(self) -> None:
         self.starts += 1
@@ -323,18 +323,18 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         self.recovered = self.marks[data.draw(st.integers(max(len(self.marks) - 4, 0), len(self.marks) - 1))]
         self.waiting = []
         self._open()
-        found = [Known.of(hint) for hint in self.opened.pending()]
-        self._check_found(found)
+        found = [ModelHint.from_hint(hint) for hint in self.opened.pending()]
+        self._check_recovered(found)
         assert self.log.epoch > max([self.recovered[0], *(each.epoch for each in found)])
         self.opened.settle(*self.recovered)
-        assert [Known.of(each) for each in self.opened.pending()] == [
+        assert [ModelHint.from_hint(each) for each in self.opened.pending()] == [
             each for each in found if each[:2] > self.recovered
         ]
         # The rest of the log comes back: now it is known again how far everything had come.
         self.opened.settle(*self.marks[-1])
-        self.dropped = self._covered(self.dropped)
+        self.dropped = self._covered_count(self.dropped)
 
-    def _check_found(self, found: list[Known]) -> None:
+    def _check_recovered(self, found: list[ModelHint]) -> None:
         """All that was acknowledged and not dropped; before it maybe what was dropped, behind it what was written."""
         whole = self.written
         if any(each.epoch == 0 for each in whole):
@@ -357,17 +357,17 @@ class HintLogOnABadDisk(RuleBasedStateMachine):
         self.highest = max([self.highest, *(each.stamp for each in found)])
 
 
-HintLogOnABadDisk.TestCase.settings = settings(
+HintLogCrashMachine.TestCase.settings = settings(
     max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
-TestHintLogOnABadDisk = HintLogOnABadDisk.TestCase
+TestHintLogCrashMachine = HintLogCrashMachine.TestCase
 
 
 @pytest.mark.long
 def test_hint_log_matches_the_model_for_fifty_thousand_steps() -> None:
-    before = HintLogOnABadDisk.steps
+    before = HintLogCrashMachine.steps
     run_state_machine_as_test(
-        HintLogOnABadDisk,
+        HintLogCrashMachine,
         settings=settings(max_examples=750, stateful_step_count=100, deadline=None, database=None),
     )
-    assert HintLogOnABadDisk.steps - before >= 50_000
+    assert HintLogCrashMachine.steps - before >= 50_000

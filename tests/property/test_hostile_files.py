@@ -34,11 +34,11 @@ EXAMPLES = settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 )
 KEYS = {"plain": NO_KEYS, "encrypted": vault(1)}
-HOW = st.sampled_from(sorted(KEYS))
+ENCRYPTION_MODES = st.sampled_from(sorted(KEYS))
 
 
 @contextmanager
-def little_memory() -> Iterator[None]:
+def assert_bounded_memory() -> Iterator[None]:
     tracemalloc.start()
     try:
         yield
@@ -49,15 +49,15 @@ def little_memory() -> Iterator[None]:
 
 
 @contextmanager
-def place() -> Iterator[Path]:
+def temporary_directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as made:
         yield Path(made)
 
 
 @cache
-def segment(how: str) -> bytes:
-    with place() as directory:
-        journal = Journal.open(OsDisk(), str(directory / "j"), segment_bytes=SEGMENT_BYTES, vault=KEYS[how])
+def segment(mode: str) -> bytes:
+    with temporary_directory() as directory:
+        journal = Journal.open(OsDisk(), str(directory / "j"), segment_bytes=SEGMENT_BYTES, vault=KEYS[mode])
         journal.set_term(1, "n1")
         for index in range(2, 30):
             journal.append(b"\0" + bytes([index]) * index, index, 1)
@@ -68,9 +68,9 @@ def segment(how: str) -> bytes:
 
 
 @cache
-def snapshot(how: str) -> bytes:
-    with place() as directory:
-        store = SnapshotStore(OsDisk(), str(directory), KEYS[how])
+def snapshot(mode: str) -> bytes:
+    with temporary_directory() as directory:
+        store = SnapshotStore(OsDisk(), str(directory), KEYS[mode])
         writer = store.writer(900, 4, Configuration(0, ()))
         for frame in busy_machine().snapshot():
             writer.add(frame)
@@ -78,7 +78,7 @@ def snapshot(how: str) -> bytes:
 
 
 def read_segment(data: bytes, keys: Vault) -> None:
-    with place() as directory:
+    with temporary_directory() as directory:
         (directory / "j").mkdir()
         (directory / "j" / f"{1:016d}.seg").write_bytes(data)
         Journal.open(OsDisk(), str(directory / "j"), segment_bytes=SEGMENT_BYTES, vault=keys).close()
@@ -86,7 +86,7 @@ def read_segment(data: bytes, keys: Vault) -> None:
 
 def read_snapshot(data: bytes, keys: Vault) -> None:
     """As a node would at its start, and as a restore would."""
-    with place() as directory:
+    with temporary_directory() as directory:
         path = directory / "snapshots" / f"{900:020d}-{4:020d}.snap"
         path.parent.mkdir()
         path.write_bytes(data)
@@ -101,12 +101,12 @@ def read_snapshot(data: bytes, keys: Vault) -> None:
             pass
 
 
-def survives(read: Callable[[bytes, Vault], None], data: bytes, keys: Vault) -> None:
-    with little_memory(), suppress(CorruptData, WrongKey):
+def assert_read_or_refused(read: Callable[[bytes, Vault], None], data: bytes, keys: Vault) -> None:
+    with assert_bounded_memory(), suppress(CorruptData, WrongKey):
         read(data, keys)
 
 
-def changed(data: bytes, rng: random.Random) -> bytes:
+def mutate(data: bytes, rng: random.Random) -> bytes:
     """With some bytes changed, cut, moved, repeated, or set to what lengths should not be; here and there a checksum of
     the header, or of what seems a record or a frame, is made to fit again.
     """
@@ -142,23 +142,23 @@ def changed(data: bytes, rng: random.Random) -> bytes:
 
 
 @EXAMPLES
-@given(HOW, st.integers(0, 1 << 32))
-def test_a_changed_segment_is_read_or_refused(how: str, seed: int) -> None:
-    survives(read_segment, changed(segment(how), random.Random(seed)), KEYS[how])
+@given(ENCRYPTION_MODES, st.integers(0, 1 << 32))
+def test_mutated_segment_is_read_or_refused(mode: str, seed: int) -> None:
+    assert_read_or_refused(read_segment, mutate(segment(mode), random.Random(seed)), KEYS[mode])
 
 
 @EXAMPLES
-@given(HOW, st.integers(0, 1 << 32))
-def test_a_changed_snapshot_is_read_or_refused(how: str, seed: int) -> None:
-    survives(read_snapshot, changed(snapshot(how), random.Random(seed)), KEYS[how])
+@given(ENCRYPTION_MODES, st.integers(0, 1 << 32))
+def test_mutated_snapshot_is_read_or_refused(mode: str, seed: int) -> None:
+    assert_read_or_refused(read_snapshot, mutate(snapshot(mode), random.Random(seed)), KEYS[mode])
 
 
 @EXAMPLES
-@given(st.sampled_from([b"kvjrnl\r\n", b"kvsnap\r\n", b"kvseal\r\n", b""]), st.binary(max_size=400), HOW)
-def test_arbitrary_bytes_are_refused(magic: bytes, rest: bytes, how: str) -> None:
+@given(st.sampled_from([b"kvjrnl\r\n", b"kvsnap\r\n", b"kvseal\r\n", b""]), st.binary(max_size=400), ENCRYPTION_MODES)
+def test_arbitrary_bytes_are_refused(magic: bytes, rest: bytes, mode: str) -> None:
     for read in (read_segment, read_snapshot):
-        with little_memory(), pytest.raises((CorruptData, WrongKey)):
-            read(magic + rest, KEYS[how])
+        with assert_bounded_memory(), pytest.raises((CorruptData, WrongKey)):
+            read(magic + rest, KEYS[mode])
 
 
 def headers() -> Iterator[tuple[Callable[[bytes, Vault], None], bytes]]:
@@ -180,52 +180,52 @@ def headers() -> Iterator[tuple[Callable[[bytes, Vault], None], bytes]]:
 
 def test_invalid_headers_with_valid_checksums_are_refused() -> None:
     for read, data in headers():
-        survives(read, data, NO_KEYS)
+        assert_read_or_refused(read, data, NO_KEYS)
 
 
-@pytest.mark.parametrize("how", sorted(KEYS))
+@pytest.mark.parametrize("mode", sorted(KEYS))
 @pytest.mark.parametrize("mark", [8193, 1 << 40, (1 << 64) - 1])
-def test_group_that_marks_later_data_durable_is_refused(how: str, mark: int) -> None:
-    data = segment(how)
+def test_group_that_marks_later_data_durable_is_refused(mode: str, mark: int) -> None:
+    data = segment(mode)
     group = bytearray(data[8192 : 8192 + 33])
     group[25:33] = struct.pack("<Q", mark)
     group[:4] = struct.pack("<I", google_crc32c.value(bytes(group[4:])))
     with pytest.raises(CorruptData, match="another place"):
-        read_segment(data[:8192] + bytes(group) + data[8225:], KEYS[how])
+        read_segment(data[:8192] + bytes(group) + data[8225:], KEYS[mode])
 
 
 def test_lengths_of_4_gib_take_no_memory() -> None:
     most = b"\xff\xff\xff\xff"
-    for how in KEYS:
-        data = snapshot(how)
+    for mode in KEYS:
+        data = snapshot(mode)
         (length,) = struct.unpack_from("<I", data, 12)
         for at in (12, length, length + 4, length + 8):
-            survives(read_snapshot, data[:at] + most + data[at + 4 :], KEYS[how])
+            assert_read_or_refused(read_snapshot, data[:at] + most + data[at + 4 :], KEYS[mode])
             # A file that is as long as it says, but for holes.
-            with place() as directory, little_memory():
+            with temporary_directory() as directory, assert_bounded_memory():
                 path = directory / "backup"
                 path.write_bytes(data[:at] + most + data[at + 4 :])
                 with path.open("ab") as file:
                     file.truncate(6 << 30)
                 with pytest.raises((CorruptData, WrongKey)):
-                    verify(OsDisk(), str(path), KEYS[how])
+                    verify(OsDisk(), str(path), KEYS[mode])
         for at in (12, 8192 + 4):
-            survives(read_segment, segment(how)[:at] + most + segment(how)[at + 4 :], KEYS[how])
-        with place() as directory, little_memory():
+            assert_read_or_refused(read_segment, segment(mode)[:at] + most + segment(mode)[at + 4 :], KEYS[mode])
+        with temporary_directory() as directory, assert_bounded_memory():
             (directory / "j").mkdir()
             with (directory / "j" / f"{1:016d}.seg").open("wb") as file:
-                file.write(segment(how))
+                file.write(segment(mode))
                 file.truncate(6 << 30)
             with pytest.raises(CorruptData, match="larger than any segment"):
-                Journal.open(OsDisk(), str(directory / "j"), segment_bytes=SEGMENT_BYTES, vault=KEYS[how])
+                Journal.open(OsDisk(), str(directory / "j"), segment_bytes=SEGMENT_BYTES, vault=KEYS[mode])
 
 
 FRAMES = [msgpack.unpackb(frame, use_list=True) for frame in busy_machine().snapshot()]
-NOTHING_LIKE_IT = st.sampled_from([None, -1, 0, 1 << 63, b"", "x", [], {}, 2.5, True, [[[]]]])
+INVALID_VALUES = st.sampled_from([None, -1, 0, 1 << 63, b"", "x", [], {}, 2.5, True, [[[]]]])
 
 
 @EXAMPLES
-@given(st.integers(0, 1 << 32), NOTHING_LIKE_IT)
+@given(st.integers(0, 1 << 32), INVALID_VALUES)
 def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, odd: Any) -> None:
     rng = random.Random(seed)
     frames = msgpack.unpackb(msgpack.packb(FRAMES))
@@ -241,7 +241,7 @@ def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, 
         where[rng.choice(sorted(where))] = odd
     elif where:
         where[rng.randrange(len(where))] = odd
-    with place() as directory:
+    with temporary_directory() as directory:
         store = SnapshotStore(OsDisk(), str(directory))
         writer = store.writer(900, 4, Configuration(0, ()))
         for frame in frames:
@@ -252,9 +252,9 @@ def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, 
 
 
 def test_mutation_seeds_are_valid(tmp_path: Path) -> None:
-    for how, keys in KEYS.items():
-        read_segment(segment(how), keys)
-        read_snapshot(snapshot(how), keys)
+    for mode, keys in KEYS.items():
+        read_segment(segment(mode), keys)
+        read_snapshot(snapshot(mode), keys)
     with pytest.raises(CorruptData):
         read_snapshot(snapshot("plain")[:-1], NO_KEYS)
     assert verify(OsDisk(), write_backup(busy_machine(), tmp_path / "snapshots"))[0].keys > 600

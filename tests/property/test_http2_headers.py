@@ -7,12 +7,14 @@ from hypothesis import strategies as st
 from kvstore.net.http2.frames import ConnectionFault
 from kvstore.net.http2.headers import TIMEOUT, HeaderCache, HeaderDecoder, MalformedRequest, encoded
 
-ASKS = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a.B/C")]
-SPELLED = [encoder.encode([(TIMEOUT, b"1S")], huffman=huffman) for huffman in (True, False) for encoder in [Encoder()]]
+REQUEST_HEADERS = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a.B/C")]
+ENCODED_TIMEOUTS = [
+    encoder.encode([(TIMEOUT, b"1S")], huffman=huffman) for huffman in (True, False) for encoder in [Encoder()]
+]
 
 names = st.sampled_from([b"user-agent", b"token", b"x", TIMEOUT])
 # Among them values that look like a timeout in the middle of a block.
-values = st.one_of(st.sampled_from([b"", b"5S", b"4999812u", *SPELLED]), st.binary(max_size=200))
+values = st.one_of(st.sampled_from([b"", b"5S", b"4999812u", *ENCODED_TIMEOUTS]), st.binary(max_size=200))
 requests = st.lists(st.tuples(names, values), max_size=6, unique_by=lambda field: field[0])
 
 
@@ -30,7 +32,7 @@ def test_block_decodes_the_same_with_and_without_the_cache(told, first_size):
         for fields, huffman, table_size in told:
             if not first_size:
                 encoder.header_table_size = table_size
-            block = encoder.encode([*ASKS, *fields], huffman=huffman)
+            block = encoder.encode([*REQUEST_HEADERS, *fields], huffman=huffman)
             expected = dict(library.decode(block, raw=True))
             try:
                 found, timeout = ours.request(block)
@@ -42,8 +44,8 @@ def test_block_decodes_the_same_with_and_without_the_cache(told, first_size):
 
 
 @settings(max_examples=100, deadline=None)
-@given(st.lists(st.one_of(st.binary(max_size=40), st.sampled_from([b" ", *SPELLED])), max_size=5))
-def test_any_bytes_are_headers_or_an_error(parts):
+@given(st.lists(st.one_of(st.binary(max_size=40), st.sampled_from([b" ", *ENCODED_TIMEOUTS])), max_size=5))
+def test_arbitrary_bytes_decode_or_raise_a_protocol_error(parts):
     cache = HeaderCache()
     ours, library = HeaderDecoder(cache), Decoder()
     for block in (b" ", *parts, *parts):

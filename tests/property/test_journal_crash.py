@@ -25,10 +25,10 @@ def run_until_crash(crash_at: int | None) -> tuple[SimDisk, JournalModel | None]
     return disk, model
 
 
-OPERATIONS = run_until_crash(None)[0].operations
+DISK_OPERATIONS = run_until_crash(None)[0].operations
 
 
-@pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2))
+@pytest.mark.parametrize("crash_at", range(1, DISK_OPERATIONS + 2))
 def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     if model is None:
@@ -46,7 +46,7 @@ def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: i
         model.reopen(found.after_crash(LOST))
 
 
-@pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2))
+@pytest.mark.parametrize("crash_at", range(1, DISK_OPERATIONS + 2))
 def test_data_recovered_after_a_kill_survives_later_power_loss(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     disk.crash_at = None
@@ -56,7 +56,7 @@ def test_data_recovered_after_a_kill_survives_later_power_loss(crash_at: int) ->
     model.reopen(disk.after_crash(LOST))
 
 
-@pytest.mark.parametrize("crash_at", range(2, OPERATIONS + 2, 5))
+@pytest.mark.parametrize("crash_at", range(2, DISK_OPERATIONS + 2, 5))
 def test_power_lost_again_during_recovery_loses_nothing_either(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     if model is None:

@@ -33,11 +33,11 @@ def run_until_crash(crash_at: int | None) -> tuple[SimDisk, JournalModel | None]
     return disk, model
 
 
-OPERATIONS = run_until_crash(None)[0].operations
+DISK_OPERATIONS = run_until_crash(None)[0].operations
 
 
-@pytest.mark.parametrize("crash_at", range(1, OPERATIONS + 2, 3))
-def test_power_lost_before_a_disk_operation_loses_nothing_of_an_encrypted_journal(crash_at: int) -> None:
+@pytest.mark.parametrize("crash_at", range(1, DISK_OPERATIONS + 2, 3))
+def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: int) -> None:
     disk, model = run_until_crash(crash_at)
     if model is None:
         found = disk.after_crash(KEPT)
@@ -78,7 +78,7 @@ TestEncryptedJournalOnABadDisk.settings = settings(
 )
 
 
-def test_nothing_that_was_written_can_be_read_on_the_disk() -> None:
+def test_no_plaintext_reaches_the_disk() -> None:
     disk = node_disk()
     model = JournalModel(disk, SEGMENT_BYTES, vault(3))
     marker = random.Random(1).randbytes(40)

@@ -107,11 +107,11 @@ class Model:
             closed = len(left) < len(self.sessions)
             self.sessions = left
             return OpResult(APPLIED if closed else NOT_FOUND, self.revision, 0)
-        request, idempotency_token = request_and_once(op)
+        request, idempotency_token = split_request_and_token(op)
         if idempotency_token is None:
             return self._execute(request, entry)
         if isinstance(idempotency_token, bytes):
-            return self._keyed(request, idempotency_token, entry)
+            return self._with_idempotency_key(request, idempotency_token, entry)
         number, sequence, floor = idempotency_token
         return self._in_session(request, number, sequence, floor, entry)
 
@@ -140,7 +140,7 @@ class Model:
         session["answers"][sequence] = (request, result)
         return result
 
-    def _keyed(self, request: Request, key: bytes, entry: Stamp) -> OpResult:
+    def _with_idempotency_key(self, request: Request, key: bytes, entry: Stamp) -> OpResult:
         for each in self.keys:
             if each["key"] == key:
                 return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
@@ -166,7 +166,7 @@ class Model:
             return self._write(key, value, stamp)
         if old is None:
             return OpResult(NOT_FOUND, self.revision, 0)
-        return self._bury(key, stamp)
+        return self._delete(key, stamp)
 
     # Level ONE writes
 
@@ -219,7 +219,7 @@ class Model:
         elif kind == commands.OP_PUT:
             result = self._write(key, op[2], stamp)
         else:
-            result = self._bury(key, stamp)
+            result = self._delete(key, stamp)
         if idempotency_token is not None:
             self.keys.append(
                 {"key": idempotency_token, "ms": entry.ms, "request": request, "result": result, "one": True}
@@ -236,7 +236,7 @@ class Model:
         self.tombstones.pop(key, None)
         return OpResult(APPLIED, self.revision, version)
 
-    def _bury(self, key: bytes, stamp: Stamp) -> OpResult:
+    def _delete(self, key: bytes, stamp: Stamp) -> OpResult:
         self.revision += 1
         self.records.pop(key, None)
         self.tombstones[key] = (stamp, self.revision)
@@ -272,7 +272,7 @@ class Model:
         return total % 2**64
 
 
-def request_and_once(op: Op) -> tuple[Request, Any]:
+def split_request_and_token(op: Op) -> tuple[Request, Any]:
     """A client's put or delete, apart from the name under which it may be repeated."""
     if op[0] == commands.OP_PUT:
         return (op[0], op[1], op[2], op[3]), op[4] if len(op) == 5 else None
@@ -294,9 +294,9 @@ KEYS = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 VALUES = st.sampled_from([b"", b"1", b"2"])
 CONDITIONS = st.sampled_from([None, None, None, None, 0, -1, 1, 2])
 WAITS = st.sampled_from([0, 0, 0, 1, 2, 5, 12, 30, 49, 50, 60, -1, -15, -40])
-ONCE_KEYS = st.sampled_from([b"i1", b"i2", b"i3", b"i4", b"i5"])
+IDEMPOTENCY_KEYS = st.sampled_from([b"i1", b"i2", b"i3", b"i4", b"i5"])
 PLAIN = st.tuples(st.just("plain"), KEYS, st.none() | VALUES, CONDITIONS)
-KEYED = st.tuples(st.just("keyed"), KEYS, st.none() | VALUES, CONDITIONS, ONCE_KEYS)
+KEYED = st.tuples(st.just("keyed"), KEYS, st.none() | VALUES, CONDITIONS, IDEMPOTENCY_KEYS)
 # How far below the youngest session, which sequence above the session's floor, and whether the floor rises.
 IN_SESSION = st.tuples(
     st.just("session"),
@@ -311,13 +311,15 @@ SESSION = st.tuples(st.just("open")) | st.tuples(st.just("close"), st.integers(-
 REPEATED = st.tuples(st.just("again"), st.integers(0, 19))
 CLIENT_OPS = st.lists(IN_SESSION | KEYED | PLAIN | SESSION | REPEATED | IN_SESSION | REPEATED, min_size=1, max_size=5)
 HINTS = st.lists(
-    st.tuples(KEYS, st.none() | VALUES, st.integers(-40, 40), st.integers(0, 2), st.none() | st.none() | ONCE_KEYS),
+    st.tuples(
+        KEYS, st.none() | VALUES, st.integers(-40, 40), st.integers(0, 2), st.none() | st.none() | IDEMPOTENCY_KEYS
+    ),
     min_size=1,
     max_size=4,
 )
 
 
-class MachineOnce(RuleBasedStateMachine):
+class IdempotencyMachine(RuleBasedStateMachine):
     """`machine` is driven with commands, `replica` with their bytes."""
 
     steps = 0
@@ -354,7 +356,7 @@ class MachineOnce(RuleBasedStateMachine):
     # -- what happens
 
     @rule(drawn=CLIENT_OPS, wait=WAITS, leader=st.sampled_from(NODES))
-    def clients(self, drawn: list[tuple[Any, ...]], wait: int, leader: str) -> None:
+    def apply_client_operations(self, drawn: list[tuple[Any, ...]], wait: int, leader: str) -> None:
         ops = [self._op(each) for each in drawn]
         self._apply(Command(commands.KIND_OPS, ops, self._stamp(wait, leader)))
 
@@ -484,7 +486,7 @@ class MachineOnce(RuleBasedStateMachine):
     # -- what must be true after each of them
 
     @invariant()
-    def agree(self) -> None:
+    def matches_model(self) -> None:
         type(self).steps += 1
         model = self.model
         digest = model.digest()
@@ -551,7 +553,7 @@ class MachineOnce(RuleBasedStateMachine):
     def _apply(self, command: Command) -> None:
         before = (self.machine.revision, self.machine.digest)
         forgotten = {each["node"] for each in self.model.origins}
-        data = self._bytes(command)
+        data = self._encode(command)
         expected = self.model.apply(command)
         assert self.machine.apply(self.machine.applied_index + 1, 1, command) == expected
         assert self.replica.apply(self.replica.applied_index + 1, 1, commands.decode(data)) == expected
@@ -560,14 +562,14 @@ class MachineOnce(RuleBasedStateMachine):
         forgotten -= {each["node"] for each in self.model.origins}
         # O5: of a node that was forgotten nothing is known any more.
         self.executed = {name: done for name, done in self.executed.items() if name[0] not in forgotten}
-        self._check_once(command, expected, *before)
+        self._check_exactly_once(command, expected, *before)
 
-    def _bytes(self, command: Command) -> bytes:
+    def _encode(self, command: Command) -> bytes:
         if command.origin is None:
             return commands.encode(list(command.ops), command.stamp)
         return commands.encode_hints(list(command.ops), command.stamp, command.origin)
 
-    def _check_once(self, command: Command, results: list[OpResult], revision: int, digest: int) -> None:
+    def _check_exactly_once(self, command: Command, results: list[OpResult], revision: int, digest: int) -> None:
         """Independent of the model: each revision has one request, and each request has at most one."""
         now_ms = self.machine.last_stamp.ms
         last = revision
@@ -577,7 +579,7 @@ class MachineOnce(RuleBasedStateMachine):
                 continue
             last += 1
             assert result.revision == last
-            name = self._name(command, op, place)
+            name = self._request_id(command, op, place)
             if name is None:
                 continue
             if name in self.executed:
@@ -589,12 +591,12 @@ class MachineOnce(RuleBasedStateMachine):
         if last == revision:
             assert self.machine.digest == digest
 
-    def _name(self, command: Command, op: Op, place: int) -> tuple[Any, ...] | None:
+    def _request_id(self, command: Command, op: Op, place: int) -> tuple[Any, ...] | None:
         if command.origin is not None:
             if command.origin.node == FORGER:
                 return None
             return (command.origin.node, command.origin.epoch, command.origin.first_sequence + place)
-        idempotency_token = request_and_once(op)[1]
+        idempotency_token = split_request_and_token(op)[1]
         if idempotency_token is None:
             return None
         return (
@@ -642,14 +644,14 @@ def assert_contents(frames: list[bytes], model: Model) -> None:
         assert sum(each == node for each, _ in runs) <= EPOCHS_KEPT
 
 
-MachineOnce.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
-TestMachineOnce = MachineOnce.TestCase
+IdempotencyMachine.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+TestIdempotencyMachine = IdempotencyMachine.TestCase
 
 
 @pytest.mark.long
 def test_machine_matches_the_model_for_two_hundred_thousand_steps() -> None:
-    before = MachineOnce.steps
+    before = IdempotencyMachine.steps
     run_state_machine_as_test(
-        MachineOnce, settings=settings(max_examples=2_200, stateful_step_count=100, deadline=None, database=None)
+        IdempotencyMachine, settings=settings(max_examples=2_200, stateful_step_count=100, deadline=None, database=None)
     )
-    assert MachineOnce.steps - before >= 200_000
+    assert IdempotencyMachine.steps - before >= 200_000

@@ -46,9 +46,9 @@ class Model:
         last = self.last_stamp
         self.last_stamp = wanted if wanted > last else Stamp(last.ms, last.counter + 1, wanted.node, 0)
         self.index += 1
-        return [self._one(op) for op in ops]
+        return [self._apply_one(op) for op in ops]
 
-    def _one(self, op: Op) -> OpResult:
+    def _apply_one(self, op: Op) -> OpResult:
         key, condition, old = op[1], op[-1], self.records.get(op[1])
         holds = (
             condition is None
@@ -83,7 +83,7 @@ class Model:
             total += tombstone_hasher(raw_stamp(stamp))(key, revision)
         return total % 2**64
 
-    def inside(self, start: bytes, end: bytes | None) -> list[tuple[bytes, Record]]:
+    def records_in_range(self, start: bytes, end: bytes | None) -> list[tuple[bytes, Record]]:
         return sorted((key, self.records[key]) for key in self.records if start <= key and (end is None or key < end))
 
 
@@ -111,7 +111,7 @@ def assert_same(machine: Machine, model: Model) -> None:
     assert machine.stamp_floor == model.floor
     assert (len(machine), machine.tombstone_count) == (len(model.records), len(model.tombstones))
     assert machine.digest == model.digest()
-    assert machine.range(b"", None, limit=1000, bytes_max=1 << 20)[0] == model.inside(b"", None)
+    assert machine.range(b"", None, limit=1000, bytes_max=1 << 20)[0] == model.records_in_range(b"", None)
 
 
 class MachineAgainstModel(RuleBasedStateMachine):
@@ -124,7 +124,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.model = Model()
         self.draining: Generator[bytes, None, None] | None = None
         self.drained: list[bytes] = []
-        self.moment = self.model
+        self.model_at_snapshot = self.model
 
     def teardown(self) -> None:
         self.small_frames.stop()
@@ -152,7 +152,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         reverse=st.booleans(),
     )
     def page(self, start: bytes, end: bytes | None, after: bytes | None, reverse: bool, **bounds: int) -> None:
-        inside = self.model.inside(start, end)
+        inside = self.model.records_in_range(start, end)
         wanted = inside[::-1] if reverse else inside
         if after is not None:
             wanted = [row for row in wanted if (row[0] < after if reverse else row[0] > after)]
@@ -177,13 +177,13 @@ class MachineAgainstModel(RuleBasedStateMachine):
             rows += page
             if after is None:
                 break
-        inside = self.model.inside(start, end)
+        inside = self.model.records_in_range(start, end)
         assert rows == (inside[::-1] if reverse else inside)
 
     @precondition(lambda self: self.draining is None)
     @rule()
     def begin_snapshot(self) -> None:
-        self.moment = copy.deepcopy(self.model)
+        self.model_at_snapshot = copy.deepcopy(self.model)
         self.draining, self.drained = self.machine.snapshot(), []
 
     @precondition(lambda self: self.draining is not None)
@@ -193,14 +193,14 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for _ in range(frames):
             frame = next(self.draining, None)
             if frame is None:
-                assert_same(load(self.drained), self.moment)
+                assert_same(load(self.drained), self.model_at_snapshot)
                 self.draining = None
                 return
             self.drained.append(frame)
 
     @precondition(lambda self: self.draining is not None)
     @rule()
-    def give_up_snapshot(self) -> None:
+    def abandon_snapshot(self) -> None:
         assert self.draining is not None
         self.draining.close()
         self.draining = None
@@ -213,7 +213,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         assert list(self.machine.snapshot()) == frames
 
     @invariant()
-    def same(self) -> None:
+    def matches_model(self) -> None:
         assert_same(self.machine, self.model)
 
 

@@ -73,12 +73,12 @@ STEPS = st.one_of(
 )
 
 
-def lists(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+def transaction_parts(steps: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     branch = st.lists(steps, max_size=3).map(tuple)
     return st.tuples(st.lists(COMPARISONS, max_size=2).map(tuple), branch, branch)
 
 
-def possible(parts: Any) -> bool:
+def is_valid_transaction(parts: Any) -> bool:
     try:
         check(*parts)
     except BadTransaction:
@@ -86,8 +86,8 @@ def possible(parts: Any) -> bool:
     return True
 
 
-NESTED = lists(STEPS).map(lambda parts: (OP_TXN, *parts))
-TRANSACTIONS = lists(STEPS | NESTED).filter(possible)
+NESTED = transaction_parts(STEPS).map(lambda parts: (OP_TXN, *parts))
+TRANSACTIONS = transaction_parts(STEPS | NESTED).filter(is_valid_transaction)
 
 
 class Model:
@@ -120,15 +120,15 @@ class Model:
         for key in deletes:
             del state[key]
         self.states.append(state)
-        for lease in [lease for lease in self.own if not self.attached(lease)]:
+        for lease in [lease for lease in self.own if not self.keys_of_lease(lease)]:
             self.own.remove(lease)
             del self.leases[lease]
 
-    def inside(self, start: bytes, end: bytes | None, revision: int | None = None) -> list[bytes]:
+    def keys_in_range(self, start: bytes, end: bytes | None, revision: int | None = None) -> list[bytes]:
         state = self.now if revision is None else self.states[revision]
         return sorted(key for key in state if key >= start and (end is None or key < end))
 
-    def attached(self, lease: int) -> list[bytes]:
+    def keys_of_lease(self, lease: int) -> list[bytes]:
         return sorted(key for key, record in self.now.items() if record[4] == lease)
 
     # One method for each operation; the result is that of the machine, without `detail`.
@@ -136,8 +136,12 @@ class Model:
     def put(self, key: bytes, value: bytes, lease: int) -> OpResult:
         if lease > 0 and lease not in self.leases:
             return OpResult(LEASE_NOT_FOUND, 0, 0)
-        if lease > 0 and key not in self.attached(lease) and len(self.attached(lease)) >= SMALL["lease_keys_max"]:
-            return OpResult(TOO_LARGE, 0, len(self.attached(lease)))
+        if (
+            lease > 0
+            and key not in self.keys_of_lease(lease)
+            and len(self.keys_of_lease(lease)) >= SMALL["lease_keys_max"]
+        ):
+            return OpResult(TOO_LARGE, 0, len(self.keys_of_lease(lease)))
         self.change({key: (value, lease)}, set())
         return OpResult(APPLIED, self.revision, self.now[key][3])
 
@@ -145,7 +149,7 @@ class Model:
         had = self.now.get(key, (b"", 0, 0, 0, 0))
         if absent and key in self.now:
             return OpResult(PRECONDITION_FAILED, had[2], had[3])
-        freed = had[4] in self.own and self.attached(had[4]) == [key]
+        freed = had[4] in self.own and self.keys_of_lease(had[4]) == [key]
         if len(self.leases) - freed == SMALL["leases_max"]:
             return OpResult(FULL, 0, 0, b"leases_max")
         lease, self.next_lease = self.next_lease, self.next_lease + 1
@@ -161,14 +165,14 @@ class Model:
         return OpResult(APPLIED, self.revision, 0)
 
     def delete_range(self, start: bytes, end: bytes | None) -> OpResult:
-        keys = self.inside(start, end)
+        keys = self.keys_in_range(start, end)
         if len(keys) > SMALL["changes_max"]:
             return OpResult(TOO_LARGE, 0, len(keys))
         self.change({}, set(keys))
         return OpResult(APPLIED, self.revision, len(keys))
 
     def end(self, lease: int) -> int:
-        keys = self.attached(lease)
+        keys = self.keys_of_lease(lease)
         self.change({}, set(keys))
         self.leases.pop(lease, None)
         return len(keys)
@@ -200,8 +204,8 @@ class Model:
             elif step[0] == OP_DELETE:
                 deletes |= {step[1]} & set(self.now)
             elif step[0] == OP_DELETE_RANGE:
-                deletes |= set(self.inside(step[1], step[2]))
-        attached = {lease: len(self.attached(lease)) for lease in self.leases}
+                deletes |= set(self.keys_in_range(step[1], step[2]))
+        attached = {lease: len(self.keys_of_lease(lease)) for lease in self.leases}
         refusals = []
         for _, lease in puts.values():
             if lease > 0:
@@ -257,11 +261,11 @@ class Model:
         if kind == OP_DELETE:
             return int(step[1] in self.now)
         if kind == OP_DELETE_RANGE:
-            return len(self.inside(step[1], step[2]))
+            return len(self.keys_in_range(step[1], step[2]))
         if kind == STEP_GET:
             record = self.now.get(step[1])
             return None if record is None else list(record)
-        keys = self.inside(step[1], step[2])
+        keys = self.keys_in_range(step[1], step[2])
         ordered = keys[::-1] if step[4] else keys
         shown = ordered[: step[3]] if step[3] else ordered
         return [len(keys), [[key, *self.now[key]] for key in shown], len(shown) < len(keys)]
@@ -377,7 +381,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
         assert list(self.machine.snapshot()) == frames
 
     @invariant()
-    def the_present_and_every_revision_that_is_kept_are_those_of_the_model(self) -> None:
+    def retained_revisions_match_model(self) -> None:
         machine, model = self.machine, self.model
         assert machine.revision == model.revision
         # What may be forgotten is bounded: revisions beyond the setting, and those whose tombstones were dropped.
@@ -385,23 +389,23 @@ class MachineAgainstStates(RuleBasedStateMachine):
         for revision in range(machine.compacted, model.revision + 1):
             state = model.states[revision]
             for key in (b"a", b"a\x00", b"ab", b"b", b"c", b"\xff", b"never"):
-                assert plain(machine.get_at(key, revision)) == state.get(key), (key, revision)
+                assert as_model_record(machine.get_at(key, revision)) == state.get(key), (key, revision)
             shown = machine.shown_at(revision)
             page, count, more = machine.range(b"", None, limit=100, bytes_max=1 << 20, shown=shown)
-            assert {key: plain(record) for key, record in page} == state
+            assert {key: as_model_record(record) for key, record in page} == state
             assert (count, more) == (len(state), None)
         if machine.compacted:
-            self.refused_as_compacted(lambda at: machine.get_at(b"a", at))
-            self.refused_as_compacted(machine.shown_at)
-            self.refused_as_compacted(lambda at: machine.changes(at, 1))
+            self.assert_compacted(lambda at: machine.get_at(b"a", at))
+            self.assert_compacted(machine.shown_at)
+            self.assert_compacted(lambda at: machine.changes(at, 1))
 
-    def refused_as_compacted(self, ask: Callable[[int], Any]) -> None:
+    def assert_compacted(self, read: Callable[[int], Any]) -> None:
         with pytest.raises(Compacted) as refused:
-            ask(self.machine.compacted - 1)
+            read(self.machine.compacted - 1)
         assert refused.value.revision == self.machine.compacted
 
     @invariant()
-    def the_changes_lead_from_each_revision_to_the_next(self) -> None:
+    def changes_link_successive_revisions(self) -> None:
         machine, model = self.machine, self.model
         begin = machine.compacted
         changes = machine.changes(begin, 1_000)
@@ -412,8 +416,8 @@ class MachineAgainstStates(RuleBasedStateMachine):
             if model.states[revision].get(key) != model.states[revision - 1].get(key)
         )
         for revision, key, after, before, _ in changes:
-            assert plain(after and record_of(after)) == model.states[revision].get(key)
-            assert plain(before and record_of(before)) == model.states[revision - 1].get(key)
+            assert as_model_record(after and record_of(after)) == model.states[revision].get(key)
+            assert as_model_record(before and record_of(before)) == model.states[revision - 1].get(key)
         for limit in (1, 2, 3):
             walked, at = [], begin
             while page := machine.changes(at, limit):
@@ -424,14 +428,14 @@ class MachineAgainstStates(RuleBasedStateMachine):
             assert walked == changes
 
     @invariant()
-    def leases_and_their_keys_are_those_of_the_model(self) -> None:
+    def leases_match_model(self) -> None:
         leases = self.machine.leases
         assert {lease: leases.ttl_ms(lease) for lease in leases} == self.model.leases
         for lease in self.model.leases:
-            assert leases.keys(lease) == self.model.attached(lease)
+            assert leases.keys(lease) == self.model.keys_of_lease(lease)
 
 
-def plain(record: Any) -> Any:
+def as_model_record(record: Any) -> Any:
     return None if record is None else tuple(record[:5])
 
 

@@ -8,12 +8,12 @@ from kvstore.state import collection, overlay
 from kvstore.state.collection import Hash, List, SortedSet, index_range
 
 
-def member(rng):
+def random_member(rng):
     return b"%d" % rng.randrange(60)
 
 
-def list_change(rng, length):
-    element, near = member(rng), rng.choice((0, 0, 1, 5, length // 2))
+def random_list_change(rng, length):
+    element, near = random_member(rng), rng.choice((0, 0, 1, 5, length // 2))
     position = rng.choice((min(near, length), max(length - near, 0)))
     kept = index_range(rng.choice((0, 0, 2, 30)), rng.choice((-1, -1, -3)), length)
     return rng.choice(
@@ -26,8 +26,8 @@ def list_change(rng, length):
     )
 
 
-def member_change(rng, length, kind):
-    name, value = member(rng), float(rng.randrange(5)) if kind is SortedSet else member(rng)
+def random_member_change(rng, length, kind):
+    name, value = random_member(rng), float(rng.randrange(5)) if kind is SortedSet else random_member(rng)
     start = rng.choice((0, 0, rng.randrange(length + 1)))
     ranks = range(start, min(start + rng.choice((1, 2, 2, 3, 99)), length))
     return rng.choice(
@@ -39,7 +39,7 @@ def member_change(rng, length, kind):
     )
 
 
-def observed(target):
+def read_everything(target):
     seen = [len(target), target.size, target.checksum, list(target.flat())]
     if isinstance(target, List):
         return [*seen, list(reversed(target.elements)), [target.elements[at] for at in range(-len(target), 0)]]
@@ -62,11 +62,15 @@ def test_an_overlay_equals_a_copy_after_each_change(kind, monkeypatch):
     for seed in range(15):
         rng, base = random.Random(seed), kind()
         for _ in range(40):
-            base.load([member(rng)] if kind is List else [member(rng), 2.0 if kind is SortedSet else b"v"])
-        before, copied, overlaid = observed(base), base.copy(), overlay.overlay(base)
+            base.load(
+                [random_member(rng)] if kind is List else [random_member(rng), 2.0 if kind is SortedSet else b"v"]
+            )
+        before, copied, overlaid = read_everything(base), base.copy(), overlay.overlay(base)
         for _ in range(30):
-            change = list_change(rng, len(copied)) if kind is List else member_change(rng, len(copied), kind)
+            change = (
+                random_list_change(rng, len(copied)) if kind is List else random_member_change(rng, len(copied), kind)
+            )
             assert change(overlaid) == change(copied), seed
             if seed % 2 or rng.random() < 0.2:
-                assert observed(overlaid) == observed(copied), seed
-        assert (observed(overlaid), observed(base)) == (observed(copied), before)
+                assert read_everything(overlaid) == read_everything(copied), seed
+        assert (read_everything(overlaid), read_everything(base)) == (read_everything(copied), before)

@@ -16,7 +16,7 @@ from kvstore.tls.reasons import REASONS
 from kvstore.tls.stream import TlsStream
 
 
-class Raw(asyncio.Transport):
+class FakeTransport(asyncio.Transport):
     """A fake socket that records written bytes and whether it was closed."""
 
     def __init__(self) -> None:
@@ -86,7 +86,7 @@ def context(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
     return made
 
 
-def greeting() -> bytes:
+def client_hello() -> bytes:
     """The first bytes that a valid client sends."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     out = ssl.MemoryBIO()
@@ -96,12 +96,12 @@ def greeting() -> bytes:
     return out.read()
 
 
-GREETING = greeting()
-CHANGES = st.lists(st.tuples(st.integers(0, len(GREETING) - 1), st.integers(0, 255)), max_size=6)
+CLIENT_HELLO = client_hello()
+CHANGES = st.lists(st.tuples(st.integers(0, len(CLIENT_HELLO) - 1), st.integers(0, 255)), max_size=6)
 
 
-async def hear(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[Handshakes, Raw]:
-    handshakes, raw = Handshakes(), Raw()
+async def feed(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[Handshakes, FakeTransport]:
+    handshakes, raw = Handshakes(), FakeTransport()
     stream = TlsStream(lambda: context, handshakes, server_side=True, plain_answer=lambda: b"this is TLS")
     stream.connection_made(raw)
     for piece in pieces:
@@ -114,7 +114,7 @@ async def hear(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[Handshakes
     return handshakes, raw
 
 
-def pieces_of(data: bytes, cuts: list[int]) -> list[bytes]:
+def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
     ends = sorted(cut % (len(data) + 1) for cut in cuts)
     return [part for start, end in zip([0, *ends], [*ends, len(data)], strict=True) if (part := data[start:end])]
 
@@ -122,15 +122,15 @@ def pieces_of(data: bytes, cuts: list[int]) -> list[bytes]:
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 )
-@given(CHANGES, st.binary(max_size=300), st.integers(0, len(GREETING)), st.lists(st.integers(0, 2_000), max_size=5))
-def test_no_damaged_greeting_gets_past_the_handshake(
+@given(CHANGES, st.binary(max_size=300), st.integers(0, len(CLIENT_HELLO)), st.lists(st.integers(0, 2_000), max_size=5))
+def test_damaged_client_hello_never_completes_the_handshake(
     context: ssl.SSLContext, changes: list[tuple[int, int]], behind: bytes, length: int, cuts: list[int]
 ) -> None:
-    data = bytearray(GREETING[:length])
+    data = bytearray(CLIENT_HELLO[:length])
     for at, value in changes:
         if at < len(data):
             data[at] = value
-    told, raw = asyncio.run(hear(context, pieces_of(bytes(data) + behind, cuts)))
+    told, raw = asyncio.run(feed(context, split_at(bytes(data) + behind, cuts)))
     assert told.finished == 0
     assert set(told.reasons) <= set(REASONS)
     assert len(told.reasons) <= 1
@@ -142,7 +142,7 @@ def test_no_damaged_greeting_gets_past_the_handshake(
 )
 @given(st.binary(min_size=1, max_size=400), st.lists(st.integers(0, 400), max_size=5))
 def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
-    told, raw = asyncio.run(hear(context, pieces_of(data, cuts)))
+    told, raw = asyncio.run(feed(context, split_at(data, cuts)))
     assert told.finished == 0
     if data[0] != 0x16:
         assert told.reasons == ["not_tls"]
@@ -151,6 +151,6 @@ def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes,
 
 def test_oversized_handshake_is_refused(context: ssl.SSLContext) -> None:
     record = b"\x16\x03\x01\x40\x00" + b"\x01\xff\xff\xff" + bytes(16_380)
-    handshakes, _ = asyncio.run(hear(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
+    handshakes, _ = asyncio.run(feed(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
     assert handshakes.finished == 0
     assert handshakes.reasons

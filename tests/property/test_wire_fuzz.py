@@ -50,7 +50,7 @@ message = st.one_of(*BY_TYPE.values())
 cuts = st.lists(st.integers(0, 1 << 16), max_size=12)
 
 
-def pieces(stream: bytes, positions: list[int]) -> list[bytes]:
+def split_at(stream: bytes, positions: list[int]) -> list[bytes]:
     """`stream` cut at `positions`, taken modulo its length."""
     ends = sorted(position % (len(stream) + 1) for position in positions)
     return [stream[start:end] for start, end in zip([0, *ends], [*ends, len(stream)], strict=True)]
@@ -84,7 +84,7 @@ def test_every_message_type_is_covered() -> None:
 @settings(deadline=None)
 def test_messages_arrive_as_they_were_sent_in_any_pieces(sent: list[m.Message], positions: list[int]) -> None:
     stream = b"".join(map(messages.encode_message, sent))
-    assert read(pieces(stream, positions)) == (sent, False)
+    assert read(split_at(stream, positions)) == (sent, False)
 
 
 @given(message)
@@ -100,8 +100,8 @@ def test_the_payload_is_the_msgpack_array_of_the_message(sent: m.Message) -> Non
 
 @given(st.binary(max_size=400), cuts)
 @settings(deadline=None)
-def test_garbage_is_no_message(stream: bytes, positions: list[int]) -> None:
-    found, _ = read(pieces(stream, positions))
+def test_arbitrary_bytes_yield_no_message(stream: bytes, positions: list[int]) -> None:
+    found, _ = read(split_at(stream, positions))
     assert found == []
 
 
@@ -124,7 +124,7 @@ def test_after_a_damaged_byte_only_the_messages_before_it_arrive(sent: list[m.Me
 
 @given(message, st.lists(st.tuples(st.integers(0, 1 << 16), st.integers(0, 255)), max_size=4), st.integers(0, 3), cuts)
 @settings(deadline=None)
-def test_a_damaged_payload_under_a_right_checksum_raises_nothing_else(
+def test_damaged_payload_with_valid_checksum_raises_only_bad_message(
     sent: m.Message, changes: list[tuple[int, int]], flags: int, positions: list[int]
 ) -> None:
     payload = bytearray(msgpack.packb(to_array(sent)))
@@ -132,7 +132,7 @@ def test_a_damaged_payload_under_a_right_checksum_raises_nothing_else(
         payload = bytearray(lz4.frame.compress(bytes(payload)))
     for position, value in changes:
         payload[position % len(payload)] = value
-    found, broken = read(pieces(frame(bytes(payload), flags), positions))
+    found, broken = read(split_at(frame(bytes(payload), flags), positions))
     assert len(found) + broken == 1
 
 

@@ -24,12 +24,12 @@ from tests.support.store.sim_levels import (
     write_one,
 )
 
-HOURS_6 = 6 * 3_600_000
+SIX_HOURS_MS = 6 * 3_600_000
 ACCEPTED_S = 5.0
 
 
 @pytest.fixture(autouse=True)
-def _jumps_are_accepted_soon(monkeypatch):
+def _accept_jumps_quickly(monkeypatch):
     monkeypatch.setattr(limits, "CLOCK_JUMP_ACCEPTED_S", ACCEPTED_S)
 
 
@@ -37,7 +37,7 @@ def now_ms(cluster) -> int:
     return EPOCH_MS + int(cluster.time.now * 1000)
 
 
-def machine(cluster) -> Machine:
+def leader_machine(cluster) -> Machine:
     return running(cluster, cluster.leader()).machine
 
 
@@ -45,13 +45,13 @@ def execute(cluster, op):
     return cluster.run(cluster.call(cluster.leader(), lambda node: node.write(op, level=ALL, timeout_s=5.0)))
 
 
-def pay(cluster) -> int:
+def idempotent_write(cluster) -> int:
     return write(cluster, cluster.leader(), b"pay", b"1", idempotency_token=b"payment-7", timeout_s=5.0).version
 
 
-def log_time_off_ms(cluster) -> int:
+def log_time_error_ms(cluster) -> int:
     write(cluster, cluster.leader(), b"tick", b"", timeout_s=5.0)
-    return machine(cluster).last_stamp.ms - now_ms(cluster)
+    return leader_machine(cluster).last_stamp.ms - now_ms(cluster)
 
 
 def jump(cluster, names, ms):
@@ -75,126 +75,126 @@ def restart_all(cluster, ms):
     cluster.run_for(2.0)
 
 
-def aging_stream(cluster):
+def create_stream_with_max_age(cluster):
     execute(cluster, commands.stream(STREAM_ADD, b"orders", b"", pack_fields([b"n", b"1"]), None, 0))
     execute(cluster, commands.stream(STREAM_BOUND, b"orders", 0, 0, 7_200_000, 1))
 
 
-@pytest.mark.parametrize("ms", [HOURS_6, -HOURS_6])
+@pytest.mark.parametrize("ms", [SIX_HOURS_MS, -SIX_HOURS_MS])
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("seconds", [4.0, 2 * ACCEPTED_S], ids=["short", "long"])
 def test_idempotency_keys_events_and_history_survive_a_jump(cluster, ms, count, seconds):
-    aging_stream(cluster)
-    assert pay(cluster) == 1
+    create_stream_with_max_age(cluster)
+    assert idempotent_write(cluster) == 1
     jumping = (cluster.leader(), *others(cluster.leader()))[:count]
     jump(cluster, jumping, ms)
     keep_writing(cluster, seconds)
     jump(cluster, jumping, -ms)
     keep_writing(cluster, ACCEPTED_S + 3)
-    assert pay(cluster) == 1
-    assert len(machine(cluster).streams.get(b"orders")) == 1
-    assert abs(log_time_off_ms(cluster)) < 1_500
+    assert idempotent_write(cluster) == 1
+    assert len(leader_machine(cluster).streams.get(b"orders")) == 1
+    assert abs(log_time_error_ms(cluster)) < 1_500
     right = write(cluster, cluster.leader(), b"cfg", b"right").revision
     cluster.run_for(2.5)
     then = now_ms(cluster)
     cluster.run_for(2.5)
     write(cluster, cluster.leader(), b"cfg", b"mistake")
-    assert machine(cluster).revision_at(then) == right
+    assert leader_machine(cluster).revision_at(then) == right
 
 
 def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
     """Its log time predates the step and is near its own clock. Without a second step, six hours would pass."""
-    pay(cluster)
+    idempotent_write(cluster)
     old, successor, third = leader_and_followers(cluster)
-    jump(cluster, (old, third), -HOURS_6)
+    jump(cluster, (old, third), -SIX_HOURS_MS)
     before = running(cluster, old).engine.status().last_index
     run_until(cluster, lambda: running(cluster, old).engine.status().last_index > before)
     cluster.kill(third)
     run_until(cluster, lambda: running(cluster, successor).engine.status().last_index > before)
     cluster.kill(old)
     assert running(cluster, successor).machine.applied_index == before
-    cluster.jump_clock(third, HOURS_6)
+    cluster.jump_clock(third, SIX_HOURS_MS)
     cluster.start(third)
     cluster.run_for(3.0)
     assert cluster.leader() == successor
-    assert abs(log_time_off_ms(cluster)) < 1_500
-    assert pay(cluster) == 1
+    assert abs(log_time_error_ms(cluster)) < 1_500
+    assert idempotent_write(cluster) == 1
 
 
 def test_a_short_jump_of_all_clocks_leaves_no_trace(cluster):
-    pay(cluster)
-    jump(cluster, NODES, HOURS_6)
+    idempotent_write(cluster)
+    jump(cluster, NODES, SIX_HOURS_MS)
     keep_writing(cluster, 3.0)
-    assert abs(log_time_off_ms(cluster)) < 1_500
-    assert machine(cluster).feature_level == 1
+    assert abs(log_time_error_ms(cluster)) < 1_500
+    assert leader_machine(cluster).feature_level == 1
 
 
 def test_restart_with_clocks_ahead_keeps_idempotency_keys(cluster):
     execute(cluster, commands.set_setting("idempotency_window_ms", 60_000))
-    pay(cluster)
-    restart_all(cluster, HOURS_6)
-    assert abs(log_time_off_ms(cluster) - HOURS_6) < 1_500
+    idempotent_write(cluster)
+    restart_all(cluster, SIX_HOURS_MS)
+    assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
     cluster.run_for(50.0)
-    assert pay(cluster) == 1
+    assert idempotent_write(cluster) == 1
     cluster.run_for(12.0)
-    assert pay(cluster) == 2
+    assert idempotent_write(cluster) == 2
 
 
 def test_a_restart_raises_no_feature_level_while_nothing_can_expire(cluster):
     write(cluster, "n1", b"k", b"v", ALL)
-    restart_all(cluster, HOURS_6)
-    assert abs(log_time_off_ms(cluster) - HOURS_6) < 1_500
-    assert machine(cluster).feature_level == 1
+    restart_all(cluster, SIX_HOURS_MS)
+    assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
+    assert leader_machine(cluster).feature_level == 1
 
 
 def test_a_rolling_restart_of_an_idle_cluster_raises_no_feature_level(cluster):
-    pay(cluster)
+    idempotent_write(cluster)
     cluster.run_for(limits.CLOCK_GAP_MS_MAX / 1000 + 5)
     for name in NODES * 2:
         cluster.kill(name)
         cluster.start(name)
         cluster.run_for(3.0)
-    assert abs(log_time_off_ms(cluster)) < 1_500
-    assert machine(cluster).feature_level == 1
+    assert abs(log_time_error_ms(cluster)) < 1_500
+    assert leader_machine(cluster).feature_level == 1
 
 
 def test_log_time_follows_clocks_after_restart_without_one_member(cluster):
-    pay(cluster)
+    idempotent_write(cluster)
     for name in NODES:
         cluster.kill(name)
-    jump(cluster, NODES, HOURS_6)
+    jump(cluster, NODES, SIX_HOURS_MS)
     for name in NODES[:2]:
         cluster.start(name)
     cluster.run_for(4.0)
-    assert abs(log_time_off_ms(cluster) - HOURS_6) < 1_500
+    assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
 
 
 def test_one_write_replaces_value_stamped_by_wrong_clock(cluster):
     write(cluster, "n1", b"other", b"v", ALL)
-    restart_all(cluster, HOURS_6)
+    restart_all(cluster, SIX_HOURS_MS)
     write(cluster, "n1", b"k", b"from the future", ALL)
     write(cluster, "n1", b"other", None, ALL)
-    restart_all(cluster, -HOURS_6)
+    restart_all(cluster, -SIX_HOURS_MS)
     cluster.run_for(4.0)
     for key in (b"k", b"other"):
         sent = write_one(cluster, "n2", key, b"now")
         cluster.run_for(1.0)
         assert receipt(cluster, "n2", sent).state == "committed"
         assert value(cluster, "n3", key, QUORUM) == b"now"
-        assert abs(machine(cluster).get(key).stamp.ms - now_ms(cluster)) < 2_500
+        assert abs(leader_machine(cluster).get(key).stamp.ms - now_ms(cluster)) < 2_500
 
 
 def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
-    aging_stream(cluster)
-    restart_all(cluster, HOURS_6)
+    create_stream_with_max_age(cluster)
+    restart_all(cluster, SIX_HOURS_MS)
     write(cluster, "n1", b"k", b"v", ALL)
     restart_all(cluster, -3_600_000)
     write(cluster, "n1", b"tick", b"v", ALL)
     loader = Machine.loader()
-    for frame in machine(cluster).snapshot():
+    for frame in leader_machine(cluster).snapshot():
         loader.add(frame)
     copy = loader.finish()
-    assert copy.stamp_of(b"k") == machine(cluster).stamp_of(b"k") < copy.get(b"k").stamp
+    assert copy.stamp_of(b"k") == leader_machine(cluster).stamp_of(b"k") < copy.get(b"k").stamp
     began = copy.last_stamp
     for after_ms, events in ((AGES_PAUSED_MS - 10_000, 1), (AGES_PAUSED_MS + 1_000, 0)):
         entry = commands.encode([commands.put(b"tick", b"")], began._replace(ms=began.ms + after_ms))
@@ -213,5 +213,5 @@ def test_late_one_writes_do_not_distort_revision_at(cluster):
     cluster.run_for(1.5)
     write(cluster, leader, b"cfg", b"mistake")
     heal(cluster)
-    assert machine(cluster).revision == before + 6
-    assert machine(cluster).revision_at(then) == before
+    assert leader_machine(cluster).revision == before + 6
+    assert leader_machine(cluster).revision_at(then) == before

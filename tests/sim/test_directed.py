@@ -32,7 +32,7 @@ def isolate(cluster: SimCluster, name: str) -> None:
     cluster.partition([name], [other for other in NODES if other != name])
 
 
-def returns(cluster: SimCluster, times: int) -> tuple[int, int]:
+def isolate_and_rejoin(cluster: SimCluster, times: int) -> tuple[int, int]:
     """Isolate a follower for a minute and heal, `times` times. Return the increase in elections and in the term."""
     elections, away = cluster.invariants.elections_total, follower(cluster)
     term = cluster.node(away).engine.term
@@ -47,12 +47,12 @@ def returns(cluster: SimCluster, times: int) -> tuple[int, int]:
 
 @pytest.mark.parametrize("times", [10, pytest.param(100, marks=pytest.mark.long)])
 def test_an_isolated_node_returns_without_an_election(cluster, times):
-    assert returns(cluster, times) == (0, 0)
+    assert isolate_and_rejoin(cluster, times) == (0, 0)
 
 
 def test_without_pre_vote_an_isolated_node_raises_the_term(cluster):
     with MUTANTS["no-pre-vote"]():
-        elections, terms = returns(cluster, 3)
+        elections, terms = isolate_and_rejoin(cluster, 3)
     assert elections >= 3
     assert terms >= 3 * 10  # an attempt every half a second, until its connections have timed out
 
@@ -212,11 +212,11 @@ def test_a_rolling_restart_keeps_every_write(cluster):
             await asyncio.sleep(0.1)
             cluster.start(name)
 
-    cluster.run(asyncio.wait_for(_both(cluster, write, restart), 60.0))
+    cluster.run(asyncio.wait_for(_run_concurrently(cluster, write, restart), 60.0))
     assert len(done) == 60
 
 
-async def _both(cluster, *parts) -> None:
+async def _run_concurrently(cluster, *parts) -> None:
     for task in [cluster.loop.create_task(part()) for part in parts]:
         await task
 
@@ -314,7 +314,7 @@ def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     cluster.close()
 
 
-def test_a_learner_that_has_fallen_silent_is_not_promoted(monkeypatch):
+def test_unresponsive_learner_is_not_promoted(monkeypatch):
     silence_logs()
     cluster = SimCluster(NODES, seed=1, spares=("n4",))
     cluster.start_all()
@@ -477,7 +477,7 @@ class Divergence:
         assert self.cluster.node(self.follower).engine.leader == self.new
 
 
-def stale_reply() -> None:
+def deliver_stale_reply() -> None:
     """Deliver a reply from an old term, for entries that its sender has since lost, to a leader that was re-elected."""
     made = Divergence()
     cluster, old, near = made.cluster, made.old, next(name for name in made.others if name != made.new)
@@ -500,15 +500,15 @@ def stale_reply() -> None:
 
 
 def test_reply_from_an_old_term_is_ignored():
-    stale_reply()
+    deliver_stale_reply()
 
 
 def test_mutant_counting_old_replies_commits_without_a_majority():
     with MUTANTS["termless-replies"](), pytest.raises(InvariantBroken, match="commit safety"):
-        stale_reply()
+        deliver_stale_reply()
 
 
-def early_commit() -> None:
+def deliver_early_commit() -> None:
     """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
     made = Divergence()
     member, leader = made.cluster.node(made.follower).engine, made.cluster.node(made.new).engine
@@ -522,12 +522,12 @@ def early_commit() -> None:
 
 
 def test_follower_does_not_commit_beyond_matched_entries():
-    early_commit()
+    deliver_early_commit()
 
 
 def test_mutant_committing_beyond_match_breaks_state_machine_safety():
     with MUTANTS["commit-beyond-match"](), pytest.raises(InvariantBroken, match="state machine safety"):
-        early_commit()
+        deliver_early_commit()
 
 
 def restart(cluster: SimCluster, *names: str) -> None:
@@ -537,30 +537,30 @@ def restart(cluster: SimCluster, *names: str) -> None:
         cluster.start(name)
 
 
-class OldCopy:
+class LostCommits:
     """A cluster that has lost committed writes.
 
-    `back` is restored from a copy that lacks the last writes, and `away` was down when they were made. Both continue
-    without `ahead`, the only node that still has them.
+    `restored` is restored from a copy that lacks the last writes, and `lagging` was down when they were made. Both
+    continue without `up_to_date`, the only node that still has them.
     """
 
     def __init__(self, cluster: SimCluster, *, writes: int = 5, after: int = 1) -> None:
         self.cluster = cluster
-        self.ahead = cluster.leader()
-        self.back, self.away = [name for name in NODES if name != self.ahead]
-        cluster.run(put(cluster, self.ahead, b"kept", Level.ALL))
-        copy = cluster.copy_disk(self.back)
-        cluster.kill(self.away)
+        self.up_to_date = cluster.leader()
+        self.restored, self.lagging = [name for name in NODES if name != self.up_to_date]
+        cluster.run(put(cluster, self.up_to_date, b"kept", Level.ALL))
+        copy = cluster.copy_disk(self.restored)
+        cluster.kill(self.lagging)
         for number in range(writes):
-            cluster.run(put(cluster, self.ahead, b"lost %d" % number))
-        cluster.kill(self.back)
-        cluster.kill(self.ahead)
-        cluster.restore_disk(self.back, copy)
-        cluster.start(self.back)
-        cluster.start(self.away)
+            cluster.run(put(cluster, self.up_to_date, b"lost %d" % number))
+        cluster.kill(self.restored)
+        cluster.kill(self.up_to_date)
+        cluster.restore_disk(self.restored, copy)
+        cluster.start(self.restored)
+        cluster.start(self.lagging)
         cluster.run_for(2.0)
         for number in range(after):
-            cluster.run(put(cluster, self.back, b"new %d" % number))
+            cluster.run(put(cluster, self.restored, b"new %d" % number))
 
 
 def get(cluster: SimCluster, name: str, key: bytes, level: Level = Level.QUORUM):
@@ -569,32 +569,32 @@ def get(cluster: SimCluster, name: str, key: bytes, level: Level = Level.QUORUM)
 
 @pytest.mark.parametrize(("writes", "after"), [(5, 1), (5, 20), (60, 1)])
 def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster, writes, after):
-    made = OldCopy(cluster, writes=writes, after=after)
-    cluster.start(made.ahead)
+    made = LostCommits(cluster, writes=writes, after=after)
+    cluster.start(made.up_to_date)
     cluster.run_for(0.5)
-    node = cluster.node(made.ahead)
+    node = cluster.node(made.up_to_date)
     assert "differs at index" in node.ready()
-    assert [(alarm.code, alarm.node) for alarm in node.alarms] == [("divergence", made.ahead)]
+    assert [(alarm.code, alarm.node) for alarm in node.alarms] == [("divergence", made.up_to_date)]
     for level in (Level.ONE, Level.QUORUM, Level.ALL):
         with pytest.raises(NotAVoter, match="ask another node"):
-            cluster.run(get(cluster, made.ahead, b"lost 0", level))
+            cluster.run(get(cluster, made.up_to_date, b"lost 0", level))
         with pytest.raises(NotAVoter, match="ask another node") as refused:
-            cluster.run(put(cluster, made.ahead, b"k", level))
+            cluster.run(put(cluster, made.up_to_date, b"k", level))
         assert refused.value.outcome == "not_applied"
     with pytest.raises(NotAVoter, match="ask another node"):
-        cluster.run(cluster.call(made.ahead, lambda node: node.receipt(f"{made.ahead}.1.1", timeout_s=1.0)))
-    assert cluster.run(put(cluster, made.back, b"k")).outcome == "committed"
-    view = cluster.run(cluster.call(made.back, lambda node: node.cluster()))
+        cluster.run(cluster.call(made.up_to_date, lambda node: node.receipt(f"{made.up_to_date}.1.1", timeout_s=1.0)))
+    assert cluster.run(put(cluster, made.restored, b"k")).outcome == "committed"
+    view = cluster.run(cluster.call(made.restored, lambda node: node.cluster()))
     assert {"divergence"} == {alarm["code"] for alarm in view.alarms}
     assert cluster.invariants.lost
 
 
 def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
     """Otherwise an alarm could name a correct member, which an operator would then replace."""
-    made = OldCopy(cluster)
-    node = cluster.node(made.back)
-    cluster.network.block(made.back, made.ahead)
-    cluster.start(made.ahead)
+    made = LostCommits(cluster)
+    node = cluster.node(made.restored)
+    cluster.network.block(made.restored, made.up_to_date)
+    cluster.start(made.up_to_date)
     cluster.run_for(0.3)
 
     def named() -> set[str]:
@@ -602,61 +602,63 @@ def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
             cluster.run(cluster.call(name, lambda each: each.cluster()))
         return {alarm.node for name in NODES for alarm in cluster.node(name).alarms}
 
-    ahead = cluster.node(made.ahead)
+    ahead = cluster.node(made.up_to_date)
     assert ahead.engine.leader is None, "it has not heard from the leader"
     while node.machine.applied_index < ahead.machine.applied_index:
-        cluster.run(put(cluster, made.back, b"lost 0"))
+        cluster.run(put(cluster, made.restored, b"lost 0"))
     assert node.machine.digest != ahead.machine.digest
-    for asked in (made.away, made.back):
-        with pytest.raises(MembersUnreachable, match=made.ahead):
+    for asked in (made.lagging, made.restored):
+        with pytest.raises(MembersUnreachable, match=made.up_to_date):
             cluster.run(get(cluster, asked, b"lost 0", Level.ALL))
-    assert named() <= {made.ahead}
-    cluster.network.heal(made.back, made.ahead)
+    assert named() <= {made.up_to_date}
+    cluster.network.heal(made.restored, made.up_to_date)
     cluster.run_for(1.5)
     assert "differs at index" in ahead.ready()
-    for asked in (made.away, made.back):
-        with pytest.raises(MembersUnreachable, match=made.ahead):
+    for asked in (made.lagging, made.restored):
+        with pytest.raises(MembersUnreachable, match=made.up_to_date):
             cluster.run(get(cluster, asked, b"lost 0", Level.ALL))
-    assert named() == {made.ahead}
+    assert named() == {made.up_to_date}
 
 
 @pytest.mark.parametrize(("writes", "after"), [(1, 1), (60, 300)])
 def test_node_unable_to_detect_lost_commits_converges(cluster, writes, after):
-    made = OldCopy(cluster, writes=writes, after=after)
-    cluster.start(made.ahead)
+    made = LostCommits(cluster, writes=writes, after=after)
+    cluster.start(made.up_to_date)
     cluster.run_for(2.0)
     assert cluster.converged()
-    assert cluster.run(get(cluster, made.ahead, b"lost 0")).record is None
-    assert cluster.run(get(cluster, made.ahead, b"kept")).record is not None
+    assert cluster.run(get(cluster, made.up_to_date, b"lost 0")).record is None
+    assert cluster.run(get(cluster, made.up_to_date, b"kept")).record is not None
 
 
 def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
-    made = OldCopy(cluster)
-    cluster.start(made.ahead)
+    made = LostCommits(cluster)
+    cluster.start(made.up_to_date)
     cluster.run_for(0.5)
-    cluster.kill(made.back)
-    cluster.kill(made.away)
-    restart(cluster, made.ahead)
+    cluster.kill(made.restored)
+    cluster.kill(made.lagging)
+    restart(cluster, made.up_to_date)
     cluster.run_for(1.0)
     with pytest.raises(KvError) as refused:
-        cluster.run(get(cluster, made.ahead, b"lost 0", Level.ONE))
+        cluster.run(get(cluster, made.up_to_date, b"lost 0", Level.ONE))
     assert refused.value.code in ("no_quorum", "no_leader")
-    assert cluster.node(made.ahead).machine.get(b"lost 0") is not None
-    cluster.start(made.back)
+    assert cluster.node(made.up_to_date).machine.get(b"lost 0") is not None
+    cluster.start(made.restored)
     cluster.run_for(2.0)
-    assert "differs at index" in cluster.node(made.ahead).ready()
+    assert "differs at index" in cluster.node(made.up_to_date).ready()
 
 
 def test_diverged_node_is_replaced_like_a_dead_member(cluster):
-    made = OldCopy(cluster)
-    cluster.start(made.ahead)
+    made = LostCommits(cluster)
+    cluster.start(made.up_to_date)
     cluster.run_for(0.5)
-    cluster.run(cluster.call(made.back, lambda node: node.membership.remove(made.ahead, 2.0)))
-    cluster.wipe(made.ahead)
-    cluster.run(cluster.call(made.back, lambda node: node.membership.add(made.ahead, f"{made.ahead}:8481", 2.0)))
-    cluster.start(made.ahead)
+    cluster.run(cluster.call(made.restored, lambda node: node.membership.remove(made.up_to_date, 2.0)))
+    cluster.wipe(made.up_to_date)
+    cluster.run(
+        cluster.call(made.restored, lambda node: node.membership.add(made.up_to_date, f"{made.up_to_date}:8481", 2.0))
+    )
+    cluster.start(made.up_to_date)
     cluster.run_for(8.0)  # until the others know that the connection to its former host is dead
-    assert made.ahead in members(cluster, made.back).voters
+    assert made.up_to_date in members(cluster, made.restored).voters
     assert cluster.converged()
 
 
@@ -729,7 +731,7 @@ def test_node_joining_before_being_added_names_the_command():
     joins.close()
 
 
-def read_behind_a_slow_link(cluster: SimCluster) -> int:
+def read_over_slow_link(cluster: SimCluster) -> int:
     """The revision read at a follower with a staleness bound of 0.1 s, while messages to it take 0.25 s."""
     leader, away = cluster.leader(), follower(cluster)
     cluster.run(put(cluster, leader, b"k", Level.ALL))
@@ -743,9 +745,9 @@ def read_behind_a_slow_link(cluster: SimCluster) -> int:
 
 def test_message_delay_counts_as_staleness(cluster):
     with pytest.raises(KvError, match="did not become fresh enough"):
-        read_behind_a_slow_link(cluster)
+        read_over_slow_link(cluster)
 
 
 def test_mutant_ignoring_message_delay_misses_a_write(cluster):
     with MUTANTS["delay-is-free"]():
-        assert read_behind_a_slow_link(cluster) == 1
+        assert read_over_slow_link(cluster) == 1

@@ -10,12 +10,12 @@ from kvjepsen.simulator.fleet import MUTANTS, Hosts, simulate_services
 from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
 
 
-def also_long(short: int, long: int) -> pytest.MarkDecorator:
+def short_and_long(short: int, long: int) -> pytest.MarkDecorator:
     """Parametrize `minutes`: a short duration for the default tier, and a long one for rare events."""
     return pytest.mark.parametrize("minutes", [short, pytest.param(long, marks=pytest.mark.long)])
 
 
-def until(hosts: Hosts, condition: Callable[[], bool]) -> None:
+def run_until(hosts: Hosts, condition: Callable[[], bool]) -> None:
     began = hosts.now_s
     while not condition():
         assert hosts.now_s - began < 60
@@ -23,26 +23,26 @@ def until(hosts: Hosts, condition: Callable[[], bool]) -> None:
 
 
 @pytest.fixture
-def begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosts]]:
+def start_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosts]]:
     made: list[Hosts] = []
 
-    def begin(*nodes: str) -> Hosts:
+    def start_hosts(*nodes: str) -> Hosts:
         made.append(Hosts(nodes, tmp_path))
         monkeypatch.setattr(agents, "wall_ms", lambda: EPOCH_MS + int(1000 * made[0].now_s))
         return made[0]
 
-    yield begin
+    yield start_hosts
     for each in made:
         each.close()
 
 
-@also_long(10, 60)
-def test_an_idle_fleet_adds_nothing_to_the_log(begin: Callable[..., Hosts], minutes: int) -> None:
-    hosts = begin("n1")
+@short_and_long(10, 60)
+def test_an_idle_fleet_adds_nothing_to_the_log(start_hosts: Callable[..., Hosts], minutes: int) -> None:
+    hosts = start_hosts("n1")
     for number in range(2):
         hosts.start_agent(f"web-{number}")
         hosts.register(f"web-{number}", "shop", 8000)
-    until(hosts, lambda: all(len(each.registry.service("shop").healthy) == 2 for each in hosts.agents.values()))
+    run_until(hosts, lambda: all(len(each.registry.service("shop").healthy) == 2 for each in hosts.agents.values()))
     hosts.cluster.run_for(30)
     before = hosts.last_index
     hosts.cluster.run_for(60 * minutes)
@@ -50,12 +50,12 @@ def test_an_idle_fleet_adds_nothing_to_the_log(begin: Callable[..., Hosts], minu
     assert all(len(each.registry.hosts) == 2 for each in hosts.agents.values())
 
 
-@also_long(3, 10)
-def test_agents_serve_cached_registry_during_quorum_loss(begin: Callable[..., Hosts], minutes: int) -> None:
-    hosts = begin("n1", "n2", "n3")
+@short_and_long(3, 10)
+def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[..., Hosts], minutes: int) -> None:
+    hosts = start_hosts("n1", "n2", "n3")
     one, other = hosts.start_agent("one"), hosts.start_agent("other")
     hosts.register("one", "shop", 8000)
-    until(hosts, lambda: len(other.registry.service("shop").healthy) == 1)
+    run_until(hosts, lambda: len(other.registry.service("shop").healthy) == 1)
     for node in ("n2", "n3"):
         hosts.kill_node(node)
     before = other.registry.service("shop")
@@ -69,7 +69,7 @@ def test_agents_serve_cached_registry_during_quorum_loss(begin: Callable[..., Ho
     written = hosts.last_index
     for node in ("n2", "n3"):
         hosts.start_node(node)
-    until(hosts, lambda: [len(other.registry.service(name).healthy) for name in ("shop", "news")] == [1, 1])
+    run_until(hosts, lambda: [len(other.registry.service(name).healthy) for name in ("shop", "news")] == [1, 1])
     hosts.cluster.run_for(60)
     assert hosts.age_s("other") < 15
     assert other.registry.service("shop").instances == before.instances

@@ -34,9 +34,9 @@ from tests.support.store.sim_levels import (
 )
 
 
-def in_a_row(cluster: SimCluster, name: str, receipts: list[str], asked_at: str) -> None:
+def assert_committed_in_order(cluster: SimCluster, name: str, receipts: list[str], queried_node: str) -> None:
     """Assert that exactly these writes are committed, each once, in the order of their acknowledgement."""
-    statuses = [receipt(cluster, asked_at, each) for each in receipts]
+    statuses = [receipt(cluster, queried_node, each) for each in receipts]
     assert [each.state for each in statuses] == ["committed"] * len(receipts)
     revisions = [each.revision for each in statuses]
     assert revisions == sorted(set(revisions))
@@ -47,7 +47,7 @@ def in_a_row(cluster: SimCluster, name: str, receipts: list[str], asked_at: str)
 # -- forwarding to the leader
 
 
-def sixty_writes(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
+def write_sixty(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
     """Write sixty times at a follower, with two writes per batch. Return the follower and the receipts."""
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 2)
     _, away, _ = leader_and_followers(cluster)
@@ -72,32 +72,32 @@ def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -
         return answer
 
     running(cluster, leader)._calls.serve(CALL_HINTS, served)
-    away, receipts = sixty_writes(cluster, monkeypatch)
+    away, receipts = write_sixty(cluster, monkeypatch)
     assert len(lost) >= 30
     for name in NODES:
-        in_a_row(cluster, away, receipts, name)
+        assert_committed_in_order(cluster, away, receipts, name)
     assert [value(cluster, "n1", b"k%d" % number) for number in range(5)] == [b"%d" % (55 + n) for n in range(5)]
     assert cluster.converged()
 
 
-def late_answers(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
+def delay_responses(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
     """Make the follower retry each batch before its response can arrive."""
     leader, away, _ = leader_and_followers(cluster)
     cluster.network.extra_s[leader, away] = 0.5
     monkeypatch.setattr(handoff, "RESPONSE_S_MAX", 0.05)
-    return sixty_writes(cluster, monkeypatch)
+    return write_sixty(cluster, monkeypatch)
 
 
 def test_resent_batches_apply_once_in_order(cluster, monkeypatch) -> None:
-    away, receipts = late_answers(cluster, monkeypatch)
+    away, receipts = delay_responses(cluster, monkeypatch)
     assert running(cluster, away).forwarder.batches_total > 30
     for name in NODES:
-        in_a_row(cluster, away, receipts, name)
+        assert_committed_in_order(cluster, away, receipts, name)
 
 
 def test_mutant_without_deduplication_applies_batches_twice(cluster, monkeypatch) -> None:
     with MUTANTS["intents-applied-twice"]():
-        away, receipts = late_answers(cluster, monkeypatch)
+        away, receipts = delay_responses(cluster, monkeypatch)
     assert running(cluster, away).machine.revision > len(receipts)
 
 
@@ -109,7 +109,7 @@ def test_repeated_connection_resets_only_delay_handoff(cluster) -> None:
         cluster.network.reset(*((leader, away) if number % 2 else (away, leader)))
         cluster.run_for(0.003 + 0.001 * (number % 7))
     cluster.run_for(5.0)
-    in_a_row(cluster, leader, receipts, leader)
+    assert_committed_in_order(cluster, leader, receipts, leader)
 
 
 def test_handoff_survives_repeated_leader_changes(cluster, monkeypatch) -> None:
@@ -126,7 +126,7 @@ def test_handoff_survives_repeated_leader_changes(cluster, monkeypatch) -> None:
             cluster.run_for(0.7)
             cluster.start(present)
     cluster.run_for(5.0)
-    in_a_row(cluster, away, receipts, leader)
+    assert_committed_in_order(cluster, away, receipts, leader)
 
 
 # -- restarts of the node
@@ -153,7 +153,7 @@ def test_writes_pending_from_five_starts_apply_epoch_by_epoch(cluster, end) -> N
     assert len({each.rsplit(".", 2)[1] for each in receipts}) == 6
     heal(cluster)
     for name in NODES:
-        in_a_row(cluster, leader, receipts, name)
+        assert_committed_in_order(cluster, leader, receipts, name)
     assert values(cluster, b"k0", QUORUM) == [b"4.0"] * 3
 
 
@@ -173,7 +173,7 @@ def test_power_loss_during_handoff_neither_loses_nor_repeats_writes(cluster, ope
     assert cluster.node(away) is None, "the power has gone"
     cluster.start(away)
     cluster.run_for(3.0)
-    in_a_row(cluster, leader, receipts, away)
+    assert_committed_in_order(cluster, leader, receipts, away)
 
 
 # -- a disk restored from a copy
@@ -194,7 +194,7 @@ def test_restored_disk_repeats_nothing_and_applies_new_writes(cluster, starts) -
         cluster.run_for(1.0)
         receipts.append(write_one(cluster, away, b"between%d" % start, b"v"))
         cluster.run_for(1.0)
-    in_a_row(cluster, leader, receipts, leader)
+    assert_committed_in_order(cluster, leader, receipts, leader)
     before = write(cluster, leader, b"old0", b"newer").revision
     isolate(cluster, away)
     replace_disk(cluster, away, copy)
@@ -233,7 +233,7 @@ def test_idempotency_key_held_by_two_nodes_applies_once(cluster) -> None:
 # -- removal of a member
 
 
-def cannot_hand_over(monkeypatch) -> None:
+def refuse_handoff(monkeypatch) -> None:
     """Refuse every batch, as during constant leader changes."""
 
     async def refused(self, *_arguments):
@@ -248,7 +248,7 @@ def remove(cluster: SimCluster, name: str, *, force: bool = False):
     return cluster.run(cluster.call(leader, lambda node: node.remove_member(name, force=force, timeout_s=5.0)))
 
 
-def names(cluster: SimCluster) -> tuple[str, ...]:
+def member_names(cluster: SimCluster) -> tuple[str, ...]:
     leader = cluster.leader()
     assert leader is not None
     return running(cluster, leader).engine.configuration.names
@@ -259,7 +259,7 @@ def test_member_hands_off_its_writes_before_removal(cluster) -> None:
     receipts = [write_one(cluster, away, b"k%d" % number, b"v") for number in range(20)]
     _, lost = remove(cluster, away)
     assert lost == 0
-    assert away not in names(cluster)
+    assert away not in member_names(cluster)
     statuses = [receipt(cluster, leader, each) for each in receipts]
     assert [each.state for each in statuses] == ["committed"] * 20
     assert value(cluster, leader, b"k19") == b"v"
@@ -267,12 +267,12 @@ def test_member_hands_off_its_writes_before_removal(cluster) -> None:
 
 def test_failed_handoff_refuses_removal_and_member_resumes(cluster, monkeypatch) -> None:
     leader, away, _ = leader_and_followers(cluster)
-    cannot_hand_over(monkeypatch)
+    refuse_handoff(monkeypatch)
     receipts = [write_one(cluster, away, b"k%d" % number, b"v") for number in range(3)]
     with pytest.raises(MembershipRefused, match="holds 3 acknowledged writes") as refused:
         remove(cluster, away)
     assert (refused.value.status, refused.value.outcome) == (409, "not_applied")
-    assert away in names(cluster)
+    assert away in member_names(cluster)
     with pytest.raises(NotAVoter) as retired:
         write_one(cluster, away, b"k", b"v")
     assert (retired.value.status, retired.value.outcome) == (503, "not_applied")
@@ -284,11 +284,11 @@ def test_failed_handoff_refuses_removal_and_member_resumes(cluster, monkeypatch)
 
 def test_forced_removal_reports_lost_writes(cluster, monkeypatch) -> None:
     leader, away, _ = leader_and_followers(cluster)
-    cannot_hand_over(monkeypatch)
+    refuse_handoff(monkeypatch)
     receipts = [write_one(cluster, away, b"k%d" % number, b"v") for number in range(3)]
     _, lost = remove(cluster, away, force=True)
     assert lost == 3
-    assert away not in names(cluster)
+    assert away not in member_names(cluster)
     statuses = receipt(cluster, leader, receipts[0])
     assert (statuses.state, statuses.reason) == ("unknown", "lost")
 
@@ -299,9 +299,9 @@ def test_unreachable_member_needs_force_and_its_loss_is_unknown(cluster) -> None
     write_one(cluster, away, b"k", b"v")
     with pytest.raises(MembershipRefused, match="is unreachable and may hold"):
         remove(cluster, away)
-    assert away in names(cluster)
+    assert away in member_names(cluster)
     assert remove(cluster, away, force=True)[1] is None
-    assert away not in names(cluster)
+    assert away not in member_names(cluster)
 
 
 @pytest.mark.parametrize("restarted", [False, True])

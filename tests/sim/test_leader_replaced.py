@@ -26,14 +26,14 @@ DEADLINE_S = 5.0
 ELECTION_S = 1.5
 SESSION = (1, 1, 1)
 
-Silence = Callable[[SimCluster, str, str], None]
+LeaderFault = Callable[[SimCluster, str, str], None]
 
 
-def paused(cluster: SimCluster, leader: str, follower: str) -> None:
+def pause_leader(cluster: SimCluster, leader: str, follower: str) -> None:
     cluster.pause(leader)
 
 
-def answers_lost(cluster: SimCluster, leader: str, follower: str) -> None:
+def block_responses(cluster: SimCluster, leader: str, follower: str) -> None:
     """Let the forwarded write commit, but block the response."""
     cluster.network.block(leader, follower)
     cluster.run_for(0.2)
@@ -45,10 +45,10 @@ def cluster() -> SimCluster:
     return three_nodes()
 
 
-@pytest.mark.parametrize("silence", [paused, answers_lost])
+@pytest.mark.parametrize("fault", [pause_leader, block_responses])
 @pytest.mark.parametrize("named", ["key", "session"])
 def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
-    cluster: SimCluster, silence: Silence, named: str
+    cluster: SimCluster, fault: LeaderFault, named: str
 ) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     if named == "session":
@@ -57,7 +57,7 @@ def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
     began = cluster.time.now
     pending = start_write(cluster, follower, b"k", b"v", idempotency_token=idempotency_token, timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
-    silence(cluster, leader, follower)
+    fault(cluster, leader, follower)
     result = cluster.run(pending)
     assert cluster.time.now - began < ELECTION_S
     assert (result.version, result.outcome) == (1, "committed")
@@ -72,7 +72,7 @@ def test_write_without_idempotency_token_is_not_proposed_twice(cluster: SimClust
     leader, follower, _ = leader_and_followers(cluster)
     pending = start_write(cluster, follower, b"k", b"v", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
-    answers_lost(cluster, leader, follower)
+    block_responses(cluster, leader, follower)
     with pytest.raises(DeadlineExceeded) as result:
         cluster.run(pending)
     assert result.value.outcome == "unknown"
@@ -81,12 +81,12 @@ def test_write_without_idempotency_token_is_not_proposed_twice(cluster: SimClust
     assert write(cluster, follower, b"k", b"w").version == 2
 
 
-@pytest.mark.parametrize("silence", [paused, answers_lost])
-def test_outcome_stays_unknown_without_a_new_leader(cluster: SimCluster, silence: Silence) -> None:
+@pytest.mark.parametrize("fault", [pause_leader, block_responses])
+def test_outcome_stays_unknown_without_a_new_leader(cluster: SimCluster, fault: LeaderFault) -> None:
     leader, follower, other = leader_and_followers(cluster)
     pending = start_write(cluster, follower, b"k", b"v", idempotency_token=b"name", timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)
-    silence(cluster, leader, follower)
+    fault(cluster, leader, follower)
     cluster.kill(leader)  # the connection closes, so the follower would retry if there were a leader
     cluster.kill(other)
     with pytest.raises(KvError) as result:
@@ -102,7 +102,7 @@ def test_batch_is_retried_only_if_every_write_is_idempotent(cluster: SimCluster)
     first = cluster.call(follower, lambda node: batch_of(node, named, timeout_s=DEADLINE_S))
     second = cluster.call(follower, lambda node: batch_of(node, mixed, timeout_s=DEADLINE_S))
     cluster.run_for(0.0001)
-    answers_lost(cluster, leader, follower)
+    block_responses(cluster, leader, follower)
     result = cluster.run(first)
     assert cluster.time.now - began < ELECTION_S
     assert [each.version for each in result if isinstance(each, WriteAnswer)] == [1] * 30

@@ -39,7 +39,7 @@ def keep_alive(cluster: SimCluster, name: str, *leases: int, timeout_s: float = 
     return cluster.run(cluster.call(name, lambda node: node.keep_alive(leases, timeout_s=timeout_s)))
 
 
-def there(cluster: SimCluster, key: bytes, name: str | None = None) -> bool:
+def exists(cluster: SimCluster, key: bytes, name: str | None = None) -> bool:
     target = name or cluster.leader() or NODES[0]
     answer = cluster.run(cluster.call(target, lambda node: node.get(key, level=Level.QUORUM, timeout_s=5.0)))
     return answer.record is not None
@@ -48,14 +48,14 @@ def there(cluster: SimCluster, key: bytes, name: str | None = None) -> bool:
 def test_unrenewed_lease_expires_with_its_keys_on_time(cluster: SimCluster) -> None:
     grant(cluster, other_than(cluster.leader()), b"k")
     cluster.run_for(TTL_S - 0.5)
-    assert there(cluster, b"k")
+    assert exists(cluster, b"k")
     cluster.run_for(1.0)
-    assert not there(cluster, b"k")
+    assert not exists(cluster, b"k")
     digests = {digest for _, digest in cluster.digests().values()}
     assert len(digests) == 1
 
 
-def put_for(cluster: SimCluster, name: str, key: bytes, ttl_s: float = TTL_S) -> None:
+def put_with_ttl(cluster: SimCluster, name: str, key: bytes, ttl_s: float = TTL_S) -> None:
     """A key with a time to live of its own."""
 
     async def do(node: Node) -> None:
@@ -66,19 +66,19 @@ def put_for(cluster: SimCluster, name: str, key: bytes, ttl_s: float = TTL_S) ->
 
 def test_key_ttl_counts_from_last_put_across_leader_changes(cluster: SimCluster) -> None:
     follower = other_than(cluster.leader())
-    put_for(cluster, follower, b"k")
+    put_with_ttl(cluster, follower, b"k")
     cluster.run_for(TTL_S - 0.5)
-    put_for(cluster, follower, b"k")
+    put_with_ttl(cluster, follower, b"k")
     cluster.run_for(TTL_S - 0.5)
-    assert there(cluster, b"k")
+    assert exists(cluster, b"k")
     assert cluster.run(cluster.call(follower, lambda node: node.view(queries.leases(), timeout_s=2.0))) == [2]
     old = cluster.leader()
     assert old is not None
     cluster.kill(old)
     cluster.run_for(TTL_S - 0.5)
-    assert there(cluster, b"k", other_than(old))
+    assert exists(cluster, b"k", other_than(old))
     cluster.run_for(3.0)
-    assert not there(cluster, b"k", other_than(old))
+    assert not exists(cluster, b"k", other_than(old))
     cluster.start(old)
 
 
@@ -93,7 +93,7 @@ def test_repeated_ttl_puts_leak_no_timers(cluster: SimCluster) -> None:
             assert {type(answer) for answer in answers} == {WriteAnswer}
 
     cluster.run(cluster.call(leader, many))
-    node = node_of(cluster, leader)
+    node = running_node(cluster, leader)
     assert len(node.machine.leases) == 1
     timers = node.leases._timers
     assert timers is not None
@@ -105,9 +105,9 @@ def test_a_lease_that_is_kept_alive_by_any_node_stays(cluster: SimCluster) -> No
     for turn in range(9):
         cluster.run_for(TTL_S - 1.0)
         assert keep_alive(cluster, NODES[turn % 3], lease) == [TTL_S * 1000]
-    assert there(cluster, b"k")
+    assert exists(cluster, b"k")
     cluster.run_for(TTL_S + 0.5)
-    assert not there(cluster, b"k")
+    assert not exists(cluster, b"k")
     assert keep_alive(cluster, "n1", lease) == [0]
 
 
@@ -126,7 +126,7 @@ def test_a_new_leader_gives_every_lease_its_whole_time(cluster: SimCluster, how:
             cluster.kill(old)
         cluster.run_for(1.5)
         target = other_than(old)
-        assert there(cluster, b"k", target)
+        assert exists(cluster, b"k", target)
         if how == "partition":
             cluster.network.heal_all()
         elif how == "pause":
@@ -134,10 +134,10 @@ def test_a_new_leader_gives_every_lease_its_whole_time(cluster: SimCluster, how:
         else:
             cluster.start(old)
         cluster.run_for(1.0)
-        assert there(cluster, b"k", target)
+        assert exists(cluster, b"k", target)
     # Without further elections the lease expires: its TTL is not reset forever.
     cluster.run_for(TTL_S + 1.0)
-    assert not there(cluster, b"k")
+    assert not exists(cluster, b"k")
     with pytest.raises(LeaseNotFound):
         cluster.run(cluster.call("n1", lambda node: node.write(commands.revoke(lease), timeout_s=5.0)))
 
@@ -151,7 +151,7 @@ def test_isolated_leader_does_not_acknowledge_a_keepalive(cluster: SimCluster) -
     with pytest.raises(KvError):
         keep_alive(cluster, old, lease, timeout_s=1.0)
     cluster.run_for(TTL_S + 2.0)
-    assert not there(cluster, b"k", other_than(old))
+    assert not exists(cluster, b"k", other_than(old))
     cluster.network.heal_all()
     cluster.run_for(2.0)
     assert keep_alive(cluster, old, lease) == [0]
@@ -169,7 +169,7 @@ def test_paused_single_node_expires_nothing_on_resume(cluster: SimCluster) -> No
     alone.run_for(0.1)
     assert keep_alive(alone, "n1", lease) == [TTL_S * 1000]
     alone.run_for(TTL_S + 1.0)
-    assert not there(alone, b"k", "n1")
+    assert not exists(alone, b"k", "n1")
     alone.close()
 
 
@@ -183,14 +183,14 @@ def test_many_leases_end_in_entries_of_bounded_size(cluster: SimCluster) -> None
     leader = cluster.leader()
     assert leader is not None
     cluster.run(cluster.call(leader, many))
-    assert len(node_of(cluster, leader).machine) == 2_000
+    assert len(running_node(cluster, leader).machine) == 2_000
     cluster.run_for(8.0)
-    assert len(node_of(cluster, leader).machine) == 0
+    assert len(running_node(cluster, leader).machine) == 0
     # Each lease expires at its own revision, however they were grouped into entries.
-    assert len({revision for revision, *_ in node_of(cluster, leader).machine.changes(40, 5_000)}) == 40
+    assert len({revision for revision, *_ in running_node(cluster, leader).machine.changes(40, 5_000)}) == 40
 
 
-def node_of(cluster: SimCluster, name: str) -> Node:
+def running_node(cluster: SimCluster, name: str) -> Node:
     node = cluster.node(name)
     assert node is not None
     return node

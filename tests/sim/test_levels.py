@@ -125,7 +125,7 @@ def test_one_write_on_sole_survivor_commits_when_others_return(cluster, power_go
 # -- ALL
 
 
-def all_after_one(cluster: SimCluster, rounds: int = 20) -> list[tuple[bytes | None, bytes]]:
+def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[tuple[bytes | None, bytes]]:
     """Return the (shown, expected) pairs of ONE reads that missed the preceding write at level ALL.
 
     Before that write, each follower acknowledges a write at level ONE, stamped by a clock that is ahead.
@@ -144,15 +144,15 @@ def all_after_one(cluster: SimCluster, rounds: int = 20) -> list[tuple[bytes | N
 
 
 def test_all_write_hides_older_pending_writes_on_every_node(cluster) -> None:
-    assert all_after_one(cluster) == []
+    assert stale_reads_after_all_write(cluster) == []
 
 
 def test_mutant_without_drain_shows_an_older_pending_write(cluster) -> None:
     with MUTANTS["no-drain"]():
-        assert all_after_one(cluster) != []
+        assert stale_reads_after_all_write(cluster) != []
 
 
-def all_reads_after_one(cluster: SimCluster) -> list[int]:
+def all_reads_missing_one_write(cluster: SimCluster) -> list[int]:
     """The rounds in which a read at level ALL missed a write at level ONE that another node had acknowledged."""
     missed = []
     for number in range(24):
@@ -164,12 +164,12 @@ def all_reads_after_one(cluster: SimCluster) -> list[int]:
 
 
 def test_all_read_sees_one_write_of_another_node(cluster) -> None:
-    assert all_reads_after_one(cluster) == []
+    assert all_reads_missing_one_write(cluster) == []
 
 
 def test_mutant_without_drain_misses_one_writes(cluster) -> None:
     with MUTANTS["no-drain"]():
-        assert all_reads_after_one(cluster) != []
+        assert all_reads_missing_one_write(cluster) != []
 
 
 def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
@@ -203,7 +203,7 @@ def test_voter_silent_after_drain_gives_504_committed_naming_it(cluster) -> None
     assert values(cluster, b"k") == [b"v"] * 3
 
 
-def alter(cluster: SimCluster, name: str, key: bytes, altered: bytes) -> None:
+def corrupt_record(cluster: SimCluster, name: str, key: bytes, altered: bytes) -> None:
     """Corrupt one record in the memory of `name`, as a bit flip would."""
     records = running(cluster, name).machine._contents.records
     raw = records.get(key)
@@ -216,7 +216,7 @@ def test_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluster, pla
     write(cluster, "n1", b"k", b"right", ALL)
     write(cluster, "n1", b"other", b"right", ALL)
     altered = leader_and_followers(cluster)[place]
-    alter(cluster, altered, b"k", b"wrong")
+    corrupt_record(cluster, altered, b"k", b"wrong")
     assert [value(cluster, name, b"other", ALL) for name in NODES] == [b"right"] * 3
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
     for name in NODES:
@@ -283,7 +283,7 @@ def test_write_stamped_by_fast_leader_can_be_overwritten(cluster) -> None:
 # -- staleness
 
 
-class Counting:
+class CountingWriter:
     """Writes increasing numbers to one key, and records when each was acknowledged."""
 
     def __init__(self, cluster: SimCluster, name: str) -> None:
@@ -302,7 +302,7 @@ class Counting:
             self._acknowledged.append((self._cluster.time.now, number))
             await asyncio.sleep(0.02)
 
-    def by(self, at_s: float) -> int:
+    def last_acknowledged_by(self, at_s: float) -> int:
         """The last number that was acknowledged by then."""
         return max((number for when, number in self._acknowledged if when <= at_s), default=0)
 
@@ -311,7 +311,7 @@ class Counting:
 
 
 def bounded_reads(
-    cluster: SimCluster, counting: Counting, name: str, staleness_s: float, times: int = 30
+    cluster: SimCluster, counting_writer: CountingWriter, name: str, staleness_s: float, times: int = 30
 ) -> tuple[int, int]:
     """Return how many bounded reads at `name` were answered, and how many of those exceeded the bound."""
     answered = stale = 0
@@ -323,25 +323,25 @@ def bounded_reads(
             cluster.run_for(0.05)
             continue
         answered += 1
-        stale += int(shown or b"0") < counting.by(began_s - staleness_s)
+        stale += int(shown or b"0") < counting_writer.last_acknowledged_by(began_s - staleness_s)
         cluster.run_for(0.05)
     return answered, stale
 
 
 @pytest.fixture
-def counting(cluster):
-    made = Counting(cluster, cluster.leader())
+def counting_writer(cluster):
+    made = CountingWriter(cluster, cluster.leader())
     yield made
     made.stop()
 
 
-def test_bounded_read_is_immediate_on_a_healthy_link(cluster, counting) -> None:
+def test_bounded_read_is_immediate_on_a_healthy_link(cluster, counting_writer) -> None:
     cluster.run_for(1.0)
     for name in NODES:
-        assert bounded_reads(cluster, counting, name, 0.3) == (30, 0)
+        assert bounded_reads(cluster, counting_writer, name, 0.3) == (30, 0)
 
 
-def test_stalled_messages_do_not_count_as_fresh(cluster, counting) -> None:
+def test_stalled_messages_do_not_count_as_fresh(cluster, counting_writer) -> None:
     leader, near, _ = leader_and_followers(cluster)
     cluster.run_for(1.0)
     for stall_s in (0.1, 0.3, 0.6, 1.0, 2.0):
@@ -352,28 +352,28 @@ def test_stalled_messages_do_not_count_as_fresh(cluster, counting) -> None:
         cluster.run_for(0.05)
         cluster.network.heal(leader, near)
         shown = cluster.run(waiting).record
-        assert int(shown.value) >= counting.by(began_s - 0.15)
-        assert bounded_reads(cluster, counting, near, 0.15, 10)[1] == 0
+        assert int(shown.value) >= counting_writer.last_acknowledged_by(began_s - 0.15)
+        assert bounded_reads(cluster, counting_writer, near, 0.15, 10)[1] == 0
     cluster.run_for(1.0)
-    assert bounded_reads(cluster, counting, near, 0.15) == (30, 0)
+    assert bounded_reads(cluster, counting_writer, near, 0.15) == (30, 0)
 
 
 @pytest.mark.parametrize("mutant", [None, "delay-is-free"])
-def test_staleness_is_at_least_the_message_delay(cluster, counting, mutant) -> None:
+def test_staleness_is_at_least_the_message_delay(cluster, counting_writer, mutant) -> None:
     leader, near, _ = leader_and_followers(cluster)
     with nullcontext() if mutant is None else MUTANTS[mutant]():
         cluster.network.extra_s[leader, near] = 1.0
         cluster.run_for(4.0)
-        answered, stale = bounded_reads(cluster, counting, near, 0.5)
+        answered, stale = bounded_reads(cluster, counting_writer, near, 0.5)
         if mutant is not None:
             assert stale > 0
             return
         assert answered == 0, "it cannot know"
-        answered, stale = bounded_reads(cluster, counting, near, 1.5)
+        answered, stale = bounded_reads(cluster, counting_writer, near, 1.5)
         assert (answered, stale) == (30, 0)
         cluster.network.extra_s.clear()
         cluster.run_for(2.0)
-        assert bounded_reads(cluster, counting, near, 0.5) == (30, 0)
+        assert bounded_reads(cluster, counting_writer, near, 0.5) == (30, 0)
 
 
 @pytest.mark.parametrize("away_leads", [False, True])
@@ -393,7 +393,7 @@ def test_isolated_node_refuses_only_bounded_reads_with_504(cluster, away_leads) 
     assert value(cluster, away, b"k", ONE, max_staleness_s=0.5) == b"new"
 
 
-def test_a_read_that_names_a_revision_waits_for_it(cluster) -> None:
+def test_read_with_min_revision_waits_for_it(cluster) -> None:
     leader, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
     revision = write(cluster, leader, b"k", b"v").revision

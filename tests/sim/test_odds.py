@@ -16,7 +16,7 @@ from kvjepsen.odds.simulated import simulate, simulate_all, simulate_over_time
 from kvjepsen.odds.verdict import evaluate
 
 
-def made(trials: list[Trial], fault: Fault) -> list[Observation]:
+def run_trials(trials: list[Trial], fault: Fault) -> list[Observation]:
     found = list(simulate_all(trials, fault, seed=1))
     assert [each for each in found if isinstance(each, str)] == []
     return [each for each in found if not isinstance(each, str)]
@@ -25,7 +25,7 @@ def made(trials: list[Trial], fault: Fault) -> list[Observation]:
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("n", [1, 2, 3, *(pytest.param(n, marks=pytest.mark.long) for n in (4, 5))])
 def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
-    found = evaluate(made(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
+    found = evaluate(run_trials(exhaustive_trials(n), fault), [0.1, 0.3], unreached=[], problems=[])
     assert [note for note in found.notes if "MISMATCH" in note] == []
     assert found.verdict == "confirmed"
     assert len(found.subsets) == 3 * 2 * (2**n - 1)
@@ -34,7 +34,7 @@ def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
 @pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
 def test_random_trials_confirm_exact_and_reject_documented_formula(trials: int) -> None:
     found = evaluate(
-        made(plan_trials([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[]
+        run_trials(plan_trials([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[]
     )
     quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
     assert found.verdict == "confirmed"
@@ -99,6 +99,6 @@ def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
 def test_level_mutant_is_refuted_by_subsets(mutant: str, level: str, n: int, fault: Fault) -> None:
     with MUTANTS[mutant]():
-        observations = made(exhaustive_trials(n), fault)
+        observations = run_trials(exhaustive_trials(n), fault)
     assert {each for one in observations for each in ("one", "quorum", "all") if one.mismatch(each)} == {level}
     assert evaluate(observations, [0.1], unreached=[], problems=[]).verdict == "refuted"

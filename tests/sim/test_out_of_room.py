@@ -43,14 +43,14 @@ def fill(cluster, name, level=QUORUM, make=lambda: VALUE):
     pytest.fail("no put was refused")
 
 
-def bound(cluster, bytes_max, names=NODES):
+def set_quota(cluster, bytes_max, names=NODES):
     for name in names:
         running(cluster, name).quota.bytes_max = bytes_max
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
 def test_puts_are_refused_at_quota_until_a_delete(cluster, level):
-    bound(cluster, 10_000)
+    set_quota(cluster, 10_000)
     _, follower, _ = leader_and_followers(cluster)
     keys, error = fill(cluster, follower, level)
     assert 8 <= len(keys) <= 10
@@ -63,10 +63,10 @@ def test_puts_are_refused_at_quota_until_a_delete(cluster, level):
     assert values(cluster, b"after") == [b"1"] * 3
 
 
-def test_members_with_different_bounds_hold_the_same(cluster):
+def test_members_with_different_quotas_keep_equal_state(cluster):
     leader, small, _ = leader_and_followers(cluster)
-    bound(cluster, 2_000, [small])
-    bound(cluster, 10_000, [leader])
+    set_quota(cluster, 2_000, [small])
+    set_quota(cluster, 10_000, [leader])
     keys, _ = fill(cluster, small)
     cluster.run_for(0.5)
     assert len(keys) == 8
@@ -75,7 +75,7 @@ def test_members_with_different_bounds_hold_the_same(cluster):
 
 def test_acknowledged_one_writes_apply_above_the_quota(cluster):
     leader, follower, _ = leader_and_followers(cluster)
-    bound(cluster, 0, [leader])
+    set_quota(cluster, 0, [leader])
     write(cluster, follower, b"key", b"1", ONE)
     assert value(cluster, leader, b"key", ALL) == b"1"
 
@@ -84,7 +84,7 @@ def test_operations_adding_no_data_work_at_the_quota(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     for key in (b"a", b"b"):
         write(cluster, leader, key, b"1")
-    bound(cluster, 0)
+    set_quota(cluster, 0)
 
     def transact(*steps):
         op = transactions.transaction((), steps, ())

@@ -45,7 +45,7 @@ def test_leadership_moves_to_the_highest_priority_and_stays_there(start):
     assert cluster.invariants.elections_total == elections
 
 
-def test_equal_priorities_move_nothing(start):
+def test_equal_priorities_cause_no_transfer(start):
     cluster = start(n3=0)
     transfer(cluster, "n2")
     cluster.run_for(SETTLED_S)

@@ -10,22 +10,22 @@ from kvstore.node.datatypes.queues import Waiters
 from kvstore.state import steps
 
 SEEDS_WITH_QUEUES = (1, 3, 5, 9, 12, 13, 18, 21)
-WHOLE_RUN = steps.apply_batch
+APPLY_BATCH = steps.apply_batch
 
 
-def applied_twice(contents, stamp, guards, to_apply):
-    WHOLE_RUN(contents, stamp, guards, [step for step in to_apply if step[0] == PUSH])
-    return WHOLE_RUN(contents, stamp, guards, to_apply)
+def apply_twice(contents, stamp, guards, to_apply):
+    APPLY_BATCH(contents, stamp, guards, [step for step in to_apply if step[0] == PUSH])
+    return APPLY_BATCH(contents, stamp, guards, to_apply)
 
 
 @pytest.mark.parametrize(
     ("fault", "problem"),
     [
         (mock.patch.object(steps._Run, "_put_back", return_value=None), "a job was lost"),
-        (mock.patch.object(steps, "apply_batch", applied_twice), "a job is in two places"),
+        (mock.patch.object(steps, "apply_batch", apply_twice), "a job is in two places"),
         (mock.patch.object(Waiters, "_wake", return_value=None), "was not woken"),
     ],
 )
-def test_a_broken_queue_is_noticed(fault, problem):
+def test_queue_mutant_is_detected(fault, problem):
     with fault:
         assert any(problem in (simulate(seed).problem or "") for seed in SEEDS_WITH_QUEUES)

@@ -6,7 +6,7 @@ from kvstore.errors import NotAVoter
 from tests.support.store.sim_levels import ALL, alarms, heal, isolate, leader_and_followers, running, write
 
 
-def check(cluster, name):
+def check_removal(cluster, name):
     cluster.run_for(3.0)
     cluster.run(cluster.call(name, lambda node: node.removal.check()))
 
@@ -14,14 +14,14 @@ def check(cluster, name):
 def test_removed_member_reports_removal_until_added_again(cluster):
     leader, removed, _ = leader_and_followers(cluster)
     cluster.run(cluster.call(leader, lambda node: node.remove_member(removed, force=False, timeout_s=5)))
-    check(cluster, removed)
+    check_removal(cluster, removed)
     assert running(cluster, removed).ready() == f"{removed} was removed from the cluster"
     assert alarms(cluster, removed) == {("removed", removed)}
     with pytest.raises(NotAVoter, match="was removed"):
         write(cluster, removed, b"key", b"1")
 
     cluster.run(cluster.call(leader, lambda node: node.add_member(removed, f"{removed}:8481", timeout_s=5)))
-    check(cluster, removed)
+    check_removal(cluster, removed)
     cluster.run_for(3.0)
     assert running(cluster, removed).ready() is None
     assert write(cluster, leader, b"key", b"1", ALL).acked == 3
@@ -32,7 +32,7 @@ def test_isolated_member_reports_neither_removal_nor_leader_change(cluster):
     node = running(cluster, follower)
     changes = node.engine.leader_changes_total
     isolate(cluster, follower)
-    check(cluster, follower)
+    check_removal(cluster, follower)
     assert node.engine.leader is None
     heal(cluster, 10.0)
     assert node.ready() is None

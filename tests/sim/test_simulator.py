@@ -33,7 +33,7 @@ SEEDS_WITH_MEMBERS = [range(start, start + 10) for start in range(20_000, 20_030
 
 # Mutant -> seeds of which at least one detects it: the first that does, and some spares in case plan generation
 # changes. Found by `kv chaos simulate --mutant NAME --seeds 1000`, before puts had times to live.
-FOUND_BY = {
+DETECTING_SEEDS = {
     "truncate-without-conflict": range(1, 20),
     "no-fsync": range(2, 20),
     "counted-before-fsync": range(10),
@@ -58,17 +58,17 @@ FOUND_BY = {
     "events-appended-twice": range(1, 10),
 }
 # The same for the checks of times to live, in plans without streams and queues.
-EXPIRY_FOUND_BY = {
+EXPIRY_DETECTING_SEEDS = {
     "early-deadlines": range(1, 30),
     "downtime-for-all-keys": range(1, 300),
     "clock-from-zero": range(1, 100),
     "keepalives-unlogged": range(1, 300),
     "checkpoints-ignored": range(12, 300),
 }
-LEVELS = {mutant.__name__.replace("_", "-") for mutant in LEVEL_MUTANTS}
-EVENTS = {mutant.__name__.replace("_", "-") for mutant in EVENT_MUTANTS}
+LEVEL_MUTANT_NAMES = {mutant.__name__.replace("_", "-") for mutant in LEVEL_MUTANTS}
+EVENT_MUTANT_NAMES = {mutant.__name__.replace("_", "-") for mutant in EVENT_MUTANTS}
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
-DIRECTED = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free"}
+DIRECTED_MUTANT_NAMES = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free"}
 
 
 def problems(results: list[Result]) -> dict[int, str]:
@@ -145,24 +145,26 @@ def test_all_checks_pass_for_ten_thousand_fresh_seeds(capsys):
 
 
 # Seeds whose plans found a fault, and still draw the same plan.
-FAILED_ONCE = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
-FAILED_ONCE_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
-FAILED_ONCE_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 601004, 601241, 800283, 1401097]
+REGRESSION_SEEDS = [301630, 305700, 504055, 505552, 506993, 902344, 903919]
+REGRESSION_SEEDS_WITH_COPIES = [20582, 282214348, 282215170, 215443764, 215446403, 215444565, 215444614, 864150300]
+REGRESSION_SEEDS_WITH_MEMBERS = [600087, 600170, 600258, 600386, 600477, 600568, 601004, 601241, 800283, 1401097]
 
-FAILED_ONCE_WITH_EVENTS = [31415953, 488105280, 848638794, 848639175, 848640311]
-FAILED_ONCE_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
-FAILED_ONCE_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
+REGRESSION_SEEDS_WITH_EVENTS = [31415953, 488105280, 848638794, 848639175, 848640311]
+REGRESSION_SEEDS_WITH_MEMBERS_AND_EVENTS = [815722981, 210001386]
+REGRESSION_SEEDS_WITH_EVERYTHING = [134642900793, 743845899997, 537075272036]
 
 
 def test_regression_seeds_pass() -> None:
     # Times to live, copies of directories, streams, clocks that are set and queues came later than these plans.
     replay = partial(simulate, timing=False, queues=False, expiry=False)
-    assert problems([replay(seed, ttls=False, copies=False, events=False) for seed in FAILED_ONCE]) == {}
-    assert problems([replay(seed, events=False) for seed in FAILED_ONCE_WITH_COPIES]) == {}
-    assert problems([replay(seed) for seed in FAILED_ONCE_WITH_EVENTS]) == {}
-    assert problems([replay(seed, members=True) for seed in FAILED_ONCE_WITH_MEMBERS_AND_EVENTS]) == {}
-    assert problems([replay(seed, ttls=False, members=True, events=False) for seed in FAILED_ONCE_WITH_MEMBERS]) == {}
-    assert problems([simulate(seed, members=True, expiry=False) for seed in FAILED_ONCE_WITH_EVERYTHING]) == {}
+    assert problems([replay(seed, ttls=False, copies=False, events=False) for seed in REGRESSION_SEEDS]) == {}
+    assert problems([replay(seed, events=False) for seed in REGRESSION_SEEDS_WITH_COPIES]) == {}
+    assert problems([replay(seed) for seed in REGRESSION_SEEDS_WITH_EVENTS]) == {}
+    assert problems([replay(seed, members=True) for seed in REGRESSION_SEEDS_WITH_MEMBERS_AND_EVENTS]) == {}
+    assert (
+        problems([replay(seed, ttls=False, members=True, events=False) for seed in REGRESSION_SEEDS_WITH_MEMBERS]) == {}
+    )
+    assert problems([simulate(seed, members=True, expiry=False) for seed in REGRESSION_SEEDS_WITH_EVERYTHING]) == {}
 
 
 def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
@@ -182,7 +184,7 @@ def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     cluster.close()
 
 
-def test_copy_that_remembers_a_vote_is_kept() -> None:
+def test_disk_copy_with_the_later_vote_is_kept() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
     faults = SimNemesis(cluster, cluster.first_names)
@@ -206,33 +208,33 @@ def test_copy_that_remembers_a_vote_is_kept() -> None:
     cluster.close()
 
 
-@pytest.mark.parametrize("mutant", FOUND_BY)
+@pytest.mark.parametrize("mutant", DETECTING_SEEDS)
 def test_mutant_is_detected_by_its_known_seeds(mutant):
-    events = mutant in EVENTS
+    events = mutant in EVENT_MUTANT_NAMES
     runs = (
         simulate(seed, ttls=False, events=events, timing=False, queues=False, expiry=False, mutant=mutant).problem
-        for seed in FOUND_BY[mutant]
+        for seed in DETECTING_SEEDS[mutant]
     )
     found = next(filter(None, runs), None)
     assert found is not None
     # A level mutant must be detected by a client's check, not by a node crashing on the mutant itself.
-    assert mutant not in LEVELS or not found.startswith("NodeFailed"), found
+    assert mutant not in LEVEL_MUTANT_NAMES or not found.startswith("NodeFailed"), found
 
 
-@pytest.mark.parametrize("mutant", EXPIRY_FOUND_BY)
+@pytest.mark.parametrize("mutant", EXPIRY_DETECTING_SEEDS)
 def test_early_or_late_expiry_is_detected(mutant):
-    schedules = (make_schedule(seed, events=False, queues=False) for seed in EXPIRY_FOUND_BY[mutant])
+    schedules = (make_schedule(seed, events=False, queues=False) for seed in EXPIRY_DETECTING_SEEDS[mutant])
     found = next(filter(None, (run(schedule, mutant).problem for schedule in schedules if schedule.expiry)), "")
     assert found.startswith(("Broken: expired early", "Broken: expired late")), found
 
 
 def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
-    assert set(FOUND_BY) | set(EXPIRY_FOUND_BY) | DIRECTED == set(MUTANTS)
+    assert set(DETECTING_SEEDS) | set(EXPIRY_DETECTING_SEEDS) | DIRECTED_MUTANT_NAMES == set(MUTANTS)
 
 
-@pytest.mark.parametrize("occasion", TRIGGERS)
-def test_mutant_preconditions_alone_break_nothing(occasion):
-    assert problems([simulate(seed, mutant=occasion) for seed in range(10)]) == {}
+@pytest.mark.parametrize("trigger", TRIGGERS)
+def test_mutant_preconditions_alone_break_nothing(trigger):
+    assert problems([simulate(seed, mutant=trigger) for seed in range(10)]) == {}
 
 
 def test_failing_plan_shrinks_and_still_fails():

@@ -24,11 +24,11 @@ from tests.support.store.sim_levels import (
 )
 
 BYTES_PER_S = 400_000
-NOISE = random.Random(0).randbytes(4 << 20)  # does not compress
+RANDOM_BYTES = random.Random(0).randbytes(4 << 20)  # does not compress
 
 
-def noise(number, size):
-    return NOISE[number * size % (len(NOISE) - size) :][:size]
+def incompressible_bytes(number, size):
+    return RANDOM_BYTES[number * size % (len(RANDOM_BYTES) - size) :][:size]
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def slow_down(cluster, names=NODES):
     cluster.network.bytes_per_s.update(dict.fromkeys(names, BYTES_PER_S))
 
 
-def leaderships(cluster):
+def election_counters(cluster):
     """Changes when any node starts a pre-vote, steps down, or sees another leader."""
     return [running(cluster, name).trace.counts["role"] for name in NODES]
 
@@ -54,7 +54,8 @@ def leaderships(cluster):
 def write_bulk(cluster, via, size):
     count = 800_000 // size
     writes = [
-        start_write(cluster, via, b"k%d" % number, noise(number, size), timeout_s=30.0) for number in range(count)
+        start_write(cluster, via, b"k%d" % number, incompressible_bytes(number, size), timeout_s=30.0)
+        for number in range(count)
     ]
     cluster.run(asyncio.gather(*writes, return_exceptions=True))
     return [each.exception() for each in writes if each.exception()]
@@ -74,23 +75,23 @@ def test_bulk_writes_keep_the_leader(cluster, via, size):
 def test_without_keepalives_the_same_writes_cost_the_leader(cluster, monkeypatch):
     monkeypatch.setattr(limits, "KEEPALIVE_EVERY_BYTES", 1 << 30)
     slow_down(cluster)
-    before = leaderships(cluster)
+    before = election_counters(cluster)
     write_bulk(cluster, cluster.leader(), 200_000)
-    assert leaderships(cluster) != before
+    assert election_counters(cluster) != before
 
 
 def send_response(cluster, source, target, size):
     engine = running(cluster, source).engine
-    cluster.processes[source].loop.call_soon(engine.send, target, Return(0, [noise(0, size)], None))
+    cluster.processes[source].loop.call_soon(engine.send, target, Return(0, [incompressible_bytes(0, size)], None))
 
 
 def test_a_large_response_to_a_follower_keeps_the_leader(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     slow_down(cluster)
-    before = leaderships(cluster)
+    before = election_counters(cluster)
     send_response(cluster, leader, follower, 500_000)
     cluster.run_for(2.0)
-    assert leaderships(cluster) == before
+    assert election_counters(cluster) == before
 
 
 def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch):
@@ -109,7 +110,7 @@ def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch)
 def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
     leader = cluster.leader()
     slow_down(cluster)
-    start_write(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
+    start_write(cluster, leader, b"k", incompressible_bytes(0, 600_000), timeout_s=30.0)
     cluster.run_for(0.1)
     with pytest.raises(DeadlineExceeded):
         read(cluster, leader, b"other", QUORUM, timeout_s=1.0)
@@ -120,19 +121,19 @@ def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
 def test_member_is_reachable_while_its_response_waits_behind_entries(cluster):
     leader, _, frozen = leader_and_followers(cluster)
     slow_down(cluster)
-    start_write(cluster, leader, b"k", noise(0, 600_000), timeout_s=30.0)
+    start_write(cluster, leader, b"k", incompressible_bytes(0, 600_000), timeout_s=30.0)
     cluster.run_for(0.1)
     cluster.pause(frozen)
     view = cluster.run(cluster.call(leader, Node.cluster))
     assert [member.name for member in view.members if not member.reachable] == [frozen]
 
 
-def return_member(cluster):
+def rejoin_lagging_member(cluster):
     """A follower returns to a store of 600 kB, on a link that takes more than a second for that."""
     leader, member, _ = leader_and_followers(cluster)
     cluster.kill(member)
     for number in range(20):
-        write(cluster, leader, b"k%d" % number, noise(number, 30_000))
+        write(cluster, leader, b"k%d" % number, incompressible_bytes(number, 30_000))
     cluster.run_for(1.5)
     slow_down(cluster, [leader])
     cluster.start(member)
@@ -142,7 +143,7 @@ def return_member(cluster):
 def write_steadily(cluster, leader, seconds):
     """Overwrites a key at a quarter of the link's speed, which is half of what each of two followers gets."""
     for number in range(int(seconds * 10)):
-        start_write(cluster, leader, b"hot", noise(number, 10_000), timeout_s=30.0)
+        start_write(cluster, leader, b"hot", incompressible_bytes(number, 10_000), timeout_s=30.0)
         cluster.run_for(0.1)
 
 
@@ -158,7 +159,7 @@ def catch_up_of(cluster, member, via):
 
 @pytest.mark.usefixtures("small_chunks")
 def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
-    leader, member = return_member(cluster)
+    leader, member = rejoin_lagging_member(cluster)
     write_steadily(cluster, leader, 1.0)
     early = catch_up_of(cluster, member, via=others(leader, member)[0])
     write_steadily(cluster, leader, 0.3)
@@ -174,14 +175,14 @@ def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
 @pytest.mark.usefixtures("small_chunks")
 def test_member_outrun_by_writes_is_reported_with_its_snapshots(cluster, monkeypatch):
     monkeypatch.setattr(limits, "CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
-    leader, member = return_member(cluster)
+    leader, member = rejoin_lagging_member(cluster)
     write_steadily(cluster, leader, 6.0)
     assert running(cluster, leader).engine.backlogs()[member].snapshots_installed >= 1
 
 
 @pytest.mark.usefixtures("small_chunks")
 def test_the_log_for_a_frozen_member_is_kept_within_a_bound(cluster):
-    leader, member = return_member(cluster)
+    leader, member = rejoin_lagging_member(cluster)
     cluster.run_for(0.7)
     node = running(cluster, leader)
     bound = node.engine.backlogs()[member].snapshot_bytes + 4 * cluster.settings.snapshot_log_bytes
@@ -198,7 +199,7 @@ def test_the_log_for_a_frozen_member_is_kept_within_a_bound(cluster):
 
 @pytest.mark.usefixtures("small_chunks")
 def test_snapshot_for_a_dead_member_is_closed(cluster):
-    leader, member = return_member(cluster)
+    leader, member = rejoin_lagging_member(cluster)
     cluster.run_for(0.7)
     engine = running(cluster, leader).engine
     assert member in engine.backlogs()

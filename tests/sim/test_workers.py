@@ -18,7 +18,7 @@ from kvstore.testing.workers import SimClusterWithWorkers
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, heal, isolate, running
 
 
-def started(names: tuple[str, ...]) -> Iterator[SimClusterWithWorkers]:
+def start_cluster(names: tuple[str, ...]) -> Iterator[SimClusterWithWorkers]:
     silence_logs()
     cluster = SimClusterWithWorkers(names, seed=1)
     cluster.start_all()
@@ -28,13 +28,13 @@ def started(names: tuple[str, ...]) -> Iterator[SimClusterWithWorkers]:
 
 
 @pytest.fixture
-def single() -> Iterator[SimClusterWithWorkers]:
-    yield from started(("n1",))
+def single_node() -> Iterator[SimClusterWithWorkers]:
+    yield from start_cluster(("n1",))
 
 
 @pytest.fixture
-def three() -> Iterator[SimClusterWithWorkers]:
-    yield from started(NODES)
+def three_nodes() -> Iterator[SimClusterWithWorkers]:
+    yield from start_cluster(NODES)
 
 
 def put(key: bytes, value: bytes = b"v", level=QUORUM) -> Any:
@@ -54,122 +54,124 @@ def in_worker(cluster: SimClusterWithWorkers, request: Any, name: str = "n1") ->
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
-def test_a_worker_that_is_behind_serves_no_old_value(single: SimClusterWithWorkers, level) -> None:
-    in_worker(single, put(b"k", b"old"))
-    feed = single.workers["n1"].to_worker
+def test_a_worker_that_is_behind_serves_no_old_value(single_node: SimClusterWithWorkers, level) -> None:
+    in_worker(single_node, put(b"k", b"old"))
+    feed = single_node.workers["n1"].to_worker
     feed.stall(True)
-    in_main(single, put(b"k", b"new"))
-    single.loop.call_later(0.5, feed.stall, False)
-    assert in_worker(single, get(b"k", level)).record.value == b"new"
+    in_main(single_node, put(b"k", b"new"))
+    single_node.loop.call_later(0.5, feed.stall, False)
+    assert in_worker(single_node, get(b"k", level)).record.value == b"new"
 
 
-def test_requests_of_one_iteration_are_batched_to_main_process(single: SimClusterWithWorkers) -> None:
-    worker, engine = single.workers["n1"], running(single, "n1").engine
+def test_requests_of_one_iteration_are_batched_to_main_process(single_node: SimClusterWithWorkers) -> None:
+    worker, engine = single_node.workers["n1"], running(single_node, "n1").engine
     index, reads = engine.applied_index, engine.reads_served()[1]
-    written = single.run(asyncio.gather(*(single.call_worker(worker, put(b"k%d" % each)) for each in range(20))))
-    read = single.run(asyncio.gather(*(single.call_worker(worker, get(b"k%d" % each)) for each in range(20))))
+    written = single_node.run(
+        asyncio.gather(*(single_node.call_worker(worker, put(b"k%d" % each)) for each in range(20)))
+    )
+    read = single_node.run(asyncio.gather(*(single_node.call_worker(worker, get(b"k%d" % each)) for each in range(20))))
     assert [each.record.mod_revision for each in read] == [each.revision for each in written] == list(range(1, 21))
     assert (engine.applied_index - index, engine.reads_served()[1] - reads) == (1, 1)
 
 
 def test_one_writes_are_visible_in_all_processes_while_isolated(
-    three: SimClusterWithWorkers,
+    three_nodes: SimClusterWithWorkers,
 ) -> None:
-    isolate(three, "n1")
-    three.run_for(2.0)
-    in_main(three, put(b"a", level=ONE))
-    receipt = in_worker(three, put(b"b", level=ONE)).receipt
+    isolate(three_nodes, "n1")
+    three_nodes.run_for(2.0)
+    in_main(three_nodes, put(b"a", level=ONE))
+    receipt = in_worker(three_nodes, put(b"b", level=ONE)).receipt
     for _ in ("the first worker", "its replacement"):
-        page = in_worker(three, lambda store: store.range(b"", None, level=ONE, limit=10, timeout_s=1.0))
+        page = in_worker(three_nodes, lambda store: store.range(b"", None, level=ONE, limit=10, timeout_s=1.0))
         assert [(key, record.mod_revision) for key, record in page.records] == [(b"a", 0), (b"b", 0)]
-        three.kill_worker("n1")
-        three.run_for(0.5)
+        three_nodes.kill_worker("n1")
+        three_nodes.run_for(0.5)
     with pytest.raises(NoQuorum) as refused:
-        in_worker(three, put(b"c"))
+        in_worker(three_nodes, put(b"c"))
     assert refused.value.outcome == "not_applied"
-    assert three.workers["n1"].replica.ready() == running(three, "n1").ready() is not None
-    heal(three, 6.0)
-    assert in_worker(three, lambda store: store.receipt(receipt, timeout_s=1.0)).state == "committed"
-    assert in_worker(three, get(b"b", ONE)).record.mod_revision == 2
+    assert three_nodes.workers["n1"].replica.ready() == running(three_nodes, "n1").ready() is not None
+    heal(three_nodes, 6.0)
+    assert in_worker(three_nodes, lambda store: store.receipt(receipt, timeout_s=1.0)).state == "committed"
+    assert in_worker(three_nodes, get(b"b", ONE)).record.mod_revision == 2
 
 
-def test_broken_link_gives_in_flight_write_unknown_outcome(single: SimClusterWithWorkers) -> None:
-    worker = single.workers["n1"]
+def test_broken_link_gives_in_flight_write_unknown_outcome(single_node: SimClusterWithWorkers) -> None:
+    worker = single_node.workers["n1"]
     worker.to_worker.stall(True)
-    writing = single.call_worker(worker, put(b"k"))
-    single.run_for(0.1)
+    writing = single_node.call_worker(worker, put(b"k"))
+    single_node.run_for(0.1)
     worker.process.loop.call_soon(worker.replica.link.close, "broken")
     with pytest.raises(DeadlineExceeded) as lost:
-        single.run(writing)
+        single_node.run(writing)
     assert (lost.value.outcome, lost.value.retry_safe) == ("unknown", False)
     with pytest.raises(NoLeader, match="main process has ended") as refused:
-        single.run(single.call_worker(worker, put(b"later")))
+        single_node.run(single_node.call_worker(worker, put(b"later")))
     assert refused.value.outcome == "not_applied"
-    assert in_main(single, get(b"k")).record is not None
+    assert in_main(single_node, get(b"k")).record is not None
 
 
-def test_worker_of_paused_main_process_survives_but_serves_nothing(single: SimClusterWithWorkers) -> None:
-    worker = single.workers["n1"]
-    single.pause("n1")
+def test_worker_of_paused_main_process_survives_but_serves_nothing(single_node: SimClusterWithWorkers) -> None:
+    worker = single_node.workers["n1"]
+    single_node.pause("n1")
     for request, outcome in ((put(b"k"), "unknown"), (get(b"k", ONE), None)):
         with pytest.raises(DeadlineExceeded) as late:
-            in_worker(single, request)
+            in_worker(single_node, request)
         assert late.value.outcome == outcome
-    single.run_for(2 * limits.WORKER_SILENCE_S_MAX)
+    single_node.run_for(2 * limits.WORKER_SILENCE_S_MAX)
     assert "lost contact" in worker.replica.ready()
-    single.resume("n1")
-    single.run_for(2.0)
-    assert (single.workers["n1"], worker.replica.ready()) == (worker, None)
+    single_node.resume("n1")
+    single_node.run_for(2.0)
+    assert (single_node.workers["n1"], worker.replica.ready()) == (worker, None)
 
 
-def test_a_silent_worker_gets_no_clients_and_is_replaced(single: SimClusterWithWorkers) -> None:
-    worker = single.workers["n1"]
+def test_a_silent_worker_gets_no_clients_and_is_replaced(single_node: SimClusterWithWorkers) -> None:
+    worker = single_node.workers["n1"]
     assert worker.feed.responsive
     worker.process.loop.pause()
-    single.run_for(limits.WORKER_RESPONSIVE_S_MAX + 0.3)
-    assert (single.workers["n1"], worker.feed.responsive) == (worker, False)
-    single.run_for(limits.WORKER_SILENCE_S_MAX)
+    single_node.run_for(limits.WORKER_RESPONSIVE_S_MAX + 0.3)
+    assert (single_node.workers["n1"], worker.feed.responsive) == (worker, False)
+    single_node.run_for(limits.WORKER_SILENCE_S_MAX)
     assert "has not responded" in worker.feed.link.closed.result()
-    assert single.workers["n1"].feed.responsive
-    assert running(single, "n1")._subscribers == (single.workers["n1"].feed,)
+    assert single_node.workers["n1"].feed.responsive
+    assert running(single_node, "n1")._subscribers == (single_node.workers["n1"].feed,)
 
 
 def test_a_worker_that_is_too_far_behind_is_replaced(
-    single: SimClusterWithWorkers, monkeypatch: pytest.MonkeyPatch
+    single_node: SimClusterWithWorkers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WORKER_BEHIND_BYTES_MAX", 3_000)
-    worker = single.workers["n1"]
+    worker = single_node.workers["n1"]
     worker.to_worker.stall(True)
     for _ in range(4):
-        in_main(single, put(b"k", bytes(1_000)))
+        in_main(single_node, put(b"k", bytes(1_000)))
     assert "bytes behind" in worker.feed.link.closed.result()
 
 
 def test_a_new_worker_loads_snapshot_log_and_backlog(
-    single: SimClusterWithWorkers, monkeypatch: pytest.MonkeyPatch
+    single_node: SimClusterWithWorkers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WORKER_CHUNK_BYTES", 1)
-    node = running(single, "n1")
+    node = running(single_node, "n1")
     for number in range(30):
-        in_main(single, put(b"k%d" % number))
+        in_main(single_node, put(b"k%d" % number))
         if number == 20:
-            in_main(single, lambda node: node.backup(level=ONE, timeout_s=1.0)).close()
-    single.kill_worker("n1")
-    while "n1" not in single.workers or not single.workers["n1"].feed.responsive:
-        in_main(single, put(b"busy"))
-        single.run_for(0.004)
-    in_worker(single, get(b"busy"))
-    copy = single.workers["n1"].replica.machine
-    assert (len(copy), copy.digest, single.worker_starts_total) == (31, node.machine.digest, 2)
+            in_main(single_node, lambda node: node.backup(level=ONE, timeout_s=1.0)).close()
+    single_node.kill_worker("n1")
+    while "n1" not in single_node.workers or not single_node.workers["n1"].feed.responsive:
+        in_main(single_node, put(b"busy"))
+        single_node.run_for(0.004)
+    in_worker(single_node, get(b"busy"))
+    copy = single_node.workers["n1"].replica.machine
+    assert (len(copy), copy.digest, single_node.worker_starts_total) == (31, node.machine.digest, 2)
 
 
-def test_a_copy_that_differs_is_noticed(single: SimClusterWithWorkers) -> None:
-    single.workers["n1"].replica.machine._contents.digest += 1
+def test_diverging_worker_state_is_detected(single_node: SimClusterWithWorkers) -> None:
+    single_node.workers["n1"].replica.machine._contents.digest += 1
     with pytest.raises(NodeFailed, match="differs from the node's"):
-        single.run_for(0.3)
+        single_node.run_for(0.3)
 
 
-def test_unreplicated_state_comes_from_the_main_process(three: SimClusterWithWorkers) -> None:
+def test_unreplicated_state_comes_from_the_main_process(three_nodes: SimClusterWithWorkers) -> None:
     async def requests(store: Any) -> list[Any]:
         lease = (await store.write(commands.grant(60_000), timeout_s=1.0)).result.revision
         await store.put(b"k", b"v", level=QUORUM, lease=lease, timeout_s=1.0)
@@ -185,39 +187,39 @@ def test_unreplicated_state_comes_from_the_main_process(three: SimClusterWithWor
             b'"members"' in await store.trace_lines(0, 100),
         ]
 
-    assert in_worker(three, requests) == [[60_000, 0], (b"k",), True, ("n2", "n2", list(NODES)), True]
-    assert running(three, "n1").backups._open == 0
+    assert in_worker(three_nodes, requests) == [[60_000, 0], (b"k",), True, ("n2", "n2", list(NODES)), True]
+    assert running(three_nodes, "n1").backups._open == 0
 
 
-def test_a_backup_that_the_worker_gave_up_on_is_closed(single: SimClusterWithWorkers) -> None:
-    single.workers["n1"].to_worker.stall(True)
+def test_backup_abandoned_by_the_worker_is_closed(single_node: SimClusterWithWorkers) -> None:
+    single_node.workers["n1"].to_worker.stall(True)
     with pytest.raises(DeadlineExceeded):
-        in_worker(single, lambda store: store.backup(level=QUORUM, timeout_s=0.1))
-    single.run_for(0.1)
-    assert running(single, "n1").backups._open == 0
+        in_worker(single_node, lambda store: store.backup(level=QUORUM, timeout_s=0.1))
+    single_node.run_for(0.1)
+    assert running(single_node, "n1").backups._open == 0
 
 
-def test_client_stamp_advances_the_nodes_clock(single: SimClusterWithWorkers) -> None:
-    ahead = Stamp(running(single, "n1").clock.wall_ms() + 200, 7, "other", 0)
+def test_client_stamp_advances_the_nodes_clock(single_node: SimClusterWithWorkers) -> None:
+    ahead = Stamp(running(single_node, "n1").clock.wall_ms() + 200, 7, "other", 0)
 
     async def write(store: Any) -> Any:
         store.observe_stamp(ahead)
         await store.put(b"k", b"v", level=ONE, timeout_s=1.0)
         return (await store.view(queries.get(b"k"), level=ONE, timeout_s=1.0)).record.stamp, store.stamp()
 
-    written, highest = in_worker(single, write)
+    written, highest = in_worker(single_node, write)
     assert ahead[:2] < written[:2] <= highest[:2]
 
 
-def test_membership_change_checked_against_stale_roles_is_refused(three: SimClusterWithWorkers) -> None:
-    feed = three.workers["n1"].to_worker
+def test_membership_change_checked_against_stale_roles_is_refused(three_nodes: SimClusterWithWorkers) -> None:
+    feed = three_nodes.workers["n1"].to_worker
     feed.stall(True)
     enable = commands.auth(auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record")
-    in_main(three, lambda node: node.write(enable, timeout_s=1.0))
-    in_main(three, get(b"k"))
-    three.loop.call_later(0.1, feed.stall, False)
+    in_main(three_nodes, lambda node: node.write(enable, timeout_s=1.0))
+    in_main(three_nodes, get(b"k"))
+    three_nodes.loop.call_later(0.1, feed.stall, False)
     with pytest.raises(AuthChanged):
-        in_worker(three, lambda store: store.remove_member("n3", force=True, timeout_s=1.0))
+        in_worker(three_nodes, lambda store: store.remove_member("n3", force=True, timeout_s=1.0))
 
 
 def test_a_run_with_workers_passes() -> None:
@@ -226,7 +228,7 @@ def test_a_run_with_workers_passes() -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_a_worker_with_a_bug_is_caught(mutant: str) -> None:
+def test_worker_mutant_is_detected(mutant: str) -> None:
     assert simulate_workers(14, mutant).problem.startswith("Broken")
 
 

@@ -47,7 +47,7 @@ from kvfleet.process.runner import Runner
 from kvfleet.registry import agent as agents
 from kvfleet.registry import checks
 from kvfleet.registry.agent import Agent
-from kvjepsen.simulator.fleet import NODES, Hosts, Violation, simulated
+from kvjepsen.simulator.fleet import NODES, Hosts, Violation, simulation_directory
 from kvjepsen.simulator.machines import STOP_S, Machine, SimRunner, with_proxy_report
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
@@ -57,21 +57,21 @@ from kvstore.testing.loop import EPOCH_MS
 
 HOSTS: Final = tuple(f"web-{number}" for number in range(4))
 SHOP: Final = "shop"
-LONELY: Final = "lonely"
+SINGLETON: Final = "lonely"
 
-_LIVES_S: Final = 240
+_FAULT_PHASE_S: Final = 240
 _QUIET_S: Final = 150
-_WAITS_MAX: Final = 20
-_KNOWN_S: Final = 15  # the longest a controller takes to learn that an instance is ready
+_CLOSE_ATTEMPTS_MAX: Final = 20
+_READY_KNOWN_S: Final = 15  # the longest a controller takes to learn that an instance is ready
 _STRATEGY: Final = DeploymentStrategy(deadline_s=60.0)
 # With the defaults, heartbeats and snapshots would take most of a run's CPU time.
 _SLOW_STORE: Final = RaftSettings(
     heartbeat_s=0.5, election_s_min=1.6, election_s_max=2.4, snapshot_log_bytes=200_000, log_keep_bytes=50_000
 )
 _PORT: Final = 8000
-_KINDS: Final = ("good", "good", "good", "good", "crashes", "late", "brief", "agent-only", "proxy-only")
+_RELEASE_KINDS: Final = ("good", "good", "good", "good", "crashes", "late", "brief", "agent-only", "proxy-only")
 # Bad releases with the reason that must be reported; `kvjepsen.simulator.machines` describes them.
-_REASONS: Final = {
+_FAILURE_REASONS: Final = {
     "late": "fails the agent's check",
     "agent-only": "fails the check of HAProxy",
     "brief": "ended with status 3",
@@ -91,8 +91,8 @@ class DeployingHosts(Hosts):
     def start_agent(self, host: str) -> Agent:
         """Starts the agent of a host, with the host's existing files and processes."""
         agent = super().start_agent(host)
-        chance = random.Random(f"{self._seed} {host}")
-        machine = self.machines.setdefault(host, Machine(lambda: self.now_s, chance))
+        rng = random.Random(f"{self._seed} {host}")
+        machine = self.machines.setdefault(host, Machine(lambda: self.now_s, rng))
         simulated = SimRunner(machine, self._homes / host)
 
         async def begin(agent: Agent) -> None:
@@ -111,26 +111,26 @@ class DeployingHosts(Hosts):
     def kill_agent(self, host: str) -> None:
         """Kills the agent of a host, as by SIGKILL."""
         super().kill_agent(host)
-        self._forget(host)
+        self._close_controller(host)
 
     def close(self) -> None:
         """Stops the cluster and all controllers."""
         self.cluster.close()
         for host in [*self._controllers]:
-            self._forget(host)
+            self._close_controller(host)
 
-    def _forget(self, host: str) -> None:
+    def _close_controller(self, host: str) -> None:
         task = self._controllers.pop(host)._task
         assert task is not None
-        _close(task.get_coro())
+        _close_coroutine(task.get_coro())
 
 
-def _close(coroutine: object) -> None:
+def _close_coroutine(coroutine: object) -> None:
     """Closes a coroutine that awaits during its cleanup, innermost first, so that no warning is raised."""
-    for _ in range(_WAITS_MAX):
+    for _ in range(_CLOSE_ATTEMPTS_MAX):
         if not inspect.iscoroutine(coroutine):
             return
-        _close(coroutine.cr_await)
+        _close_coroutine(coroutine.cr_await)
         with suppress(RuntimeError):
             coroutine.close()
             return
@@ -140,7 +140,7 @@ class _Run:
     def __init__(self, seed: int, directory: Path) -> None:
         self._rng = random.Random(seed)
         self.hosts = DeployingHosts(NODES, directory, seed)
-        self._least = 0
+        self._ready_min = 0
         self._counts_serving = True
         self._steady_s = 0
         self._removing: set[str] = set()
@@ -152,15 +152,15 @@ class _Run:
         for host in HOSTS:
             hosts.start_agent(host)
         self._deploy(SHOP, "good")
-        self._deploy(LONELY, "good")
+        self._deploy(SINGLETON, "good")
         hosts.cluster.run_for(60)
-        self._least = 3
+        self._ready_min = 3
         self._check()
-        for name in (SHOP, LONELY):
+        for name in (SHOP, SINGLETON):
             self._restart_without_store(name)
-        releases = (self._release,) * 4
-        events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove, self._spoil)
-        ends_s = hosts.now_s + _LIVES_S
+        releases = (self._deploy_random_release,) * 4
+        events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove, self._break_host)
+        ends_s = hosts.now_s + _FAULT_PHASE_S
         more = True
         while hosts.now_s < ends_s or more:
             more = hosts.run_second()
@@ -170,13 +170,13 @@ class _Run:
         for _ in range(_QUIET_S):
             hosts.cluster.run_for(1.0)
             self._check()
-        self._compare()
+        self._check_final_state()
         self._deploy_bad_releases()
-        self._least = 0
-        for name in (SHOP, LONELY):
-            self._remove_at_rest(name)
+        self._ready_min = 0
+        for name in (SHOP, SINGLETON):
+            self._remove_and_check(name)
         hosts.cluster.run_for(STOP_S + 10.0)
-        self._compare()
+        self._check_final_state()
 
     # -- what happens
 
@@ -206,21 +206,21 @@ class _Run:
         hosts.cut_off(host)
         hosts.kill_agent(host)
         hosts.start_agent(host)
-        hosts.later(20.0, partial(hosts.connect, host))
+        hosts.schedule(20.0, partial(hosts.connect, host))
         for _ in range(30):
             hosts.run_second()
             self._check()
 
-    def _release(self) -> None:
-        self._deploy(self._rng.choice((SHOP, SHOP, LONELY)), self._rng.choice(_KINDS))
+    def _deploy_random_release(self) -> None:
+        self._deploy(self._rng.choice((SHOP, SHOP, SINGLETON)), self._rng.choice(_RELEASE_KINDS))
 
     def _deploy_bad_releases(self) -> None:
         """Checks that each kind of bad release fails with its true reason."""
         self._deploy(SHOP, "good")
         self._await_status(DeploymentStatus.SUCCESS, "good")
-        for kind, reason in _REASONS.items():
+        for kind, reason in _FAILURE_REASONS.items():
             if kind == "unsteady":  # it replaces good instances before it crashes
-                self._least, self._counts_serving = 0, False
+                self._ready_min, self._counts_serving = 0, False
             self._deploy(SHOP, kind)
             if reason not in (reported := self._await_status(DeploymentStatus.FAILED, kind)):
                 raise Violation(f"a release that is {kind!r} failed for another reason: {reported}")
@@ -237,14 +237,14 @@ class _Run:
         raise Violation(f"a release that is {kind!r} is {state.latest.status}, not {status}")
 
     def _remove(self) -> None:
-        name = self._rng.choice((SHOP, LONELY))
+        name = self._rng.choice((SHOP, SINGLETON))
         if name == SHOP:
-            self._least = 0
+            self._ready_min = 0
         self._removing.add(name)  # even without a response: it may take effect until the next release
-        if self._request(lambda deployments: _removed(deployments, name)):
+        if self._request(lambda deployments: _remove_service(deployments, name)):
             self.counts["removals"] += 1
 
-    def _remove_at_rest(self, name: str) -> None:
+    def _remove_and_check(self, name: str) -> None:
         """Removes a service, and checks that it is reported as removed only after all its processes have ended."""
         self._request(lambda deployments: deployments.remove(name))
         for _ in range(_QUIET_S):
@@ -255,42 +255,42 @@ class _Run:
         if left := [task_id for task_id, process in every if process.service == name]:
             raise Violation(f"{left[0]} still runs, and {name} counts as removed")
 
-    def _spoil(self) -> None:
+    def _break_host(self) -> None:
         machines = self.hosts.machines
-        if any(machine.bad_s is not None for machine in machines.values()):
+        if any(machine.crashing_since_s is not None for machine in machines.values()):
             return
         host = self._rng.choice(HOSTS)
-        self._least = max(0, self._least - machines[host].serving(SHOP))  # no more than that is lost
-        machines[host].spoil()
-        self._in((10.0, 40.0, 90.0), machines[host].heal)
+        self._ready_min = max(0, self._ready_min - machines[host].serving(SHOP))  # no more than that is lost
+        machines[host].start_crashing()
+        self._heal_later((10.0, 40.0, 90.0), machines[host].heal)
 
     def _kill_agent(self) -> None:
         if len(self.hosts.agents) > 1:
             host = self._rng.choice(sorted(self.hosts.agents))
             self.hosts.kill_agent(host)
-            self._in((1.0, 5.0, 80.0), partial(self.hosts.start_agent, host))
+            self._heal_later((1.0, 5.0, 80.0), partial(self.hosts.start_agent, host))
 
     def _cut_off(self) -> None:
         host = self._rng.choice(HOSTS)
         self.hosts.cut_off(host)
-        self._in((5.0, 20.0, 90.0), partial(self.hosts.connect, host))
+        self._heal_later((5.0, 20.0, 90.0), partial(self.hosts.connect, host))
 
     def _kill_nodes(self) -> None:
         for node in self._rng.sample(NODES, self._rng.choice((1, 2))):
             if node in self.hosts.cluster.processes:
                 self.hosts.kill_node(node)
-                self._in((3.0, 20.0, 60.0), partial(self.hosts.start_node, node))
+                self._heal_later((3.0, 20.0, 60.0), partial(self.hosts.start_node, node))
 
-    def _in(self, seconds: tuple[float, ...], work: Callable[[], Any]) -> None:
+    def _heal_later(self, seconds: tuple[float, ...], work: Callable[[], Any]) -> None:
         self.counts["faults"] += 1
-        self.hosts.later(self._rng.choice(seconds), work)
+        self.hosts.schedule(self._rng.choice(seconds), work)
 
     # -- what must hold
 
-    def _ready(self) -> int:
+    def _ready_count(self) -> int:
         return sum(machine.serving(SHOP) for machine in self.hosts.machines.values())
 
-    def _complete(self) -> bool:
+    def _has_complete_release(self) -> bool:
         """Whether a release of the shop is complete, also after it was removed."""
         services = self._request(lambda deployments: deployments.services()) or {}
         return SHOP in services and services[SHOP][1].good > 0
@@ -299,31 +299,36 @@ class _Run:
         machines = self.hosts.machines
         for machine in machines.values():
             machine.reap()
-        if (ready := self._ready()) < self._least:
-            raise Violation(f"{ready} instances of {SHOP} are ready, of {self._least}")
+        if (ready := self._ready_count()) < self._ready_min:
+            raise Violation(f"{ready} instances of {SHOP} are ready, of {self._ready_min}")
         # What runs on a silent host may have been replaced or removed meanwhile, and ends when that host returns.
         staying = sum(machines[host].serving(SHOP, staying=True) for host in self.hosts.connected)
         self._steady_s = self._steady_s + 1 if staying >= 3 and self._counts_serving else 0
-        if self._least < 3 and self._steady_s >= _KNOWN_S and SHOP not in self._removing and self._complete():
-            self._least = 3
-        lonely = [
+        if (
+            self._ready_min < 3
+            and self._steady_s >= _READY_KNOWN_S
+            and SHOP not in self._removing
+            and self._has_complete_release()
+        ):
+            self._ready_min = 3
+        singletons = [
             f"{task_id} on {host}"
             for host, machine in machines.items()
             for task_id, each in machine.processes.items()
-            if each.service == LONELY
+            if each.service == SINGLETON
         ]
-        if len(lonely) > 1:
-            raise Violation(f"{' and '.join(lonely)} run at once")
+        if len(singletons) > 1:
+            raise Violation(f"{' and '.join(singletons)} run at once")
         present = [task_id for machine in machines.values() for task_id in machine.processes]
         if twice := {task_id for task_id in present if present.count(task_id) > 1}:
             raise Violation(f"{min(twice)} runs twice")
 
-    def _compare(self) -> None:
+    def _check_final_state(self) -> None:
         services = self._request(lambda deployments: deployments.services())
         running = [each for machine in self.hosts.machines.values() for each in machine.processes.values()]
-        for name in sorted({SHOP, LONELY} - services.keys()):
+        for name in sorted({SHOP, SINGLETON} - services.keys()):
             if left := [each.release for each in running if each.service == name] or self._request(
-                partial(_rows, name)
+                partial(_keys_mentioning, name)
             ):
                 raise Violation(f"in the end {left[0]} is left of {name}, which was removed")
         for name, (service, state) in services.items():
@@ -334,13 +339,13 @@ class _Run:
             ):
                 raise Violation(f"in the end release {service.release} of {name} is {latest.status}")
             number, count = serving_target(service, state)
-            command = self._request(partial(_command, name, number)) if number else ""
+            command = self._request(partial(_release_command, name, number)) if number else ""
             present = [(each.release, each.command) for each in running if each.service == name]
             if present != [(f"{name}/{number}", command)] * (count if number else 0):
                 raise Violation(f"in the end {present} run, and not {count} of release {number}, {command!r}")
 
 
-async def _removed(deployments: Deployments, name: str) -> bool:
+async def _remove_service(deployments: Deployments, name: str) -> bool:
     await deployments.remove(name)
     return True
 
@@ -349,12 +354,12 @@ async def _is_ending(name: str, deployments: Deployments) -> bool:
     return await deployments._client.get(f"fleet/rollout/{name}") is not None
 
 
-async def _command(name: str, number: int, deployments: Deployments) -> str:
+async def _release_command(name: str, number: int, deployments: Deployments) -> str:
     services = await find_release(deployments._client, release_key(name, number))
     return "" if services is None else str(services.spec.command)
 
 
-async def _rows(name: str, deployments: Deployments) -> list[str]:
+async def _keys_mentioning(name: str, deployments: Deployments) -> list[str]:
     """The keys whose name or value mentions the service."""
     every = [each async for each in deployments._client.scan(prefix="fleet/")]
     return [key.decode() for key, record in every if name.encode() in key or name.encode() in record.value]
@@ -362,8 +367,8 @@ async def _rows(name: str, deployments: Deployments) -> list[str]:
 
 @contextmanager
 def simulated_agents(seed: int, *writers: ModuleType) -> Iterator[Path]:
-    """Like `simulated`, and also stubs out host keys and system users."""
-    with simulated(seed, agents, local_state, host_keys, *writers) as directory, ExitStack() as stack:
+    """Like `simulation_directory`, and also stubs out host keys and system users."""
+    with simulation_directory(seed, agents, local_state, host_keys, *writers) as directory, ExitStack() as stack:
         stack.enter_context(mock.patch.object(host_keys, "load_or_create_key", return_value=None))
         stack.enter_context(mock.patch.object(preparation, "build_task"))
         stack.enter_context(mock.patch.object(AssignmentSync, "check_store", mock.AsyncMock()))
@@ -387,33 +392,33 @@ def _old_instances_end_too_early() -> Any:
     """An old instance ends before the new one is ready."""
     converge = rollout._converge
 
-    def early(goal: rollout.Goal, release_of: Any, tasks: list[rollout.AssignedTask], plan: Any) -> bool:
+    def converge_early(goal: rollout.Goal, release_of: Any, tasks: list[rollout.AssignedTask], plan: Any) -> bool:
         return converge(goal, release_of, [task._replace(ready=True) for task in tasks], plan)
 
-    return mock.patch.object(rollout, "_converge", early)
+    return mock.patch.object(rollout, "_converge", converge_early)
 
 
-def _silent_hosts_are_taken_over_at_once() -> Any:
+def _silent_hosts_replaced_at_once() -> Any:
     """What a host runs is started elsewhere as soon as its agent is silent."""
     hosts = Controller._hosts
 
-    def impatient(self: Controller) -> Any:
+    def hosts_without_grace(self: Controller) -> Any:
         return {name: dataclasses.replace(each, lost=not each.alive) for name, each in hosts(self).items()}
 
-    return mock.patch.object(Controller, "_hosts", impatient)
+    return mock.patch.object(Controller, "_hosts", hosts_without_grace)
 
 
-def _a_host_forgets_what_it_is_to_run() -> Any:
+def _assignments_not_saved() -> Any:
     """An agent that starts again knows nothing of what it runs until the store tells it."""
     return mock.patch.object(local_state.StateFile, "save", mock.AsyncMock())
 
 
-def _a_removal_forgets_what_still_runs() -> Any:
+def _removal_reported_early() -> Any:
     """A service that was removed counts as ended at once."""
     return mock.patch.object(controller, "remove", return_value=(True, {}))
 
 
-def _a_held_port_is_used() -> Any:
+def _busy_port_reused() -> Any:
     """A new instance is started on its fixed port while an old one holds it, and responds to its checks."""
     return mock.patch.object(ports, "choose", lambda wanted, *_: wanted)
 
@@ -423,7 +428,7 @@ def _late_crashes_do_not_count() -> Any:
     return mock.patch.object(rollout, "_on_probation", return_value=False)
 
 
-def _the_first_check_is_enough() -> Any:
+def _ready_after_first_check() -> Any:
     """An instance is ready as soon as it is healthy."""
     return mock.patch.dict(globals(), _STRATEGY=msgspec.structs.replace(_STRATEGY, min_ready_s=0.0))
 
@@ -435,12 +440,12 @@ def _haproxy_is_not_consulted() -> Any:
 
 MUTANTS: Final[dict[str, Callable[[], Any]]] = {
     "old-instances-end-early": _old_instances_end_too_early,
-    "silent-is-lost": _silent_hosts_are_taken_over_at_once,
-    "hosts-forget": _a_host_forgets_what_it_is_to_run,
-    "removed-runs-on": _a_removal_forgets_what_still_runs,
-    "held-port-is-used": _a_held_port_is_used,
+    "silent-is-lost": _silent_hosts_replaced_at_once,
+    "hosts-forget": _assignments_not_saved,
+    "removed-runs-on": _removal_reported_early,
+    "held-port-is-used": _busy_port_reused,
     "late-crashes-ignored": _late_crashes_do_not_count,
-    "ready-at-once": _the_first_check_is_enough,
+    "ready-at-once": _ready_after_first_check,
     "haproxy-ignored": _haproxy_is_not_consulted,
 }
 
@@ -453,7 +458,7 @@ def simulate_deployments(seed: int, mutant: str | None = None) -> Result:
         problem = None
         try:
             run.execute()
-        except Violation as broken:
-            problem = str(broken)
+        except Violation as violation:
+            problem = str(violation)
         run.hosts.close()
         return Result(seed, problem, "", run.hosts.now_s, run.counts)

@@ -42,7 +42,7 @@ NODES: Final = ("n1", "n2", "n3")
 HOSTS: Final = tuple(f"web-{number}" for number in range(6))
 SERVICES: Final = ("shop", "news")
 
-_LIVES_S: Final = 180
+_FAULT_PHASE_S: Final = 180
 _QUIET_S: Final = 60
 _STEP_S_MAX: Final = 60.0
 # A lease is renewed every third of its TTL, so a host that is silent for less than this keeps its lease.
@@ -64,7 +64,7 @@ class Hosts:
         self._directory = directory
         self._loops: dict[str, SimLoop] = {}
         self._servers: list[tuple[SimLoop, HttpServer]] = []
-        self._later: list[tuple[float, Callable[[], Any]]] = []
+        self._scheduled: list[tuple[float, Callable[[], Any]]] = []
         for node in nodes:
             self.start_node(node)
         self.cluster.run_for(5)
@@ -88,18 +88,18 @@ class Hosts:
         """The IP address of a host."""
         return "127.0.0.1"
 
-    def later(self, seconds: float, work: Callable[[], Any]) -> None:
+    def schedule(self, seconds: float, work: Callable[[], Any]) -> None:
         """Schedules `work` to be called by `run_second` after `seconds`."""
-        self._later.append((self.now_s + seconds, work))
+        self._scheduled.append((self.now_s + seconds, work))
 
     def run_second(self) -> bool:
         """Advances one second and runs the work that is due. Returns whether any work is still scheduled."""
         self.cluster.run_for(1.0)
-        due = [each for each in self._later if each[0] <= self.now_s]
-        self._later = [each for each in self._later if each[0] > self.now_s]
+        due = [each for each in self._scheduled if each[0] <= self.now_s]
+        self._scheduled = [each for each in self._scheduled if each[0] > self.now_s]
         for _, work in due:
             work()
-        return bool(self._later)
+        return bool(self._scheduled)
 
     def start_node(self, name: str) -> None:
         """Starts a node of the store, and its HTTP server."""
@@ -110,7 +110,7 @@ class Hosts:
         self.cluster.network.up(_http_host(name), loop)
         server = HttpServer(node, Metrics(), listen=(_http_host(name), 80))
         self._servers.append((loop, server))
-        self.on(loop, server.start())
+        self.run_in_loop(loop, server.start())
 
     def kill_node(self, name: str) -> None:
         """Kills a node and its HTTP server, as by SIGKILL."""
@@ -130,7 +130,7 @@ class Hosts:
             await agent.start()
             return agent
 
-        self.agents[host] = self.on(loop, begin())
+        self.agents[host] = self.run_in_loop(loop, begin())
         return self.agents[host]
 
     def kill_agent(self, host: str) -> None:
@@ -142,7 +142,7 @@ class Hosts:
 
     def run_on(self, host: str, work: Callable[[Agent], Coroutine[Any, Any, Any]]) -> Any:
         """Runs `work` with the agent of `host`, on that host's loop, and returns the result."""
-        return self.on(self._loops[host], work(self.agents[host]))
+        return self.run_in_loop(self._loops[host], work(self.agents[host]))
 
     def age_s(self, host: str) -> float:
         """How stale the responses of an agent may be, in seconds."""
@@ -172,7 +172,7 @@ class Hosts:
             self.cluster.network.heal(host, _http_host(node))
             self.cluster.network.heal(_http_host(node), host)
 
-    def on(self, loop: SimLoop, work: Coroutine[Any, Any, Any]) -> Any:
+    def run_in_loop(self, loop: SimLoop, work: Coroutine[Any, Any, Any]) -> Any:
         """Runs the simulation until `work` completes on `loop`."""
         task = loop.create_task(work)
         self.cluster.time.run(lambda: task.done() or self.cluster.error is not None, self.now_s + _STEP_S_MAX)
@@ -183,8 +183,8 @@ class Hosts:
     def close(self) -> None:
         """Stops all agents and the cluster."""
         for host, agent in self.agents.items():
-            self.on(self._loops[host], agent.stop())
-            self.on(self._loops[host], self.clients[host].close())
+            self.run_in_loop(self._loops[host], agent.stop())
+            self.run_in_loop(self._loops[host], self.clients[host].close())
         self.cluster.close()
 
 
@@ -196,11 +196,11 @@ def _http_host(node: str) -> str:
 class _Instance:
     host: str
     service: str
-    gone: bool = False
+    deregistered: bool = False
 
 
 @dataclass(slots=True)
-class _Fault:
+class _Outage:
     """An interval in which a host does not reach the store."""
 
     since_s: float
@@ -208,15 +208,15 @@ class _Fault:
 
 
 @dataclass(slots=True)
-class _Life:
+class _GroundTruth:
     """What really happened, and what each agent has reported."""
 
     instances: dict[str, _Instance] = field(default_factory=dict)
-    faults: dict[str, list[_Fault]] = field(default_factory=lambda: {host: [] for host in HOSTS})
+    faults: dict[str, list[_Outage]] = field(default_factory=lambda: {host: [] for host in HOSTS})
     reported: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
     forgotten: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
 
-    def excused(self, host: str, refreshed_s: float, now_s: float) -> bool:
+    def may_have_lost_lease(self, host: str, refreshed_s: float, now_s: float) -> bool:
         """Whether a host was silent long enough to lose its lease, and may not have regained it by `refreshed_s`."""
         return any(
             min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERS_S_MAX
@@ -232,9 +232,9 @@ class _Run:
     def __init__(self, seed: int, directory: Path) -> None:
         self._rng = random.Random(seed)
         self._hosts = Hosts(NODES, directory, seed)
-        self._life = _Life()
+        self._truth = _GroundTruth()
         self._port = 0
-        self._unsure: set[str] = set()  # instances whose deregistration was not answered
+        self._unknown_deregistrations: set[str] = set()  # instances whose deregistration was not answered
         self.faults = 0
 
     def execute(self) -> float:
@@ -252,7 +252,7 @@ class _Run:
             self._cut_off,
             self._kill_nodes,
         )
-        ends_s = hosts.now_s + _LIVES_S
+        ends_s = hosts.now_s + _FAULT_PHASE_S
         more = True
         while hosts.now_s < ends_s or more:
             more = hosts.run_second()
@@ -261,7 +261,7 @@ class _Run:
             self._check_agents()
         hosts.cluster.run_for(_QUIET_S)
         self._check_agents()
-        self._compare()
+        self._check_final_state()
         return hosts.now_s
 
     def close(self) -> None:
@@ -271,64 +271,68 @@ class _Run:
 
     def _register(self, host: str, service: str) -> None:
         self._port += 1
-        self._life.instances[self._hosts.register(host, service, self._port)] = _Instance(host, service)
+        self._truth.instances[self._hosts.register(host, service, self._port)] = _Instance(host, service)
 
     def _register_one(self) -> None:
         if self._hosts.agents:
             self._register(self._rng.choice(sorted(self._hosts.agents)), self._rng.choice(SERVICES))
 
-    def _chosen(self, running: bool) -> str | None:
+    def _random_instance(self, running: bool) -> str | None:
         """A random instance on a host whose agent is running, or is down if not `running`."""
         alive = self._hosts.agents
         known = [
-            name for name, each in self._life.instances.items() if not each.gone and (each.host in alive) is running
+            name
+            for name, each in self._truth.instances.items()
+            if not each.deregistered and (each.host in alive) is running
         ]
         return self._rng.choice(known) if known else None
 
     def _deregister(self) -> None:
-        if (name := self._chosen(running=True)) is not None:
-            self._hosts.run_on(self._life.instances[name].host, lambda agent: agent.deregister(name))
-            self._life.instances[name].gone = True
+        if (name := self._random_instance(running=True)) is not None:
+            self._hosts.run_on(self._truth.instances[name].host, lambda agent: agent.deregister(name))
+            self._truth.instances[name].deregistered = True
 
     def _deregister_elsewhere(self) -> None:
         """Deregisters an instance whose agent is down, by editing its row in the store from another host."""
-        name = self._chosen(running=False)
+        name = self._random_instance(running=False)
         helpers = sorted(self._hosts.agents)
         if name is None or not helpers:
             return
-        host = self._life.instances[name].host
+        host = self._truth.instances[name].host
         client = self._hosts.clients[helpers[0]]
         try:
             self._hosts.run_on(helpers[0], lambda _: edit_instance(client, host, name, lambda _: None))
-            self._life.instances[name].gone = True
+            self._truth.instances[name].deregistered = True
         except (KvError, LocalError):
-            self._life.instances[name].gone = True  # the outcome is unknown
-            self._unsure.add(name)
+            self._truth.instances[name].deregistered = True  # the outcome is unknown
+            self._unknown_deregistrations.add(name)
 
     def _kill_agent(self) -> None:
         if len(self._hosts.agents) < 2:
             return
         host = self._rng.choice(sorted(self._hosts.agents))
         self._hosts.kill_agent(host)
-        fault = self._begin(host)
-        self._life.reported[host].clear()
-        self._life.forgotten[host].clear()
+        fault = self._record_outage(host)
+        self._truth.reported[host].clear()
+        self._truth.forgotten[host].clear()
 
-        def again() -> None:
+        def restart() -> None:
             self._hosts.start_agent(host)
             fault.until_s = self._hosts.now_s
 
-        self._hosts.later(self._rng.choice((1.0, 4.0, 30.0)), again)
+        self._hosts.schedule(self._rng.choice((1.0, 4.0, 30.0)), restart)
         if self._rng.random() < 0.5:
-            self._hosts.later(2.0, self._deregister_elsewhere)
+            self._hosts.schedule(2.0, self._deregister_elsewhere)
 
     def _cut_off(self) -> None:
         """Partitions one to three hosts from the store."""
         for host in self._rng.sample(HOSTS, self._rng.choice((1, 2, 3))):
             self._hosts.cut_off(host)
-            self._hosts.later(self._rng.choice((2.0, 15.0, 45.0)), partial(self._connect, host, self._begin(host)))
+            self._hosts.schedule(
+                self._rng.choice((2.0, 15.0, 45.0)), partial(self._connect, host, self._record_outage(host))
+            )
 
-    def _connect(self, host: str, fault: _Fault) -> None:
+    def _connect(self, host: str, fault: _Outage) -> None:
         self._hosts.connect(host)
         fault.until_s = self._hosts.now_s
 
@@ -338,55 +342,55 @@ class _Run:
             if node in self._hosts.cluster.processes:
                 self._hosts.kill_node(node)
                 self.faults += 1
-                self._hosts.later(self._rng.choice((3.0, 20.0, 60.0)), partial(self._hosts.start_node, node))
+                self._hosts.schedule(self._rng.choice((3.0, 20.0, 60.0)), partial(self._hosts.start_node, node))
 
-    def _begin(self, host: str) -> _Fault:
+    def _record_outage(self, host: str) -> _Outage:
         self.faults += 1
-        fault = _Fault(self._hosts.now_s)
-        self._life.faults[host].append(fault)
+        fault = _Outage(self._hosts.now_s)
+        self._truth.faults[host].append(fault)
         return fault
 
     # -- checks
 
     def _check_agents(self) -> None:
-        life, now_s = self._life, self._hosts.now_s
+        truth, now_s = self._truth, self._hosts.now_s
         for observer, agent in self._hosts.agents.items():
             refreshed_s = now_s - self._hosts.age_s(observer)
-            there = {each.instance.id for name in SERVICES for each in agent.registry.service(name).instances}
+            registered = {each.instance.id for name in SERVICES for each in agent.registry.service(name).instances}
             healthy = {each.instance.id for name in SERVICES for each in agent.registry.service(name).healthy}
-            if back := (life.forgotten[observer] & there):
+            if back := (truth.forgotten[observer] & registered):
                 raise Violation(f"{observer} tells {min(back)} again, which was deregistered")
-            for name in life.reported[observer] - there:
-                if not life.instances[name].gone:
+            for name in truth.reported[observer] - registered:
+                if not truth.instances[name].deregistered:
                     raise Violation(f"{observer} has forgotten {name}, which nobody has deregistered")
-            for name in life.reported[observer] - healthy:
-                instance = life.instances[name]
-                if not instance.gone and not life.excused(instance.host, refreshed_s, now_s):
+            for name in truth.reported[observer] - healthy:
+                instance = truth.instances[name]
+                if not instance.deregistered and not truth.may_have_lost_lease(instance.host, refreshed_s, now_s):
                     raise Violation(
                         f"{observer} does not tell {name} any more, and nothing is wrong with {instance.host}"
                     )
             for service in SERVICES:
-                seen = (life.reported[observer] | healthy) & there
-                known = {name for name in seen if life.instances[name].service == service}
+                seen = (truth.reported[observer] | healthy) & registered
+                known = {name for name in seen if truth.instances[name].service == service}
                 if 2 * len(known & healthy) < len(known):
                     raise Violation(f"{observer} tells {len(known & healthy)} of {len(known)} instances of {service}")
-            life.reported[observer] |= healthy
-            life.forgotten[observer] |= {
+            truth.reported[observer] |= healthy
+            truth.forgotten[observer] |= {
                 name
-                for name in life.reported[observer] - there
-                if life.instances[name].gone and name not in self._unsure
+                for name in truth.reported[observer] - registered
+                if truth.instances[name].deregistered and name not in self._unknown_deregistrations
             }
 
-    def _compare(self) -> None:
-        there = {name for name, each in self._life.instances.items() if not each.gone}
+    def _check_final_state(self) -> None:
+        registered = {name for name, each in self._truth.instances.items() if not each.deregistered}
         for observer, agent in self._hosts.agents.items():
             listed = {each.instance.id for name in SERVICES for each in agent.registry.service(name).healthy}
-            if wrong := (listed ^ there) - self._unsure:
+            if wrong := (listed ^ registered) - self._unknown_deregistrations:
                 raise Violation(f"in the end {observer} is wrong about {min(wrong)}; {agent.problems}")
 
 
 @contextmanager
-def simulated(seed: int, *writers: ModuleType) -> Iterator[Path]:
+def simulation_directory(seed: int, *writers: ModuleType) -> Iterator[Path]:
     """Seeds `random` and yields a temporary directory. The modules in `writers` write files without syncing."""
     silence_logs()
     state = random.getstate()
@@ -405,7 +409,7 @@ def _write_unsynced(path: Path, text: str, **_: Any) -> None:
     path.write_text(text)
 
 
-def _silent_hosts_take_their_instances_along() -> Any:
+def _silent_hosts_always_omitted() -> Any:
     """Instances of silent hosts are in no answer, however few are left."""
     return mock.patch.object(
         Registry,
@@ -414,12 +418,12 @@ def _silent_hosts_take_their_instances_along() -> Any:
     )
 
 
-def _an_agent_that_comes_back_registers_everything_again() -> Any:
+def _restarted_agent_registers_again() -> Any:
     """An agent that comes back registers everything again, also what was deregistered meanwhile."""
 
     async def adopt(self: Agent) -> None:
-        there = await instances_table(self._client).get(self.name)
-        self._state.published = agents.LastWrite(0 if there is None else there.revision)
+        registered = await instances_table(self._client).get(self.name)
+        self._state.published = agents.LastWrite(0 if registered is None else registered.revision)
 
     return mock.patch.object(Agent, "_apply_external_edits", adopt)
 
@@ -430,22 +434,22 @@ def _silent_hosts_are_forgotten_at_once() -> Any:
 
 
 MUTANTS: Final[dict[str, Callable[[], Any]]] = {
-    "silent-hosts-count-for-nothing": _silent_hosts_take_their_instances_along,
-    "agents-register-again": _an_agent_that_comes_back_registers_everything_again,
+    "silent-hosts-count-for-nothing": _silent_hosts_always_omitted,
+    "agents-register-again": _restarted_agent_registers_again,
     "forgotten-at-once": _silent_hosts_are_forgotten_at_once,
 }
 
 
 def simulate_services(seed: int, mutant: str | None = None) -> Result:
     """Runs the registry scenario for one seed."""
-    with simulated(seed, agents) as directory, MUTANTS[mutant]() if mutant else ExitStack():
+    with simulation_directory(seed, agents) as directory, MUTANTS[mutant]() if mutant else ExitStack():
         run = _Run(seed, directory)
         clock = lambda: EPOCH_MS + int(1000 * run._hosts.now_s)  # noqa: E731
         with mock.patch.object(agents, "wall_ms", clock), mock.patch.object(checks, "wall_ms", clock):
             problem = None
             try:
                 run.execute()
-            except Violation as broken:
-                problem = str(broken)
+            except Violation as violation:
+                problem = str(violation)
             run.close()
         return Result(seed, problem, "", run._hosts.now_s, {"faults": run.faults})

@@ -47,7 +47,7 @@ from kvstore.testing.loop import EPOCH_MS
 SHOP: Final = "shop"
 WORKERS: Final = ("web-0", "web-1", "web-2", "web-3")
 PROXIES: Final = ("lb-0", "lb-1")
-STRANGER: Final = "10.0.1.1"
+UNKNOWN_ADDRESS: Final = "10.0.1.1"
 """The address of a host that no firewall names."""
 REQUESTS_PER_S: Final = 100
 """The request rate at each HAProxy."""
@@ -146,18 +146,20 @@ class SimHAProxy:
         if not self.runs:
             raise NoProxy("HAProxy does not run")
         servers = [
-            Stats(SHOP, f"s{at + 1}", "" if self._reach(each) else "refused", self._classes([at]))
+            Stats(SHOP, f"s{at + 1}", "" if self._instance_at(each) else "refused", self._status_class_counts([at]))
             for at, each in enumerate(self.slots)
             if each.state != "maint" or self.responses[at, False]
         ]
-        backend = Stats(SHOP, "BACKEND", None, self._classes(range(len(self.slots))), self.hosts.response_ms)
+        backend = Stats(
+            SHOP, "BACKEND", None, self._status_class_counts(range(len(self.slots))), self.hosts.response_ms
+        )
         return str(self.worker), [*servers, backend], {}
 
-    def _classes(self, slots: Iterable[int]) -> tuple[int, ...]:
+    def _status_class_counts(self, slots: Iterable[int]) -> tuple[int, ...]:
         good, failed = (sum(self.responses[at, fails] for at in slots) for fails in (False, True))
         return 0, good, 0, 0, failed
 
-    def _reach(self, server: Server) -> Instance | None:
+    def _instance_at(self, server: Server) -> Instance | None:
         instance = self.hosts.listener(server.host, server.port)
         return instance if instance is not None and instance.service == SHOP else None
 
@@ -172,7 +174,7 @@ class SimHAProxy:
         usable = [
             (at, each.weight, instance)
             for at, each in enumerate(self.slots)
-            if each.state == "ready" and each.weight and (instance := self._reach(each))
+            if each.state == "ready" and each.weight and (instance := self._instance_at(each))
         ]
         total, served = sum(weight for _, weight, _ in usable), []
         for at, weight, instance in usable:
@@ -251,8 +253,9 @@ class _Runner(Runner):
 
 class LoadedHosts(DeployingHosts):
     """`cpus`: the total CPU demand of the requests. `response_ms`: how long they take, however many instances there
-    are. `blind`: hosts that cannot measure. `hangs`: the next instance never gets ready. Before `stalled_until_s` no
-    host ends an instance. `instances`: by host and id. `tables`: the ruleset of each host that has one.
+    are. `unmeasured_hosts`: hosts that cannot measure. `hangs`: the next instance never gets ready. Before
+    `stalled_until_s` no host ends an instance. `instances`: by host and id. `tables`: the ruleset of each host that has
+    one.
     """
 
     def __init__(self, nodes: tuple[str, ...], directory: Path, seed: int) -> None:
@@ -262,8 +265,8 @@ class LoadedHosts(DeployingHosts):
         self.tables: dict[str, str] = {}
         self.cpus, self.response_ms, self.hangs = 0.0, 10, False
         self.stalled_until_s = 0.0
-        self.blind: set[str] = set()
-        self._chance = random.Random(f"{seed} instances")
+        self.unmeasured_hosts: set[str] = set()
+        self._instance_rng = random.Random(f"{seed} instances")
         self._pids = itertools.count(1000)
         self._bound: dict[tuple[str, int], tuple[str, str]] = {}  # the last instance at each address and port
         super().__init__(nodes, directory, seed)
@@ -306,9 +309,9 @@ class LoadedHosts(DeployingHosts):
 
     def start_instance(self, host: str, task_id: str, task: Task) -> None:
         """A new process."""
-        ready_s, self.hangs = math.inf if self.hangs else self.now_s + self._chance.uniform(1.0, 8.0), False
+        ready_s, self.hangs = math.inf if self.hangs else self.now_s + self._instance_rng.uniform(1.0, 8.0), False
         instance = self.instances[host, task_id] = Instance(host, task, next(self._pids), self.now_s, ready_s)
-        instance.started_open = self.is_open(instance, STRANGER)
+        instance.started_open = self.is_open(instance, UNKNOWN_ADDRESS)
         self._bound[self.address(host), instance.port] = host, task_id
 
     def listener(self, address: str, port: int) -> Instance | None:
@@ -321,7 +324,7 @@ class LoadedHosts(DeployingHosts):
         return None if self.listener(instance.host, instance.port) else "nothing listens"
 
     def _usage(self, host: str, pid: int, _with_memory: bool) -> Usage:
-        if host in self.blind:
+        if host in self.unmeasured_hosts:
             raise OSError("/proc cannot be read")
         return Usage(next(each.cpu_s for each in self.instances.values() if each.pid == pid), 0.0)
 
@@ -331,7 +334,7 @@ class LoadedHosts(DeployingHosts):
         served, counts = {host: each.serve() for host, each in self.haproxies.items() if each.runs}, Counter[int]()
         for instance, count, _ in itertools.chain(*served.values()):
             counts[instance.pid] += count
-        cpus = self.cpus * self._chance.uniform(1 - _CPU_NOISE, 1 + _CPU_NOISE) / max(1, counts.total())
+        cpus = self.cpus * self._instance_rng.uniform(1 - _CPU_NOISE, 1 + _CPU_NOISE) / max(1, counts.total())
         for instance in self.instances.values():
             if (age_s := self.now_s - instance.ready_s) >= 0:
                 instance.cpu_s += 1.0 if age_s < _WARM_UP_S else min(1.0, cpus * counts[instance.pid])

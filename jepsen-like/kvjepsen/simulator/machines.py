@@ -33,7 +33,7 @@ STOP_S: Final = 2.0
 _NEVER: Final = float("inf")
 _CRASH_S: Final = 1.0
 _RESTART_S: Final = 2.0
-_LASTS_S: Final = {"brief": 5.0, "unsteady": 40.0}
+_CRASHES_AFTER_S: Final = {"brief": 5.0, "unsteady": 40.0}
 
 
 @dataclass(slots=True)
@@ -57,14 +57,14 @@ class Process:
 
     def healthy_since_s(self, now_s: float) -> float:
         """Since when it has responded without a crash; a time in the future if it does not now."""
-        if (lasts_s := _LASTS_S.get(self.kind)) is None or now_s < self.listens_s:
+        if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
             return self.listens_s
         into_s = (now_s - self.listens_s) % (lasts_s + _RESTART_S)
         return now_s - into_s if into_s < lasts_s else _NEVER
 
     def late_exits(self, now_s: float) -> int:
         """How often it has crashed after it was healthy."""
-        if (lasts_s := _LASTS_S.get(self.kind)) is None or now_s < self.listens_s:
+        if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
             return 0
         return int((now_s - self.listens_s + _RESTART_S) // (lasts_s + _RESTART_S))
 
@@ -74,36 +74,36 @@ class Machine:
     """The processes of a host, which outlive its agent."""
 
     now: Callable[[], float]
-    chance: random.Random
+    rng: random.Random
     processes: dict[str, Process] = field(default_factory=dict)
     allowed: dict[str, float] = field(default_factory=dict)
-    bad_s: float | None = None
+    crashing_since_s: float | None = None
     """Since when every process crashes here."""
 
-    def spoil(self) -> None:
+    def start_crashing(self) -> None:
         """From now on every process crashes here."""
-        self.bad_s = self.now()
+        self.crashing_since_s = self.now()
         for process in self.processes.values():
             process.exits += process.late_exits(self.now())
             process.listens_s = _NEVER
 
     def heal(self) -> None:
-        """Ends `spoil`."""
+        """Ends `start_crashing`."""
         for process in self.processes.values():
             if process.kind != "crashes":
                 process.exits = self.exits(process)
-        self.bad_s = None
+        self.crashing_since_s = None
         for process in self.processes.values():
             process.listens_s = self.listens_s(process.command)
 
     def listens_s(self, command: str) -> float:
         """When a process that begins now responds."""
-        starts = not command.startswith(("late", "crashes")) and self.bad_s is None
-        return self.now() + self.chance.uniform(1.0, 8.0) if starts else _NEVER
+        starts = not command.startswith(("late", "crashes")) and self.crashing_since_s is None
+        return self.now() + self.rng.uniform(1.0, 8.0) if starts else _NEVER
 
     def exits(self, process: Process) -> int:
         """How often it has crashed."""
-        since_s = process.began_s if process.kind == "crashes" else self.bad_s
+        since_s = process.began_s if process.kind == "crashes" else self.crashing_since_s
         at_start = 0 if since_s is None else int((self.now() - max(since_s, process.began_s)) / _CRASH_S)
         return process.exits + at_start + process.late_exits(self.now())
 
@@ -162,7 +162,7 @@ class SimRunner:
         for task_id, process in machine.processes.items():
             changed = task_id not in wanted or str(wanted[task_id].program.command) != process.command
             if changed and process.ends_s == _NEVER:
-                process.ends_s = machine.now() + machine.chance.uniform(1.0, 5.0)
+                process.ends_s = machine.now() + machine.rng.uniform(1.0, 5.0)
         for task_id, each in wanted.items():
             if task_id not in machine.processes and (not each.lease or machine.may_run(task_id)):
                 command, port = str(each.program.command), self._port(each)

@@ -54,7 +54,15 @@ from kvfleet.deploy.scaling import ScalingPolicy
 from kvfleet.proxy.firewall import Firewall
 from kvfleet.registry.events import DEPLOYMENTS
 from kvjepsen.simulator.fleet import NODES, Violation
-from kvjepsen.simulator.loaded_hosts import PROXIES, REQUESTS_PER_S, SHOP, STRANGER, WORKERS, LoadedHosts, loaded_hosts
+from kvjepsen.simulator.loaded_hosts import (
+    PROXIES,
+    REQUESTS_PER_S,
+    SHOP,
+    UNKNOWN_ADDRESS,
+    WORKERS,
+    LoadedHosts,
+    loaded_hosts,
+)
 from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
@@ -88,36 +96,36 @@ class _Run:
     def start(self, spec: ServiceSpec) -> None:
         for host in (*WORKERS, *PROXIES):
             self.hosts.start_agent(host)
-        self._finish(self._deploy(spec), DeploymentStatus.SUCCESS)
+        self._await_deployment(self._deploy(spec), DeploymentStatus.SUCCESS)
         self._serving = True
 
     # -- scaling
 
-    def scale(self, quiet_s: int) -> None:
+    def check_scaling(self, quiet_s: int) -> None:
         """Checks that the instance count follows the load, and that a quiet fleet writes nothing. Raises Violation."""
         hosts, spec = self.hosts, _spec("good", replicas=2, scaling=_POLICY)
         hosts.cpus = 0.4
         self.start(spec)
         self._run(60)
-        self._expect("with little load", 2, 2)
+        self._expect_scaling("with little load", 2, 2)
         hosts.cpus = 7.0
         self._run(20)
         hosts.cpus = 0.4
         self._run(30)
-        self._expect("after a spike of 20 s", 2, 2)
+        self._expect_scaling("after a spike of 20 s", 2, 2)
         hosts.cpus, hosts.hangs = 7.0, True
         self._run(120, faults=True)
         self._run(330)
-        self._expect("when the load rises", 2, 10)
-        self._finish(self._deploy(spec), DeploymentStatus.SUCCESS)
-        self._expect("during a deployment", 10, 10)
-        hosts.blind = {*WORKERS[1:]}
+        self._expect_scaling("when the load rises", 2, 10)
+        self._await_deployment(self._deploy(spec), DeploymentStatus.SUCCESS)
+        self._expect_scaling("during a deployment", 10, 10)
+        hosts.unmeasured_hosts = {*WORKERS[1:]}
         self._run(360)
-        self._expect("while most instances cannot be measured", 10, 10)
-        hosts.cpus, hosts.blind = 0.4, set()
+        self._expect_scaling("while most instances cannot be measured", 10, 10)
+        hosts.cpus, hosts.unmeasured_hosts = 0.4, set()
         self._run(60, faults=True)
         self._run(520)
-        self._expect("when the load falls", 10, 2)
+        self._expect_scaling("when the load falls", 10, 2)
         self._run(60)
         before = hosts.last_index
         self._run(quiet_s)
@@ -125,9 +133,9 @@ class _Run:
             raise Violation(f"a quiet fleet has added {entries} entries to the log in {quiet_s} s")
         hosts.response_ms = 3000
         self._run(150)
-        self._expect("with a slow database", 2, 3)
+        self._expect_scaling("with a slow database", 2, 3)
 
-    def _expect(self, when: str, first: int, last: int) -> None:
+    def _expect_scaling(self, when: str, first: int, last: int) -> None:
         """Checks that the instance count went monotonically from `first` to `last` since the last call."""
         events = self._request(lambda client: client.events(DEPLOYMENTS, limit=1000))
         steps = [int(each.text("to")) for each in events if each.text("type") == "deployment.scaled"]
@@ -138,19 +146,19 @@ class _Run:
 
     # -- trials
 
-    def try_releases(self) -> None:
+    def check_trial_releases(self) -> None:
         """Checks the traffic shares and verdicts of canary and blue-green releases. Raises Violation."""
         self.start(_spec("good"))
         for strategy, share in ((StrategyType.CANARY, 0.1), (StrategyType.BLUE_GREEN, 1.0)):
             superseded = self._deploy(_spec("good", strategy))
-            self._watch(superseded, share)
+            self._check_observation_period(superseded, share)
             self.hosts.stalled_until_s = self.hosts.now_s + 10  # so only the shares keep requests from it
             number = self._deploy(_spec("good", strategy))
             self._run(_SETTLES_S)
-            self._watch(number, share, without=superseded)
-            self._finish(number, DeploymentStatus.SUCCESS)
+            self._check_observation_period(number, share, without=superseded)
+            self._await_deployment(number, DeploymentStatus.SUCCESS)
             self._failed = 0
-            self._finish(self._deploy(_spec("faulty", strategy)), DeploymentStatus.FAILED)
+            self._await_deployment(self._deploy(_spec("faulty", strategy)), DeploymentStatus.FAILED)
             self._run(10)
             if self._failed > 20 + share * len(PROXIES) * REQUESTS_PER_S / 5 * 2:  # two seconds of its share
                 raise Violation(f"a faulty {strategy} release has failed {self._failed} requests")
@@ -158,9 +166,9 @@ class _Run:
             kind = self._rng.choice(("good", "faulty", "faulty"))
             number = self._deploy(_spec(kind, self._rng.choice((StrategyType.CANARY, StrategyType.BLUE_GREEN))))
             self._run(_WATCH_S, faults=True)
-            self._finish(number, DeploymentStatus.SUCCESS if kind == "good" else DeploymentStatus.FAILED)
+            self._await_deployment(number, DeploymentStatus.SUCCESS if kind == "good" else DeploymentStatus.FAILED)
 
-    def _watch(self, number: int, share: float, without: int = 0) -> None:
+    def _check_observation_period(self, number: int, share: float, without: int = 0) -> None:
         """Runs until the middle of the watch of a release."""
         good = self._rollout().good
         while (shares := self._rollout().traffic) is None or (shares.candidate, bool(shares.since_ms)) != (
@@ -180,14 +188,16 @@ class _Run:
 
     # -- callers
 
-    def restrict(self) -> None:
+    def check_caller_restrictions(self) -> None:
         """Checks that firewalls and tokens admit only the permitted caller. Raises Violation."""
         spec = _spec("good", callers=(_CALLER,))
         self.start(spec)
         self._restricted = True
         for name in (_CALLER, _OTHER):
             self._new_token(name)
-            self._finish(self._deploy(_spec("good", route="", replicas=2), name), DeploymentStatus.SUCCESS, name)
+            self._await_deployment(
+                self._deploy(_spec("good", route="", replicas=2), name), DeploymentStatus.SUCCESS, name
+            )
         self._flush(self._rng.choice(WORKERS))
         self._run(2 * _RESTORED_S_MAX)
         self.hosts.stalled_until_s = self.hosts.now_s + 30  # so that old instances outlast their deployment
@@ -197,7 +207,7 @@ class _Run:
             numbers = {SHOP: self._deploy(spec), _CALLER: self._new_token(_CALLER)}
             self._run(60 if faults else 30, faults=faults)
             for name, number in numbers.items():
-                self._finish(number, DeploymentStatus.SUCCESS, name)
+                self._await_deployment(number, DeploymentStatus.SUCCESS, name)
             self._run(_RECOVERS_S)
             for host, haproxy in self.hosts.haproxies.items():
                 if ended := [each for each in self._tokens[:-1] if haproxy.admits(each)]:
@@ -219,10 +229,10 @@ class _Run:
             self._flushed_s[host] = hosts.now_s + 1  # only its next agent can restore it
         for (host, task_id), instance in hosts.instances.items():
             flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _RESTORED_S_MAX
-            is_open, instance.started_open = hosts.is_open(instance, STRANGER) or instance.started_open, False
+            is_open, instance.started_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open, False
             if instance.service == SHOP and is_open and not flushed:
                 raise Violation(f"the port of {task_id} on {host} is open to everybody")
-            for source in map(hosts.address, PROXIES) if instance.service == SHOP else (STRANGER,):
+            for source in map(hosts.address, PROXIES) if instance.service == SHOP else (UNKNOWN_ADDRESS,):
                 if not hosts.is_open(instance, source):
                     raise Violation(f"the port of {task_id} on {host} is closed to {source}")
 
@@ -262,7 +272,7 @@ class _Run:
         self.counts["deployments"] += 1
         return int(self._request(lambda client: Deployments(client).deploy(name, spec)))
 
-    def _finish(self, number: int, status: DeploymentStatus, name: str = SHOP) -> None:
+    def _await_deployment(self, number: int, status: DeploymentStatus, name: str = SHOP) -> None:
         for _ in range(100):
             self._run(4)
             latest = self._rollout(name).deployments[-1:]
@@ -276,7 +286,7 @@ class _Run:
         requests = Counter[int]()
         for second in range(seconds + (_FAULT_S_MAX + _RECOVERS_S) * faults):
             if faults and second < seconds and self._rng.random() < 0.08:
-                self._fault()
+                self._inject_random_fault()
             for host, served in self.hosts.serve_second().items():
                 if self._serving and not served and self._is_current(host):
                     raise Violation(f"HAProxy on {host} has no instance")
@@ -288,23 +298,23 @@ class _Run:
                 self._check_tokens()
         return requests
 
-    def _fault(self) -> None:
+    def _inject_random_fault(self) -> None:
         hosts, rng = self.hosts, self._rng
         host, node, seconds = rng.choice(sorted(hosts.agents)), rng.choice(hosts.cluster.names), rng.choice(_FAULTS_S)
         kind = rng.choice(("agent", "network", "node", "haproxy", *["flush"] * self._restricted))
         if kind == "agent" and len(hosts.agents) > len(WORKERS):
             hosts.kill_agent(host)
-            hosts.later(seconds, partial(hosts.start_agent, host))
+            hosts.schedule(seconds, partial(hosts.start_agent, host))
         elif kind == "network":
             hosts.cut_off(host)
-            hosts.later(seconds, partial(hosts.connect, host))
+            hosts.schedule(seconds, partial(hosts.connect, host))
         elif kind == "node" and node in hosts.cluster.processes:
             hosts.kill_node(node)
-            hosts.later(seconds, partial(hosts.start_node, node))
+            hosts.schedule(seconds, partial(hosts.start_node, node))
         elif kind == "haproxy" and all(each.runs for each in hosts.haproxies.values()):
             haproxy = hosts.haproxies[rng.choice(PROXIES)]
             haproxy.runs = False
-            hosts.later(3, haproxy.load)
+            hosts.schedule(3, haproxy.load)
         elif kind == "flush":
             self._flush(rng.choice(WORKERS))
         else:
@@ -341,7 +351,7 @@ def _useless_steps_are_repeated() -> Any:
 
 
 @contextmanager
-def _the_file_wins() -> Iterator[None]:
+def _deployment_resets_replicas() -> Iterator[None]:
     """A deployment goes back to the `replicas` of its file."""
     begin = rollout._start_deployment
     with (
@@ -358,7 +368,7 @@ def _old_instances_end_before_the_shares_move() -> Any:
     return mock.patch.object(Rollout, "on_trial", False)
 
 
-def _a_third_release_gets_requests() -> Any:
+def _superseded_release_gets_requests() -> Any:
     """A candidate that is superseded is treated as part of the old release."""
     return mock.patch.object(trials, "abort", lambda state: replace(state, traffic=None))
 
@@ -368,28 +378,28 @@ def _no_verdict() -> Any:
     return mock.patch.object(traffic, "rejection_reason", return_value="")
 
 
-def _the_firewall_follows_the_start() -> Any:
+def _firewall_closes_after_start() -> Any:
     """A process starts while its port is still being closed."""
     before_start, pending = Firewall.before_start, []
 
-    async def meanwhile(*arguments: Any) -> None:
+    async def without_waiting(*arguments: Any) -> None:
         pending.append(asyncio.create_task(before_start(*arguments)))
         await asyncio.sleep(0)
 
-    return mock.patch.object(Firewall, "before_start", meanwhile)
+    return mock.patch.object(Firewall, "before_start", without_waiting)
 
 
-def _a_flushed_table_stays_away() -> Any:
+def _flushed_table_not_restored() -> Any:
     """The firewall's table is loaded only when an instance starts."""
     return mock.patch.object(Firewall, "_run", mock.AsyncMock())
 
 
-def _a_token_ends_before_its_instances() -> Any:
+def _token_expires_early() -> Any:
     """Only the tokens of the newest and of the last complete release are valid."""
     return mock.patch.object(DeployedServices, "running_releases", return_value=set())
 
 
-def _a_token_outlives_its_instances() -> Any:
+def _token_never_expires() -> Any:
     """The token of every release stays valid."""
     return mock.patch.object(DeployedServices, "running_releases", return_value={*range(100)})
 
@@ -400,18 +410,18 @@ SCENARIO_MUTANTS: Final[tuple[dict[str, Callable[[], Any]], ...]] = (
         "unknown-is-idle": _unknown_is_idle,
         "starting-is-measured": _starting_instances_are_measured,
         "useless-step-repeated": _useless_steps_are_repeated,
-        "file-wins": _the_file_wins,
+        "file-wins": _deployment_resets_replicas,
     },
     {
         "old-ends-before-shares": _old_instances_end_before_the_shares_move,
-        "third-release-served": _a_third_release_gets_requests,
+        "third-release-served": _superseded_release_gets_requests,
         "no-verdict": _no_verdict,
     },
     {
-        "firewall-after-start": _the_firewall_follows_the_start,
-        "flush-not-restored": _a_flushed_table_stays_away,
-        "token-ends-early": _a_token_ends_before_its_instances,
-        "token-never-ends": _a_token_outlives_its_instances,
+        "firewall-after-start": _firewall_closes_after_start,
+        "flush-not-restored": _flushed_table_not_restored,
+        "token-ends-early": _token_expires_early,
+        "token-never-ends": _token_never_expires,
     },
 )
 """The mutants that the seeds 0, 1 and 2 find."""
@@ -425,7 +435,7 @@ def simulate_traffic(seed: int, mutant: str | None = None) -> Result:
         run, problem = _Run(seed, hosts), None
         quiet_s = 3600 if seed and seed % _QUIET_HOUR_EVERY == 0 else 120
         try:
-            (partial(run.scale, quiet_s), run.try_releases, run.restrict)[seed % 3]()
-        except Violation as broken:
-            problem = str(broken)
+            (partial(run.check_scaling, quiet_s), run.check_trial_releases, run.check_caller_restrictions)[seed % 3]()
+        except Violation as violation:
+            problem = str(violation)
         return Result(seed, problem, "", hosts.now_s, run.counts)

@@ -5,35 +5,35 @@ from typing import Any
 
 import pysyncobj.journal
 
-from regressions.stock.bench import Bench, Killed, verdict
+from regressions.stock.stepped_cluster import Killed, SteppedCluster, print_result
 
 journal: Any = pysyncobj.journal
 
 
-def killed(self: Any, entries: int) -> None:
+def kill_instead(self: Any, entries: int) -> None:
     raise Killed
 
 
-bench = Bench("a", directory=sys.argv[1])
-node = bench.nodes["a"]
-answers = [node.write(f"dumped-{number}") for number in range(5)]
-bench.advance(2.0)
-answers += [node.write(f"later-{number}") for number in range(5)]
+cluster = SteppedCluster("a", directory=sys.argv[1])
+node = cluster.nodes["a"]
+results = [node.write(f"dumped-{number}") for number in range(5)]
+cluster.advance(2.0)
+results += [node.write(f"later-{number}") for number in range(5)]
 node.forceLogCompaction()
-cut, journal.FileJournal.deleteEntriesTo = journal.FileJournal.deleteEntriesTo, killed
+delete_entries, journal.FileJournal.deleteEntriesTo = journal.FileJournal.deleteEntriesTo, kill_instead
 try:
-    bench.advance(1.0)
+    cluster.advance(1.0)
 except Killed:
-    at_the_kill = node.last()
-journal.FileJournal.deleteEntriesTo = cut
-again = bench.start("a")
-in_the_journal = again.last()
-bench.tick()
-acknowledged = sum(answer == [0] for answer in answers)
-verdict(
+    at_the_kill = node.last_index()
+journal.FileJournal.deleteEntriesTo = delete_entries
+restarted = cluster.start("a")
+in_the_journal = restarted.last_index()
+cluster.tick()
+acknowledged = sum(answer == [0] for answer in results)
+print_result(
     acknowledged=acknowledged,
     last_index_when_killed=at_the_kill,
     last_index_in_the_journal=in_the_journal,
-    last_index_after_the_first_tick=again.last(),
-    lost=acknowledged - len(again.data),
+    last_index_after_the_first_tick=restarted.last_index(),
+    lost=acknowledged - len(restarted.data),
 )

@@ -11,14 +11,14 @@ from pysyncobj.monotonic import monotonic  # type: ignore[import-untyped]
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 directory = sys.argv[1]
 calls: list[str] = []
 threads_at_fork: list[int] = []
 
 
-def spied(name: str, note: Any) -> None:
+def spy_on(name: str, note: Any) -> None:
     real = getattr(os, name)
 
     def call(*arguments: Any) -> Any:
@@ -51,16 +51,16 @@ def fork_in_default_configuration() -> None:
     counter.destroy_synchronous()  # type: ignore[attr-defined]
 
 
-def damaged() -> dict[str, Any]:
+def start_on_damaged_dump() -> dict[str, Any]:
     """The only copy of acknowledged writes, once the log is cut, is a dump; one byte of it changes."""
-    bench = Bench("a", directory=directory)
-    node = bench.nodes["a"]
-    answers = [node.write(f"k{number}") for number in range(10)]
-    bench.advance(2.0)
+    cluster = SteppedCluster("a", directory=directory)
+    node = cluster.nodes["a"]
+    results = [node.write(f"k{number}") for number in range(10)]
+    cluster.advance(2.0)
     node.forceLogCompaction()
-    spied("fsync", lambda: calls.append("fsync"))
-    spied("fdatasync", lambda: calls.append("fdatasync"))
-    bench.advance(1.0)
+    spy_on("fsync", lambda: calls.append("fsync"))
+    spy_on("fdatasync", lambda: calls.append("fdatasync"))
+    cluster.advance(1.0)
     path = os.path.join(directory, "a.fullDump")
     size = os.path.getsize(path)
     with open(path, "r+b") as file:
@@ -68,17 +68,17 @@ def damaged() -> dict[str, Any]:
         byte = file.read(1)[0]
         file.seek(size // 2)
         file.write(bytes((byte ^ 0x10,)))
-    again = bench.start("a")
-    bench.advance(2.0)
+    again = cluster.start("a")
+    cluster.advance(2.0)
     return {
-        "acknowledged": sum(answer == [0] for answer in answers),
+        "acknowledged": sum(answer == [0] for answer in results),
         "synced": calls,
         "starts_and_leads": again.leads,
         "keys_after_restart": len(again.data),
     }
 
 
-spied("fork", lambda: threads_at_fork.append(threading.active_count()))
+spy_on("fork", lambda: threads_at_fork.append(threading.active_count()))
 syncobj.monotonicTime = monotonic
 fork_in_default_configuration()
-verdict(threads_at_fork=threads_at_fork[:1], **damaged())
+print_result(threads_at_fork=threads_at_fork[:1], **start_on_damaged_dump())

@@ -4,24 +4,24 @@ import sys
 
 from pysyncobj.version import VERSION  # type: ignore[import-untyped]
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
-bench = Bench("a", "b", "c", directory=sys.argv[1])
+cluster = SteppedCluster("a", "b", "c", directory=sys.argv[1])
 
 
 def request_vote(candidate: str) -> None:
     request = {"type": "request_vote", "term": 5, "last_log_index": 1, "last_log_term": 0}
-    bench.wires[candidate, "a"].append(request)
-    bench.deliver((candidate, "a"))
+    cluster.queues[candidate, "a"].append(request)
+    cluster.deliver((candidate, "a"))
 
 
-def votes(candidate: str) -> int:
-    return sum(message["type"] == "response_vote" for message in bench.wires["a", candidate])
+def count_votes(candidate: str) -> int:
+    return sum(message["type"] == "response_vote" for message in cluster.queues["a", candidate])
 
 
 request_vote("b")
-first = votes("b")
-again = bench.start("a")
-term = again.raftCurrentTerm
+first = count_votes("b")
+restarted = cluster.start("a")
+term = restarted.raftCurrentTerm
 request_vote("c")
-verdict(version=VERSION, first_vote=first, term_after_restart=term, second_vote_in_the_same_term=votes("c"))
+print_result(version=VERSION, first_vote=first, term_after_restart=term, second_vote_in_the_same_term=count_votes("c"))

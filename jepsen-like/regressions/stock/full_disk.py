@@ -2,14 +2,14 @@
 
 import sys
 
-from regressions.stock.bench import Bench
+from regressions.stock.stepped_cluster import SteppedCluster
 
-bench = Bench("a", directory=sys.argv[1])
-bench.advance(2.0)
+cluster = SteppedCluster("a", directory=sys.argv[1])
+cluster.advance(2.0)
 for number in range(1_000_000):
-    answers = bench.nodes["a"].write(f"k{number}", "v" * 1_000)
+    answers = cluster.nodes["a"].write(f"k{number}", "v" * 1_000)
     try:
-        bench.advance(0.15)
+        cluster.advance(0.15)
     except OSError as error:  # the engine's own thread logs it and goes on
         print(error, file=sys.stderr, flush=True)
     if answers == [0] and number % 100 == 0:

@@ -6,12 +6,12 @@ from typing import Any
 
 import pysyncobj.journal
 
-from regressions.stock.bench import Bench, Killed, verdict
+from regressions.stock.stepped_cluster import Killed, SteppedCluster, print_result
 
 journal: Any = pysyncobj.journal
 
 write = journal.ResizableFile.write
-cut = journal.FileJournal.deleteEntriesTo
+delete_entries = journal.FileJournal.deleteEntriesTo
 
 
 def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
@@ -27,29 +27,29 @@ def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
 
     def killing_cut(self: Any, entries: int) -> None:
         journal.ResizableFile.write = killing_write
-        cut(self, entries)
+        delete_entries(self, entries)
 
-    bench = Bench("a", directory=str(directory))
-    node = bench.nodes["a"]
-    answers = [node.write(f"dumped-{number}") for number in range(5)]
-    bench.advance(2.0)
-    answers += [node.write(f"later-{number}") for number in range(5)]
+    cluster = SteppedCluster("a", directory=str(directory))
+    node = cluster.nodes["a"]
+    results = [node.write(f"dumped-{number}") for number in range(5)]
+    cluster.advance(2.0)
+    results += [node.write(f"later-{number}") for number in range(5)]
     node.forceLogCompaction()
     journal.FileJournal.deleteEntriesTo = killing_cut
     try:
-        bench.advance(1.0)
+        cluster.advance(1.0)
         killed = False
     except Killed:
         killed = True
-    journal.FileJournal.deleteEntriesTo = cut
+    journal.FileJournal.deleteEntriesTo = delete_entries
     journal.ResizableFile.write = write
-    again = bench.start("a")
-    bench.advance(2.0)
-    acknowledged = sum(answer == [0] for answer in answers)
+    again = cluster.start("a")
+    cluster.advance(2.0)
+    acknowledged = sum(answer == [0] for answer in results)
     return {"killed": killed, "acknowledged": acknowledged, "lost": acknowledged - len(again.data)}
 
 
 runs: list[dict[str, Any]] = []
 while not runs or runs[-1]["killed"]:
     runs.append(run(Path(sys.argv[1]) / str(len(runs)), len(runs)))
-verdict(runs=runs)
+print_result(runs=runs)

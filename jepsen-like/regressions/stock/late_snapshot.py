@@ -9,53 +9,53 @@ import sys
 from itertools import pairwise
 from typing import Any
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 
 def second_snapshot() -> dict[str, Any]:
-    bench = Bench("a", "b", "c")
-    leader = bench.elect("a")
-    answers = [leader.write(f"old-{number}") for number in range(10)]
-    bench.advance(1.0, cut={"c"})
+    cluster = SteppedCluster("a", "b", "c")
+    leader = cluster.elect("a")
+    results = [leader.write(f"old-{number}") for number in range(10)]
+    cluster.advance(1.0, cut={"c"})
     leader.forceLogCompaction()
-    bench.advance(0.5, cut={"c"})
-    answers += [leader.write(f"new-{number}") for number in range(10)]
-    bench.advance(1.0, cut={"c"})
-    c = bench.nodes["c"]
-    while len(bench.wires["c", "a"]) < 2:  # two heartbeats are refused
-        bench.advance(0.05, "a", cut={"b"}, held={("c", "a")})
+    cluster.advance(0.5, cut={"c"})
+    results += [leader.write(f"new-{number}") for number in range(10)]
+    cluster.advance(1.0, cut={"c"})
+    c = cluster.nodes["c"]
+    while len(cluster.queues["c", "a"]) < 2:  # two heartbeats are refused
+        cluster.advance(0.05, "a", cut={"b"}, held={("c", "a")})
     applied = []
     for _ in range(2):  # each refusal is answered, and the answer arrives whole
-        bench.deliver(("c", "a"))
-        bench.now += 0.15
-        bench.tick("a")
-        to_c = bench.wires["a", "c"]
+        cluster.deliver(("c", "a"))
+        cluster.now += 0.15
+        cluster.tick("a")
+        to_c = cluster.queues["a", "c"]
         while to_c:
-            bench.deliver(("a", "c"))
+            cluster.deliver(("a", "c"))
             if not to_c:
-                bench.tick("c")
+                cluster.tick("c")
             applied.append((c.raftLastApplied, len(c.data)))
     steps = applied[:1] + [now for before, now in pairwise(applied) if now != before]
-    return {"acknowledged": sum(answer == [0] for answer in answers), "applied_index_and_keys": steps}
+    return {"acknowledged": sum(answer == [0] for answer in results), "applied_index_and_keys": steps}
 
 
-def dump_is_gone() -> dict[str, Any]:
-    bench = Bench("a", directory=sys.argv[1])
-    node = bench.nodes["a"]
-    answers = [node.write(f"k{number}") for number in range(10)]
-    bench.advance(2.0)
+def start_without_dump() -> dict[str, Any]:
+    cluster = SteppedCluster("a", directory=sys.argv[1])
+    node = cluster.nodes["a"]
+    results = [node.write(f"k{number}") for number in range(10)]
+    cluster.advance(2.0)
     node.forceLogCompaction()
-    bench.advance(1.0)
+    cluster.advance(1.0)
     os.unlink(os.path.join(sys.argv[1], "a.fullDump"))
-    again = bench.start("a")
+    again = cluster.start("a")
     first = again.log()[0][0]
-    bench.advance(2.0)
+    cluster.advance(2.0)
     return {
-        "acknowledged": sum(answer == [0] for answer in answers),
+        "acknowledged": sum(answer == [0] for answer in results),
         "log_begins_at": first,
         "starts_and_leads": again.leads,
         "keys": len(again.data),
     }
 
 
-verdict(second_snapshot=second_snapshot(), dump_is_gone=dump_is_gone())
+print_result(second_snapshot=second_snapshot(), dump_is_gone=start_without_dump())

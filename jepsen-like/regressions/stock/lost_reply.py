@@ -1,19 +1,19 @@
 """A follower forwards a command; the leader's answer is lost with its connection, which is there again at once."""
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
-bench = Bench("a", "b", "c")
-bench.elect("a")
-answers = bench.nodes["b"].write("k", "v")
-bench.tick("b")
-bench.deliver(("b", "a"))
-bench.tick("a")
-lost = [message["type"] for message in bench.wires["a", "b"]]
-bench.wires["a", "b"].clear()
-bench.advance(120.0)
-verdict(
+cluster = SteppedCluster("a", "b", "c")
+cluster.elect("a")
+results = cluster.nodes["b"].write("k", "v")
+cluster.tick("b")
+cluster.deliver(("b", "a"))
+cluster.tick("a")
+lost = [message["type"] for message in cluster.queues["a", "b"]]
+cluster.queues["a", "b"].clear()
+cluster.advance(120.0)
+print_result(
     lost=lost,
-    applied_by=[name for name in bench.names if bench.nodes[name].data == {"k": "v"}],
-    same_leader=bench.nodes["a"].leads,
-    answers_after_two_minutes=answers,
+    applied_by=[name for name in cluster.names if cluster.nodes[name].data == {"k": "v"}],
+    same_leader=cluster.nodes["a"].leads,
+    answers_after_two_minutes=results,
 )

@@ -5,40 +5,40 @@ from typing import Any
 
 from pysyncobj.node import Node
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 
-def two_at_once() -> dict[str, Any]:
-    bench = Bench("a", "b", "c", dynamicMembershipChange=True)
-    leader = bench.elect("a")
+def two_concurrent_changes() -> dict[str, Any]:
+    cluster = SteppedCluster("a", "b", "c", dynamicMembershipChange=True)
+    leader = cluster.elect("a")
     reasons: list[int] = []
     for name in ("d", "e"):
         leader.addNodeToCluster(  # type: ignore[attr-defined]
             Node(name), callback=lambda _result, reason: reasons.append(reason)
         )
-    bench.advance(0.3, "a", cut={"b", "c"})
+    cluster.advance(0.3, "a", cut={"b", "c"})
     committed = leader.raftCommitIndex
     return {
         "denied": len(reasons),
-        "uncommitted_changes": leader.last() - committed,
+        "uncommitted_changes": leader.last_index() - committed,
         "others": sorted(node.id for node in leader.otherNodes),
     }
 
 
 def restart() -> dict[str, Any]:
-    bench = Bench("a", "b", "c", directory=sys.argv[1], dynamicMembershipChange=True)
-    leader = bench.elect("a")
+    cluster = SteppedCluster("a", "b", "c", directory=sys.argv[1], dynamicMembershipChange=True)
+    leader = cluster.elect("a")
     leader.addNodeToCluster(Node("d"))  # type: ignore[attr-defined]
-    bench.advance(0.3, "a", cut={"b", "c"})
+    cluster.advance(0.3, "a", cut={"b", "c"})
     before = sorted(node.id for node in leader.otherNodes)
-    last = leader.last()
-    again = bench.start("a")
-    bench.tick("a")
+    last = leader.last_index()
+    again = cluster.start("a")
+    cluster.tick("a")
     return {
         "others_before": before,
-        "entry_survived": again.last() == last,
+        "entry_survived": again.last_index() == last,
         "others_after": sorted(node.id for node in again.otherNodes),
     }
 
 
-verdict(two_at_once=two_at_once(), restart=restart())
+print_result(two_at_once=two_concurrent_changes(), restart=restart())

@@ -14,7 +14,7 @@ class CountedMmap(mmap.mmap):
         super().flush(*arguments)
 
 
-def counted(name: str) -> Any:
+def counting_wrapper(name: str) -> Any:
     real = getattr(os, name)
 
     def call(*arguments: Any) -> Any:
@@ -25,21 +25,21 @@ def counted(name: str) -> Any:
 
 
 for name in ("fsync", "fdatasync", "sync"):
-    setattr(os, name, counted(name))
+    setattr(os, name, counting_wrapper(name))
 mmap.mmap = CountedMmap  # type: ignore[misc]
 
-from regressions.stock.bench import Bench, verdict  # noqa: E402 - it imports the engine, which must find the above
+from regressions.stock.stepped_cluster import SteppedCluster, print_result  # noqa: E402 - it imports the engine, which must find the above
 
-bench = Bench("a", "b", "c", directory=sys.argv[1])
-leader = bench.elect("a")
-answers = leader.write("k", "v")
-bench.advance(2.0)
+cluster = SteppedCluster("a", "b", "c", directory=sys.argv[1])
+leader = cluster.elect("a")
+results = leader.write("k", "v")
+cluster.advance(2.0)
 before = list(calls)
-for node in bench.nodes.values():
+for node in cluster.nodes.values():
     node._doDestroy()
-verdict(
-    acknowledged=answers == [0],
-    on_every_node=all(node.data == {"k": "v"} for node in bench.nodes.values()),
+print_result(
+    acknowledged=results == [0],
+    on_every_node=all(node.data == {"k": "v"} for node in cluster.nodes.values()),
     synced_by_then=before,
     synced_at_an_orderly_end=sorted(set(calls)),
 )

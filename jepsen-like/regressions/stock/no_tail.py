@@ -1,32 +1,32 @@
 """A follower lacks three small entries when the leader cuts its log."""
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
-bench = Bench("a", "b", "c")
-leader = bench.elect("a")
+cluster = SteppedCluster("a", "b", "c")
+leader = cluster.elect("a")
 for number in range(50):
     leader.write(f"k{number}", "v" * 1_000)
-bench.advance(1.0)
-behind = bench.nodes["c"].last()
+cluster.advance(1.0)
+behind = cluster.nodes["c"].last_index()
 for number in range(3):
     leader.write(f"more-{number}")
-bench.advance(0.5, cut={"c"})
+cluster.advance(0.5, cut={"c"})
 leader.forceLogCompaction()
-bench.advance(0.5, cut={"c"})
+cluster.advance(0.5, cut={"c"})
 snapshots = sent = 0
 for _ in range(10):
-    bench.now += 0.15
-    bench.tick("a")
-    for message in bench.wires["a", "c"]:
+    cluster.now += 0.15
+    cluster.tick("a")
+    for message in cluster.queues["a", "c"]:
         if message.get("serialized"):
             snapshots += message["serialized"][2]
             sent += len(message["serialized"][0])
-    bench.settle()
-bench.tick("c")
-verdict(
-    lag_in_entries=leader.last() - behind,
+    cluster.settle()
+cluster.tick("c")
+print_result(
+    lag_in_entries=leader.last_index() - behind,
     entries_left_in_the_leaders_log=len(leader.log()),
     snapshots_sent=snapshots,
     snapshot_bytes=sent,
-    caught_up=len(bench.nodes["c"].data) == 53,
+    caught_up=len(cluster.nodes["c"].data) == 53,
 )

@@ -4,13 +4,13 @@ from typing import Any
 
 from pysyncobj import replicated
 
-from regressions.stock import bench as benches
-from regressions.stock.bench import Bench, verdict
+from regressions.stock import stepped_cluster
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 attempts = 0
 
 
-class Failing(benches.Store):
+class Failing(stepped_cluster.Store):
     @replicated
     def fail(self) -> Any:
         global attempts
@@ -18,20 +18,20 @@ class Failing(benches.Store):
         raise ValueError("this cannot be applied")
 
 
-benches.Store = Failing  # type: ignore[misc]
-bench = Bench("a")
-node = bench.nodes["a"]
-bench.advance(2.0)
+stepped_cluster.Store = Failing  # type: ignore[misc]
+cluster = SteppedCluster("a")
+node = cluster.nodes["a"]
+cluster.advance(2.0)
 failing: list[Any] = []
 node.fail(callback=lambda *answer: failing.append(answer))  # type: ignore[attr-defined]
 later = node.write("k", "v")
 for _ in range(100):
-    bench.now += 0.05
+    cluster.now += 0.05
     try:
-        bench.tick("a")
+        cluster.tick("a")
     except ValueError:  # SyncObj._autoTickThread logs it, waits a little and ticks again
         continue
-verdict(
+print_result(
     attempts=attempts,
     still_leads=node.leads,
     committed_behind_applied=node.raftCommitIndex - node.raftLastApplied,

@@ -4,57 +4,57 @@ First: what was acknowledged to the client is lost when the leader then fails. S
 cut. No message is reordered, repeated by the network, or older than one that arrived before.
 """
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 VALUE = "v" * 40_000  # two of them fill a batch of the default 64 KiB
-BEFORE = 2  # index of the last entry before the writes: the leader's no-op
+INITIAL_ENTRIES = 2  # index of the last entry before the writes: the leader's no-op
 
 
-def five_writes(bench: Bench, cut: set[str]) -> list[list[int]]:
+def five_writes(cluster: SteppedCluster, cut: set[str]) -> list[list[int]]:
     """Five writes, a message each, while the acknowledgements of b are in flight."""
-    answers = []
+    results = []
     for number in range(5):
-        answers.append(bench.nodes["a"].write(f"k{number}", VALUE))
-        bench.advance(0.25, cut=cut, held={("b", "a")})
-    return answers
+        results.append(cluster.nodes["a"].write(f"k{number}", VALUE))
+        cluster.advance(0.25, cut=cut, held={("b", "a")})
+    return results
 
 
-def first_acknowledgement_arrives(bench: Bench) -> None:
+def deliver_first_acknowledgement(cluster: SteppedCluster) -> None:
     """Of b's acknowledgements those up to the first write's; the leader now sends the rest of its log again."""
     arrived = 0
-    while arrived < BEFORE + 1:
-        arrived = bench.wires["b", "a"][0]["next_node_idx"] - 1
-        bench.deliver(("b", "a"))
-    bench.now += 0.15
-    bench.tick("a")
+    while arrived < INITIAL_ENTRIES + 1:
+        arrived = cluster.queues["b", "a"][0]["next_node_idx"] - 1
+        cluster.deliver(("b", "a"))
+    cluster.now += 0.15
+    cluster.tick("a")
 
 
-def acknowledged_and_lost() -> tuple[int, int]:
-    bench = Bench("a", "b", "c")
-    bench.elect("a")
-    answers = five_writes(bench, cut={"c"})
-    first_acknowledgement_arrives(bench)
-    while bench.deliver(("b", "a")):
+def lose_acknowledged_writes() -> tuple[int, int]:
+    cluster = SteppedCluster("a", "b", "c")
+    cluster.elect("a")
+    results = five_writes(cluster, cut={"c"})
+    deliver_first_acknowledgement(cluster)
+    while cluster.deliver(("b", "a")):
         pass
-    bench.tick("a")
-    acknowledged = sum(answer == [0] for answer in answers)
-    bench.deliver(("a", "b"))
-    bench.wires.clear()  # a fails, with what was still to be sent
-    bench.elect("b", cut={"a"})
-    bench.advance(1.0, "b", "c", cut={"a"})
-    return acknowledged, acknowledged - len(bench.nodes["b"].data)
+    cluster.tick("a")
+    acknowledged = sum(answer == [0] for answer in results)
+    cluster.deliver(("a", "b"))
+    cluster.queues.clear()  # a fails, with what was still to be sent
+    cluster.elect("b", cut={"a"})
+    cluster.advance(1.0, "b", "c", cut={"a"})
+    return acknowledged, acknowledged - len(cluster.nodes["b"].data)
 
 
-def applied_and_cut() -> tuple[int, int]:
-    bench = Bench("a", "b", "c")
-    bench.elect("a")
-    five_writes(bench, cut=set())
-    bench.advance(0.5, held={("b", "a")})
-    first_acknowledgement_arrives(bench)
-    bench.deliver(("a", "b"))
-    return bench.nodes["b"].raftLastApplied, bench.nodes["b"].last()
+def truncate_applied_entries() -> tuple[int, int]:
+    cluster = SteppedCluster("a", "b", "c")
+    cluster.elect("a")
+    five_writes(cluster, cut=set())
+    cluster.advance(0.5, held={("b", "a")})
+    deliver_first_acknowledgement(cluster)
+    cluster.deliver(("a", "b"))
+    return cluster.nodes["b"].raftLastApplied, cluster.nodes["b"].last_index()
 
 
-acknowledged, lost = acknowledged_and_lost()
-applied, last = applied_and_cut()
-verdict(acknowledged=acknowledged, lost=lost, applied_index=applied, last_index=last)
+acknowledged, lost = lose_acknowledged_writes()
+applied, last = truncate_applied_entries()
+print_result(acknowledged=acknowledged, lost=lost, applied_index=applied, last_index=last)

@@ -12,7 +12,7 @@ from typing import Any
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import TCPNode
 
-from regressions.stock.bench import Bench, verdict
+from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
 directory = sys.argv[1]
 
@@ -25,7 +25,7 @@ class Payload:
         return os.mkdir, (self.path,)
 
 
-def ran(name: str) -> bool:
+def was_executed(name: str) -> bool:
     return os.path.isdir(os.path.join(directory, name))
 
 
@@ -33,19 +33,19 @@ def payload(name: str) -> bytes:
     return pickle.dumps(Payload(os.path.join(directory, name)), 2)
 
 
-def from_an_alleged_leader(*messages: dict[str, Any]) -> None:
+def send_as_leader(*messages: dict[str, Any]) -> None:
     """Appends reach a, one after the other; what they raise there is of no interest."""
-    bench = Bench("a", "b", "c")
+    cluster = SteppedCluster("a", "b", "c")
     append = {"type": "append_entries", "term": 1, "prevLogIdx": 1, "prevLogTerm": 0, "commit_index": 2}
-    bench.wires["b", "a"].extend(append | message for message in messages)
+    cluster.queues["b", "a"].extend(append | message for message in messages)
     try:
-        while bench.deliver(("b", "a")):
-            bench.tick("a")
+        while cluster.deliver(("b", "a")):
+            cluster.tick("a")
     except Exception as error:
         print(repr(error), file=sys.stderr)
 
 
-def from_the_network() -> None:
+def send_over_tcp() -> None:
     """A stranger connects to the port of a node and sends one frame: no handshake, no password."""
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
@@ -55,15 +55,13 @@ def from_the_network() -> None:
     with socket.create_connection(("127.0.0.1", port)) as stranger:
         stranger.sendall(struct.pack("i", len(frame)) + frame)
         deadline = time.monotonic() + 30.0
-        while not ran("frame") and time.monotonic() < deadline:
+        while not was_executed("frame") and time.monotonic() < deadline:
             node.doTick(0.05)
     node._doDestroy()
 
 
-from_the_network()
+send_over_tcp()
 for kind in (0, 2, 3):
-    from_an_alleged_leader({"entries": [(bytes((kind,)) + payload(f"kind-{kind}"), 2, 1)]})
-from_an_alleged_leader(
-    {"transmission": "start", "data": payload("transmission")}, {"transmission": "finish", "data": b""}
-)
-verdict(ran={name: ran(name) for name in ("frame", "kind-0", "kind-2", "kind-3", "transmission")})
+    send_as_leader({"entries": [(bytes((kind,)) + payload(f"kind-{kind}"), 2, 1)]})
+send_as_leader({"transmission": "start", "data": payload("transmission")}, {"transmission": "finish", "data": b""})
+print_result(ran={name: was_executed(name) for name in ("frame", "kind-0", "kind-2", "kind-3", "transmission")})

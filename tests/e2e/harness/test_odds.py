@@ -15,19 +15,19 @@ from kvjepsen.odds.results import Results
 from kvjepsen.odds.trials import run_trials
 from kvjepsen.programs.mutant_server import ENV_VARIABLE, PROGRAM
 
-MARK = "KVJEPSEN_ODDS_TEST"
+MARKER_VARIABLE = "KVJEPSEN_ODDS_TEST"
 
 # Two nodes: one down is a draw, for QUORUM as for the mutant, and leaves one alive that has no leader.
-DRAWS = [Trial(2, ("n1",), leader_failed=True), Trial(2, ("n2",), leader_failed=False)]
+TIE_TRIALS = [Trial(2, ("n1",), leader_failed=True), Trial(2, ("n2",), leader_failed=False)]
 
 
 @pytest.fixture(autouse=True)
-def _patient_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_write_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """A write that a stall delays must not count as one that the cluster could not serve."""
     monkeypatch.setattr("kvjepsen.odds.trials.DEADLINE_S", 6.0)
 
 
-def nodes_of_ours() -> list[str]:
+def leftover_processes() -> list[str]:
     """The command lines of the processes that descend from clusters of this test process."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -36,12 +36,12 @@ def nodes_of_ours() -> list[str]:
             # Nodes and proxies are modules of ours; the variables of other programs are nobody's business here.
             if "\0-m\0kv" not in command:
                 continue
-            if f"{MARK}={os.getpid()}".encode() in (path.parent / "environ").read_bytes().split(b"\0"):
+            if f"{MARKER_VARIABLE}={os.getpid()}".encode() in (path.parent / "environ").read_bytes().split(b"\0"):
                 found.append(command)
     return found
 
 
-def odds(*arguments: str) -> Result:
+def run_odds(*arguments: str) -> Result:
     """`kv chaos odds` in this process."""
     return CliRunner().invoke(cli, ["chaos", "odds", *arguments], standalone_mode=False)
 
@@ -50,14 +50,14 @@ def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Remaining subsets are listed, no process is left, and the next run completes them without repeating any."""
-    monkeypatch.setenv(MARK, str(os.getpid()))
+    monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
     arguments = ["--nodes", "2", "--fault", "isolate", "--out", str(tmp_path)]
-    first = odds(*arguments, "--budget", "4", "--jobs", "1")
+    first = run_odds(*arguments, "--budget", "4", "--jobs", "1")
     assert (first.exception, first.return_value) == (None, 5)
     assert "not reached, not counted: n2/" in first.stderr
-    assert nodes_of_ours() == []
+    assert leftover_processes() == []
     before = (tmp_path / "trials.jsonl").read_text().splitlines()
-    confirmed(odds(*arguments, "--budget", "300", "-o", "json"), tmp_path, "2")
+    assert_confirmed(run_odds(*arguments, "--budget", "300", "-o", "json"), tmp_path, "2")
     after = (tmp_path / "trials.jsonl").read_text().splitlines()
     assert after[: len(before)] == before
     assert "--budget 4" not in json.loads((tmp_path / "odds.json").read_text())["command"]
@@ -71,13 +71,13 @@ def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
 def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, fault: str, tmp_path: Path) -> None:
     """A second run finds nothing left to do."""
     arguments = ["--nodes", nodes, "--fault", fault, "--out", str(tmp_path)]
-    confirmed(odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
-    again = odds(*arguments, "--budget", "1")
+    assert_confirmed(run_odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
+    again = run_odds(*arguments, "--budget", "1")
     assert (again.exception, again.return_value) == (None, 0)
     assert "the exact formula (a majority is alive) is confirmed" in again.stderr
 
 
-def confirmed(done: Result, folder: Path, nodes: str) -> None:
+def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
     """The run reports the confirmation in its output and its folder, and each subset ran once."""
     assert (done.exception, done.return_value) == (None, 0), done.stderr
     found = json.loads((folder / "odds.json").read_text())
@@ -93,17 +93,17 @@ def confirmed(done: Result, folder: Path, nodes: str) -> None:
 @pytest.mark.parametrize("budget_s", [4, 7, 9])
 def test_interrupted_run_leaves_no_process(budget_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Wherever the budget ends: in a trial, while nodes are being started again."""
-    monkeypatch.setenv(MARK, str(os.getpid()))
-    done = odds("--nodes", "3", "--exhaustive", "--budget", str(budget_s), "-o", "json")
+    monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
+    done = run_odds("--nodes", "3", "--exhaustive", "--budget", str(budget_s), "-o", "json")
     assert (done.exception, done.return_value) == (None, 5)
     assert json.loads(done.stdout)["unreached"]
-    assert nodes_of_ours() == []
+    assert leftover_processes() == []
 
 
 @pytest.mark.long
-def test_nodes_that_fail_and_come_back_by_themselves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(MARK, str(os.getpid()))
-    done = odds(
+def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
+    done = run_odds(
         "--nodes", "3", "--over-time", "60", "--mttf", "20", "--mttr", "10", "--out", str(tmp_path), "-o", "json"
     )
     assert (done.exception, done.return_value) == (None, 0), done.stderr
@@ -112,21 +112,21 @@ def test_nodes_that_fail_and_come_back_by_themselves(tmp_path: Path, monkeypatch
     assert found["failures"] > 0
     assert all(each["up"] > 0 and each["served_while_down"] == 0 for each in found["levels"].values())
     assert found["levels"]["all"]["down"] > 0
-    assert nodes_of_ours() == []
+    assert leftover_processes() == []
 
 
 @pytest.mark.parametrize(
     ("mutant", "level", "trials"),
     [
-        ("half-quorum", "quorum", DRAWS[:1]),
-        pytest.param("half-quorum", "quorum", DRAWS, marks=pytest.mark.long),
-        pytest.param("one-by-leader", "one", DRAWS, marks=pytest.mark.long),
+        ("half-quorum", "quorum", TIE_TRIALS[:1]),
+        pytest.param("half-quorum", "quorum", TIE_TRIALS, marks=pytest.mark.long),
+        pytest.param("one-by-leader", "one", TIE_TRIALS, marks=pytest.mark.long),
     ],
 )
-async def test_a_store_that_is_wrong_about_a_level_is_found(mutant: str, level: str, trials: list[Trial]) -> None:
+async def test_level_mutant_is_refuted(mutant: str, level: str, trials: list[Trial]) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
-    benches = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant})
-    await run_trials(trials, results, benches, jobs=1, budget_s=120)
+    open_cluster = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant})
+    await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
     assert results.problems == []
     assert len(results.observations) == len(trials)
     for observation in results.observations:
@@ -137,7 +137,7 @@ async def test_a_store_that_is_wrong_about_a_level_is_found(mutant: str, level: 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
-async def test_among_all_subsets_of_four_only_that_level_is_wrong(mutant: str, level: str) -> None:
+async def test_level_mutant_mismatches_only_at_its_level(mutant: str, level: str) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
     await run_trials(
         exhaustive_trials(4),

@@ -12,39 +12,39 @@ from kvjepsen.run.runner import run
 SEEDS = (101, 102, 103)
 
 
-def hunted(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: bool = False) -> str:
+def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: bool = False) -> str:
     """The verdict of one run against nodes with the bug."""
-    hunt = MUTANTS[mutant][1]
+    spec = MUTANTS[mutant][1]
     plan = Plan(
-        nodes=hunt.nodes,
-        workloads=hunt.workloads,
-        faults=hunt.faults,
+        nodes=spec.nodes,
+        workloads=spec.workloads,
+        faults=spec.faults,
         seconds=seconds,
         seed=seed,
         expected="failed",
-        protocols=hunt.protocols,
+        protocols=spec.protocols,
         held_disks=held_disks,
-        workers=hunt.workers,
-        sealed=hunt.sealed,
+        workers=spec.workers,
+        sealed=spec.sealed,
     )
     return run(plan, out, mutant=mutant, log=print).verdict
 
 
 @pytest.mark.parametrize("mutant", ["condition-ignored", "watch-ignored"])
 def test_broken_compare_and_set_is_detected_through_each_protocol(mutant: str, tmp_path: Path) -> None:
-    assert hunted(mutant, SEEDS[0], 6, tmp_path / "out") == "failed"
+    assert run_with_mutant(mutant, SEEDS[0], 6, tmp_path / "out") == "failed"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in DIRECTED_MUTANTS])
-def test_every_server_with_a_bug_is_found_within_three_runs(mutant: str, tmp_path: Path) -> None:
-    assert "failed" in (hunted(mutant, seed, 15, tmp_path / f"{seed}") for seed in SEEDS)
+def test_every_mutant_is_detected_within_three_runs(mutant: str, tmp_path: Path) -> None:
+    assert "failed" in (run_with_mutant(mutant, seed, 15, tmp_path / f"{seed}") for seed in SEEDS)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", ["no-fsync", "seldom-fsync"])
 def test_an_fsync_that_is_skipped_is_found_without_root(mutant: str, tmp_path: Path) -> None:
-    assert "failed" in (hunted(mutant, seed, 15, tmp_path / f"{seed}", held_disks=True) for seed in SEEDS)
+    assert "failed" in (run_with_mutant(mutant, seed, 15, tmp_path / f"{seed}", held_disks=True) for seed in SEEDS)
 
 
 @pytest.mark.long

@@ -17,43 +17,43 @@ from kvjepsen.workloads.redis import RedisRegister
 from kvjepsen.workloads.workload import ReadResult, Worker, WorkloadContext
 from kvstore.client import AsyncClient
 from tests.support.fakes.scripted_redis import ScriptedRedisServer
-from tests.support.harness.recorded import lines_of
+from tests.support.harness.recorded import parse_history
 
 OK, NIL, QUEUED, NO_ARRAY = b"+OK\r\n", b"$-1\r\n", b"+QUEUED\r\n", b"*-1\r\n"
 DONE = b"*1\r\n+OK\r\n"
 KEY = "register/0"
 
-Ask = Callable[[Worker], Awaitable[object]]
+Scenario = Callable[[Worker], Awaitable[object]]
 
 
-def value(number: int) -> bytes:
+def bulk_reply(number: int) -> bytes:
     return b"$%d\r\n%d\r\n" % (len(str(number)), number)
 
 
 @dataclass
-class Recorded:
-    door: ScriptedRedisServer
+class RecordingWorker:
+    server: ScriptedRedisServer
     worker: Worker
     sink: io.BytesIO
 
     def history(self) -> History:
-        return lines_of(self.sink)
+        return parse_history(self.sink)
 
     def last(self) -> Operation:
         return self.history().operations[-1]
 
 
 @asynccontextmanager
-async def recorded(*script: bytes | None, seed: int = 0) -> AsyncIterator[Recorded]:
+async def recording_worker(*script: bytes | None, seed: int = 0) -> AsyncIterator[RecordingWorker]:
     """A worker connected to a server that sends these replies."""
     sink, server = io.BytesIO(), ScriptedRedisServer(*script)
-    arena = WorkloadContext(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), protocols=("redis",))
+    context = WorkloadContext(Recorder(sink), {"n1": "http://127.0.0.1:1"}, seed, asyncio.Event(), protocols=("redis",))
     async with server.open() as client, AsyncClient(["http://127.0.0.1:1"]) as http:
-        yield Recorded(server, Worker(arena, "register-0", "n1", http, random.Random(seed), client), sink)
+        yield RecordingWorker(server, Worker(context, "register-0", "n1", http, random.Random(seed), client), sink)
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("WRITE_S_MAX", "READ_S_MAX", "_LONG_TIMEOUT_S"):
         monkeypatch.setattr(redis, name, 0.3)
 
@@ -71,39 +71,39 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 async def test_write_is_recorded_as_ok_fail_or_info(reply: bytes | None, outcome: str, error: str | None) -> None:
-    async with recorded(reply, OK) as recording:
+    async with recording_worker(reply, OK) as recording:
         await RedisRegister(recording.worker).write(KEY, 1, "quorum")
         assert (recording.last().outcome, recording.last().error, recording.last().revision) == (outcome, error, None)
         await RedisRegister(recording.worker).write(KEY, 2, "quorum")
         first, second = recording.history().operations
         assert (first.process == second.process) is (outcome != "info")
-        assert recording.door.commands == [b"SET register/0 1", b"SET register/0 2"]
+        assert recording.server.commands == [b"SET register/0 1", b"SET register/0 2"]
 
 
 async def test_write_fails_when_no_server_listens() -> None:
-    async with recorded() as recording:
+    async with recording_worker() as recording:
         recording.worker.redis = redis.RedisClient("127.0.0.1:1")
         await RedisRegister(recording.worker).write(KEY, 1, "quorum")
     assert (recording.last().outcome, recording.last().error) == ("fail", "CannotConnect")
 
 
 async def test_late_write_at_level_all_took_effect() -> None:
-    async with recorded(OK, b"-LEVELNOTMET x\r\n", OK) as recording:
+    async with recording_worker(OK, b"-LEVELNOTMET x\r\n", OK) as recording:
         await RedisRegister(recording.worker).write(KEY, 1, "all")
         assert (recording.last().outcome, recording.last().error) == ("ok", "timeout")
-        assert recording.door.commands == [b"KV.LEVEL all", b"SET register/0 1", b"KV.LEVEL quorum"]
+        assert recording.server.commands == [b"KV.LEVEL all", b"SET register/0 1", b"KV.LEVEL quorum"]
 
 
 async def test_level_one_read_is_wrapped_in_readonly_and_readwrite() -> None:
-    async with recorded(OK, value(7), OK) as recording:
+    async with recording_worker(OK, bulk_reply(7), OK) as recording:
         assert await RedisRegister(recording.worker).read(KEY, "one", 5) == ReadResult(7)
-        assert recording.door.commands == [b"READONLY", b"GET register/0", b"READWRITE"]
+        assert recording.server.commands == [b"READONLY", b"GET register/0", b"READWRITE"]
         assert (recording.last().level, recording.last().shown) == ("one", 7)
 
 
 @pytest.mark.parametrize("reply", [None, b"", b"-TIMEOUT x\r\n"])
 async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> None:
-    async with recorded(reply) as recording:
+    async with recording_worker(reply) as recording:
         assert await RedisRegister(recording.worker).read(KEY, "quorum", 0.3) is None
     assert recording.last().outcome == "fail"
 
@@ -111,47 +111,51 @@ async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> Non
 @pytest.mark.parametrize(
     ("script", "outcome", "error", "last"),
     [
-        ([OK, value(1), OK, QUEUED, DONE], "ok", None, b"EXEC"),
-        ([OK, value(1), OK, QUEUED, NO_ARRAY], "fail", UNMET, b"EXEC"),
-        ([OK, value(3), OK], "fail", UNMET, b"UNWATCH"),
+        ([OK, bulk_reply(1), OK, QUEUED, DONE], "ok", None, b"EXEC"),
+        ([OK, bulk_reply(1), OK, QUEUED, NO_ARRAY], "fail", UNMET, b"EXEC"),
+        ([OK, bulk_reply(3), OK], "fail", UNMET, b"UNWATCH"),
         ([OK, None], "fail", "NothingWritten", b"GET register/0"),
         ([b"-NOLEADER x\r\n", NIL], "fail", "NothingWritten", b"GET register/0"),
-        ([OK, value(1), OK, QUEUED, None], "info", "ConnectionLost", b"EXEC"),
-        ([OK, value(1), OK, QUEUED, b""], "info", "timeout", b"EXEC"),
-        ([OK, value(1), OK, QUEUED, b"-UNKNOWNOUTCOME x\r\n"], "info", "timeout", b"EXEC"),
-        ([OK, value(1), OK, QUEUED, b"-NOQUORUM x\r\n"], "fail", "no_quorum", b"EXEC"),
-        ([OK, value(1), OK, b"-ERR x\r\n", b"-EXECABORT x\r\n"], "fail", "bad_request", b"EXEC"),
+        ([OK, bulk_reply(1), OK, QUEUED, None], "info", "ConnectionLost", b"EXEC"),
+        ([OK, bulk_reply(1), OK, QUEUED, b""], "info", "timeout", b"EXEC"),
+        ([OK, bulk_reply(1), OK, QUEUED, b"-UNKNOWNOUTCOME x\r\n"], "info", "timeout", b"EXEC"),
+        ([OK, bulk_reply(1), OK, QUEUED, b"-NOQUORUM x\r\n"], "fail", "no_quorum", b"EXEC"),
+        ([OK, bulk_reply(1), OK, b"-ERR x\r\n", b"-EXECABORT x\r\n"], "fail", "bad_request", b"EXEC"),
     ],
 )
 async def test_compare_and_set_uses_watch_and_exec(
     script: list[bytes | None], outcome: str, error: str | None, last: bytes
 ) -> None:
-    async with recorded(*script) as recording:
+    async with recording_worker(*script) as recording:
         await RedisRegister(recording.worker).cas(KEY, ReadResult(1), 2, "quorum")
         assert (recording.last().f, recording.last().value) == ("cas", [1, 2])
-        assert (recording.last().outcome, recording.last().error, recording.door.commands[-1]) == (outcome, error, last)
+        assert (recording.last().outcome, recording.last().error, recording.server.commands[-1]) == (
+            outcome,
+            error,
+            last,
+        )
 
 
 async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
-    async with recorded(OK, b"-TIMEOUT x\r\n", OK, value(1), OK, QUEUED, DONE) as recording:
+    async with recording_worker(OK, b"-TIMEOUT x\r\n", OK, bulk_reply(1), OK, QUEUED, DONE) as recording:
         for key in (KEY, "register/1"):
             await RedisRegister(recording.worker).cas(key, ReadResult(1), 2, "quorum")
         assert [op.outcome for op in recording.history().operations] == ["fail", "ok"]
-        assert recording.door.connections == 2
+        assert recording.server.connections == 2
 
 
 async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
     seen = set()
     for seed in range(8):
-        async with recorded(OK, NIL, OK, QUEUED, DONE, seed=seed) as recording:
+        async with recording_worker(OK, NIL, OK, QUEUED, DONE, seed=seed) as recording:
             await RedisRegister(recording.worker).cas(KEY, ReadResult(None), 2, "quorum")
             assert recording.last().outcome == "ok"
-            seen.add(recording.door.commands[0])
+            seen.add(recording.server.commands[0])
     assert seen == {b"SET register/0 2 NX", b"WATCH register/0"}
 
 
 async def test_unexpectedly_present_or_absent_key_is_an_observation(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with recorded(NIL, b":0\r\n") as recording:
+    async with recording_worker(NIL, b":0\r\n") as recording:
         monkeypatch.setattr(recording.worker.rng, "random", lambda: 0.0)
         await RedisRegister(recording.worker).cas(KEY, ReadResult(None), 2, "quorum")
         await RedisRegister(recording.worker).delete(KEY, "quorum")
@@ -162,7 +166,7 @@ async def test_unexpectedly_present_or_absent_key_is_an_observation(monkeypatch:
 
 
 async def test_increment_records_the_counter_value_and_is_not_resent() -> None:
-    async with recorded(b":7\r\n", None, b":9\r\n") as recording:
+    async with recording_worker(b":7\r\n", None, b":9\r\n") as recording:
         for amount in (1, 2, 1):
             await redis.increment(recording.worker, "counter/redis/0", amount)
         assert [(op.outcome, op.value, op.shown) for op in recording.history().operations] == [
@@ -170,14 +174,14 @@ async def test_increment_records_the_counter_value_and_is_not_resent() -> None:
             ("info", 2, 2),
             ("ok", 1, {"stands": 9}),
         ]
-        assert recording.door.commands == [
+        assert recording.server.commands == [
             b"INCR counter/redis/0",
             b"INCRBY counter/redis/0 2",
             b"INCR counter/redis/0",
         ]
 
 
-def wrong(found: History, workload: str) -> set[str]:
+def failed_checks(found: History, workload: str) -> set[str]:
     checks = evaluation.run_checks(found, [WORKLOADS[workload]])
     return {check.name for _, check in checks if check.result.verdict is Verdict.INVALID}
 
@@ -188,7 +192,7 @@ async def _write_and_read(worker: Worker) -> None:
     await RedisRegister(worker).read(KEY, "quorum", 5)
 
 
-async def _exchange_twice(worker: Worker) -> None:
+async def _cas_twice(worker: Worker) -> None:
     await RedisRegister(worker).write(KEY, 1, "quorum")
     for new in (2, 3):
         await RedisRegister(worker).cas(KEY, ReadResult(1), new, "quorum")
@@ -199,32 +203,32 @@ async def _read_at_one(worker: Worker) -> None:
     await RedisRegister(worker).read(KEY, "one", 5)
 
 
-async def _count(worker: Worker) -> None:
+async def _increment_twice(worker: Worker) -> None:
     for _ in range(2):
         await redis.increment(worker, "counter/redis/0", 1)
 
 
 @pytest.mark.parametrize(
-    ("ask", "right", "lie", "check"),
+    ("scenario", "right", "lie", "check"),
     [
-        (_write_and_read, [OK, OK, value(2)], [OK, OK, value(1)], "linearizable"),
-        (_write_and_read, [OK, OK, value(2)], [OK, b"-NOQUORUM x\r\n", value(2)], "linearizable"),
+        (_write_and_read, [OK, OK, bulk_reply(2)], [OK, OK, bulk_reply(1)], "linearizable"),
+        (_write_and_read, [OK, OK, bulk_reply(2)], [OK, b"-NOQUORUM x\r\n", bulk_reply(2)], "linearizable"),
         (
-            _exchange_twice,
-            [OK, OK, value(1), OK, QUEUED, DONE, OK, value(2), OK],
-            [OK, OK, value(1), OK, QUEUED, DONE, OK, value(1), OK, QUEUED, DONE],
+            _cas_twice,
+            [OK, OK, bulk_reply(1), OK, QUEUED, DONE, OK, bulk_reply(2), OK],
+            [OK, OK, bulk_reply(1), OK, QUEUED, DONE, OK, bulk_reply(1), OK, QUEUED, DONE],
             "linearizable",
         ),
-        (_read_at_one, [b"-NOQUORUM x\r\n", OK, NIL, OK], [b"-NOQUORUM x\r\n", OK, value(1), OK], "at one"),
-        (_count, [b":1\r\n", b":2\r\n"], [b":1\r\n", b":1\r\n"], "counter"),
-        (_count, [None, b":2\r\n"], [None, b":3\r\n"], "counter"),
+        (_read_at_one, [b"-NOQUORUM x\r\n", OK, NIL, OK], [b"-NOQUORUM x\r\n", OK, bulk_reply(1), OK], "at one"),
+        (_increment_twice, [b":1\r\n", b":2\r\n"], [b":1\r\n", b":1\r\n"], "counter"),
+        (_increment_twice, [None, b":2\r\n"], [None, b":3\r\n"], "counter"),
     ],
 )
 async def test_only_a_server_with_wrong_replies_fails_the_check(
-    ask: Ask, right: list[bytes | None], lie: list[bytes | None], check: str
+    scenario: Scenario, right: list[bytes | None], lie: list[bytes | None], check: str
 ) -> None:
     workload = "counter" if check == "counter" else "register"
     for script, expected in ((right, set()), (lie, {check})):
-        async with recorded(*script) as recording:
-            await ask(recording.worker)
-        assert wrong(recording.history(), workload) == expected
+        async with recording_worker(*script) as recording:
+            await scenario(recording.worker)
+        assert failed_checks(recording.history(), workload) == expected

@@ -18,8 +18,8 @@ from kvjepsen.checking.verdict import Result
 from kvjepsen.formats import read_history
 from kvjepsen.records import FINAL, History, Line, Recorder
 
-S = 1_000_000_000
-START = 5_000 * S
+SECOND_NS = 1_000_000_000
+START_NS = 5_000 * SECOND_NS
 NODES = ["n1", "n2", "n3", "n4", "n5"]
 PHASES = {"before": (0, 8), "faults": (8, 40), "after": (40, 48), "final": (48, 49)}
 
@@ -31,8 +31,8 @@ class Fault(NamedTuple):
     title: str
     nodes: list[str]
     detail: str
-    begins: float
-    ends: float
+    start_s: float
+    end_s: float
     effects: list[str]
 
 
@@ -58,21 +58,21 @@ LEADERS = [("n2", 3, 0.0, 10.0), ("n1", 4, 10.9, 22.6), ("n5", 5, 23.4, 49.0)]
 
 def write_run(directory: Path, kind: str = "passing", *, seed: int = 7, rate: float = 60.0) -> Path:
     """`kind`: passing, stale (a linearizable read shows an old value) or vacuous (nothing succeeds under faults)."""
-    made = _Made(seed, kind, rate)
-    (directory / "history.jsonl").write_bytes(made.sink.getvalue())
+    builder = _HistoryBuilder(seed, kind, rate)
+    (directory / "history.jsonl").write_bytes(builder.sink.getvalue())
     history = read_history(directory / "history.jsonl")
-    (directory / "results.json").write_text(json.dumps(_results(kind, seed, made, history)), encoding="utf-8")
+    (directory / "results.json").write_text(json.dumps(_results(kind, seed, builder, history)), encoding="utf-8")
     return directory
 
 
-class _Made:
+class _HistoryBuilder:
     """The history being generated."""
 
     def __init__(self, seed: int, kind: str, rate: float) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.kind, self.rate = kind, rate
         self.sink = io.BytesIO()
-        self.recorder = Recorder(self.sink, lambda: START + self.now)
+        self.recorder = Recorder(self.sink, lambda: START_NS + self.now)
         self.now = 0
         self.due: list[tuple[int, int, Callable[[], None]]] = []
         self.keys: dict[str, list[tuple[int, Any, int, str]]] = {}
@@ -81,85 +81,85 @@ class _Made:
         self.written = 0
         self.processes = 100
         for client in range(8):
-            self.at(client * 0.01, lambda client=client: self.ask(f"c{client}", self.process()))
+            self.at(client * 0.01, lambda client=client: self.invoke(f"c{client}", self.new_process()))
         for node in NODES:
             for tick in range(0, 48 * 4):
                 self.at(tick / 4 + NODES.index(node) / 50, lambda node=node: self.observe(node))
         for fault in FAULTS:
-            self.at(fault.begins, lambda fault=fault: self.recorder.fault(fault.fault, fault.detail, fault.nodes[0]))
+            self.at(fault.start_s, lambda fault=fault: self.recorder.fault(fault.fault, fault.detail, fault.nodes[0]))
         self.at(48, self.finish)
         while self.due:
             self.now, _, action = heapq.heappop(self.due)
             action()
 
     def at(self, second: float, action: Callable[[], None]) -> None:
-        heapq.heappush(self.due, (round(second * S), len(self.due) + self.processes * 1_000, action))
+        heapq.heappush(self.due, (round(second * SECOND_NS), len(self.due) + self.processes * 1_000, action))
         self.processes += 1
 
     def later(self, ms: float, action: Callable[[], None]) -> None:
-        self.at((self.now + ms * 1e6) / S, action)
+        self.at((self.now + ms * 1e6) / SECOND_NS, action)
 
-    def process(self) -> int:
+    def new_process(self) -> int:
         self.processes += 1
         return self.processes
 
     def leader(self) -> str | None:
-        return next((node for node, _, begins, ends in LEADERS if begins <= self.now / S < ends), None)
+        return next((node for node, _, begins, ends in LEADERS if begins <= self.now / SECOND_NS < ends), None)
 
     def is_down(self, node: str) -> bool:
-        return any(f.begins <= self.now / S < f.ends for f in FAULTS[:2] if node in f.nodes)
+        return any(f.start_s <= self.now / SECOND_NS < f.end_s for f in FAULTS[:2] if node in f.nodes)
 
-    def cut_off(self, node: str) -> bool:
-        return node == "n1" and FAULTS[2].begins <= self.now / S < FAULTS[2].ends
+    def is_isolated(self, node: str) -> bool:
+        return node == "n1" and FAULTS[2].start_s <= self.now / SECOND_NS < FAULTS[2].end_s
 
     def observe(self, node: str) -> None:
         if self.is_down(node):
             self.recorder.observe(node, {"role": None})
             return
-        term = max((term for _, term, begins, _ in LEADERS if begins <= self.now / S), default=3)
-        if self.cut_off(node):
+        term = max((term for _, term, begins, _ in LEADERS if begins <= self.now / SECOND_NS), default=3)
+        if self.is_isolated(node):
             term = 4
-        leads = any(n == node and t == term and b <= self.now / S < e for n, t, b, e in LEADERS)
-        role = "leader" if leads else "follower" if self.leader() or self.cut_off(node) else "candidate"
+        leads = any(n == node and t == term and b <= self.now / SECOND_NS < e for n, t, b, e in LEADERS)
+        role = "leader" if leads else "follower" if self.leader() or self.is_isolated(node) else "candidate"
         self.recorder.observe(node, {"term": term, "role": role, "commit_index": self.revision, "reachable": True})
 
-    def ask(self, client: str, process: int) -> None:
+    def invoke(self, client: str, process: int) -> None:
         """One operation of a client, and the next one after it."""
-        if self.now >= 48 * S:
+        if self.now >= 48 * SECOND_NS:
             return
-        workload, level = self.chance.choice([("register", "quorum")] * 4 + [("levels", "one"), ("levels", "all")])
-        f = self.chance.choice(["read", "read", "write", "cas" if level == "quorum" else "read"])
-        key = f"{workload}/{int(self.now / S) // 8 * 4 + self.chance.randint(0, 3)}"
-        node = self.chance.choice([node for node in NODES if not self.is_down(node)])
+        workload, level = self.rng.choice([("register", "quorum")] * 4 + [("levels", "one"), ("levels", "all")])
+        f = self.rng.choice(["read", "read", "write", "cas" if level == "quorum" else "read"])
+        key = f"{workload}/{int(self.now / SECOND_NS) // 8 * 4 + self.rng.randint(0, 3)}"
+        node = self.rng.choice([node for node in NODES if not self.is_down(node)])
         self.written += f != "read"
         value = None if f == "read" else self.written if f == "write" else [self.current(key)[1], self.written]
         bound = 500 if f == "read" and level == "one" else None
         line = self.recorder.invoke(
             process, f, key=key, value=value, client=client, node=node, level=level, max_staleness_ms=bound
         )
-        took = 10 ** self.chance.gauss(0.5, 0.22) * (25 if node == "n3" and 31 <= self.now / S < 36 else 1)
-        lonely = self.leader() is None or (self.cut_off(node) and level != "one")
-        vacuous = self.kind == "vacuous" and 8 * S <= self.now < 40 * S
-        if self.kind == "stale" and self.cut_off(node) and f == "read" and level == "quorum":
-            self.later(took, lambda: self.answer_from(line, client, 22 * S))
+        took = 10 ** self.rng.gauss(0.5, 0.22) * (25 if node == "n3" and 31 <= self.now / SECOND_NS < 36 else 1)
+        lonely = self.leader() is None or (self.is_isolated(node) and level != "one")
+        vacuous = self.kind == "vacuous" and 8 * SECOND_NS <= self.now < 40 * SECOND_NS
+        if self.kind == "stale" and self.is_isolated(node) and f == "read" and level == "quorum":
+            self.later(took, lambda: self.respond_as_of(line, client, 22 * SECOND_NS))
         elif lonely or vacuous or (level == "all" and any(map(self.is_down, NODES))):
-            if self.chance.random() < 0.8:
+            if self.rng.random() < 0.8:
                 self.later(
                     took, lambda: self.refuse(line, client, "members_unreachable" if level == "all" else "no_quorum")
                 )
             else:
-                self.later(1_000 + took, lambda: self.give_up(line, client))
+                self.later(1_000 + took, lambda: self.time_out(line, client))
         else:
-            self.later(took * self.chance.uniform(0.2, 0.9), lambda: self.apply(line, client, took * 0.1))
+            self.later(took * self.rng.uniform(0.2, 0.9), lambda: self.apply(line, client, took * 0.1))
 
     def current(self, key: str, until: int | None = None) -> tuple[int, Any, int]:
         held = [each for each in self.keys.get(key, []) if until is None or each[0] <= until]
         return held[-1][:3] if held else (0, None, 0)
 
-    def shown_at_one(self, key: str) -> tuple[int, Any, int]:
+    def stale_record(self, key: str) -> tuple[int, Any, int]:
         """What a node that is a little behind has: never older than the last write at ALL."""
         held = self.keys.get(key, [])
-        behind = self.now - self.chance.randint(0, 300_000_000)
+        behind = self.now - self.rng.randint(0, 300_000_000)
         kept = [e for at, e in enumerate(held) if e[0] <= behind or any(later[3] == "all" for later in held[at:])]
         return kept[-1][:3] if kept else (0, None, 0)
 
@@ -171,7 +171,7 @@ class _Made:
             self.later(2, lambda: self.apply(line, client, rest_ms))
         elif line.f == "read":
             if line.level == "one":
-                _, value, revision = self.shown_at_one(key)
+                _, value, revision = self.stale_record(key)
             shown = {"value": value, "revision": revision or None}
             self.later(rest_ms, lambda: self.end(line, client, lambda: self.recorder.ok(line, **shown)))
         elif line.f == "cas" and value != line.value[0]:
@@ -180,14 +180,14 @@ class _Made:
             # Its receipt is read by the same process, before that asks for something else.
             self.recorder.info(line)
             self.pending[key] = self.pending.get(key, 0) + 1
-            self.later(self.chance.uniform(5, 40), lambda: self.hand_over(line, client))
+            self.later(self.rng.uniform(5, 40), lambda: self.commit_pending_write(line, client))
         else:
             at = self.put(key, line.value[1] if line.f == "cas" else line.value, str(line.level))
             self.later(rest_ms, lambda: self.end(line, client, lambda: self.recorder.ok(line, revision=at)))
 
-    def hand_over(self, line: Line, client: str) -> None:
+    def commit_pending_write(self, line: Line, client: str) -> None:
         self.pending[str(line.key)] -= 1
-        if self.chance.random() < 0.1:
+        if self.rng.random() < 0.1:
             self.end(line, client, lambda: self.recorder.fail(line, "superseded"))
             return
         at = self.put(str(line.key), line.value)
@@ -198,44 +198,44 @@ class _Made:
         self.keys.setdefault(key, []).append((self.now, value, self.revision, level))
         return self.revision
 
-    def answer_from(self, line: Line, client: str, moment: int) -> None:
+    def respond_as_of(self, line: Line, client: str, moment: int) -> None:
         _, value, revision = self.current(str(line.key), moment)
         self.end(line, client, lambda: self.recorder.ok(line, value=value, revision=revision or None))
 
     def refuse(self, line: Line, client: str, error: str) -> None:
         self.end(line, client, lambda: self.recorder.fail(line, error))
 
-    def give_up(self, line: Line, client: str) -> None:
+    def time_out(self, line: Line, client: str) -> None:
         self.recorder.info(line, "timeout")
-        self.ask_again(client, self.process())
+        self.schedule_next(client, self.new_process())
 
     def end(self, line: Line, client: str, write: Callable[[], object]) -> None:
         write()
-        self.ask_again(client, int(line.process))
+        self.schedule_next(client, int(line.process))
 
-    def ask_again(self, client: str, process: int) -> None:
-        self.later(self.chance.expovariate(self.rate / 8) * 1_000, lambda: self.ask(client, process))
+    def schedule_next(self, client: str, process: int) -> None:
+        self.later(self.rng.expovariate(self.rate / 8) * 1_000, lambda: self.invoke(client, process))
 
     def finish(self) -> None:
         """Wait for what is open, then read every key."""
         for at, key in enumerate(sorted(self.keys)):
-            self.at(48.9 + at / 1_000, lambda key=key: self.read_finally(key))
+            self.at(48.9 + at / 1_000, lambda key=key: self.final_read(key))
 
-    def read_finally(self, key: str) -> None:
-        line = self.recorder.invoke(self.process(), "read", key=key, client=FINAL, node="n3", level="quorum")
+    def final_read(self, key: str) -> None:
+        line = self.recorder.invoke(self.new_process(), "read", key=key, client=FINAL, node="n3", level="quorum")
         _, value, revision = self.current(key)
         self.later(3, lambda: self.recorder.ok(line, value=value, revision=revision or None))
 
 
-def _results(kind: str, seed: int, made: _Made, history: History) -> dict[str, Any]:
+def _results(kind: str, seed: int, builder: _HistoryBuilder, history: History) -> dict[str, Any]:
     checks = _checks(history)
     vacuous = ["0 operations succeeded while faults were active; at least 10 are needed"] if kind == "vacuous" else []
     invalid = any(check["verdict"] == "invalid" for check in checks)
     faults = [
         {
             **{name: value for name, value in fault._asdict().items() if name not in ("begins", "ends")},
-            "from_ns": START + round(fault.begins * S),
-            "to_ns": START + round(fault.ends * S),
+            "from_ns": START_NS + round(fault.start_s * SECOND_NS),
+            "to_ns": START_NS + round(fault.end_s * SECOND_NS),
         }
         for fault in FAULTS
     ]
@@ -259,7 +259,7 @@ def _results(kind: str, seed: int, made: _Made, history: History) -> dict[str, A
             {"name": "nftables", "available": False, "why": "nft is not installed"},
         ],
         "phases": [
-            {"name": name, "from_ns": START + begins * S, "to_ns": START + ends * S}
+            {"name": name, "from_ns": START_NS + begins * SECOND_NS, "to_ns": START_NS + ends * SECOND_NS}
             for name, (begins, ends) in PHASES.items()
         ],
         "operations": _operations(history),
@@ -279,7 +279,7 @@ def _operations(history: History) -> dict[str, Any]:
         }
 
     def ok(begins: int, ends: int) -> int:
-        low, high = START + begins * S, START + ends * S
+        low, high = START_NS + begins * SECOND_NS, START_NS + ends * SECOND_NS
         return sum(op.outcome == "ok" and low <= (op.t_ns or 0) < high for op in history.operations)
 
     return {

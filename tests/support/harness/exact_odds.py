@@ -22,12 +22,12 @@ def subsets(n: int, p: Fraction) -> list[tuple[Up, Fraction]]:
     return found
 
 
-def chance_that(served: Callable[[Up], bool], n: int, p: Fraction) -> Fraction:
+def probability_of(served: Callable[[Up], bool], n: int, p: Fraction) -> Fraction:
     """The chance of the combinations for which `served` holds."""
     return sum((chance for up, chance in subsets(n, p) if served(up)), Fraction(0))
 
 
-def failures(n: int, p: Fraction) -> list[Fraction]:
+def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:
     """The chance of 0, 1, ... n failures, by adding one node after the other; whole numbers over one denominator."""
     fail, live = p.numerator, p.denominator - p.numerator
     weights = [1]

@@ -9,18 +9,18 @@ from itertools import chain, combinations, pairwise, permutations
 from kvjepsen.records import Operation
 
 
-def linearizable(operations: Sequence[Operation]) -> bool:
+def is_linearizable(operations: Sequence[Operation]) -> bool:
     """Whether the operations of one key have an order that agrees with real time and explains every answer."""
-    certain = [op for op in operations if _certain(op)]
-    possible = [op for op in operations if op.outcome == "info" and op.f != "read" and not _certain(op)]
+    certain = [op for op in operations if _is_certain(op)]
+    possible = [op for op in operations if op.outcome == "info" and op.f != "read" and not _is_certain(op)]
     return any(
-        _agrees_with_time(order) and _explains(order)
+        _respects_real_time(order) and _is_legal(order)
         for happened in _subsets(possible)
         for order in permutations([*certain, *happened])
     )
 
 
-def _certain(op: Operation) -> bool:
+def _is_certain(op: Operation) -> bool:
     """Whether the operation is known to have taken effect or observed a value."""
     if op.f == "read":
         return op.outcome == "ok"
@@ -35,11 +35,11 @@ def _subsets(operations: Sequence[Operation]) -> Iterable[tuple[Operation, ...]]
     return chain.from_iterable(combinations(operations, size) for size in range(len(operations) + 1))
 
 
-def _agrees_with_time(order: Sequence[Operation]) -> bool:
+def _respects_real_time(order: Sequence[Operation]) -> bool:
     return not any(order[b].ended < order[a].i for a in range(len(order)) for b in range(a + 1, len(order)))
 
 
-def _explains(order: Sequence[Operation]) -> bool:
+def _is_legal(order: Sequence[Operation]) -> bool:
     value: object = None
     version = 0
     revisions: list[int | None] = [0]  # of each mutation so far; None while nobody has told it

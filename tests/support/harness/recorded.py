@@ -7,7 +7,7 @@ import msgspec
 from kvjepsen.records import History, Line, Pairing
 
 
-def lines_of(sink: io.BytesIO) -> History:
+def parse_history(sink: io.BytesIO) -> History:
     """The operations in it."""
     pairing = Pairing()
     for line in sink.getvalue().splitlines():

@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.support.harness.small_state import BUGS, Answer, Entry, State
+from tests.support.harness.small_state import BUGS, Entry, Respond, State
 
 HEARTBEAT_MS = 12.0
 ELECTION_MS = 70.0
@@ -37,7 +37,7 @@ class Clock:
         self.now = end
 
 
-class Told(NamedTuple):
+class LeaderState(NamedTuple):
     """Sent with every leader message: the commit index, the round, and how fresh they are."""
 
     commit: int
@@ -67,9 +67,9 @@ class Node:
         self.commit = self.applied = 0
         self.state = State()
         self.votes: set[str] = set()
-        self.heard = self.cluster.clock.now
+        self.last_heard = self.cluster.clock.now
         self.fresh = -1e9  # the moment of which it knows what was committed
-        self.waiting: dict[int, tuple[int, Answer, str]] = {}
+        self.waiting: dict[int, tuple[int, Respond, str]] = {}
         self.digests: dict[int, int] = {}
         self.commit_to(min(self.synced_commit, len(self.log)), replayed=True)
         self.wait_for_leader()
@@ -97,18 +97,18 @@ class Node:
     # Elections.
 
     def wait_for_leader(self) -> None:
-        patience = self.cluster.chance.uniform(ELECTION_MS, 2 * ELECTION_MS)
+        timeout = self.cluster.rng.uniform(ELECTION_MS, 2 * ELECTION_MS)
 
         def look() -> None:
-            if self.role == "leader" or self.cluster.clock.now - self.heard < patience:
+            if self.role == "leader" or self.cluster.clock.now - self.last_heard < timeout:
                 self.wait_for_leader()
             else:
                 self.campaign()
 
-        self.later(max(1.0, self.heard + patience - self.cluster.clock.now), look)
+        self.later(max(1.0, self.last_heard + timeout - self.cluster.clock.now), look)
 
     def campaign(self) -> None:
-        self.role, self.leader, self.heard = "candidate", None, self.cluster.clock.now
+        self.role, self.leader, self.last_heard = "candidate", None, self.cluster.clock.now
         self.term, self.voted_for, self.votes = self.term + 1, self.name, {self.name}
         term, last = self.term, self.last()
         for other in self.others():
@@ -123,7 +123,7 @@ class Node:
         self.see_term(term)
         granted = term == self.term and self.voted_for in (None, candidate.name) and last >= self.last()
         if granted:
-            self.voted_for, self.heard = candidate.name, self.cluster.clock.now
+            self.voted_for, self.last_heard = candidate.name, self.cluster.clock.now
             for callback in list(self.cluster.on_vote):
                 callback(self)
         mine = self.term
@@ -147,7 +147,7 @@ class Node:
             self.sent_at = {0: self.cluster.clock.now}
             self.all_applied = {node.name: 0 for node in self.others()}
             self.propose(Entry(self.term, ("noop", self.term, self.name), "noop", "", None), None, "quorum")
-            self.beat(self.term)
+            self.heartbeat(self.term)
 
     def see_term(self, term: int) -> None:
         if term > self.term:
@@ -155,14 +155,14 @@ class Node:
 
     # Replication.
 
-    def propose(self, entry: Entry, answer: Answer | None, level: str) -> None:
+    def propose(self, entry: Entry, respond: Respond | None, level: str) -> None:
         if self.cluster.bug == "cross-key swap" and self.log and len(self.log) > self.commit:
             other = self.log[-1]
-            if other.f == entry.f == "write" and other.key != entry.key and entry.odd < 0.6:
+            if other.f == entry.f == "write" and other.key != entry.key and entry.random_draw < 0.6:
                 other.value, entry.value = entry.value, other.value
         self.log.append(entry)
-        if answer is not None:
-            self.waiting[len(self.log)] = (self.term, answer, level)
+        if respond is not None:
+            self.waiting[len(self.log)] = (self.term, respond, level)
         length = len(self.log)
         self.later(self.cluster.sync_ms(), lambda: self.on_synced(length, entry))
         if self.cluster.bug == "lost acknowledged write":
@@ -177,41 +177,41 @@ class Node:
                 and self.waiting[index][2] != "all"
                 and self.log[index - 1].f != "cas"
             ):
-                _, answer, _ = self.waiting.pop(index)
+                _, respond, _ = self.waiting.pop(index)
                 ahead = State()
                 for entry in self.log[:index]:
                     result = ahead.apply(entry, "", replayed=False, deviates=False)
-                answer(*result)
+                respond(*result)
 
     def on_synced(self, length: int, entry: Entry) -> None:
         if length <= len(self.log) and self.log[length - 1] is entry:
             self.synced = max(self.synced, length)
-        self.advance()
+        self.advance_commit_index()
 
     def on_commit_synced(self, commit: int) -> None:
         self.synced_commit = max(self.synced_commit, commit)
-        self.advance()
+        self.advance_commit_index()
 
-    def beat(self, term: int) -> None:
+    def heartbeat(self, term: int) -> None:
         if self.role != "leader" or self.term != term:
             return
         now = self.cluster.clock.now
         alive = 1 + sum(now - at < STEP_DOWN_MS for at in self.confirmed_at.values())
         if alive < self.cluster.majority and self.cluster.bug != "two leaders acknowledging":
-            self.role, self.heard = "follower", now
+            self.role, self.last_heard = "follower", now
             return
         self.replicate()
-        self.later(HEARTBEAT_MS, lambda: self.beat(term))
+        self.later(HEARTBEAT_MS, lambda: self.heartbeat(term))
 
     def replicate(self) -> None:
         """To each what it has and a few entries more."""
         self.round += 1
         self.sent_at[self.round] = self.cluster.clock.now
-        leader_state = Told(self.commit, self.round, self.fresh)
+        leader_state = LeaderState(self.commit, self.round, self.fresh)
         for other in self.others():
-            self.append_to(other, self.common(other), leader_state)
+            self.append_to(other, self.common_prefix_length(other), leader_state)
 
-    def common(self, other: "Node") -> int:
+    def common_prefix_length(self, other: "Node") -> int:
         """How many entries the peer shares with this log; in the Raft paper, the two find out by probing."""
         low, high = 0, min(len(self.log), len(other.log))
         while low < high:
@@ -222,13 +222,19 @@ class Node:
                 high = middle - 1
         return low
 
-    def append_to(self, other: "Node", prev: int, told: Told) -> None:
-        term, entries = self.term, self.log[prev : prev + self.cluster.chance.choice(BATCHES)]
+    def append_to(self, other: "Node", prev: int, leader_state: LeaderState) -> None:
+        term, entries = self.term, self.log[prev : prev + self.cluster.rng.choice(BATCHES)]
         before = self.log[prev - 1] if prev > 0 else None
-        self.send(other, lambda: other.on_append(self, term, prev, before, entries, told))
+        self.send(other, lambda: other.on_append(self, term, prev, before, entries, leader_state))
 
     def on_append(
-        self, leader: "Node", term: int, prev: int, before: Entry | None, entries: list[Entry], told: Told
+        self,
+        leader: "Node",
+        term: int,
+        prev: int,
+        before: Entry | None,
+        entries: list[Entry],
+        leader_state: LeaderState,
     ) -> None:
         self.see_term(term)
         if term < self.term:
@@ -237,7 +243,7 @@ class Node:
             return
         if self.role != "leader":
             self.role = "follower"
-        self.leader, self.heard = leader, self.cluster.clock.now
+        self.leader, self.last_heard = leader, self.cluster.clock.now
         if prev > len(self.log) or (prev > 0 and self.log[prev - 1] is not before):
             return
         length = prev + len(entries)
@@ -247,21 +253,21 @@ class Node:
                 same += 1
             self.log = [*self.log[:prev], *entries]
             self.synced = min(self.synced, same)
-        self.commit_to(min(told.commit, length))
-        if told.commit <= length:
-            self.fresh = max(self.fresh, told.fresh)
+        self.commit_to(min(leader_state.commit, length))
+        if leader_state.commit <= length:
+            self.fresh = max(self.fresh, leader_state.fresh)
         wait = 0.0 if self.synced >= length and self.synced_commit >= self.commit else self.cluster.sync_ms()
         if self.cluster.bug == "acknowledged before fsync":
-            self.answer_append(leader, term, length, told.round)
-        self.later(wait, lambda: self.on_append_synced(leader, term, length, told.commit, told.round))
+            self.reply_to_append(leader, term, length, leader_state.round)
+        self.later(wait, lambda: self.on_append_synced(leader, term, length, leader_state.commit, leader_state.round))
 
     def on_append_synced(self, leader: "Node", term: int, length: int, commit: int, number: int) -> None:
         if term == self.term:
             self.synced = max(self.synced, length)
             self.synced_commit = max(self.synced_commit, min(commit, length))
-            self.answer_append(leader, term, length, number)
+            self.reply_to_append(leader, term, length, number)
 
-    def answer_append(self, leader: "Node", term: int, length: int, number: int) -> None:
+    def reply_to_append(self, leader: "Node", term: int, length: int, number: int) -> None:
         covered = min(self.synced_commit, self.applied)
         self.send(leader, lambda: leader.on_appended(self, term, length, number, covered))
 
@@ -275,13 +281,13 @@ class Node:
         self.confirmed_at[name] = self.cluster.clock.now
         if self.match[name] < len(self.log) and number == self.round:
             self.replicate()
-        self.advance()
+        self.advance_commit_index()
 
-    def settled(self) -> bool:
+    def has_committed_in_term(self) -> bool:
         """Whether it has committed an entry of its own term. With some bugs the log ends below the commit index."""
         return 0 < self.commit <= len(self.log) and self.log[self.commit - 1].term == self.term
 
-    def advance(self) -> None:
+    def advance_commit_index(self) -> None:
         """The commit index of a leader."""
         if self.role != "leader":
             return
@@ -298,18 +304,18 @@ class Node:
             self.later(self.cluster.sync_ms(), lambda: self.on_commit_synced(index))
             self.replicate()
         majority = sorted([self.round, *self.confirmed.values()], reverse=True)[self.cluster.majority - 1]
-        if self.settled():
+        if self.has_committed_in_term():
             self.fresh = max(self.fresh, self.sent_at[majority])
-        self.answer_all()
+        self.acknowledge_level_all()
 
-    def answer_all(self) -> None:
+    def acknowledge_level_all(self) -> None:
         """Writes at ALL whose entry every node has, durably."""
         counts = sorted([min(self.applied, self.synced_commit), *self.all_applied.values()])
         everywhere = counts[1 if self.cluster.bug == "ALL acknowledged at n-1" else 0]
         for index in [index for index in self.waiting if index <= everywhere]:
-            term, answer, _ = self.waiting.pop(index)
+            term, respond, _ = self.waiting.pop(index)
             if index <= len(self.log) and self.log[index - 1].term == term:
-                answer(*self.state.results.get(self.log[index - 1].id, ("ok",)))
+                respond(*self.state.results.get(self.log[index - 1].id, ("ok",)))
 
     def commit_to(self, index: int, *, replayed: bool = False) -> None:
         self.commit = max(self.commit, min(index, len(self.log)))
@@ -322,23 +328,23 @@ class Node:
             waiter = self.waiting.get(self.applied)
             if waiter is None:
                 continue
-            term, answer, level = waiter
+            term, respond, level = waiter
             if term != entry.term:
                 del self.waiting[self.applied]
-                answer("fail", "discarded")
+                respond("fail", "discarded")
             elif level != "all" or result[0] == "fail":
                 del self.waiting[self.applied]
-                answer(*result)
+                respond(*result)
 
     # Reads.
 
-    def read(self, key: str, answer: Answer) -> None:
+    def read(self, key: str, respond: Respond) -> None:
         """Linearizable: the leader confirms that it leads after the read came, then answers what it has applied."""
         if self.cluster.bug == "stale read":
-            self.answer_read(key, answer)
+            self.respond_to_read(key, respond)
             return
-        if not self.settled():
-            self.later(4.0, lambda: self.read(key, answer) if self.role == "leader" else None)
+        if not self.has_committed_in_term():
+            self.later(4.0, lambda: self.read(key, respond) if self.role == "leader" else None)
             return
         self.replicate()
         number, index, term = self.round, self.commit, self.term
@@ -348,28 +354,32 @@ class Node:
                 return
             if 1 + sum(got >= number for got in self.confirmed.values()) >= self.cluster.majority >= 1:
                 assert self.applied >= index
-                self.answer_read(key, answer)
+                self.respond_to_read(key, respond)
             else:
                 self.later(1.0, look)
 
         self.later(1.0, look)
 
-    def answer_read(self, key: str, answer: Answer) -> None:
+    def respond_to_read(self, key: str, respond: Respond) -> None:
         value, revision, version = self.state.records.get(key, (None, None, None))
         if self.cluster.bug == "dirty read of a failed write" and value is not None:
             value = self.state.dirty.get(key, value)
-        answer("ok", revision, version, value)
+        respond("ok", revision, version, value)
 
-    def read_here(self, key: str, asked: int | None, age_ms: float | None, answer: Answer) -> None:
+    def read_locally(self, key: str, expected_revision: int | None, age_ms: float | None, respond: Respond) -> None:
         """Level ONE: at once, or once the state is new enough."""
-        behind = asked is not None and self.state.revision < asked and self.cluster.bug != "non-monotonic session"
+        behind = (
+            expected_revision is not None
+            and self.state.revision < expected_revision
+            and self.cluster.bug != "non-monotonic session"
+        )
         if behind or (age_ms is not None and self.cluster.clock.now - self.fresh > age_ms and self.role != "leader"):
-            self.later(2.0, lambda: self.read_here(key, asked, age_ms, answer))
+            self.later(2.0, lambda: self.read_locally(key, expected_revision, age_ms, respond))
         elif age_ms is not None and self.role == "leader":
-            self.read(key, answer)
+            self.read(key, respond)
         else:
             value, revision, version = self.state.records.get(key, (None, None, None))
-            answer("ok", revision, version, value)
+            respond("ok", revision, version, value)
 
     def others(self) -> list["Node"]:
         return [node for node in self.cluster.nodes if node is not self]
@@ -383,17 +393,17 @@ class Node:
                 action()
 
         if self.cluster.linked(self, to):
-            chance = self.cluster.chance
-            late = self.cluster.clock.now < self.cluster.late_until or chance.random() < 0.05
-            self.cluster.clock.after(chance.uniform(5, 40) if late else chance.uniform(0.5, 3), arrive)
+            rng = self.cluster.rng
+            late = self.cluster.clock.now < self.cluster.late_until or rng.random() < 0.05
+            self.cluster.clock.after(rng.uniform(5, 40) if late else rng.uniform(0.5, 3), arrive)
 
 
 class Cluster:
     """The nodes, the links between them, and the one bug."""
 
-    def __init__(self, chance: random.Random, count: int, bug: str = "") -> None:
+    def __init__(self, rng: random.Random, count: int, bug: str = "") -> None:
         assert bug in ("", *BUGS)
-        self.clock, self.chance, self.bug = Clock(), chance, bug
+        self.clock, self.rng, self.bug = Clock(), rng, bug
         self.majority = count // 2 + 1
         self.cut_off: set[str] = set()
         self.on_leader: list[Callable[[Node], None]] = []
@@ -412,8 +422,8 @@ class Cluster:
         return a.name not in self.cut_off and b.name not in self.cut_off and len(sides) < 2
 
     def sync_ms(self) -> float:
-        slow = self.clock.now < self.slow_until or self.chance.random() < 0.05
-        return self.chance.uniform(15, 60) if slow else self.chance.uniform(0.5, 4)
+        slow = self.clock.now < self.slow_until or self.rng.random() < 0.05
+        return self.rng.uniform(15, 60) if slow else self.rng.uniform(0.5, 4)
 
     def leader(self) -> Node | None:
         """The running leader with the highest term."""

@@ -18,27 +18,27 @@ COUNTER, LIST, SET = "counter", "list", "set"
 KEYS = (*REGISTERS, COUNTER, LIST, SET)
 
 # Kinds of operations, by the number that is drawn for them.
-READ_HERE, MUTATION = 0.4, 0.9
+LOCAL_READ_THRESHOLD, MUTATION_THRESHOLD = 0.4, 0.9
 
 LOAD_MS = 4_000.0
 SETTLE_MS = 1_500.0
-GIVE_UP_MS = 160.0
-SEND_AGAIN_MS = 45.0
+TIMEOUT_MS = 160.0
+RETRY_MS = 45.0
 
 
 def run(seed: int, bug: str = "") -> History:
     """One run. The same seed gives the same clients and faults, but for what the bug changes."""
-    chance = random.Random(seed)
-    cluster = Cluster(chance, chance.choice((3, 3, 5)), bug)
+    rng = random.Random(seed)
+    cluster = Cluster(rng, rng.choice((3, 3, 5)), bug)
     sink = io.BytesIO()
     recorder = Recorder(sink, lambda: int(cluster.clock.now * 1e6))
     clients = [Client(number, cluster, recorder) for number in range(5)]
     for client in clients:
-        client.go_on()
-    _watch(cluster, recorder)
+        client.schedule_next()
+    _observe_nodes(cluster, recorder)
     _Faults(cluster, recorder)
     cluster.clock.run_until(LOAD_MS + SETTLE_MS)
-    _read_everything(cluster, recorder)
+    _final_reads(cluster, recorder)
     return read(sink.getvalue())
 
 
@@ -60,20 +60,20 @@ class Client:
         self.process = number
         self.known = 0  # the highest revision that it has seen
         self.last_shown: dict[str, Any] = {}
-        self.asked = 0
+        self.expected_revision = 0
         self.pause_ms = 5.0
         self.next_one: tuple[str, float] | None = None  # key and kind of the next operation, where it follows the last
         self.next_value = iter(range(number * 100_000 + 1, (number + 1) * 100_000))
 
-    def go_on(self) -> None:
+    def schedule_next(self) -> None:
         """Schedule the next operation after a pause."""
         if self.cluster.clock.now < LOAD_MS:
-            self.cluster.clock.after(self.cluster.chance.expovariate(1 / self.pause_ms), self.operate)
+            self.cluster.clock.after(self.cluster.rng.expovariate(1 / self.pause_ms), self.operate)
 
     def operate(self) -> None:
-        chance = self.cluster.chance
-        node = chance.choice(self.cluster.nodes)
-        key, what = chance.choice(KEYS), chance.random()
+        rng = self.cluster.rng
+        node = rng.choice(self.cluster.nodes)
+        key, what = rng.choice(KEYS), rng.random()
         if self.next_one is not None:
             (key, what), self.next_one = self.next_one, None
         fields: dict[str, Any] = {"key": key, "node": node.name, "client": f"c{self.number}"}
@@ -81,104 +81,104 @@ class Client:
             line = self.recorder.invoke(self.process, "read", level="quorum", **fields)
             self.finish(line, self.send_read(node, key))
         elif what < 0.5:
-            self.read_here(node, key, fields)
+            self.read_locally(node, key, fields)
         elif key in REGISTERS:
             self.mutate(node, key, fields)
         else:
             f = {COUNTER: "increment", LIST: "append", SET: "add"}[key]
-            value = chance.randint(1, 3) if key == COUNTER else next(self.next_value)
+            value = rng.randint(1, 3) if key == COUNTER else next(self.next_value)
             line = self.recorder.invoke(self.process, f, value=value, level="quorum", **fields)
             self.finish(line, self.send_write(node, f, key, value, None, "quorum"), again=True)
 
-    def read_here(self, node: Node, key: str, told: dict[str, Any]) -> None:
-        kind = self.cluster.chance.random()
+    def read_locally(self, node: Node, key: str, fields: dict[str, Any]) -> None:
+        kind = self.cluster.rng.random()
         expected_revision = self.known if kind < 0.5 else None
         age = 40 if kind > 0.8 else None
         line = self.recorder.invoke(
-            self.process, "read", level="one", revision=expected_revision, max_staleness_ms=age, **told
+            self.process, "read", level="one", revision=expected_revision, max_staleness_ms=age, **fields
         )
-        send = lambda answer: self.cluster.clock.after(  # noqa: E731
+        send = lambda respond: self.cluster.clock.after(  # noqa: E731
             1.0,
-            lambda: node.read_here(key, expected_revision, age, answer) if node.up else answer("fail", "unavailable"),
+            lambda: (
+                node.read_locally(key, expected_revision, age, respond) if node.up else respond("fail", "unavailable")
+            ),
         )
         self.finish(line, send)
 
-    def mutate(self, node: Node, key: str, told: dict[str, Any]) -> None:
-        chance = self.cluster.chance
-        f = chance.choice(("write", "write", "write", "cas", "cas", "delete"))
+    def mutate(self, node: Node, key: str, fields: dict[str, Any]) -> None:
+        rng = self.cluster.rng
+        f = rng.choice(("write", "write", "write", "cas", "cas", "delete"))
         value: Any = None if f == "delete" else next(self.next_value)
         shown = self.last_shown.pop(key, None)
-        if shown is not None and chance.random() < 0.8:
+        if shown is not None and rng.random() < 0.8:
             f, value = "cas", [shown, value or next(self.next_value)]
         elif f == "cas":
             f = "write"
-        expected_revision = self.known if f == "write" and chance.random() < 0.1 else None
-        level = "all" if f == "write" and chance.random() < 0.4 else "quorum"
-        line = self.recorder.invoke(self.process, f, value=value, level=level, revision=expected_revision, **told)
+        expected_revision = self.known if f == "write" and rng.random() < 0.1 else None
+        level = "all" if f == "write" and rng.random() < 0.4 else "quorum"
+        line = self.recorder.invoke(self.process, f, value=value, level=level, revision=expected_revision, **fields)
         self.finish(line, self.send_write(node, f, key, value, expected_revision, level), again=f == "cas")
 
     def send_read(self, node: Node, key: str) -> Any:
-        def arrive(answer: Any) -> None:
+        def arrive(respond: Any) -> None:
             if not node.up:
-                answer("fail", "unavailable")
+                respond("fail", "unavailable")
             elif node.role == "leader" or self.cluster.bug == "follower read served as QUORUM":
-                node.read(key, answer) if node.role == "leader" else node.answer_read(key, answer)
+                node.read(key, respond) if node.role == "leader" else node.respond_to_read(key, respond)
             elif node.leader is not None and node.leader is not node:
                 leader = node.leader
-                node.send(leader, lambda: leader.read(key, answer) if leader.role == "leader" else None)
+                node.send(leader, lambda: leader.read(key, respond) if leader.role == "leader" else None)
             else:
-                answer("fail", "no_leader")
+                respond("fail", "no_leader")
 
-        return lambda answer: self.cluster.clock.after(self.cluster.chance.uniform(0.5, 2), lambda: arrive(answer))
+        return lambda respond: self.cluster.clock.after(self.cluster.rng.uniform(0.5, 2), lambda: arrive(respond))
 
-    def send_write(self, node: Node, f: str, key: str, value: Any, asked: int | None, level: str) -> Any:
-        self.asked += 1
-        id = (self.number, self.asked)
+    def send_write(self, node: Node, f: str, key: str, value: Any, expected_revision: int | None, level: str) -> Any:
+        self.expected_revision += 1
+        id = (self.number, self.expected_revision)
 
-        def propose(at: Node, answer: Any) -> None:
+        def propose(at: Node, respond: Any) -> None:
             if at.role == "leader":
-                at.propose(Entry(at.term, id, f, key, value, asked), answer, level)
+                at.propose(Entry(at.term, id, f, key, value, expected_revision), respond, level)
 
-        def arrive(answer: Any) -> None:
+        def arrive(respond: Any) -> None:
             # What is sent again goes to another node.
-            at = node if answer.first else self.cluster.chance.choice(self.cluster.nodes)
+            at = node if respond.first else self.cluster.rng.choice(self.cluster.nodes)
             if not at.up:
-                answer("fail", "unavailable")
+                respond("fail", "unavailable")
             elif at.role == "leader":
-                propose(at, answer)
+                propose(at, respond)
             elif at.leader is not None and at.leader is not at:
                 leader = at.leader
-                at.send(leader, lambda: propose(leader, answer))
+                at.send(leader, lambda: propose(leader, respond))
             else:
-                answer("fail", "no_leader")
+                respond("fail", "no_leader")
 
-        return lambda answer: self.cluster.clock.after(self.cluster.chance.uniform(0.5, 2), lambda: arrive(answer))
+        return lambda respond: self.cluster.clock.after(self.cluster.rng.uniform(0.5, 2), lambda: arrive(respond))
 
     def finish(self, line: Line, send: Any, *, again: bool = False) -> None:
         """Send the operation, record its response, and continue."""
-        waiting = _Waiting(self, line)
+        waiting = _PendingOperation(self, line)
         send(waiting.attempt(first=True))
         if again:
             for attempt in (1, 2):
-                self.cluster.clock.after(
-                    attempt * SEND_AGAIN_MS, lambda: waiting.done or send(waiting.attempt(first=False))
-                )
-        self.cluster.clock.after(GIVE_UP_MS, waiting.give_up)
+                self.cluster.clock.after(attempt * RETRY_MS, lambda: waiting.done or send(waiting.attempt(first=False)))
+        self.cluster.clock.after(TIMEOUT_MS, waiting.time_out)
 
 
 class _Attempt:
-    def __init__(self, waiting: "_Waiting", first: bool) -> None:
+    def __init__(self, waiting: "_PendingOperation", first: bool) -> None:
         self.waiting, self.first = waiting, first
 
-    def __call__(self, outcome: str, told: Any = None, version: int | None = None, shown: Any = None) -> None:
+    def __call__(self, outcome: str, result: Any = None, version: int | None = None, shown: Any = None) -> None:
         # The answer travels too, and may be lost.
-        clock, chance = self.waiting.client.cluster.clock, self.waiting.client.cluster.chance
-        if chance.random() < 0.04:
+        clock, rng = self.waiting.client.cluster.clock, self.waiting.client.cluster.rng
+        if rng.random() < 0.04:
             return
-        clock.after(chance.uniform(0.5, 2), lambda: self.waiting.take(outcome, told, version, shown))
+        clock.after(rng.uniform(0.5, 2), lambda: self.waiting.on_response(outcome, result, version, shown))
 
 
-class _Waiting:
+class _PendingOperation:
     """An operation that was sent; the first answer counts."""
 
     def __init__(self, client: Client, line: Line) -> None:
@@ -190,36 +190,36 @@ class _Waiting:
         self.attempts += 1
         return _Attempt(self, first)
 
-    def take(self, outcome: str, told: Any, version: int | None, shown: Any) -> None:
+    def on_response(self, outcome: str, result: Any, version: int | None, shown: Any) -> None:
         client, line = self.client, self.line
         # A refusal of one attempt says nothing of another one.
         if self.done or (
-            outcome == "fail" and self.attempts > 1 and told not in ("precondition_failed", "key_not_found")
+            outcome == "fail" and self.attempts > 1 and result not in ("precondition_failed", "key_not_found")
         ):
             return
         self.done = True
-        client.pause_ms = 40.0 if told in ("no_leader", "unavailable") else 5.0
+        client.pause_ms = 40.0 if result in ("no_leader", "unavailable") else 5.0
         if outcome == "fail":
-            client.recorder.fail(line, told)
+            client.recorder.fail(line, result)
         elif line.f == "read":
-            client.recorder.ok(line, value=shown, revision=told, version=version)
+            client.recorder.ok(line, value=shown, revision=result, version=version)
             client.last_shown[line.key] = shown
-            if line.key in REGISTERS and client.cluster.chance.random() < 0.5:
-                client.next_one = (line.key, MUTATION)
+            if line.key in REGISTERS and client.cluster.rng.random() < 0.5:
+                client.next_one = (line.key, MUTATION_THRESHOLD)
         else:
-            client.recorder.ok(line, revision=told, version=version)
+            client.recorder.ok(line, revision=result, version=version)
             if line.level == "all":
-                client.next_one = (line.key, READ_HERE)
-        if outcome == "ok" and told is not None:
-            client.known = max(client.known, told)
-        client.go_on()
+                client.next_one = (line.key, LOCAL_READ_THRESHOLD)
+        if outcome == "ok" and result is not None:
+            client.known = max(client.known, result)
+        client.schedule_next()
 
-    def give_up(self) -> None:
+    def time_out(self) -> None:
         if not self.done:
             self.done = True
             self.client.recorder.info(self.line, "timeout")
             self.client.process += 10
-            self.client.go_on()
+            self.client.schedule_next()
 
 
 class _Faults:
@@ -230,15 +230,15 @@ class _Faults:
         self.next()
 
     def next(self) -> None:
-        self.cluster.clock.after(self.cluster.chance.uniform(100, 450), self.strike)
+        self.cluster.clock.after(self.cluster.rng.uniform(100, 450), self.inject_random_fault)
 
-    def strike(self) -> None:
-        cluster, chance = self.cluster, self.cluster.chance
+    def inject_random_fault(self) -> None:
+        cluster, rng = self.cluster, self.cluster.rng
         if cluster.clock.now > LOAD_MS:
             return
         leader = cluster.leader()
-        victim = leader if leader is not None and chance.random() < 0.6 else chance.choice(cluster.nodes)
-        kind = chance.choice(
+        victim = leader if leader is not None and rng.random() < 0.6 else rng.choice(cluster.nodes)
+        kind = rng.choice(
             (
                 "kill",
                 "power loss",
@@ -254,15 +254,15 @@ class _Faults:
         self.recorder.fault(kind, node=victim.name)
         if kind == "cut off":
             cluster.cut_off.add(victim.name)
-            cluster.clock.after(chance.uniform(150, 600), lambda: cluster.cut_off.discard(victim.name))
+            cluster.clock.after(rng.uniform(150, 600), lambda: cluster.cut_off.discard(victim.name))
         elif kind == "figure 8":
             if leader is not None:
                 _Figure8(cluster, leader)
         elif kind == "all lose power":
             # Disks that lag behind have most to lose.
-            dark = chance.uniform(30, 120)
+            dark = rng.uniform(30, 120)
             cluster.slow_until = cluster.clock.now + dark
-            cluster.clock.after(dark, self.black_out)
+            cluster.clock.after(dark, self.cut_all_power)
         elif kind == "restarting voters":
             # Two sides that only one node sees, late messages, and voters that restart as soon as they have voted.
             self.stop(victim, power=False, back_ms=1.0)
@@ -272,7 +272,7 @@ class _Faults:
             cluster.on_vote.append(self.restart)
             cluster.clock.after(500.0, self.join)
         else:
-            self.stop(victim, power=kind == "power loss", back_ms=chance.uniform(20, 250))
+            self.stop(victim, power=kind == "power loss", back_ms=rng.uniform(20, 250))
         self.next()
 
     def join(self) -> None:
@@ -282,9 +282,9 @@ class _Faults:
     def restart(self, node: Node) -> None:
         self.cluster.clock.after(3.0, lambda: self.stop(node, power=False, back_ms=1.0))
 
-    def black_out(self) -> None:
+    def cut_all_power(self) -> None:
         for node in self.cluster.nodes:
-            self.stop(node, power=True, back_ms=self.cluster.chance.uniform(5, 60))
+            self.stop(node, power=True, back_ms=self.cluster.rng.uniform(5, 60))
 
     def stop(self, node: Node, *, power: bool, back_ms: float) -> None:
         if node.up:
@@ -313,7 +313,7 @@ class _Figure8:
             cluster.cut_off.add(node.name)
             cluster.cut_off.discard(self.first.name)
         elif node is self.first and self.second is not None:
-            cluster.clock.after(cluster.chance.uniform(4, 25), self.swap)
+            cluster.clock.after(cluster.rng.uniform(4, 25), self.swap)
 
     def swap(self) -> None:
         if self.second is None or self.elected not in self.cluster.on_leader:
@@ -328,7 +328,7 @@ class _Figure8:
             self.cluster.cut_off -= {self.first.name, self.second.name if self.second is not None else ""}
 
 
-def _watch(cluster: Cluster, recorder: Recorder) -> None:
+def _observe_nodes(cluster: Cluster, recorder: Recorder) -> None:
     """Poll the status of every node."""
 
     def tell(node: Node) -> None:
@@ -348,12 +348,12 @@ def _watch(cluster: Cluster, recorder: Recorder) -> None:
     look()
 
 
-def _read_everything(cluster: Cluster, recorder: Recorder) -> None:
+def _final_reads(cluster: Cluster, recorder: Recorder) -> None:
     for number, node in enumerate(cluster.nodes):
         for key in KEYS:
             line = recorder.invoke(f"final{number}", "read", key=key, node=node.name, client="final", level="one")
             cluster.clock.run_until(cluster.clock.now + 0.1)
-            node.read_here(key, None, None, _final(recorder, line))
+            node.read_locally(key, None, None, _record_final_read(recorder, line))
     leader = cluster.leader()
     for key in KEYS:
         line = recorder.invoke("final", "read", key=key, client="final", level="quorum")
@@ -361,12 +361,12 @@ def _read_everything(cluster: Cluster, recorder: Recorder) -> None:
             recorder.fail(line, "no_leader")
             continue
         answered: list[int] = []
-        answer = _final(recorder, line)
-        leader.read(key, lambda *told, answer=answer, seen=answered: (seen.append(1), answer(*told)))
+        respond = _record_final_read(recorder, line)
+        leader.read(key, lambda *fields, respond=respond, seen=answered: (seen.append(1), respond(*fields)))
         cluster.clock.run_until(cluster.clock.now + 60)
         if not answered:
             recorder.fail(line, "timeout")
 
 
-def _final(recorder: Recorder, line: Line) -> Any:
+def _record_final_read(recorder: Recorder, line: Line) -> Any:
     return lambda _, revision, version, value: recorder.ok(line, value=value, revision=revision, version=version)

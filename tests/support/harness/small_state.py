@@ -23,16 +23,23 @@ BUGS = (
     "commit of an older term's entry",
 )
 
-Answer = Callable[..., None]
+Respond = Callable[..., None]
 
 
 class Entry:
     """One command in the log. `id` names the request, so that one sent twice is applied once."""
 
-    def __init__(self, term: int, id: Any, f: str, key: str, value: Any, asked: int | None = None) -> None:
-        self.term, self.id, self.f, self.key, self.value, self.asked = term, id, f, key, value, asked
+    def __init__(self, term: int, id: Any, f: str, key: str, value: Any, expected_revision: int | None = None) -> None:
+        self.term, self.id, self.f, self.key, self.value, self.expected_revision = (
+            term,
+            id,
+            f,
+            key,
+            value,
+            expected_revision,
+        )
         # Not from the simulation's chance: it must be the same on every node, and with every bug.
-        self.odd = random.Random(repr(id)).random()
+        self.random_draw = random.Random(repr(id)).random()
 
 
 class State:
@@ -56,7 +63,7 @@ class State:
 
     def _apply(self, entry: Entry, bug: str, *, replayed: bool, deviates: bool) -> tuple[Any, ...]:
         value, revision, version = self.records.get(entry.key, (None, 0, 0))
-        if entry.asked is not None and entry.asked != revision:
+        if entry.expected_revision is not None and entry.expected_revision != revision:
             return ("fail", "precondition_failed")
         if entry.f == "delete" and value is None:
             return ("fail", "key_not_found")
@@ -73,7 +80,7 @@ class State:
             "add": lambda: [*(value or []), entry.value],
         }[entry.f]()
         self.revision += 1
-        if bug == "replica divergence" and deviates and entry.odd < 0.03:
+        if bug == "replica divergence" and deviates and entry.random_draw < 0.03:
             return ("ok", self.revision, version + 1)
         if entry.f == "delete":
             if not (bug == "delete resurrection" and replayed):

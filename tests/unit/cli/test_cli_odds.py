@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 
 from kvcli import main
 from kvcli.commands.odds import _percent, duration
-from tests.support.harness.exact_odds import chance_that, is_served
+from tests.support.harness.exact_odds import is_served, probability_of
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "cli" / "odds.txt"
 DOCUMENT_FIELDS = [
@@ -78,10 +78,11 @@ def test_the_document_has_the_exact_odds() -> None:
     for row in document["rows"]:
         assert list(row) == DOCUMENT_FIELDS
         exact = {
-            level: chance_that(is_served(level, False), row["n"], Fraction(1, 8)) for level in ("one", "quorum", "all")
+            level: probability_of(is_served(level, False), row["n"], Fraction(1, 8))
+            for level in ("one", "quorum", "all")
         }
         exact["raft"] = exact["quorum"]
-        exact["documented"] = 1 - chance_that(lambda up: 2 * up.count(False) > len(up), row["n"], Fraction(1, 8))
+        exact["documented"] = 1 - probability_of(lambda up: 2 * up.count(False) > len(up), row["n"], Fraction(1, 8))
         assert set(row["nines"]) == set(row["downtime_s_per_year"]) == set(exact)
         for name, probability in exact.items():
             assert row[name] == pytest.approx(float(probability), rel=1e-14)

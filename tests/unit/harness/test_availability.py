@@ -32,10 +32,10 @@ from kvstore.availability import (
 )
 from kvstore.limits import ODDS_NODES_MAX
 from kvstore.model.primitives import Level
-from tests.support.harness.exact_odds import chance_that, failures, is_served, subsets
+from tests.support.harness.exact_odds import failure_count_distribution, is_served, probability_of, subsets
 
 LEVELS = ("one", "quorum", "all")
-CHANCES = (0.0, 1e-300, 1e-9, 0.001, 0.01, 0.1, 0.3, 0.5, 0.7, 0.999, 1 - 1e-9, 1.0)
+PROBABILITIES = (0.0, 1e-300, 1e-9, 0.001, 0.01, 0.1, 0.3, 0.5, 0.7, 0.999, 1 - 1e-9, 1.0)
 
 
 def within_rounding(expected):
@@ -43,7 +43,7 @@ def within_rounding(expected):
     return pytest.approx(expected, rel=1e-13, abs=0)
 
 
-def close(exact: Fraction, rel: float = 1e-12) -> object:
+def close_to(exact: Fraction, rel: float = 1e-12) -> object:
     return pytest.approx(float(exact), rel=rel, abs=5e-324)
 
 
@@ -56,49 +56,49 @@ class TestSurvival:
     @pytest.mark.parametrize(
         ("n", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (9, 5), (100, 51), (101, 51)]
     )
-    def test_majority(self, n: int, needed: int) -> None:
+    def test_majority_is_more_than_half(self, n: int, needed: int) -> None:
         assert majority(n) == needed
 
     @pytest.mark.parametrize("n", range(1, 8))
-    @pytest.mark.parametrize("p", CHANCES)
+    @pytest.mark.parametrize("p", PROBABILITIES)
     def test_formulas_match_enumeration_of_subsets(self, n: int, p: float) -> None:
         exact = Fraction(p)
-        majority_fails = chance_that(lambda up: 2 * up.count(False) > n, n, exact)
-        majority_lives = chance_that(lambda up: 2 * up.count(True) > n, n, exact)
-        assert documented_survival(n, p) == close(1 - majority_fails)
-        assert documented_failure(n, p) == close(majority_fails)
-        assert raft_survival(n, p) == close(majority_lives)
-        assert raft_failure(n, p) == close(1 - majority_lives)
+        majority_fails = probability_of(lambda up: 2 * up.count(False) > n, n, exact)
+        majority_lives = probability_of(lambda up: 2 * up.count(True) > n, n, exact)
+        assert documented_survival(n, p) == close_to(1 - majority_fails)
+        assert documented_failure(n, p) == close_to(majority_fails)
+        assert raft_survival(n, p) == close_to(majority_lives)
+        assert raft_failure(n, p) == close_to(1 - majority_lives)
 
     @pytest.mark.parametrize("n", [10, 51, 71, 100, 101])
-    @pytest.mark.parametrize("p", [p for p in CHANCES if p != 1e-300])
+    @pytest.mark.parametrize("p", [p for p in PROBABILITIES if p != 1e-300])
     def test_formulas_stay_exact_for_large_clusters(self, n: int, p: float) -> None:
-        chances = failures(n, Fraction(p))
-        assert documented_failure(n, p) == close(sum(chances[n // 2 + 1 :], Fraction(0)))
-        assert raft_failure(n, p) == close(sum(chances[(n + 1) // 2 :], Fraction(0)))
-        assert raft_survival(n, p) == close(sum(chances[: (n + 1) // 2], Fraction(0)))
-        assert overstatement(n, p) == close(chances[n // 2] if n % 2 == 0 else Fraction(0))
+        chances = failure_count_distribution(n, Fraction(p))
+        assert documented_failure(n, p) == close_to(sum(chances[n // 2 + 1 :], Fraction(0)))
+        assert raft_failure(n, p) == close_to(sum(chances[(n + 1) // 2 :], Fraction(0)))
+        assert raft_survival(n, p) == close_to(sum(chances[: (n + 1) // 2], Fraction(0)))
+        assert overstatement(n, p) == close_to(chances[n // 2] if n % 2 == 0 else Fraction(0))
 
     def test_tiny_probabilities_do_not_underflow(self) -> None:
         """1e-9 ** 36 underflows a double, but its product with the binomial coefficient does not."""
-        exact = sum(failures(71, Fraction(1e-9))[36:], Fraction(0))
-        assert 1e-305 < raft_failure(71, 1e-9) == close(exact)
+        exact = sum(failure_count_distribution(71, Fraction(1e-9))[36:], Fraction(0))
+        assert 1e-305 < raft_failure(71, 1e-9) == close_to(exact)
         assert raft_failure(ODDS_NODES_MAX, 0.5) == pytest.approx(0.5, rel=1e-12)
 
     @pytest.mark.parametrize("level", LEVELS)
     @pytest.mark.parametrize("client", Client)
     @pytest.mark.parametrize("n", range(1, 7))
     def test_level_availability_matches_enumeration_of_subsets(self, level: str, client: Client, n: int) -> None:
-        for p in CHANCES:
-            exact = chance_that(is_served(level, client is Client.PINNED), n, Fraction(p))
-            assert level_availability(level, n, p, client) == close(exact), p
-            assert level_unavailability(level, n, p, client) == close(1 - exact), p
+        for p in PROBABILITIES:
+            exact = probability_of(is_served(level, client is Client.PINNED), n, Fraction(p))
+            assert level_availability(level, n, p, client) == close_to(exact), p
+            assert level_unavailability(level, n, p, client) == close_to(1 - exact), p
 
     def test_formulas_accept_the_stores_level_enum(self) -> None:
         assert [level_availability(level, 3, 0.5) for level in Level] == [0.875, 0.5, 0.125]
 
     @pytest.mark.parametrize("n", [1, 2, 3, 4, 101])
-    def test_the_edges_are_exact(self, n: int) -> None:
+    def test_probabilities_zero_and_one_give_exact_results(self, n: int) -> None:
         for level in LEVELS:
             for client in Client:
                 assert (level_availability(level, n, 0, client), level_unavailability(level, n, 0, client)) == (1, 0)
@@ -106,7 +106,7 @@ class TestSurvival:
         assert (documented_survival(n, 0), documented_survival(n, 1)) == (1, 0)
 
     def test_all_levels_and_formulas_agree_for_one_node(self) -> None:
-        for p in CHANCES:
+        for p in PROBABILITIES:
             assert {level_availability(level, 1, p, client) for level in LEVELS for client in Client} == {1 - p}
             assert documented_survival(1, p) == raft_survival(1, p) == 1 - p
 
@@ -140,7 +140,7 @@ class TestSurvival:
         with pytest.raises(ValueError, match="'two' is not one, quorum or all"):
             level_availability("two", 3, 0.1)
 
-    def test_nines(self) -> None:
+    def test_nines_of_an_availability(self) -> None:
         assert [nines(each) for each in (1, 0.1, 0.001, 0)] == [0, 1, 3, math.inf]
 
 
@@ -151,7 +151,7 @@ class TestTime:
             with pytest.raises(ValueError, match="uptime"):
                 uptime_ratio(*invalid)
 
-    def test_steady_state(self) -> None:
+    def test_steady_state_follows_from_mttf_and_mttr(self) -> None:
         assert steady_state_availability(99, 1) == 0.99
         for invalid in ((0, 1), (1, 0), (-1, 1), (math.inf, 1), (1, math.nan)):
             with pytest.raises(ValueError, match="must be above 0"):
@@ -173,9 +173,9 @@ class TestTime:
                 if up[i] and not served((*up[:i], False, *up[i + 1 :])):
                     per_second += chance / mttf
         found = outages(level, n, 50.0, 3.0, client)
-        assert found.unavailability == close(down)
-        assert found.per_second == close(per_second)
-        assert found.mean_s == close(down / per_second)
+        assert found.unavailability == close_to(down)
+        assert found.per_second == close_to(per_second)
+        assert found.mean_s == close_to(down / per_second)
 
     def test_outages_that_cannot_be_computed_are_refused(self) -> None:
         with pytest.raises(ValueError, match="too rare"):
@@ -196,7 +196,7 @@ class TestPercentiles:
         assert documented_percentile(self.SAMPLE, q) == documented
         assert nearest_rank_percentile(self.SAMPLE, q) == nearest
 
-    def test_a_half_goes_away_from_zero_not_to_the_even_index(self) -> None:
+    def test_half_index_rounds_up_not_to_even(self) -> None:
         assert documented_percentile(range(6), 50) == 3  # index 2.5; Python's round() says 2
         assert documented_percentile(range(2), 50) == 1
 
@@ -217,7 +217,7 @@ class TestPercentiles:
         assert sample.tolist() == [3, 1, 2]
 
     @pytest.mark.parametrize("rule", [documented_percentile, nearest_rank_percentile])
-    def test_errors(self, rule: object) -> None:
+    def test_invalid_percentile_input_is_rejected(self, rule: object) -> None:
         for sample in ([], [1.0, math.nan], [[1.0], [2.0]]):
             with pytest.raises(ValueError, match="a percentile needs a list of numbers"):
                 rule(sample, 50)  # type: ignore[operator]
@@ -237,7 +237,7 @@ class TestIntervals:
             (1, 29, ("0.0009", "0.1776"), ("0.0061", "0.1718")),
         ],
     )
-    def test_published_values(
+    def test_intervals_match_published_values(
         self, successes: int, trials: int, exact: tuple[str, str], score: tuple[str, str]
     ) -> None:
         assert tuple(f"{bound:.4f}" for bound in clopper_pearson(successes, trials)) == exact
@@ -250,11 +250,15 @@ class TestIntervals:
         low, high = clopper_pearson(successes, trials, confidence)
         tail = (1 - confidence) / 2
         if successes:
-            assert float(sum(failures(trials, Fraction(low))[successes:])) == pytest.approx(tail, rel=1e-7)
+            assert float(sum(failure_count_distribution(trials, Fraction(low))[successes:])) == pytest.approx(
+                tail, rel=1e-7
+            )
         else:
             assert low == 0
         if successes < trials:
-            assert float(sum(failures(trials, Fraction(high))[: successes + 1])) == pytest.approx(tail, rel=1e-7)
+            assert float(sum(failure_count_distribution(trials, Fraction(high))[: successes + 1])) == pytest.approx(
+                tail, rel=1e-7
+            )
         else:
             assert high == 1
 
@@ -270,7 +274,7 @@ class TestIntervals:
         assert interval(0, 0) == Interval(0, 1)  # type: ignore[operator]
 
     @pytest.mark.parametrize("interval", [clopper_pearson, wilson])
-    def test_errors(self, interval: object) -> None:
+    def test_invalid_interval_input_is_rejected(self, interval: object) -> None:
         for invalid in ((-1, 5), (6, 5), (0, -1)):
             with pytest.raises(ValueError, match="successes of"):
                 interval(*invalid)  # type: ignore[operator]
@@ -278,7 +282,7 @@ class TestIntervals:
             with pytest.raises(ValueError, match="confidence"):
                 interval(1, 5, confidence)  # type: ignore[operator]
 
-    def test_familywise(self) -> None:
+    def test_familywise_confidence_corrects_for_the_cell_count(self) -> None:
         assert familywise_confidence(0.95, 1) == pytest.approx(0.95)
         assert familywise_confidence(0.99, 36) == pytest.approx(1 - 0.01 / 36, rel=1e-15)
         with pytest.raises(ValueError, match="cells"):
@@ -286,10 +290,10 @@ class TestIntervals:
 
     @pytest.mark.parametrize(("trials", "p"), [(1, 0.3), (7, 0.5), (20, 0.9477), (40, 0.9963), (30, 0.0), (30, 1.0)])
     def test_p_values_are_the_doubled_smaller_tail(self, trials: int, p: float) -> None:
-        chances = failures(trials, Fraction(p))
+        chances = failure_count_distribution(trials, Fraction(p))
         for successes in range(trials + 1):
             most, least = sum(chances[: successes + 1]), sum(chances[successes:])
-            assert binomial_p_value(successes, trials, p) == close(min(Fraction(1), 2 * min(most, least)), rel=1e-11)
+            assert binomial_p_value(successes, trials, p) == close_to(min(Fraction(1), 2 * min(most, least)), rel=1e-11)
 
     def test_the_documented_formula_is_rejected_by_few_trials(self) -> None:
         """n = 4, p = 0.1, and 200 trials that succeed at Raft's rate."""
@@ -306,11 +310,11 @@ class TestIntervals:
     @pytest.mark.parametrize("width", [0.3, 0.1, 0.02])
     @pytest.mark.parametrize("p", [0.0, 0.05, 0.5, 0.99, 1.0])
     @pytest.mark.parametrize("confidence", [0.9, 0.95, 0.999])
-    def test_trials_for_a_width_are_the_fewest(self, width: float, p: float, confidence: float) -> None:
+    def test_trial_count_for_a_width_is_minimal(self, width: float, p: float, confidence: float) -> None:
         """Wilson's width for a share p of n trials, from his paper's quadratic (r - x)^2 = z^2 x (1 - x) / n in x."""
 
         def wide(n: int) -> float:
-            z2 = _z(confidence) ** 2
+            z2 = _normal_quantile(confidence) ** 2
             a, b, c = 1 + z2 / n, -(2 * p + z2 / n), p * p
             return math.sqrt(b * b - 4 * a * c) / a
 
@@ -318,7 +322,7 @@ class TestIntervals:
         assert wide(n) <= width * (1 + 1e-12)
         assert n == 1 or wide(n - 1) > width
 
-    def test_trials_for_a_width_known_from_books(self) -> None:
+    def test_trial_count_for_a_width_matches_textbook_values(self) -> None:
         assert trials_for_width(0.1) == 381
         for width, p in ((0, 0.5), (1, 0.5), (0.1, -0.1), (0.1, math.nan)):
             with pytest.raises(ValueError, match="width"):
@@ -348,7 +352,9 @@ class TestStrata:
         trials = [math.comb(4, k) for k in range(5)]
         successes = [count if k < 2 else 0 for k, count in enumerate(trials)]
         for p in (0.1, 0.3, 0.5):
-            found = post_stratified([float(each) for each in failures(4, Fraction(p))], successes, trials)
+            found = post_stratified(
+                [float(each) for each in failure_count_distribution(4, Fraction(p))], successes, trials
+            )
             assert found.estimate == pytest.approx(raft_survival(4, p), rel=1e-12)
             assert found.standard_error == 0
             assert found.interval.low < raft_survival(4, p) < found.interval.high
@@ -361,7 +367,7 @@ class TestStrata:
         with pytest.raises(ValueError, match="no stratum"):
             post_stratified([1.0, 0.0], [0, 5], [0, 5])
 
-    def test_errors(self) -> None:
+    def test_invalid_strata_are_rejected(self) -> None:
         for weights, trials in (([], []), ([1.0], [1, 1]), ([0.5, 0.4], [1, 1]), ([1.5, -0.5], [1, 1])):
             with pytest.raises(ValueError, match="weights"):
                 post_stratified(weights, [0] * len(trials), trials)
@@ -369,7 +375,7 @@ class TestStrata:
             post_stratified([1.0], [2], [1])
 
 
-def _z(confidence: float) -> float:
+def _normal_quantile(confidence: float) -> float:
     """The quantile of the normal distribution, by bisection on the error function."""
     low, high = 0.0, 10.0
     for _ in range(200):

@@ -36,7 +36,7 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
 
 
 @pytest.mark.parametrize(
-    ("values", "said"),
+    ("values", "expected_text"),
     [
         ({"workloads": ("registre",)}, "there is no workload 'registre'"),
         ({"faults": ("kil",)}, "there is no fault 'kil'"),
@@ -58,19 +58,19 @@ def test_together_the_scenarios_use_every_fault_and_every_workload() -> None:
         ({"rate_hz": 0.0}, "0 operations a second"),
     ],
 )
-def test_invalid_plan_is_rejected(values: dict, said: str) -> None:
-    with pytest.raises(BadPlan, match=said):
+def test_invalid_plan_is_rejected(values: dict, expected_text: str) -> None:
+    with pytest.raises(BadPlan, match=expected_text):
         Plan(**values).validate()
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected_text"),
     [("nodes = 'three'", "nodes"), ("nodse = 3", "nodse"), ("nodes = [", "cannot be read")],
 )
-def test_a_scenario_that_cannot_be_used_says_why(tmp_path: Path, text: str, said: str) -> None:
+def test_a_scenario_that_cannot_be_used_says_why(tmp_path: Path, text: str, expected_text: str) -> None:
     path = tmp_path / "mine.toml"
     path.write_text(text)
-    with pytest.raises(BadPlan, match=said):
+    with pytest.raises(BadPlan, match=expected_text):
         read_scenario(str(path), {})
 
 
@@ -196,15 +196,15 @@ def test_scenarios_cover_single_and_mixed_protocols() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "expected_text"),
     [
         ({"endpoints": ("http://127.0.0.1:1",)}, "the run starts itself"),
         ({"mutant": "stock"}, "does not support the Redis and etcd protocols"),
     ],
 )
 @pytest.mark.parametrize("door", ["redis", "etcd"])
-def test_protocol_unsupported_by_target_is_rejected(given: dict, said: str, door: str, tmp_path: Path) -> None:
-    with pytest.raises(BadPlan, match=said):
+def test_protocol_unsupported_by_target_is_rejected(given: dict, expected_text: str, door: str, tmp_path: Path) -> None:
+    with pytest.raises(BadPlan, match=expected_text):
         run(Plan(workloads=("register",), protocols=(door,)), tmp_path / "out", **given)
     assert not (tmp_path / "out").exists()
 
@@ -257,7 +257,7 @@ def test_non_empty_output_folder_is_rejected(tmp_path: Path, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize(
-    ("phase", "elapsed_s", "said"),
+    ("phase", "elapsed_s", "expected_text"),
     [
         ("before", 0.1, "before   0 of 60 s  "),
         ("faults", 12.3, "faults  12 of 60 s  "),
@@ -266,7 +266,7 @@ def test_non_empty_output_folder_is_rejected(tmp_path: Path, capsys: pytest.Capt
     ],
 )
 def test_progress_shows_elapsed_and_total_time(
-    phase: str, elapsed_s: float, said: str, capsys: pytest.CaptureFixture[str]
+    phase: str, elapsed_s: float, expected_text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     StatusLine().show(Status(phase=phase, elapsed_s=elapsed_s, load_s=60.0))
-    assert capsys.readouterr().err.startswith(f"kv: {said}0 ok")
+    assert capsys.readouterr().err.startswith(f"kv: {expected_text}0 ok")

@@ -20,15 +20,15 @@ def read(*shown: tuple[str, int]) -> Operation:
     return op("read", None, (90, 91), shown=[list(each) for each in shown], client=FINAL, level="quorum")
 
 
-def done(began: int, *ids: str) -> Operation:
+def acknowledge(began: int, *ids: str) -> Operation:
     return op("acknowledge", list(ids), (began, began + 1), shown=list(ids))
 
 
-def came(*shown: tuple[str, int]) -> Operation:
+def received(*shown: tuple[str, int]) -> Operation:
     return op("receive", None, (85, 86), shown=[list(each) for each in shown], client=FINAL)
 
 
-def kinds(*operations: Operation) -> set[str]:
+def finding_kinds(*operations: Operation) -> set[str]:
     return {finding.kind for finding in events.check(history(*operations)).findings}
 
 
@@ -41,7 +41,7 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
         SECOND,
         take(10, ("5-0", 1, 1)),
         take(12, ("5-0", 1, 2), ("5-1", 2, 1)),
-        done(14, "5-0", "5-1"),
+        acknowledge(14, "5-0", "5-1"),
         take(80, client=FINAL),
         ALL,
     )
@@ -58,19 +58,19 @@ def test_redelivery_before_acknowledgement_is_valid() -> None:
         ("unexpected", (FIRST, op("publish", 2, (2, 3), fail="overloaded"), ALL)),
         ("order", (FIRST, op("publish", 2, (2, 3), shown="4-9"))),
         ("order", (FIRST, SECOND, take(10, ("5-1", 2, 1)), take(12, ("5-0", 1, 1)))),
-        ("never given", (FIRST, SECOND, take(10, ("5-0", 1, 1)), done(12, "5-0"), take(80, client=FINAL))),
+        ("never given", (FIRST, SECOND, take(10, ("5-0", 1, 1)), acknowledge(12, "5-0"), take(80, client=FINAL))),
         ("forgotten", (FIRST, take(10, ("5-0", 1, 1)), take(80, client=FINAL))),
         ("forgotten", (FIRST, take(10, ("5-0", 1, 1)), REFUSED_ACKNOWLEDGEMENT, take(80, client=FINAL))),
-        ("given again", (FIRST, take(10, ("5-0", 1, 1)), done(12, "5-0"), take(14, ("5-0", 1, 2)))),
-        ("never sent", (FIRST, SECOND, came(("5-1", 2)))),
-        ("disorder", (FIRST, SECOND, came(("5-1", 2), ("5-0", 1)))),
-        ("another id", (FIRST, came(("5-0", 1), ("5-7", 1)))),
-        ("another id", (op("publish", 1, (0, None)), came(("5-0", 1), ("5-7", 1)))),
-        ("unexpected", (FIRST, came(("5-0", 1), ("5-1", 2)))),
+        ("given again", (FIRST, take(10, ("5-0", 1, 1)), acknowledge(12, "5-0"), take(14, ("5-0", 1, 2)))),
+        ("never sent", (FIRST, SECOND, received(("5-1", 2)))),
+        ("disorder", (FIRST, SECOND, received(("5-1", 2), ("5-0", 1)))),
+        ("another id", (FIRST, received(("5-0", 1), ("5-7", 1)))),
+        ("another id", (op("publish", 1, (0, None)), received(("5-0", 1), ("5-7", 1)))),
+        ("unexpected", (FIRST, received(("5-0", 1), ("5-1", 2)))),
     ],
 )
 def test_each_violation_is_reported(kind: str, operations: tuple[Operation, ...]) -> None:
-    assert kinds(*operations) == {kind}
+    assert finding_kinds(*operations) == {kind}
 
 
 @pytest.mark.parametrize(
@@ -86,9 +86,9 @@ def test_each_violation_is_reported(kind: str, operations: tuple[Operation, ...]
         (
             FIRST,
             SECOND,
-            came(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2)),
+            received(("5-0", 1), ("5-1", 2), ("5-0", 1), ("5-1", 2)),
         ),  # another agent starts from the beginning
     ],
 )
 def test_permitted_histories_have_no_findings(operations: tuple[Operation, ...]) -> None:
-    assert kinds(*operations) == set()
+    assert finding_kinds(*operations) == set()

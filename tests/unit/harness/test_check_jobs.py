@@ -7,11 +7,11 @@ import pytest
 from kvjepsen.checking import jobs
 from kvjepsen.checking.verdict import Verdict
 from kvjepsen.records import FINAL, Recorder
-from tests.support.harness.recorded import lines_of
+from tests.support.harness.recorded import parse_history
 from tests.support.programs.job_libraries import Event, Fault, unexplained_repetitions
 
 
-def judged(events):
+def check_tokens(events):
     """Check a history written as tokens.
 
     `+1`, `?1`, `-1`: enqueuing job 1 succeeds, has an unknown outcome, or fails. `1`: job 1 is taken. `!`: a fault.
@@ -28,11 +28,11 @@ def judged(events):
         else:
             line = recorder.invoke(process, "take", key="jobs/queue", client=FINAL if event == "." else "worker")
             recorder.ok(line, value=None if event == "." else int(event))
-    return jobs.check(lines_of(sink))
+    return jobs.check(parse_history(sink))
 
 
 @pytest.mark.parametrize(
-    ("events", "kinds"),
+    ("events", "finding_kinds"),
     [
         ("+1 ?2 ?3 -4 2 1 .", []),
         ("+1 1 ! 1 .", []),
@@ -41,14 +41,14 @@ def judged(events):
         ("-1 1 2 .", ["unexpected", "unexpected"]),
     ],
 )
-def test_lost_repeated_and_unexpected_jobs_are_found(events, kinds):
-    result = judged(events)
-    assert [finding.kind for finding in result.findings] == kinds
-    assert result.verdict is (Verdict.INVALID if kinds else Verdict.VALID)
+def test_lost_repeated_and_unexpected_jobs_are_found(events, finding_kinds):
+    result = check_tokens(events)
+    assert [finding.kind for finding in result.findings] == finding_kinds
+    assert result.verdict is (Verdict.INVALID if finding_kinds else Verdict.VALID)
 
 
 def test_verdict_is_unknown_unless_queue_was_drained():
-    assert judged("+1 +2 1").verdict is Verdict.UNKNOWN
+    assert check_tokens("+1 +2 1").verdict is Verdict.UNKNOWN
 
 
 def test_repeated_job_needs_a_fault_while_in_flight():

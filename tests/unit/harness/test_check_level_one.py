@@ -9,40 +9,44 @@ from kvstore.model.results import Record
 from tests.support.store.machines import hint_delete, hint_put
 
 KEY = b"k"
-MINE = 1_000
+OWN_STAMP_MS = 1_000
 
 
 def entry(index: int, node: str, *ops: Op) -> tuple[bytes, int, int]:
     """A log entry that holds a node's first hints."""
-    return b"\0" + encode_hints(list(ops), Stamp(MINE, 0, "n3", 0), Origin(node, 1, 0, 1, MINE)), index, 1
+    return (
+        b"\0" + encode_hints(list(ops), Stamp(OWN_STAMP_MS, 0, "n3", 0), Origin(node, 1, 0, 1, OWN_STAMP_MS)),
+        index,
+        1,
+    )
 
 
 def write(history: History, kind: str, at_s: float, *nodes: str, receipt: str | None) -> RecordedOperation:
     """Record a write at level ONE sent to `nodes`. If there is a receipt, the first node acknowledged it."""
-    answered = history.invoke(kind, KEY, b"mine" if kind == "put" else b"", nodes[0], "one", at_s)
-    answered.sent = [(node, at_s) for node in nodes]
+    operation = history.invoke(kind, KEY, b"mine" if kind == "put" else b"", nodes[0], "one", at_s)
+    operation.sent = [(node, at_s) for node in nodes]
     if receipt is not None:
-        history.record_level_one_write(answered, receipt, at_s)
-    return answered
+        history.record_level_one_write(operation, receipt, at_s)
+    return operation
 
 
 def read(
     history: History, shown: Record | None, began_s: float, at_s: float, revision: int, index: int
 ) -> RecordedOperation:
-    answered = history.invoke("get", KEY, b"", "n1", "one", began_s)
-    history.record_read(answered, {KEY: shown}, revision, index, 0, at_s)
-    return answered
+    operation = history.invoke("get", KEY, b"", "n1", "one", began_s)
+    history.record_read(operation, {KEY: shown}, revision, index, 0, at_s)
+    return operation
 
 
 PUT = hint_put(KEY, b"mine", 10)
-WITHOUT = "without a write of its own node"
+MISSED_OWN_WRITE = "without a write of its own node"
 
 
 def test_read_missing_own_nodes_pending_write_is_a_violation() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     read(history, None, 3.0, 3.0, 0, 1)
-    with pytest.raises(Violation, match=WITHOUT):
+    with pytest.raises(Violation, match=MISSED_OWN_WRITE):
         history.check([entry(2, "n1", PUT)], frozenset())
 
 
@@ -68,7 +72,7 @@ def test_delete_already_applied_elsewhere_cannot_hide_the_write() -> None:
         entry(2, "n2", hint_delete(KEY, 9, idempotency_key=b"o")),
         entry(3, "n1", PUT, hint_delete(KEY, 12, idempotency_key=b"o")),
     ]
-    with pytest.raises(Violation, match=WITHOUT):
+    with pytest.raises(Violation, match=MISSED_OWN_WRITE):
         history.check(log, frozenset())
 
 
@@ -86,7 +90,7 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
     if holds:
         history.check([entry(2, "n1", *ops)], frozenset())
     else:
-        with pytest.raises(Violation, match=WITHOUT):
+        with pytest.raises(Violation, match=MISSED_OWN_WRITE):
             history.check([entry(2, "n1", *ops)], frozenset())
 
 
@@ -105,5 +109,5 @@ def test_write_applied_through_another_nodes_copy_need_not_show(copied: bool) ->
     if copied:
         history.check(log, frozenset())
     else:
-        with pytest.raises(Violation, match=WITHOUT):
+        with pytest.raises(Violation, match=MISSED_OWN_WRITE):
             history.check(log, frozenset())

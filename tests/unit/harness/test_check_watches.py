@@ -20,7 +20,7 @@ def received(events: Events, moment: int = 50, client: str = "w", f: str = "watc
     return op(f, events, (moment, moment + 1), client=client)
 
 
-def kinds(*operations: Operation) -> set[str]:
+def finding_kinds(*operations: Operation) -> set[str]:
     return {finding.kind for finding in watches.check(history(*operations)).findings}
 
 
@@ -45,34 +45,36 @@ def test_every_change_once_and_in_order() -> None:
     ],
 )
 def test_missing_reordered_or_wrong_events_are_found(events: Events, kind: str) -> None:
-    assert kind in kinds(FIRST, SECOND, received(events))
+    assert kind in finding_kinds(FIRST, SECOND, received(events))
 
 
 def test_event_for_a_refused_change_is_found() -> None:
     refused = op("change", {"n": 3, "put": ["a"], "delete": []}, (4, 5), fail="no_quorum")
-    assert kinds(FIRST, SECOND, refused, received([*ALL, [7, "a", 3]])) == {"wrong"}
+    assert finding_kinds(FIRST, SECOND, refused, received([*ALL, [7, "a", 3]])) == {"wrong"}
 
 
 def test_change_of_unknown_outcome_is_delivered_whole_or_never() -> None:
     unknown = op("change", {"n": 3, "put": ["a", "b"], "delete": []}, (4, None))
-    assert kinds(FIRST, SECOND, unknown, received(ALL)) == set()
-    assert kinds(FIRST, SECOND, unknown, received([*ALL, [7, "a", 3], [7, "b", 3]])) == set()
-    assert kinds(FIRST, SECOND, unknown, received([*ALL, [7, "a", 3]])) == {"wrong"}
+    assert finding_kinds(FIRST, SECOND, unknown, received(ALL)) == set()
+    assert finding_kinds(FIRST, SECOND, unknown, received([*ALL, [7, "a", 3], [7, "b", 3]])) == set()
+    assert finding_kinds(FIRST, SECOND, unknown, received([*ALL, [7, "a", 3]])) == {"wrong"}
 
 
 def test_watchers_that_disagree_are_found() -> None:
-    assert kinds(FIRST, SECOND, received(ALL), received(ALL[:3], 60, "v")) == {"differ"}
+    assert finding_kinds(FIRST, SECOND, received(ALL), received(ALL[:3], 60, "v")) == {"differ"}
     unknown = op("change", {"n": 3, "put": ["a"], "delete": []}, (4, None))
-    assert kinds(FIRST, SECOND, unknown, received(ALL), received([*ALL, [7, "a", 3]], 60, "v")) == {"differ"}
+    assert finding_kinds(FIRST, SECOND, unknown, received(ALL), received([*ALL, [7, "a", 3]], 60, "v")) == {"differ"}
 
 
 def test_reported_compaction_excuses_only_its_own_gap() -> None:
-    assert kinds(FIRST, SECOND, received([1, 5], 48, f="compacted"), received(ALL[1:])) == set()
-    assert kinds(FIRST, SECOND, received([1, 4], 48, f="compacted"), received(ALL[1:])) == {"not told"}
+    assert finding_kinds(FIRST, SECOND, received([1, 5], 48, f="compacted"), received(ALL[1:])) == set()
+    assert finding_kinds(FIRST, SECOND, received([1, 4], 48, f="compacted"), received(ALL[1:])) == {"not told"}
 
 
 def test_failed_watcher_is_reported() -> None:
-    assert kinds(FIRST, SECOND, received(ALL), op("watched", None, (60, 61), client="w", fail="no_leader")) == {"ended"}
+    assert finding_kinds(FIRST, SECOND, received(ALL), op("watched", None, (60, 61), client="w", fail="no_leader")) == {
+        "ended"
+    }
 
 
 def test_final_read_must_match_last_event() -> None:
@@ -80,9 +82,9 @@ def test_final_read_must_match_last_event() -> None:
         return op("read", n, (90, 91), key=key, client=FINAL, level="quorum")
 
     for key, n in (("a", 2), ("c", None), ("never", None)):
-        assert kinds(FIRST, SECOND, received(ALL), final(key, n)) == set()
+        assert finding_kinds(FIRST, SECOND, received(ALL), final(key, n)) == set()
     for key, n in (("a", 1), ("a", None), ("c", 4), ("never", 3)):
-        assert kinds(FIRST, SECOND, received(ALL), final(key, n)) == {"end"}
+        assert finding_kinds(FIRST, SECOND, received(ALL), final(key, n)) == {"end"}
 
 
 def test_history_without_watchers_is_unknown() -> None:

@@ -198,7 +198,7 @@ class TestKeys:
             check(history(op("append", 1)))
 
 
-def hard(writes: int = 26) -> list[Operation]:
+def hard_history(writes: int = 26) -> list[Operation]:
     """Many concurrent writes, and reads that can be refuted only by trying every order."""
     concurrent = [op("write", value, (value, 100 + value)) for value in range(1, writes + 1)]
     reads = [op("read", value % 13 + 1, (30 + value, 200 + value)) for value in range(14)]
@@ -208,11 +208,11 @@ def hard(writes: int = 26) -> list[Operation]:
 class TestBounds:
     def test_time_limit_gives_unknown(self) -> None:
         now = iter(range(1_000_000))
-        result = check(history(*hard()), bounds=Bounds(seconds_max=3), clock=lambda: next(now))
+        result = check(history(*hard_history()), bounds=Bounds(seconds_max=3), clock=lambda: next(now))
         assert (result.verdict, result.undecided) == (UNKNOWN, (("x", "not decided within 3 s"),))
 
     def test_state_limit_leaves_key_undecided(self) -> None:
-        result = check(history(*hard()), bounds=Bounds(states_max=100))
+        result = check(history(*hard_history()), bounds=Bounds(states_max=100))
         assert result.undecided == (("x", "more than 100 configurations"),)
 
     def test_operation_and_concurrency_limits_leave_key_undecided(self) -> None:
@@ -227,7 +227,7 @@ class TestBounds:
 
     def test_invalid_key_outweighs_undecided_key(self) -> None:
         bad = (op("write", 1, (400, 401), key="y"), op("read", None, (402, 403), key="y"))
-        result = check(history(*hard(), *bad), bounds=Bounds(states_max=100))
+        result = check(history(*hard_history(), *bad), bounds=Bounds(states_max=100))
         assert result.verdict is INVALID
         assert result.undecided
         assert result.witness == ("y", (400, 402))

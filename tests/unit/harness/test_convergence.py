@@ -11,13 +11,13 @@ from kvcluster.topology import NodeSpec, Topology
 from kvjepsen.run.observer import NotConverged, wait_converged
 
 # Each node's responses in order, the last repeated forever: its commit index, and digests by member.
-Told = dict[str, list[tuple[int, dict[str, tuple[int, str]]]]]
+ScriptedViews = dict[str, list[tuple[int, dict[str, tuple[int, str]]]]]
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
+def scripted_views(monkeypatch: pytest.MonkeyPatch) -> ScriptedViews:
     """The scripted responses, which the test fills in."""
-    answers: Told = {}
+    answers: ScriptedViews = {}
 
     def view(node: NodeSpec) -> dict[str, Any] | None:
         script = answers.get(node.name)
@@ -38,37 +38,41 @@ def cluster(tmp_path: Path) -> Cluster:
     return Cluster(Topology(tmp_path, "t", (NodeSpec("n1", 1, 2), NodeSpec("n2", 3, 4))))
 
 
-async def test_equal_digests_at_one_index_are_agreement(cluster: Cluster, told: Told) -> None:
-    told["n1"] = [(7, {"n1": (7, "aa"), "n2": (7, "aa")})]
+async def test_equal_digests_at_one_index_are_agreement(cluster: Cluster, scripted_views: ScriptedViews) -> None:
+    scripted_views["n1"] = [(7, {"n1": (7, "aa"), "n2": (7, "aa")})]
     assert await wait_converged(cluster, 1) == (7, "aa")
 
 
-async def test_converge_waits_for_a_lagging_node(cluster: Cluster, told: Told) -> None:
-    told["n1"] = [(7, {"n1": (7, "aa")})]
-    told["n2"] = [(5, {"n2": (5, "bb")}), (6, {"n2": (6, "cc")}), (7, {"n2": (7, "aa")})]
+async def test_converge_waits_for_a_lagging_node(cluster: Cluster, scripted_views: ScriptedViews) -> None:
+    scripted_views["n1"] = [(7, {"n1": (7, "aa")})]
+    scripted_views["n2"] = [(5, {"n2": (5, "bb")}), (6, {"n2": (6, "cc")}), (7, {"n2": (7, "aa")})]
     assert await wait_converged(cluster, 5) == (7, "aa")
 
 
-async def test_different_digests_at_one_index_are_a_failure_at_once(cluster: Cluster, told: Told) -> None:
-    told["n1"] = [(7, {"n1": (7, "aa")})]
-    told["n2"] = [(7, {"n2": (7, "bb")})]
+async def test_different_digests_at_one_index_are_a_failure_at_once(
+    cluster: Cluster, scripted_views: ScriptedViews
+) -> None:
+    scripted_views["n1"] = [(7, {"n1": (7, "aa")})]
+    scripted_views["n2"] = [(7, {"n2": (7, "bb")})]
     with pytest.raises(NotConverged, match="differ at index 7"):
         await wait_converged(cluster, 60)
 
 
-async def test_two_digests_of_one_node_for_one_index_are_a_failure(cluster: Cluster, told: Told) -> None:
-    told["n1"] = [(7, {"n1": (7, "aa")}), (7, {"n1": (7, "bb")})]
+async def test_two_digests_of_one_node_for_one_index_are_a_failure(
+    cluster: Cluster, scripted_views: ScriptedViews
+) -> None:
+    scripted_views["n1"] = [(7, {"n1": (7, "aa")}), (7, {"n1": (7, "bb")})]
     with pytest.raises(NotConverged, match="n1 reported two digests for index 7"):
         await wait_converged(cluster, 60)
 
 
-async def test_agreement_below_commit_index_is_not_enough(cluster: Cluster, told: Told) -> None:
-    told["n1"] = [(9, {"n1": (7, "aa"), "n2": (7, "aa")})]
+async def test_agreement_below_commit_index_is_not_enough(cluster: Cluster, scripted_views: ScriptedViews) -> None:
+    scripted_views["n1"] = [(9, {"n1": (7, "aa"), "n2": (7, "aa")})]
     with pytest.raises(NotConverged, match="at or above index 9"):
         await wait_converged(cluster, 0.1)
 
 
-async def test_silent_node_prevents_convergence(cluster: Cluster, told: Told) -> None:
-    told["n1"] = [(7, {"n1": (7, "aa")})]
+async def test_silent_node_prevents_convergence(cluster: Cluster, scripted_views: ScriptedViews) -> None:
+    scripted_views["n1"] = [(7, {"n1": (7, "aa")})]
     with pytest.raises(NotConverged, match="no common digest"):
         await wait_converged(cluster, 0.1)

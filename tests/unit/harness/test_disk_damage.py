@@ -15,7 +15,7 @@ from tests.support.store.vaults import vault
 ENTRIES = 8
 
 
-def killed(data: Path, keys: Vault = NO_KEYS) -> Path:
+def write_unclosed_journal(data: Path, keys: Vault = NO_KEYS) -> Path:
     """A data directory with a journal, as a killed process leaves it: never closed."""
     directory = data / "journal"
     directory.mkdir(parents=True)
@@ -27,7 +27,7 @@ def killed(data: Path, keys: Vault = NO_KEYS) -> Path:
     return directory
 
 
-def opened(directory: Path, keys: Vault = NO_KEYS) -> list[tuple[bytes, int, int]]:
+def recovered_entries(directory: Path, keys: Vault = NO_KEYS) -> list[tuple[bytes, int, int]]:
     journal = Journal.open(OsDisk(), str(directory), vault=keys)
     journal.close()
     return list(journal.entries)
@@ -36,13 +36,13 @@ def opened(directory: Path, keys: Vault = NO_KEYS) -> list[tuple[bytes, int, int
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("seed", range(6))
 def test_a_torn_group_is_cut_and_nothing_below_it_is_lost(tmp_path: Path, seed: int, keys: Vault) -> None:
-    directory = killed(tmp_path, keys)
+    directory = write_unclosed_journal(tmp_path, keys)
     segment = newest_segment(directory, keys)
     torn = torn_group(segment, random.Random(seed))
     with segment.path.open("r+b") as file:
         file.seek(segment.end)
         file.write(torn)
-    entries = opened(directory, keys)
+    entries = recovered_entries(directory, keys)
     assert len(entries) == ENTRIES + 1
     assert entries[-1] == (b"x" * 10 * ENTRIES, entries[0][1] + ENTRIES, 3)
     assert segment.path.read_bytes()[segment.end : segment.end + len(torn)] != torn
@@ -51,7 +51,7 @@ def test_a_torn_group_is_cut_and_nothing_below_it_is_lost(tmp_path: Path, seed: 
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("seed", range(6))
 def test_flipped_bit_in_journal_is_always_detected(tmp_path: Path, seed: int, keys: Vault) -> None:
-    directory = killed(tmp_path, keys)
+    directory = write_unclosed_journal(tmp_path, keys)
     mark = newest_segment(directory, keys).mark
     _, offset = flip_random_bit(tmp_path, random.Random(seed), keys)
     assert offset < mark
@@ -60,7 +60,7 @@ def test_flipped_bit_in_journal_is_always_detected(tmp_path: Path, seed: int, ke
 
 
 def test_newest_segment_reports_the_log_position(tmp_path: Path) -> None:
-    segment = newest_segment(killed(tmp_path))
+    segment = newest_segment(write_unclosed_journal(tmp_path))
     assert segment.last_term == 3
     assert segment.mark < segment.end < segment.size
     assert segment.last_index - ENTRIES in (0, 1)

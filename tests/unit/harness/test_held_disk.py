@@ -13,7 +13,7 @@ from kvstore.storage.journal import Journal
 from kvstore.testing.disk import LOST, SimDisk
 
 NAMES = ("a", "b", "c", "d")
-PLAIN = {
+REAL_METHODS = {
     (owner, name): getattr(owner, name)
     for owner, names in {
         OsFile: ("pwrite", "pread", "size", "allocate", "truncate", "sync"),
@@ -23,28 +23,28 @@ PLAIN = {
 }
 
 
-def another_process() -> None:
+def restart_process() -> None:
     """Simulate a new process: remove the buffering, which loses all unsynced data."""
-    for (owner, name), plain in PLAIN.items():
+    for (owner, name), plain in REAL_METHODS.items():
         setattr(owner, name, plain)
 
 
 @pytest.fixture
-def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def held_disk_installed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Buffer unsynced writes for one test. Real syncs are skipped, as the page cache counts as durable here."""
     monkeypatch.setattr(os, "fdatasync", lambda fd: None)
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     held_disk.install()
     yield
-    another_process()
+    restart_process()
 
 
-def left_in(directory: Path) -> dict[str, bytes]:
+def surviving_files(directory: Path) -> dict[str, bytes]:
     """The files that would survive if the process were killed now."""
     return {path.name: path.read_bytes() for path in directory.iterdir() if not path.name.startswith(".held-")}
 
 
-def seen(disk: OsDisk | SimDisk, directory: str) -> dict[str, bytes]:
+def visible_files(disk: OsDisk | SimDisk, directory: str) -> dict[str, bytes]:
     files = {}
     for name in disk.list(directory):
         file = disk.open(os.path.join(directory, name))
@@ -63,12 +63,12 @@ def test_held_disk_matches_simulated_disk(tmp_path: Path, seed: int) -> None:
     model.mkdir(simulated)
     model.sync_dir("")
     for _ in range(80):
-        work(rng, disk, real, model, simulated)
-        assert seen(disk, real) == seen(model, simulated)
-        assert left_in(tmp_path) == seen(model.after_crash(LOST), simulated)
+        apply_random_operation(rng, disk, real, model, simulated)
+        assert visible_files(disk, real) == visible_files(model, simulated)
+        assert surviving_files(tmp_path) == visible_files(model.after_crash(LOST), simulated)
 
 
-def work(rng: random.Random, disk: OsDisk, real: str, model: SimDisk, simulated: str) -> None:
+def apply_random_operation(rng: random.Random, disk: OsDisk, real: str, model: SimDisk, simulated: str) -> None:
     """Apply one random operation to both disks."""
     sides = [(disk, real), (model, simulated)]
     there = disk.list(real)
@@ -112,7 +112,7 @@ def test_killed_journal_keeps_only_synced_entries(tmp_path: Path, monkeypatch: p
         journal.sync()
     write_file_atomically(OsDisk(), str(tmp_path), "whole", [b"in place"])
     OsDisk().open(str(tmp_path / "new"), create=True).close()
-    another_process()
+    restart_process()
     held_disk.install()
     assert OsDisk().list(str(tmp_path)) == ["journal", "whole"]
     found = Journal.open(OsDisk(), str(tmp_path / "journal"))

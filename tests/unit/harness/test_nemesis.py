@@ -29,14 +29,14 @@ class StubContext:
         return "n2"
 
 
-async def cut(fault: Any, nodes: int, seed: int) -> tuple[StubContext, list[str], set[tuple[str, str]]]:
+async def partition(fault: Any, nodes: int, seed: int) -> tuple[StubContext, list[str], set[tuple[str, str]]]:
     context = StubContext(nodes, seed)
     targets = await fault.choose_targets(context)
     pairs, _ = fault.links_to_cut(context, targets)
     return context, targets, set(pairs)
 
 
-def reached(context: StubContext, pairs: set[tuple[str, str]], name: str) -> set[str]:
+def reachable_from(context: StubContext, pairs: set[tuple[str, str]], name: str) -> set[str]:
     """The nodes that `name` can exchange messages with, itself included."""
     return {other for other in context.names if (name, other) not in pairs and (other, name) not in pairs}
 
@@ -45,28 +45,28 @@ def reached(context: StubContext, pairs: set[tuple[str, str]], name: str) -> set
 @pytest.mark.parametrize("nodes", [3, 4, 5, 7])
 class TestPartitions:
     async def test_halves_are_a_majority_and_a_minority(self, nodes: int, seed: int) -> None:
-        context, few, pairs = await cut(Halves(), nodes, seed)
+        context, few, pairs = await partition(Halves(), nodes, seed)
         assert 0 < len(few) <= (nodes - 1) // 2
         many = set(context.names) - set(few)
-        assert all(reached(context, pairs, name) == set(few) for name in few)
-        assert all(reached(context, pairs, name) == many for name in many)
+        assert all(reachable_from(context, pairs, name) == set(few) for name in few)
+        assert all(reachable_from(context, pairs, name) == many for name in many)
 
     async def test_only_the_bridge_reaches_both_halves(self, nodes: int, seed: int) -> None:
-        context, (bridge,), pairs = await cut(Bridge(), nodes, seed)
-        assert reached(context, pairs, bridge) == set(context.names)
-        sides = {frozenset(reached(context, pairs, name) - {bridge}) for name in context.names if name != bridge}
+        context, (bridge,), pairs = await partition(Bridge(), nodes, seed)
+        assert reachable_from(context, pairs, bridge) == set(context.names)
+        sides = {frozenset(reachable_from(context, pairs, name) - {bridge}) for name in context.names if name != bridge}
         assert len(sides) == 2
         assert not frozenset.intersection(*sides)
 
     async def test_isolated_node_reaches_no_other(self, nodes: int, seed: int) -> None:
-        context, (target,), pairs = await cut(Isolate(), nodes, seed)
-        assert reached(context, pairs, target) == {target}
-        assert (await cut(IsolateLeader(), nodes, seed))[1] == ["n2"]
+        context, (target,), pairs = await partition(Isolate(), nodes, seed)
+        assert reachable_from(context, pairs, target) == {target}
+        assert (await partition(IsolateLeader(), nodes, seed))[1] == ["n2"]
         pairs = set(Isolate().links_to_cut(context, context.names[:2])[0])
-        assert [reached(context, pairs, name) for name in context.names[:2]] == [{"n1"}, {"n2"}]
+        assert [reachable_from(context, pairs, name) for name in context.names[:2]] == [{"n1"}, {"n2"}]
 
     async def test_one_way_leaves_the_other_way_open(self, nodes: int, seed: int) -> None:
-        _, (target,), pairs = await cut(OneWay(), nodes, seed)
+        _, (target,), pairs = await partition(OneWay(), nodes, seed)
         assert len(pairs) == nodes - 1
         assert not any((destination, source) in pairs for source, destination in pairs)
         assert all(target in pair for pair in pairs)
@@ -81,8 +81,8 @@ class TestPartitions:
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("nodes", [4, 5, 6, 7])
 async def test_ring_gives_each_node_a_different_majority(nodes: int, seed: int) -> None:
-    context, _, pairs = await cut(Ring(), nodes, seed)
-    views = {frozenset(reached(context, pairs, name)) for name in context.names}
+    context, _, pairs = await partition(Ring(), nodes, seed)
+    views = {frozenset(reachable_from(context, pairs, name)) for name in context.names}
     assert len(views) == nodes
     assert all(nodes // 2 < len(view) < nodes for view in views)
 
@@ -115,11 +115,11 @@ def cluster_state(**changed: Any) -> _ClusterState:
         ({"failed_operations": 9}, "2 operations refused or unanswered"),
     ],
 )
-def test_each_sign_is_an_effect(changed: dict, effect: str) -> None:
+def test_each_state_change_is_an_effect(changed: dict, effect: str) -> None:
     assert _observed_effects(cluster_state(), cluster_state(**changed)) == [effect]
 
 
-def test_unchanged_signs_report_no_effect() -> None:
+def test_unchanged_state_has_no_effect() -> None:
     assert _observed_effects(cluster_state(), cluster_state()) == []
     assert _observed_effects(cluster_state(), cluster_state(leader=None)) == []
 
@@ -179,7 +179,7 @@ def test_only_a_node_fault_and_a_network_fault_overlap() -> None:
         assert "a pair is one of kill" in pairing_error(name)
 
 
-def test_overlapping_faults_are_detected_by_their_own_signs() -> None:
+def test_paired_faults_are_credited_only_with_their_own_effects() -> None:
     after = cluster_state(term=5, leader="n2", pids={"n1": 10, "n2": 12}, resets=8, held_bytes=150, failed_operations=9)
     assert _observed_effects(cluster_state(), after, EffectScope.NODES) == ["restarted: n2"]
     assert _observed_effects(cluster_state(), after, EffectScope.LINKS) == ["3 connections reset", "50 bytes delayed"]

@@ -28,14 +28,14 @@ from kvstore.availability import documented_survival, level_availability
 from kvstore.errors import LocalError
 
 
-def as_it_must(trial: Trial) -> Observation:
+def correct_observation(trial: Trial) -> Observation:
     """The observation that a correct store gives."""
     served = {level: is_available(level, trial.n, len(trial.failed)) for level in LEVELS}
     outcomes: dict[str, Outcome] = {level: "acknowledged" if each else "refused" for level, each in served.items()}
     return Observation(trial, "n1", outcomes)
 
 
-def judged(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
+def evaluated(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
     return evaluate(observations, ps, **{"unreached": [], "problems": [], **more})
 
 
@@ -75,7 +75,7 @@ class TestPlan:
         short, long = plan_trials([3], [0.1], 5, 1, every=False), plan_trials([3, 4], [0.1, 0.5], 9, 1, every=True)
         assert set(short) <= set(long)
 
-    def test_nodes_fail_as_often_as_they_should_and_any_may_lead(self) -> None:
+    def test_nodes_fail_with_probability_p_and_any_may_lead(self) -> None:
         trials = plan_trials([4], [0.3], 4000, 1, every=False)
         failures = sum(len(trial.failed) for trial in trials)
         leaders = sum(trial.leader_failed for trial in trials)
@@ -95,7 +95,7 @@ class TestResults:
 
     def test_lifetime_results_and_run_durations_are_persisted(self, tmp_path: Path) -> None:
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        first.add(as_it_must(exhaustive_trials(3)[0]))
+        first.add(correct_observation(exhaustive_trials(3)[0]))
         first.add_over_time({"n": 3, "wrong": []})
         first.add_run(12.3)
         first.add_run(2.0)
@@ -107,7 +107,7 @@ class TestResults:
         trials = exhaustive_trials(3)
         first = Results(tmp_path, seed=1, fault="kill", simulated=False)
         for trial in trials[:5]:
-            first.add(as_it_must(trial))
+            first.add(correct_observation(trial))
         first.add_problem("n3: it broke")
         second = Results(tmp_path, seed=1, fault="kill", simulated=False)
         assert second.observations == first.observations
@@ -117,11 +117,11 @@ class TestResults:
     def test_a_torn_last_line_is_cut_off(self, tmp_path: Path) -> None:
         results = Results(tmp_path, seed=1, fault="kill", simulated=False)
         for trial in exhaustive_trials(3)[:2]:
-            results.add(as_it_must(trial))
+            results.add(correct_observation(trial))
         path = tmp_path / TRIALS_FILE
         path.write_bytes(path.read_bytes()[:-10])
         again = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        again.add(as_it_must(exhaustive_trials(3)[1]))
+        again.add(correct_observation(exhaustive_trials(3)[1]))
         assert Results(tmp_path, seed=1, fault="kill", simulated=False).observations == results.observations
 
     @pytest.mark.parametrize("other", [{"seed": 2}, {"fault": "pause"}, {"simulated": True}])
@@ -136,7 +136,7 @@ class TestResults:
     )
     def test_a_line_that_contradicts_itself_is_refused(self, tmp_path: Path, change: dict[str, Any]) -> None:
         results = Results(tmp_path, seed=1, fault="kill", simulated=False)
-        line = as_it_must(exhaustive_trials(3)[0]).to_json()
+        line = correct_observation(exhaustive_trials(3)[0]).to_json()
         with (tmp_path / TRIALS_FILE).open("a") as file:
             file.write(json.dumps(line | change) + "\n")
         del results
@@ -190,13 +190,13 @@ class TestWrite:
         assert await self.write({}) == ("refused", [])
 
 
-class _Bench:
+class _StubRunner:
     def __init__(self, breaks: set[str], slow_s: float = 0.0) -> None:
         self.breaks = breaks
         self.slow_s = slow_s
         self.closed = 0
 
-    async def __aenter__(self) -> "_Bench":
+    async def __aenter__(self) -> "_StubRunner":
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -206,38 +206,38 @@ class _Bench:
         await asyncio.sleep(self.slow_s)
         if trial.id in self.breaks:
             raise LocalError("it does not come back")
-        return as_it_must(trial)
+        return correct_observation(trial)
 
 
 class TestRunning:
     @pytest.mark.parametrize("jobs", [1, 3])
-    async def test_every_trial_is_made_once(self, jobs: int) -> None:
+    async def test_every_trial_runs_once(self, jobs: int) -> None:
         wanted = plan_trials([3, 4], [0.1], 20, 1, every=True)
         results = Results(None, seed=1, fault="kill", simulated=False)
-        await run_trials(wanted, results, lambda n: _Bench(set()), jobs=jobs, budget_s=30)
+        await run_trials(wanted, results, lambda n: _StubRunner(set()), jobs=jobs, budget_s=30)
         assert sorted(each.trial.id for each in results.observations) == sorted(trial.id for trial in wanted)
 
     async def test_trial_that_breaks_its_cluster_is_reported_not_counted(self) -> None:
         wanted = exhaustive_trials(3)
         results = Results(None, seed=1, fault="kill", simulated=False)
         broken = wanted[4].id
-        await run_trials(wanted, results, lambda n: _Bench({broken}), jobs=2, budget_s=30)
+        await run_trials(wanted, results, lambda n: _StubRunner({broken}), jobs=2, budget_s=30)
         assert remaining_trials(wanted, results) == [wanted[4]]
         assert results.problems == [f"{broken}: it does not come back"]
 
     async def test_trials_beyond_the_time_budget_stay_unreached(self) -> None:
         wanted = exhaustive_trials(4)
         results = Results(None, seed=1, fault="kill", simulated=False)
-        bench = _Bench(set(), slow_s=0.02)
-        await run_trials(wanted, results, lambda n: bench, jobs=1, budget_s=0.2)
+        runner = _StubRunner(set(), slow_s=0.02)
+        await run_trials(wanted, results, lambda n: runner, jobs=1, budget_s=0.2)
         assert 0 < len(results.observations) < len(wanted)
         assert len(remaining_trials(wanted, results)) == len(wanted) - len(results.observations)
-        assert bench.closed == 1
+        assert runner.closed == 1
 
 
 class TestVerdict:
     def test_correct_store_confirms_exact_and_refutes_documented_formula(self) -> None:
-        found = judged([as_it_must(trial) for n in (3, 4) for trial in exhaustive_trials(n)], [0.1, 0.5])
+        found = evaluated([correct_observation(trial) for n in (3, 4) for trial in exhaustive_trials(n)], [0.1, 0.5])
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
         assert summary_lines(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
@@ -248,26 +248,26 @@ class TestVerdict:
             assert cell["observed"] == pytest.approx(cell["exact"], abs=1e-12)
 
     def test_one_mismatch_refutes(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive_trials(3)]
+        observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         observations[2].outcomes["quorum"] = "unknown"
-        found = judged(observations, [0.1])
+        found = evaluated(observations, [0.1])
         assert found.verdict == "refuted"
         assert [cell["mismatches"] for cell in found.cells] == [0, 1, 0]
         assert found.notes[0].startswith("MISMATCH n3/n1/leader-in: quorum must be served when 1 of 3 fail")
 
     def test_a_lost_write_refutes(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive_trials(3)]
+        observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         observations[0].wrong.append("quorum: gone")
-        assert judged(observations, [0.1]).verdict == "refuted"
+        assert evaluated(observations, [0.1]).verdict == "refuted"
 
     def test_problem_refutes_and_unreached_trials_give_incomplete(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive_trials(3)]
-        assert judged(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
-        assert judged(observations[:-1], [0.1], unreached=[observations[-1].trial]).verdict == "incomplete"
-        assert judged([], [0.1]).verdict == "incomplete"
+        observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
+        assert evaluated(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
+        assert evaluated(observations[:-1], [0.1], unreached=[observations[-1].trial]).verdict == "incomplete"
+        assert evaluated([], [0.1]).verdict == "incomplete"
 
     def test_drawn_trials_reject_the_documented_formula_for_even_n(self) -> None:
-        found = judged([as_it_must(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5])
+        found = evaluated([correct_observation(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5])
         quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
         assert found.verdict == "confirmed"
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
@@ -275,11 +275,13 @@ class TestVerdict:
 
     def test_improbable_success_rate_refutes_without_any_mismatch(self) -> None:
         """This happens when failures are drawn with a probability other than the stated one."""
-        observations = [as_it_must(trial._replace(p=0.1)) for trial in plan_trials([3], [0.5], 200, 1, every=False)]
-        assert judged(observations, [0.1]).verdict == "refuted"
+        observations = [
+            correct_observation(trial._replace(p=0.1)) for trial in plan_trials([3], [0.5], 200, 1, every=False)
+        ]
+        assert evaluated(observations, [0.1]).verdict == "refuted"
 
     def test_strata_are_weighted_by_probability(self) -> None:
-        observations = [as_it_must(trial) for trial in exhaustive_trials(4)]
+        observations = [correct_observation(trial) for trial in exhaustive_trials(4)]
         estimate, interval, complete = stratified_estimate(observations, 4, 0.1, "quorum")
         assert estimate == pytest.approx(0.9477, abs=1e-12)
         assert complete
@@ -289,7 +291,7 @@ class TestVerdict:
 class TestReport:
     def test_the_document_has_the_shape_of_odds_json(self) -> None:
         trials = [*exhaustive_trials(4), *plan_trials([4], [0.3], 5, 1, every=False)]
-        found = judged([as_it_must(trial) for trial in trials], [0.3])
+        found = evaluated([correct_observation(trial) for trial in trials], [0.3])
         shown = build_document(
             found, command="kv chaos odds", seed=1, fault="kill", simulated=False, trials=14, unreached=[], seconds=1.0,
             failover_s=None,
@@ -302,7 +304,7 @@ class TestReport:
         assert all(len(line) == len(table_rows(found.cells)[0]) for line in table_rows(found.cells))
 
     def test_page_is_complete_and_self_contained(self) -> None:
-        found = judged([as_it_must(trial) for trial in exhaustive_trials(4)], [0.3])
+        found = evaluated([correct_observation(trial) for trial in exhaustive_trials(4)], [0.3])
         shown = build_document(
             found, command="kv chaos odds --out '<x>'", seed=1, fault="kill", simulated=False, trials=14, unreached=[],
             seconds=1.0, failover_s=None,
@@ -317,7 +319,7 @@ class TestReport:
 
     def test_the_picture_has_a_panel_for_each_number_of_nodes(self) -> None:
         trials = [trial for n in (3, 4) for trial in plan_trials([n], [0.1, 0.3], 5, 1, every=False)]
-        found = judged([as_it_must(trial) for trial in trials], [])
+        found = evaluated([correct_observation(trial) for trial in trials], [])
         drawing = render_svg({"cells": found.cells})
         root = ElementTree.fromstring(drawing)
         titles = [each.text for each in root.iter("{http://www.w3.org/2000/svg}text") if each.get("class") == "title"]
@@ -327,14 +329,14 @@ class TestReport:
 
     def test_summary_names_unreached_trials(self) -> None:
         trials = exhaustive_trials(4)
-        found = judged([as_it_must(trials[0])], [0.3], unreached=trials[1:])
+        found = evaluated([correct_observation(trials[0])], [0.3], unreached=trials[1:])
         lines = summary_lines(found, 1, trials[1:], 2.0)
         assert lines[-1] == "1 trials, 2 s: incomplete, so neither formula is confirmed"
         assert trials[1].id in lines[-2]
         assert "and 9 more" in lines[-2]
 
     def test_failover_times_are_reported_separately(self) -> None:
-        found = judged([as_it_must(trial) for trial in exhaustive_trials(3)], [0.3])
+        found = evaluated([correct_observation(trial) for trial in exhaustive_trials(3)], [0.3])
         gaps = clusters.summarize_failover([0.5, 0.4, 0.9])
         assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}
         assert clusters.summarize_failover([]) is None

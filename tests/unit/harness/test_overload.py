@@ -82,7 +82,7 @@ def test_rows_cover_only_what_exists():
     assert routes | {command.name for command in COMMANDS} | {method.short for method in METHODS.values()} >= COVERED
 
 
-def checked(*events):
+def check_events(*events):
     """Each event is (second, name of a fault or view of a node)."""
     sink, pairing = io.BytesIO(), Pairing()
     times = iter([0, *(round(second * 1e9) for second, _ in events)])
@@ -99,7 +99,7 @@ def checked(*events):
 
 
 def test_load_without_consequences_is_valid():
-    result = checked((1, "overload"), (2, {"term": 1}), (3, {"role": None}), (4, "overload ends"))
+    result = check_events((1, "overload"), (2, {"term": 1}), (3, {"role": None}), (4, "overload ends"))
     assert (result.verdict, result.operations) == (Verdict.VALID, 1)
 
 
@@ -114,12 +114,12 @@ def test_load_without_consequences_is_valid():
 )
 def test_consequence_of_load_is_found_during_and_after_it(view, kind):
     for events in (((2, view), (3, "overload ends")), ((2, "overload ends"), (3, view))):
-        (finding,) = checked((1, "overload"), *events).findings
+        (finding,) = check_events((1, "overload"), *events).findings
         assert finding.kind == kind
         assert "redis-hash" in finding.problem
 
 
 def test_fault_explains_elections_only_until_the_cluster_has_settled():
     killed = (1, "overload"), (2, "overload ends"), (3, "kill"), (4, {"term": 2}), (5, "kill ends"), (6, {"term": 3})
-    assert checked(*killed, (20, {"term": 3})).verdict is Verdict.VALID
-    assert checked(*killed, (20, {"term": 4})).elections == 1
+    assert check_events(*killed, (20, {"term": 3})).verdict is Verdict.VALID
+    assert check_events(*killed, (20, {"term": 4})).elections == 1

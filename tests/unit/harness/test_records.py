@@ -216,7 +216,7 @@ class TestBadFiles:
             read_history(tmp_path)
 
     @pytest.mark.parametrize("compress", [gzip.compress, lz4.frame.compress])
-    def test_compressed_files(self, tmp_path: Path, compress: Any) -> None:
+    def test_compressed_files_are_read(self, tmp_path: Path, compress: Any) -> None:
         data = b"".join(line(i=2 * i) + line(i=2 * i + 1, type="ok", value=i) for i in range(5_000))
         whole = compress(data)
         assert len(read(tmp_path, whole).operations) == 5_000
@@ -239,7 +239,7 @@ INFO  jepsen.util - 0\t:invoke\t:read\tnil
 INFO  jepsen.util - 0\t:fail\t:read\t:timed-out
 """
 
-    def test_jepsen(self, tmp_path: Path) -> None:
+    def test_jepsen_log_is_parsed(self, tmp_path: Path) -> None:
         found = read(tmp_path, self.JEPSEN, "jepsen")
         parsed = [(op.i, op.process, op.f, op.value, op.outcome, op.shown, op.error) for op in found.operations]
         assert parsed == [
@@ -260,7 +260,7 @@ INFO  jepsen.util - 0\t:fail\t:read\t:timed-out
 {:process 0, :type :invoke, :f :append, :key "0", :value ""}
 """
 
-    def test_porcupine(self, tmp_path: Path) -> None:
+    def test_porcupine_log_is_parsed(self, tmp_path: Path) -> None:
         found = read(tmp_path, self.PORCUPINE, "porcupine-kv")
         assert [(op.process, op.f, op.key, op.value, op.outcome, op.shown) for op in found.operations] == [
             (0, "append", "0", 'x "q\\ y', "ok", 'x "q\\ y'),

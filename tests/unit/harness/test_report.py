@@ -17,7 +17,7 @@ from kvjepsen.report.plots import Point, _downsample
 from kvjepsen.report.results import BadResults, FindingRecord, read_run
 from kvjepsen.report.timeline import CompressedTimeAxis, _states, select_window
 from tests.support.commands import kv
-from tests.support.harness.chaos_runs import FAULTS, START, write_run
+from tests.support.harness.chaos_runs import FAULTS, START_NS, write_run
 
 VOID = {"meta", "br"}
 HOSTILE = '</script></style></svg><img src="https://evil.example/x" onerror=alert(1)>"\'&\x00\x1b[31m\u202e'
@@ -54,35 +54,35 @@ class Page(HTMLParser):
         return " ".join(" ".join(self.pieces).split())
 
 
-def made(directory: Path, kind: str = "passing") -> tuple[str, Page]:
+def render_run(directory: Path, kind: str = "passing") -> tuple[str, Page]:
     write_run(directory, kind)
     text = report.write(directory).read_text(encoding="utf-8")
     return text, Page(text)
 
 
-def change(directory: Path, **fields: Any) -> None:
+def edit_results(directory: Path, **fields: Any) -> None:
     path = directory / "results.json"
     path.write_text(json.dumps(json.loads(path.read_text(encoding="utf-8")) | fields), encoding="utf-8")
 
 
 @pytest.fixture(scope="module")
-def stale(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def stale_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_run(tmp_path_factory.mktemp("stale"), "stale")
 
 
 @pytest.mark.parametrize(
-    ("kind", "says"),
+    ("kind", "expected_text"),
     [
         ("passing", "Passed: 4 of 4 checks"),
         ("stale", "Failed: 1 check found violations"),
         ("vacuous", "Vacuous: the run exercised too little to prove anything"),
     ],
 )
-def test_the_verdict_comes_first(tmp_path: Path, kind: str, says: str) -> None:
-    text, page = made(tmp_path, kind)
+def test_the_verdict_comes_first(tmp_path: Path, kind: str, expected_text: str) -> None:
+    text, page = render_run(tmp_path, kind)
     first = re.sub(r"<[^>]+>", " ", text[text.index("<body>") :]).split(maxsplit=1)
     assert first[0] in "✓✗∅"
-    assert first[1].lstrip().startswith(says)
+    assert first[1].lstrip().startswith(expected_text)
     titles = re.findall(r"<h2>([^<]+)", text)
     broke = ["Violations"] if kind == "stale" else []
     assert titles[:-2] == [
@@ -96,7 +96,7 @@ def test_the_verdict_comes_first(tmp_path: Path, kind: str, says: str) -> None:
 
 
 def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
-    _, page = made(tmp_path)
+    _, page = render_run(tmp_path)
     results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
     for check in results["checks"]:
         assert check["promise"] in page.text
@@ -109,16 +109,16 @@ def test_report_names_every_fault_check_and_skip(tmp_path: Path) -> None:
 
 
 def test_fault_without_effect_is_marked(tmp_path: Path) -> None:
-    _, page = made(tmp_path, "vacuous")
+    _, page = render_run(tmp_path, "vacuous")
     assert page.text.count("19.0 s no observed effect") == 1
     assert "0 operations succeeded while faults were active" in page.text
 
 
-def test_witness_operations_appear_in_picture_and_table(stale: Path) -> None:
-    results = json.loads((stale / "results.json").read_text(encoding="utf-8"))
+def test_witness_operations_appear_in_picture_and_table(stale_run: Path) -> None:
+    results = json.loads((stale_run / "results.json").read_text(encoding="utf-8"))
     (found,) = results["checks"][0]["findings"]
-    by_line = {op.i: op for op in read_history(stale / "history.jsonl").operations}
-    text = report.write(stale).read_text(encoding="utf-8")
+    by_line = {op.i: op for op in read_history(stale_run / "history.jsonl").operations}
+    text = report.write(stale_run).read_text(encoding="utf-8")
     finding = text[text.index('id="finding-1"') : text.index("<h2>Checks")]
     for i in found["ops"]:
         op = by_line[i]
@@ -131,7 +131,7 @@ def test_witness_operations_appear_in_picture_and_table(stale: Path) -> None:
 
 @pytest.mark.parametrize("kind", ["passing", "stale"])
 def test_page_loads_no_external_resources(tmp_path: Path, kind: str) -> None:
-    text, page = made(tmp_path, kind)
+    text, page = render_run(tmp_path, kind)
     assert not re.search(r"https?://|url\(|@import", text)
     assert {key for _, key, _ in page.attributes} & {"src", "style", "onclick", "onload", "srcset"} == set()
     links = [value or "" for _, key, value in page.attributes if key in ("href", "xlink:href")]
@@ -143,45 +143,55 @@ def test_page_loads_no_external_resources(tmp_path: Path, kind: str) -> None:
     assert "prefers-color-scheme: dark" in text
 
 
-def hostile_run(directory: Path, many: int = 1, evil: str = HOSTILE) -> Path:
-    """Write a run in which every string of results and history is `evil`, with `many` of each item."""
+def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE) -> Path:
+    """Write a run in which every string of results and history is `payload`, with `many` of each item."""
     directory.mkdir(exist_ok=True)
-    bytes_key = b"\xff".decode("utf-8", "surrogateescape") + evil
-    clock = iter(range(START, START + 10**12, 10**6))
+    bytes_key = b"\xff".decode("utf-8", "surrogateescape") + payload
+    clock = iter(range(START_NS, START_NS + 10**12, 10**6))
     ops = []
     with (directory / "history.jsonl").open("wb") as sink:
         recorder = Recorder(sink, lambda: next(clock))
         for at in range(20 * many):
-            line = recorder.invoke(at, "write", key=bytes_key, value=evil, client=evil, node=evil, level="quorum")
+            line = recorder.invoke(
+                at, "write", key=bytes_key, value=payload, client=payload, node=payload, level="quorum"
+            )
             ops.append(line.i)
             if at % 3 == 1:
-                recorder.fail(line, evil)
+                recorder.fail(line, payload)
             elif at % 3 == 2:
-                recorder.info(line, evil)
+                recorder.info(line, payload)
             else:
                 recorder.ok(line, revision=at)
-            recorder.observe(evil + str(at), {"role": evil, "term": at, "digest": evil})
-            recorder.fault(evil, evil, evil)
-    found = {"kind": evil, "problem": evil, "key": evil, "ops": [*ops, ops[0] + 2]}
-    fault = {"fault": evil, "title": evil, "nodes": [evil] * many, "detail": evil, "effects": [evil] * many}
-    check = {"workload": evil, "check": evil, "promise": evil, "verdict": "invalid", "broken": 9}
+            recorder.observe(payload + str(at), {"role": payload, "term": at, "digest": payload})
+            recorder.fault(payload, payload, payload)
+    found = {"kind": payload, "problem": payload, "key": payload, "ops": [*ops, ops[0] + 2]}
+    fault = {
+        "fault": payload,
+        "title": payload,
+        "nodes": [payload] * many,
+        "detail": payload,
+        "effects": [payload] * many,
+    }
+    check = {"workload": payload, "check": payload, "promise": payload, "verdict": "invalid", "broken": 9}
     results = {
         "version": 1,
         "verdict": "failed",
-        "operations": {"ok": 1, "fail": 1, "info": 1, "by_workload": {f"{evil}{n}": {"ok": 1} for n in range(many)}},
-        **dict.fromkeys(("title", "command", "kvstore", "python", "started", "problem"), evil),
+        "operations": {"ok": 1, "fail": 1, "info": 1, "by_workload": {f"{payload}{n}": {"ok": 1} for n in range(many)}},
+        **dict.fromkeys(("title", "command", "kvstore", "python", "started", "problem"), payload),
         "seed": 1,
-        "nodes": [f"{evil}{n}" for n in range(many)],
-        "workloads": [evil] * many,
+        "nodes": [f"{payload}{n}" for n in range(many)],
+        "workloads": [payload] * many,
         "seconds": 1.0,
         "expected": "passed",
-        "capabilities": [{"name": evil, "available": False, "why": evil}] * many,
-        "phases": [{"name": evil, "from_ns": START, "to_ns": START + 10**9}] * many,
-        "faults": [{**fault, "from_ns": START + n * 10**6, "to_ns": START + n * 10**6 + 10**8} for n in range(many)],
-        "skipped": [{"fault": evil, "why": evil}] * many,
-        "checks": [{**check, "counts": {evil: evil}, "findings": [found] * many}] * many
-        + [{**check, "check": "receipts", "counts": {f"{evil}{n}": evil for n in range(many)}, "findings": []}],
-        "vacuous": [evil] * many,
+        "capabilities": [{"name": payload, "available": False, "why": payload}] * many,
+        "phases": [{"name": payload, "from_ns": START_NS, "to_ns": START_NS + 10**9}] * many,
+        "faults": [
+            {**fault, "from_ns": START_NS + n * 10**6, "to_ns": START_NS + n * 10**6 + 10**8} for n in range(many)
+        ],
+        "skipped": [{"fault": payload, "why": payload}] * many,
+        "checks": [{**check, "counts": {payload: payload}, "findings": [found] * many}] * many
+        + [{**check, "check": "receipts", "counts": {f"{payload}{n}": payload for n in range(many)}, "findings": []}],
+        "vacuous": [payload] * many,
     }
     (directory / "results.json").write_text(json.dumps(results), encoding="utf-8")
     return directory
@@ -200,15 +210,15 @@ def test_recorded_text_is_escaped(tmp_path: Path) -> None:
     assert "\\xff" in page.text
 
 
-@pytest.mark.parametrize("evil", ["&" * 450, "\u202e" * 450, HOSTILE * 5], ids=["escaped", "unprintable", "mixed"])
-def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, evil: str) -> None:
-    directory = hostile_run(tmp_path, 12, evil)
+@pytest.mark.parametrize("payload", ["&" * 450, "\u202e" * 450, HOSTILE * 5], ids=["escaped", "unprintable", "mixed"])
+def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str) -> None:
+    directory = hostile_run(tmp_path, 12, payload)
     results = json.loads((directory / "results.json").read_text(encoding="utf-8"))
     for check in results["checks"][1:]:
         check["findings"] = []
     for name in ("faults", "checks", "skipped", "capabilities", "phases"):
         results[name] = (results[name] * 50)[:500]
-    results["nodes"] = [f"{at}{evil}" for at in range(100)]
+    results["nodes"] = [f"{at}{payload}" for at in range(100)]
     (directory / "results.json").write_text(json.dumps(results), encoding="utf-8")
     size = report.write(directory).stat().st_size
     assert 200_000 < size <= limits.REPORT_BYTES_MAX
@@ -220,14 +230,14 @@ def test_marks_are_thinned_with_a_note(tmp_path: Path) -> None:
     assert shown == sum(map(len, kept.values())) <= limits.REPORT_POINTS_MAX
     assert len(kept["fail"]) > 15
     assert shown > limits.REPORT_POINTS_MAX / 2
-    _, page = made(tmp_path)
+    _, page = render_run(tmp_path)
     found = re.search(r"([\d,]+) marks stand for ([\d,]+) answered operations", page.text)
     assert found is not None
     assert int(found[1].replace(",", "")) < int(found[2].replace(",", ""))
 
 
 def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
-    _, page = made(tmp_path)
+    _, page = render_run(tmp_path)
     answered = [op for op in read_run(tmp_path).history.operations if op.answered_ns is not None]
     last = sum(op.client == FINAL for op in answered)
     assert last > 0
@@ -235,8 +245,8 @@ def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
 
 
 class TestWindow:
-    def test_window_has_witness_and_nearby_operations_of_its_key(self, stale: Path) -> None:
-        run = read_run(stale)
+    def test_window_has_witness_and_nearby_operations_of_its_key(self, stale_run: Path) -> None:
+        run = read_run(stale_run)
         (found,) = run.results.checks[0].findings
         seen = select_window(run, found)
         assert [op.i for op in seen.witness] == found.ops
@@ -246,8 +256,8 @@ class TestWindow:
         assert len(every.operations) == limits.REPORT_WINDOW_OPS_MAX
         assert every.hidden == len(run.history.operations) - limits.REPORT_WINDOW_OPS_MAX
 
-    def test_observations_can_be_the_witness(self, stale: Path) -> None:
-        run = read_run(stale)
+    def test_observations_can_be_the_witness(self, stale_run: Path) -> None:
+        run = read_run(stale_run)
         observed = run.history.observations[3]
         seen = select_window(run, FindingRecord("two leaders", "n1 and n2", None, [observed.i]))
         assert (seen.operations, list(seen.observations)) == ([], [observed])
@@ -268,7 +278,7 @@ def test_results_without_a_history_have_a_page_too(tmp_path: Path, history: byte
     (tmp_path / "history.jsonl").unlink()
     if history is not None:
         (tmp_path / "history.jsonl").write_bytes(history)
-    change(tmp_path, verdict="unknown", problem="n3 did not start within 30 s")
+    edit_results(tmp_path, verdict="unknown", problem="n3 did not start within 30 s")
     page = Page(report.write(tmp_path).read_text(encoding="utf-8"))
     assert "Unknown: the search could not decide every key" in page.text
     assert "The run was aborted: n3 did not start within 30 s" in page.text
@@ -277,7 +287,7 @@ def test_results_without_a_history_have_a_page_too(tmp_path: Path, history: byte
 
 def test_unobserved_node_has_an_empty_lane(tmp_path: Path) -> None:
     write_run(tmp_path)
-    change(tmp_path, nodes=["n1", "n9"])
+    edit_results(tmp_path, nodes=["n1", "n9"])
     assert ">n9</text>" in report.write(tmp_path).read_text(encoding="utf-8")
 
 
@@ -292,13 +302,13 @@ def test_node_state_holds_until_its_next_observation() -> None:
 @pytest.mark.parametrize(("scenario", "what"), [("split", "scenario"), (None, "run")])
 def test_unexpected_verdict_mentions_scenario_only_if_named(scenario: str | None, what: str, tmp_path: Path) -> None:
     write_run(tmp_path)
-    change(tmp_path, expected="failed", scenario=scenario)
+    edit_results(tmp_path, expected="failed", scenario=scenario)
     text = report.write(tmp_path).read_text().replace("</strong>", "")
     assert f"Not as expected: this {what} should have failed" in text
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected_text"),
     [
         (None, "No such file or directory"),
         ("{}", "required field"),
@@ -307,10 +317,10 @@ def test_unexpected_verdict_mentions_scenario_only_if_named(scenario: str | None
         ('{"version":1,"verdict":"perfect","operations":{}}', "perfect"),
     ],
 )
-def test_unreadable_results_are_rejected(tmp_path: Path, text: str | None, says: str) -> None:
+def test_unreadable_results_are_rejected(tmp_path: Path, text: str | None, expected_text: str) -> None:
     if text is not None:
         (tmp_path / "results.json").write_text(text, encoding="utf-8")
-    with pytest.raises(BadResults, match=says) as raised:
+    with pytest.raises(BadResults, match=expected_text) as raised:
         report.write(tmp_path)
     assert raised.value.exit_code == 7
     assert not (tmp_path / "report.html").exists()
@@ -321,14 +331,14 @@ def test_minimal_results_give_a_page(tmp_path: Path) -> None:
     assert "Nothing was checked." in Page(report.write(tmp_path).read_text(encoding="utf-8")).text
 
 
-def test_report_command_writes_page_and_prints_path(stale: Path) -> None:
-    (stale / "report.html").unlink(missing_ok=True)
-    done = kv("chaos", "report", str(stale))
-    assert (done.returncode, done.stdout, done.stderr) == (0, f"{stale / 'report.html'}\n", "")
-    assert (stale / "report.html").read_text(encoding="utf-8").startswith("<!doctype html>")
-    done = kv("chaos", "report", str(stale), "-o", "json")
-    assert json.loads(done.stdout) == {"report": str(stale / "report.html")}
-    done = kv("chaos", "report", str(stale / "nowhere"))
+def test_report_command_writes_page_and_prints_path(stale_run: Path) -> None:
+    (stale_run / "report.html").unlink(missing_ok=True)
+    done = kv("chaos", "report", str(stale_run))
+    assert (done.returncode, done.stdout, done.stderr) == (0, f"{stale_run / 'report.html'}\n", "")
+    assert (stale_run / "report.html").read_text(encoding="utf-8").startswith("<!doctype html>")
+    done = kv("chaos", "report", str(stale_run), "-o", "json")
+    assert json.loads(done.stdout) == {"report": str(stale_run / "report.html")}
+    done = kv("chaos", "report", str(stale_run / "nowhere"))
     assert (done.returncode, done.stdout) == (7, "")
     assert "results.json: No such file or directory" in done.stderr
 

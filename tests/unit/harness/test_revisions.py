@@ -12,14 +12,14 @@ VALID, INVALID, UNKNOWN = Verdict.VALID, Verdict.INVALID, Verdict.UNKNOWN
 FIRST = op("write", 1, (0, 1), revision=5, version=1)
 
 
-def judged(*operations: Operation) -> tuple[Verdict, str, tuple[int, ...]]:
-    judgement = check_key(sorted(operations, key=lambda made: made.i))
-    finding = judgement.finding
-    return judgement.verdict, finding.problem if finding else "", finding.ops if finding else ()
+def check_operations(*operations: Operation) -> tuple[Verdict, str, tuple[int, ...]]:
+    key_result = check_key(sorted(operations, key=lambda made: made.i))
+    finding = key_result.finding
+    return key_result.verdict, finding.problem if finding else "", finding.ops if finding else ()
 
 
-def test_a_sound_key() -> None:
-    assert judged(
+def test_consistent_revisions_are_valid() -> None:
+    assert check_operations(
         FIRST,
         op("read", 1, (2, 3), revision=5, version=1),
         op("cas", [1, 2], (4, 5), revision=7, version=2),
@@ -65,39 +65,43 @@ def test_a_sound_key() -> None:
 def test_each_violation_is_reported_with_its_operations(
     others: list[Operation], problem: str, ops: tuple[int, ...]
 ) -> None:
-    verdict, message, shown = judged(FIRST, *others)
+    verdict, message, shown = check_operations(FIRST, *others)
     assert verdict is INVALID
     assert problem in message
     assert shown == ops
 
 
 def test_revision_order_against_real_time_is_invalid() -> None:
-    verdict, problem, ops = judged(op("write", 1, (0, 1), revision=5), op("write", 2, (2, 3), revision=4))
+    verdict, problem, ops = check_operations(op("write", 1, (0, 1), revision=5), op("write", 2, (2, 3), revision=4))
     assert (verdict, problem, ops) == (INVALID, "revision 5 was given before a lower one was requested", (0, 2))
 
 
 def test_a_write_of_unknown_outcome_accounts_for_a_revision_once() -> None:
     lost, seen = op("write", 9, (2, None)), op("read", 9, (3, 4), revision=6)
-    assert judged(FIRST, lost, seen)[0] is VALID
+    assert check_operations(FIRST, lost, seen)[0] is VALID
     assert (
-        judged(FIRST, lost, seen, op("write", 2, (5, 6), revision=7), op("read", 9, (7, 8), revision=8))[0] is INVALID
+        check_operations(FIRST, lost, seen, op("write", 2, (5, 6), revision=7), op("read", 9, (7, 8), revision=8))[0]
+        is INVALID
     )
-    assert judged(FIRST, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None)))[0] is INVALID
+    assert check_operations(FIRST, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None)))[0] is INVALID
 
 
 def test_unobserved_write_may_explain_a_version_jump() -> None:
     jump = op("write", 2, (4, 5), revision=7, version=3)
-    assert judged(FIRST, jump)[0] is INVALID
-    assert judged(FIRST, op("write", 9, (2, None)), jump)[0] is VALID
-    assert judged(FIRST, op("write", 9, (6, None)), jump)[0] is UNKNOWN
-    assert judged(FIRST, op("delete", None, (2, None)), op("write", 2, (4, 5), revision=7, version=1))[0] is VALID
+    assert check_operations(FIRST, jump)[0] is INVALID
+    assert check_operations(FIRST, op("write", 9, (2, None)), jump)[0] is VALID
+    assert check_operations(FIRST, op("write", 9, (6, None)), jump)[0] is UNKNOWN
+    assert (
+        check_operations(FIRST, op("delete", None, (2, None)), op("write", 2, (4, 5), revision=7, version=1))[0]
+        is VALID
+    )
 
 
 def test_possible_unobserved_write_defers_to_the_search() -> None:
     lost = op("write", 9, (2, None))
-    assert judged(FIRST, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
-    assert judged(FIRST, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN
-    assert judged(FIRST, op("read", None, (4, 5)), op("delete", None, (6, None)))[0] is INVALID
+    assert check_operations(FIRST, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
+    assert check_operations(FIRST, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN
+    assert check_operations(FIRST, op("read", None, (4, 5)), op("delete", None, (6, None)))[0] is INVALID
 
 
 @pytest.mark.parametrize(
@@ -106,7 +110,7 @@ def test_possible_unobserved_write_defers_to_the_search() -> None:
     ids=["write", "read", "append"],
 )
 def test_verdict_is_unknown_without_revisions(untold: Operation) -> None:
-    assert judged(FIRST, untold)[0] is UNKNOWN
+    assert check_operations(FIRST, untold)[0] is UNKNOWN
 
 
 def test_reads_between_the_same_writes_keep_real_time_order() -> None:
@@ -116,12 +120,12 @@ def test_reads_between_the_same_writes_keep_real_time_order() -> None:
         op("write", 2, (3, 12), revision=7),
     )
     absent, failed = op("read", None, (4, 5)), op("cas", [2, 3], (6, 7), fail="precondition_failed")
-    assert judged(*around, absent, failed)[0] is VALID
+    assert check_operations(*around, absent, failed)[0] is VALID
     present = op("cas", [1, 3], (8, 9), fail="precondition_failed")
-    assert judged(*around, absent, present)[0] is VALID
+    assert check_operations(*around, absent, present)[0] is VALID
     only_first = op("write", 5, (6, 7), fail="precondition_failed", asked_revision=0)
-    assert judged(*around, only_first)[0] is VALID
-    assert judged(*around, absent, only_first, op("read", 1, (8, 9), revision=5))[0] is INVALID
+    assert check_operations(*around, only_first)[0] is VALID
+    assert check_operations(*around, absent, only_first, op("read", 1, (8, 9), revision=5))[0] is INVALID
 
 
 class TestWholeStore:
@@ -136,7 +140,7 @@ class TestWholeStore:
         result = check(history(lost, seen, op("write", 1, (3, 4), key="b", revision=7)))
         assert result.findings[0].kind == "revision went back"
 
-    def test_one_revision_for_two_keys(self) -> None:
+    def test_one_revision_for_two_keys_is_invalid(self) -> None:
         result = check(
             history(op("write", 1, (0, 3), key="a", revision=7), op("write", 1, (1, 2), key="b", revision=7))
         )
@@ -162,7 +166,7 @@ class TestWholeStore:
             ("stale read", (2, 6)),
         ]
 
-    def test_counts(self) -> None:
+    def test_counts_keys_mutations_and_reads(self) -> None:
         result = check(history(FIRST, op("read", 1, (2, 3), revision=5), op("write", 1, (4, 5), key="b")))
         assert (result.verdict, result.keys, result.undecided, result.mutations, result.reads) == (UNKNOWN, 2, 1, 1, 1)
         assert check(history()).verdict is UNKNOWN

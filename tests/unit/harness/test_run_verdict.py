@@ -11,12 +11,12 @@ from kvjepsen.run import evaluation
 from kvjepsen.run.evaluation import OK_PER_PHASE_MIN, Phase
 from kvjepsen.workloads import WORKLOADS
 from kvjepsen.workloads.workload import Check, LinearizabilityResult
-from tests.support.harness.recorded import lines_of
+from tests.support.harness.recorded import parse_history
 
 PHASES = [Phase("before", 0, 100), Phase("faults", 100, 200), Phase("after", 200, 300), Phase("final", 300, 400)]
 
 
-def injury(*effects: str) -> InjectedFault:
+def injected_fault(*effects: str) -> InjectedFault:
     return InjectedFault("kill", "SIGKILL", ["n1"], "n1", 110, 120, list(effects))
 
 
@@ -27,23 +27,25 @@ def history(times: list[int], key: str = "register/0", client: str = "c") -> His
     for number, moment in enumerate(times):
         now[0] = moment
         recorder.ok(recorder.invoke(number, "write", key=key, value=number, client=client), revision=number + 1)
-    return lines_of(sink)
+    return parse_history(sink)
 
 
-def enough() -> History:
+def active_history() -> History:
     return history([*range(OK_PER_PHASE_MIN), *range(100, 100 + OK_PER_PHASE_MIN), *range(200, 200 + OK_PER_PHASE_MIN)])
 
 
-def too_little(found: History, injuries: list[InjectedFault], *, last_write: bool = True) -> list[str]:
-    return evaluation.vacuity_reasons(found, PHASES, injuries, faults_wanted=True, last_write=last_write)
+def vacuity_reasons(found: History, faults: list[InjectedFault], *, last_write: bool = True) -> list[str]:
+    return evaluation.vacuity_reasons(found, PHASES, faults, faults_wanted=True, last_write=last_write)
 
 
 def test_run_with_enough_activity_is_not_vacuous() -> None:
-    assert too_little(enough(), [injury("election")]) == []
+    assert vacuity_reasons(active_history(), [injected_fault("election")]) == []
 
 
 def test_operations_count_for_the_phase_in_which_they_ended() -> None:
-    assert evaluation.ok_by_phase(enough(), PHASES) == dict.fromkeys(("before", "faults", "after"), OK_PER_PHASE_MIN)
+    assert evaluation.ok_by_phase(active_history(), PHASES) == dict.fromkeys(
+        ("before", "faults", "after"), OK_PER_PHASE_MIN
+    )
 
 
 def test_final_reads_are_not_counted_as_client_operations() -> None:
@@ -51,30 +53,36 @@ def test_final_reads_are_not_counted_as_client_operations() -> None:
 
 
 @pytest.mark.parametrize(
-    ("doubted", "said"),
+    ("doubted", "expected_text"),
     [
-        (lambda: too_little(history([*range(50), *range(200, 250)]), [injury("election")]), "in the phase 'faults'"),
-        (lambda: too_little(enough(), []), "no fault was injected"),
-        (lambda: too_little(enough(), [injury()]), "kill of n1 had no observable effect"),
-        (lambda: too_little(enough(), [injury("election")], last_write=False), "no write succeeded"),
+        (
+            lambda: vacuity_reasons(history([*range(50), *range(200, 250)]), [injected_fault("election")]),
+            "in the phase 'faults'",
+        ),
+        (lambda: vacuity_reasons(active_history(), []), "no fault was injected"),
+        (lambda: vacuity_reasons(active_history(), [injected_fault()]), "kill of n1 had no observable effect"),
+        (
+            lambda: vacuity_reasons(active_history(), [injected_fault("election")], last_write=False),
+            "no write succeeded",
+        ),
     ],
 )
-def test_too_little_activity_makes_a_run_vacuous(doubted, said: str) -> None:
+def test_too_little_activity_makes_a_run_vacuous(doubted, expected_text: str) -> None:
     (doubt,) = doubted()
-    assert said in doubt
+    assert expected_text in doubt
 
 
 def check(verdict: Verdict, name: str = "staleness") -> tuple[str | None, Check]:
     return "register", Check(name, "a promise", Result(verdict=verdict), {})
 
 
-def keys(undecided: int) -> tuple[str | None, Check]:
+def linearizability_check(undecided: int) -> tuple[str | None, Check]:
     result = LinearizabilityResult(verdict=Verdict.UNKNOWN, keys=1, ops=9, undecided=undecided)
     return "register", Check("linearizable", "a promise", result, {})
 
 
-def test_the_verdict_takes_the_worst_first() -> None:
-    good, bad, open_ = check(Verdict.VALID), check(Verdict.INVALID), keys(undecided=1)
+def test_worst_result_decides_the_verdict() -> None:
+    good, bad, open_ = check(Verdict.VALID), check(Verdict.INVALID), linearizability_check(undecided=1)
     assert evaluation.run_verdict([good], [], None) == "passed"
     assert evaluation.run_verdict([good, bad, open_], ["doubt"], None) == "failed"
     assert evaluation.run_verdict([good], ["doubt"], "it did not come back") == "failed"
@@ -82,10 +90,10 @@ def test_the_verdict_takes_the_worst_first() -> None:
     assert evaluation.run_verdict([good], ["doubt"], None) == "vacuous"
     # A checker with nothing to check does not spoil the verdict: here, staleness without bounded reads.
     assert evaluation.run_verdict([good, check(Verdict.UNKNOWN)], [], None) == "passed"
-    assert evaluation.run_verdict([good, keys(undecided=0)], ["doubt"], None) == "vacuous"
+    assert evaluation.run_verdict([good, linearizability_check(undecided=0)], ["doubt"], None) == "vacuous"
 
 
-def nothing_succeeded() -> History:
+def history_without_successes() -> History:
     """A history with every node down: writes end unknown or refused, reads are refused, no node reports."""
     sink = io.BytesIO()
     recorder = Recorder(sink)
@@ -100,15 +108,15 @@ def nothing_succeeded() -> History:
                 recorder.fail(line, "CannotConnect")
     for node in ("n1", "n2", "n3"):
         recorder.observe(node, {"role": None})
-    return lines_of(sink)
+    return parse_history(sink)
 
 
 def test_no_check_passes_when_no_operation_succeeded() -> None:
-    found = evaluation.run_checks(nothing_succeeded(), list(WORKLOADS.values()))
+    found = evaluation.run_checks(history_without_successes(), list(WORKLOADS.values()))
     verdicts = {(workload, check.name): evaluation.check_json(workload, check)["verdict"] for workload, check in found}
     assert {("register", "linearizable"), ("mixed", "linearizable"), (None, "agreement")} <= set(verdicts)
     assert set(verdicts.values()) == {"unknown"}
-    assert evaluation.run_verdict(found, too_little(nothing_succeeded(), []), None) == "vacuous"
+    assert evaluation.run_verdict(found, vacuity_reasons(history_without_successes(), []), None) == "vacuous"
 
 
 def test_one_successful_operation_is_enough_for_a_verdict() -> None:
@@ -116,7 +124,7 @@ def test_one_successful_operation_is_enough_for_a_verdict() -> None:
     recorder = Recorder(sink)
     recorder.ok(recorder.invoke(1, "read", key="register/0", client="c", level="quorum"), value=None)
     recorder.fail(recorder.invoke(2, "read", key="register/1", client="c", level="quorum"), "no_quorum")
-    (check,) = WORKLOADS["register"].checks(lines_of(sink))
+    (check,) = WORKLOADS["register"].checks(parse_history(sink))
     assert check.result.verdict is Verdict.VALID
 
 
@@ -127,7 +135,7 @@ def test_a_lost_write_is_found_and_named_with_its_key() -> None:
         recorder.invoke(1, "write", key="register/3", value=1, client="c", level="quorum"), revision=5, version=1
     )
     recorder.ok(recorder.invoke(2, "read", key="register/3", client=FINAL, level="quorum", node="n1"), value=None)
-    found = evaluation.run_checks(lines_of(sink), [WORKLOADS["register"]])
+    found = evaluation.run_checks(parse_history(sink), [WORKLOADS["register"]])
     reports = {check.name: evaluation.check_json(workload, check) for workload, check in found}
     for name in ("linearizable", "durability"):
         assert reports[name]["verdict"] == "invalid"

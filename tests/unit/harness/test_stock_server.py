@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 # The adapter patches the engine, so the unpatched engine is tested in a separate process.
-MACHINE = """
+STATE_MACHINE_SCRIPT = """
 import sys
 from kvjepsen.programs.stock_server import Store
 assert not [name for name in sys.modules if name.startswith("kvstore.raft")]
@@ -26,8 +26,8 @@ assert store.lookup_locally(b"a", False) == (4, [])
 """
 
 
-def test_its_state_machine_has_revisions_conditions_and_deletions() -> None:
-    ended = subprocess.run([sys.executable, "-c", MACHINE], capture_output=True, text=True, check=False)
+def test_state_machine_supports_revisions_conditions_and_deletions() -> None:
+    ended = subprocess.run([sys.executable, "-c", STATE_MACHINE_SCRIPT], capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stderr) == (0, "")
 
 

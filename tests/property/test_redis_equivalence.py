@@ -48,7 +48,7 @@ OPTIONS = st.sampled_from(
 CONDITIONS = st.sampled_from([(), (b"NX",), (b"XX",), (b"gt",), (b"LT",), (b"XX", b"LT"), (b"NX", b"GT")])
 
 
-def commands_of(keys: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[bytes]]:
+def commands_on(keys: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[bytes]]:
     return st.one_of(
         words(b"SET", keys, VALUES, OPTIONS),
         words(st.sampled_from([b"SETNX", b"GETSET", b"APPEND"]), keys, VALUES),
@@ -75,30 +75,30 @@ class Fixture:
         return {key: (record.value, remaining_ms(key)) for key, record in self.store.records.items()}
 
 
-def call_of(command: list[bytes]) -> Call:
+def to_call(command: list[bytes]) -> Call:
     row = find(command[0])
     assert row is not None
     assert row.pure is not None
     return Call(row.pure, command)
 
 
-async def one_by_one(commands: list[list[bytes]]) -> tuple[Fixture, list[Any]]:
+async def run_sequentially(commands: list[list[bytes]]) -> tuple[Fixture, list[Any]]:
     fixture = Fixture()
     replies = []
     for command in commands:
-        (reply,) = await fixture.changes.commit([call_of(command)], Level.QUORUM, {})
+        (reply,) = await fixture.changes.commit([to_call(command)], Level.QUORUM, {})
         replies.append(reply)
     return fixture, replies
 
 
 @settings(max_examples=300, deadline=None)
-@given(st.lists(commands_of(KEYS), max_size=8), st.lists(commands_of(KEYS), max_size=8))
-def test_a_transaction_does_what_its_commands_do(before: list[list[bytes]], commands: list[list[bytes]]) -> None:
+@given(st.lists(commands_on(KEYS), max_size=8), st.lists(commands_on(KEYS), max_size=8))
+def test_transaction_matches_sequential_execution(before: list[list[bytes]], commands: list[list[bytes]]) -> None:
     async def check() -> None:
-        apart, replies = await one_by_one(before + commands)
-        together, results = await one_by_one(before)
+        apart, replies = await run_sequentially(before + commands)
+        together, results = await run_sequentially(before)
         revision = together.store.revision
-        calls = [call_of(command) for command in commands]
+        calls = [to_call(command) for command in commands]
         results += await together.changes.several([b"a", b"b", b"c"], calls, Level.QUORUM, {})
         assert results == replies
         assert together.content() == apart.content()
@@ -108,12 +108,12 @@ def test_a_transaction_does_what_its_commands_do(before: list[list[bytes]], comm
 
 
 @settings(max_examples=200, deadline=None)
-@given(st.lists(commands_of(st.just(b"a")), min_size=1, max_size=10))
+@given(st.lists(commands_on(st.just(b"a")), min_size=1, max_size=10))
 def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[list[bytes]]) -> None:
     async def check() -> None:
-        apart, replies = await one_by_one(commands)
+        apart, replies = await run_sequentially(commands)
         fixture = Fixture()
-        calls = [call_of(command) for command in commands]
+        calls = [to_call(command) for command in commands]
         results = await asyncio.gather(*(fixture.changes.single(b"a", call, Level.QUORUM) for call in calls))
         assert results == replies
         assert fixture.content() == apart.content()
@@ -123,10 +123,10 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
 
 
 @settings(max_examples=100, deadline=None)
-@given(st.lists(commands_of(KEYS), max_size=12))
+@given(st.lists(commands_on(KEYS), max_size=12))
 def test_times_to_live_leave_no_lease_and_no_deadline_without_a_key(commands: list[list[bytes]]) -> None:
     async def check() -> None:
-        fixture, _ = await one_by_one(commands)
+        fixture, _ = await run_sequentially(commands)
         machine = fixture.store.machine
         assert not len(machine.leases)
         assert machine.deadlines.key_count == sum(ttl_ms is not None for _, ttl_ms in fixture.content().values())

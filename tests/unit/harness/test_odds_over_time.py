@@ -32,7 +32,7 @@ from kvstore import availability
 from kvstore.errors import LocalError
 from kvstore.testing.loop import SimLoop, VirtualTime
 
-LIVES = FailureModel(3, 20.0, 10.0, 100.0, 1)
+FAILURE_MODEL = FailureModel(3, 20.0, 10.0, 100.0, 1)
 # n1 is down from 10 to 30, n2 from 20 to 25: two of three for five seconds.
 CHANGES = [
     NodeChange(10, "n1", False),
@@ -43,7 +43,7 @@ CHANGES = [
 
 
 class TestSchedule:
-    def test_a_level_is_out_while_too_few_are_alive(self) -> None:
+    def test_level_has_an_outage_while_too_few_nodes_are_alive(self) -> None:
         assert find_outages(CHANGES, "one", 3, 100.0) == []
         assert find_outages(CHANGES, "quorum", 3, 100.0) == [Outage(20, 25)]
         assert find_outages(CHANGES, "all", 3, 100.0) == [Outage(10, 30)]
@@ -52,13 +52,17 @@ class TestSchedule:
         assert find_outages(together, "quorum", 3, 100.0) == []
 
     def test_schedule_depends_only_on_seed_and_node(self) -> None:
-        assert draw_schedule(LIVES) == draw_schedule(LIVES) != draw_schedule(LIVES._replace(seed=2))
-        longer = draw_schedule(LIVES._replace(seconds=200.0))
-        assert [change for change in longer if change.at_s < 100.0] == draw_schedule(LIVES)
+        assert (
+            draw_schedule(FAILURE_MODEL)
+            == draw_schedule(FAILURE_MODEL)
+            != draw_schedule(FAILURE_MODEL._replace(seed=2))
+        )
+        longer = draw_schedule(FAILURE_MODEL._replace(seconds=200.0))
+        assert [change for change in longer if change.at_s < 100.0] == draw_schedule(FAILURE_MODEL)
 
     def test_each_node_fails_and_comes_back_in_turn(self) -> None:
         for name in ("n1", "n2", "n3"):
-            ups = [change.up for change in draw_schedule(LIVES._replace(seconds=1000.0)) if change.node == name]
+            ups = [change.up for change in draw_schedule(FAILURE_MODEL._replace(seconds=1000.0)) if change.node == name]
             assert ups == [place % 2 == 1 for place in range(len(ups))]
 
     @pytest.mark.parametrize("n", [3, 4])
@@ -81,15 +85,17 @@ def probe(since_s: float, served: bool) -> Probe:
     return Probe(since_s, since_s + 0.5, WriteOutcome("k", b"v", "acknowledged" if served else "refused", None))
 
 
-def lived(quorum: Sequence[Probe]) -> OverTimeRecord:
+def over_time_record(quorum: Sequence[Probe]) -> OverTimeRecord:
     others = [probe(50.0, served=True)]
-    return OverTimeRecord(LIVES, SIMULATED_PROBES, CHANGES, {"one": others, "quorum": list(quorum), "all": others}, [])
+    return OverTimeRecord(
+        FAILURE_MODEL, SIMULATED_PROBES, CHANGES, {"one": others, "quorum": list(quorum), "all": others}, []
+    )
 
 
-class TestWhatItSays:
+class TestEvaluation:
     def test_probes_are_classified_as_up_down_or_between(self) -> None:
         probes = [(10, True), (19.8, False), (21, False), (24.8, True), (26, False), (27, False), (28, True)]
-        found = evaluate_over_time(lived([probe(*each) for each in probes]))
+        found = evaluate_over_time(over_time_record([probe(*each) for each in probes]))
         quorum = found["levels"]["quorum"]
         assert (quorum["up"], quorum["down"], quorum["between"]) == (4, 1, 2)
         assert (quorum["failover_loss"], quorum["longest_loss_s"]) == (2 / 7, 2.0)
@@ -99,20 +105,23 @@ class TestWhatItSays:
         assert evaluate([], [], [], [], [found]).verdict == "confirmed"
 
     def test_a_write_served_by_too_few_nodes_refutes(self) -> None:
-        found = evaluate_over_time(lived([probe(10, served=True), probe(21, served=True)]))
+        found = evaluate_over_time(over_time_record([probe(10, served=True), probe(21, served=True)]))
         assert found["wrong"] == ["quorum: 1 writes were acknowledged while too few nodes were alive"]
         assert evaluate([], [], [], [], [found]).verdict == "refuted"
 
     def test_level_that_does_not_recover_refutes(self) -> None:
         count = int(FAILOVER_LOSS_S_MAX) + 1
-        assert evaluate_over_time(lived([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"] == []
+        assert (
+            evaluate_over_time(over_time_record([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"]
+            == []
+        )
         assert (
             "not served for 11.0 s in a row"
-            in evaluate_over_time(lived([probe(40 + x, False) for x in range(count)]))["wrong"][0]
+            in evaluate_over_time(over_time_record([probe(40 + x, False) for x in range(count)]))["wrong"][0]
         )
 
     def test_level_that_never_had_enough_nodes_is_incomplete(self) -> None:
-        found = evaluate_over_time(lived([probe(21, served=False)]))
+        found = evaluate_over_time(over_time_record([probe(21, served=False)]))
         assert (found["wrong"], found["untried"], found["verdict"]) == ([], ["quorum"], "incomplete")
         overall = evaluate([], [], [], [], [found])
         assert (overall.verdict, overall.notes) == (
@@ -121,7 +130,7 @@ class TestWhatItSays:
         )
 
 
-class Immediate:
+class InstantFailoverStore:
     """A store that serves a level as soon as enough nodes are alive. It counts `too_many` dead nodes as alive."""
 
     names = ("n1", "n2", "n3")
@@ -162,38 +171,42 @@ class Immediate:
         raise NotImplementedError
 
 
-def through(ground: RestartableCluster, lives: FailureModel) -> OverTimeRecord:
+def run_virtually(cluster: RestartableCluster, failure_model: FailureModel) -> OverTimeRecord:
     loop = SimLoop(VirtualTime())  # type: ignore[abstract]
-    return loop.run_until_complete(run_over_time(ground, lives, ProbeSettings(0.5, 0.5, 0.1)))
+    return loop.run_until_complete(run_over_time(cluster, failure_model, ProbeSettings(0.5, 0.5, 0.1)))
 
 
-class TestLivingThrough:
+class TestRunOverTime:
     def test_instant_failover_has_no_loss(self) -> None:
-        lives = LIVES._replace(seconds=1000.0)
-        found = evaluate_over_time(through(Immediate(), lives))
+        failure_model = FAILURE_MODEL._replace(seconds=1000.0)
+        found = evaluate_over_time(run_virtually(InstantFailoverStore(), failure_model))
         assert found["wrong"] == []
-        assert found["failures"] == sum(not change.up for change in draw_schedule(lives))
+        assert found["failures"] == sum(not change.up for change in draw_schedule(failure_model))
         for level in LEVELS:
             stats = found["levels"][level]
             assert (stats["probes"], stats["failover_loss"]) == (2000, 0)
             assert stats["not_served"] == pytest.approx(stats["structural"]["unavailability"], abs=0.02)
 
     def test_store_counting_a_dead_node_is_found(self) -> None:
-        found = evaluate_over_time(through(Immediate(too_many=1), LIVES._replace(seconds=1000.0)))
+        found = evaluate_over_time(
+            run_virtually(InstantFailoverStore(too_many=1), FAILURE_MODEL._replace(seconds=1000.0))
+        )
         assert [line.split(":")[0] for line in found["wrong"]] == ["quorum", "all"]
 
     def test_store_losing_writes_is_found(self) -> None:
-        class Forgetful(Immediate):
+        class Forgetful(InstantFailoverStore):
             async def read(self, name: str, key: str) -> bytes | None:
                 await asyncio.sleep(0)
                 return None
 
-        assert "was acknowledged and is gone" in evaluate_over_time(through(Forgetful(), LIVES))["wrong"][0]
+        assert (
+            "was acknowledged and is gone" in evaluate_over_time(run_virtually(Forgetful(), FAILURE_MODEL))["wrong"][0]
+        )
 
     def test_failed_restart_raises_and_ends_the_run(self) -> None:
-        class Stuck(Immediate):
+        class Stuck(InstantFailoverStore):
             async def restart(self, name: str) -> None:
                 raise LocalError(f"{name} does not start")
 
         with pytest.raises(LocalError, match="does not start"):
-            through(Stuck(), LIVES)
+            run_virtually(Stuck(), FAILURE_MODEL)

@@ -23,11 +23,11 @@ from tests.support.harness.histories import history, op
 VALID, INVALID, UNKNOWN = Verdict.VALID, Verdict.INVALID, Verdict.UNKNOWN
 
 
-def kinds(result: Result) -> list[str]:
+def finding_kinds(result: Result) -> list[str]:
     return [finding.kind for finding in result.findings]
 
 
-def final(value: Any, at: tuple[int, int], **fields: Any) -> Operation:
+def final_read(value: Any, at: tuple[int, int], **fields: Any) -> Operation:
     return op("read", value, at, client="final", **fields)
 
 
@@ -37,19 +37,19 @@ class TestDurability:
     @pytest.mark.parametrize(
         ("read", "kind"),
         [
-            (final(1, (6, 7), revision=5), None),
-            (final(3, (6, 7), revision=8), None),
-            (final(None, (6, 7)), "lost"),
-            (final(2, (6, 7), revision=4), "stale"),
-            (final(9, (6, 7), revision=8), "altered"),
-            (final(3, (6, 7), revision=5), "altered"),
-            (final(1, (6, 7), revision=5, key="stranger"), "invented"),
+            (final_read(1, (6, 7), revision=5), None),
+            (final_read(3, (6, 7), revision=8), None),
+            (final_read(None, (6, 7)), "lost"),
+            (final_read(2, (6, 7), revision=4), "stale"),
+            (final_read(9, (6, 7), revision=8), "altered"),
+            (final_read(3, (6, 7), revision=5), "altered"),
+            (final_read(1, (6, 7), revision=5, key="stranger"), "invented"),
         ],
     )
     def test_final_read_is_compared_with_newest_write(self, read: Operation, kind: str | None) -> None:
         """Of concurrent writes, the highest revision wins, regardless of the order of the responses."""
         result = durability.check(history(*self.WRITES, read))
-        assert kinds(result) == ([] if kind is None else [kind])
+        assert finding_kinds(result) == ([] if kind is None else [kind])
         assert result.verdict is (VALID if kind is None else INVALID)
         assert (result.acknowledged, result.unknown, result.judged) == (2, 1, 1)
         if kind not in (None, "invented"):
@@ -57,23 +57,23 @@ class TestDurability:
 
     def test_refused_write_must_not_be_visible(self) -> None:
         refused = op("write", 9, (4, 5), fail="no_quorum")
-        result = durability.check(history(*self.WRITES[:2], refused, final(9, (6, 7), revision=6)))
-        assert (kinds(result), result.refused) == (["altered"], 1)
+        result = durability.check(history(*self.WRITES[:2], refused, final_read(9, (6, 7), revision=6)))
+        assert (finding_kinds(result), result.refused) == (["altered"], 1)
 
     def test_a_delete_and_a_cas_are_writes(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("cas", [1, 2], (2, 3), revision=6))
-        assert durability.check(history(*writes, final(2, (6, 7), revision=6))).verdict is VALID
+        assert durability.check(history(*writes, final_read(2, (6, 7), revision=6))).verdict is VALID
         gone = op("delete", None, (4, 5), revision=7)
-        assert durability.check(history(*writes, gone, final(None, (6, 7)))).verdict is VALID
-        assert kinds(durability.check(history(*writes, gone, final(2, (6, 7), revision=6)))) == ["stale"]
+        assert durability.check(history(*writes, gone, final_read(None, (6, 7)))).verdict is VALID
+        assert finding_kinds(durability.check(history(*writes, gone, final_read(2, (6, 7), revision=6)))) == ["stale"]
 
     def test_one_revision_twice_is_found_without_a_read(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("write", 1, (2, 3), key="y", revision=5))
-        assert kinds(durability.check(history(*writes))) == ["repeated revision"]
+        assert finding_kinds(durability.check(history(*writes))) == ["repeated revision"]
 
     def test_unknown_without_revisions_or_final_reads(self) -> None:
         assert durability.check(history(*self.WRITES)).verdict is UNKNOWN
-        result = durability.check(history(op("write", 1, (0, 1)), final(None, (2, 3))))
+        result = durability.check(history(op("write", 1, (0, 1)), final_read(None, (2, 3))))
         assert (result.verdict, result.unjudged) == (UNKNOWN, 1)
 
 
@@ -81,7 +81,7 @@ class TestSessions:
     WRITES = (op("write", 1, (0, 1), revision=5, client="a"), op("write", 2, (2, 3), revision=6, client="a"))
 
     def check(self, *operations: Operation) -> list[str]:
-        return kinds(sessions.check(history(*self.WRITES, *operations)))
+        return finding_kinds(sessions.check(history(*self.WRITES, *operations)))
 
     def test_monotonic_reads(self) -> None:
         new, old = op("read", 2, (4, 5), revision=6, client="b"), op("read", 1, (6, 7), revision=5, client="b")
@@ -126,7 +126,7 @@ class TestSessions:
     def test_unknown_delete_may_explain_an_absent_key(self) -> None:
         assert self.check(op("delete", None, (4, None)), op("read", None, (5, 6), client="a")) == []
 
-    def test_counts(self) -> None:
+    def test_counts_sessions_reads_and_writes(self) -> None:
         result = sessions.check(history(*self.WRITES, op("read", 1, (4, 5), revision=5, client="b", level="one")))
         assert (result.verdict, result.sessions, result.reads, result.writes) == (VALID, 2, 0, 2)
         assert sessions.check(history()).verdict is UNKNOWN
@@ -135,10 +135,10 @@ class TestSessions:
 class TestLevels:
     ALL = (op("write", 1, (0, 1), revision=5, level="all"), op("write", 2, (2, 3), revision=6, level="all"))
 
-    def test_written_at_all_read_at_one(self) -> None:
+    def test_write_at_all_must_be_visible_at_one(self) -> None:
         stale = op("read", 1, (4, 5), revision=5, level="one")
         result = levels.check(history(*self.ALL, stale))
-        assert (kinds(result), result.witness, result.one_after_all) == (["all then one"], (2, 4), 1)
+        assert (finding_kinds(result), result.witness, result.one_after_all) == (["all then one"], (2, 4), 1)
         assert levels.check(history(*self.ALL, op("read", 3, (4, 5), revision=9, level="one"))).verdict is VALID
 
     def test_a_read_that_began_before_the_answer_may_miss_it(self) -> None:
@@ -149,10 +149,10 @@ class TestLevels:
     def test_pending_local_write_may_hide_a_write_at_all(self) -> None:
         assert levels.check(history(*self.ALL, op("read", 9, (4, 5), level="one"))).verdict is VALID
 
-    def test_written_at_one_read_at_all(self) -> None:
+    def test_write_at_one_must_be_visible_at_all(self) -> None:
         accepted = op("write", 1, (0, 9), revision=5, level="one", answered=1)
         missed = op("read", None, (2, 3), level="all")
-        assert kinds(levels.check(history(accepted, missed))) == ["one then all"]
+        assert finding_kinds(levels.check(history(accepted, missed))) == ["one then all"]
         shown = op("read", 1, (2, 3), revision=5, level="all")
         result = levels.check(history(accepted, shown))
         assert (result.verdict, result.all_after_one) == (VALID, 1)
@@ -190,7 +190,7 @@ class TestStaleness:
 
         assert self.check(bounded(30)).verdict is VALID
         result = self.check(bounded(29))
-        assert (kinds(result), result.witness, result.bounded) == (["too stale"], (2, 40), 1)
+        assert (finding_kinds(result), result.witness, result.bounded) == (["too stale"], (2, 40), 1)
 
     def test_staleness_of_an_absent_key_accounts_for_deletes(self) -> None:
         absent = op("read", None, (40, 41), level="one", max_staleness_ms=10)
@@ -203,7 +203,7 @@ class TestStaleness:
     def test_other_reads_are_ignored(self) -> None:
         assert self.check(op("read", 1, (40, 41), revision=5), op("read", 9, (42, 43), level="one")).reads == 0
 
-    def test_quantiles(self) -> None:
+    def test_reports_quantiles_of_age(self) -> None:
         reads = [op("read", 1, (40 + 2 * n, 41 + 2 * n), revision=5, level="one") for n in range(100)]
         result = self.check(*reads)
         assert (result.median_ms, result.p99_ms, result.worst_ms) == (130.0, 228.0, 228.0)
@@ -212,19 +212,19 @@ class TestStaleness:
 class TestReplicas:
     def check(self, *reads: tuple[str, Any, int | None]) -> replicas.Replicas:
         made = [
-            final(value, (2 * at, 2 * at + 1), node=node, revision=revision, level="one")
+            final_read(value, (2 * at, 2 * at + 1), node=node, revision=revision, level="one")
             for at, (node, value, revision) in enumerate(reads)
         ]
         return replicas.check(history(*made))
 
-    def test_all_nodes_show_the_same(self) -> None:
+    def test_equal_replicas_are_valid(self) -> None:
         result = self.check(("n1", 5, 7), ("n2", 5, 7), ("n3", 5, 7))
         assert (result.verdict, result.keys, result.nodes, result.missing) == (VALID, 1, 3, 0)
 
     @pytest.mark.parametrize("other", [(6, 7), (5, 8), (None, None)])
     def test_differing_replica_is_a_divergence(self, other: tuple[Any, int | None]) -> None:
         result = self.check(("n1", 5, 7), ("n2", *other), ("n3", 5, 7))
-        assert (kinds(result), result.witness) == (["divergence"], (0, 2))
+        assert (finding_kinds(result), result.witness) == (["divergence"], (0, 2))
         assert "n2" in result.findings[0].problem
 
     def test_the_last_read_of_a_node_counts(self) -> None:
@@ -232,13 +232,13 @@ class TestReplicas:
 
     def test_unknown_with_one_node_or_partly_read_keys(self) -> None:
         assert self.check(("n1", 5, 7)).verdict is UNKNOWN
-        lonely = final(1, (20, 21), node="n1", revision=1, level="one", key="lonely")
-        both = [final(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="one") for n in range(2)]
+        lonely = final_read(1, (20, 21), node="n1", revision=1, level="one", key="lonely")
+        both = [final_read(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="one") for n in range(2)]
         result = replicas.check(history(*both, lonely))
         assert (result.verdict, result.missing) == (UNKNOWN, 1)
 
     def test_quorum_read_does_not_represent_its_replica(self) -> None:
-        reads = [final(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="quorum") for n in range(3)]
+        reads = [final_read(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="quorum") for n in range(3)]
         assert replicas.check(history(*reads)).verdict is UNKNOWN
 
 
@@ -248,47 +248,47 @@ class TestSetFull:
     def check(self, *reads: Operation) -> set_full.SetFull:
         return set_full.check(history(*self.ADDS, *reads))
 
-    def test_a_sound_set(self) -> None:
+    def test_complete_set_is_valid(self) -> None:
         result = self.check(op("read", [1, 2, 3], (10, 11)))
         assert (result.verdict, result.attempted, result.acknowledged) == (VALID, 4, 2)
         assert (result.stable, result.recovered, result.never_read) == (3, 1, 0)
 
-    def test_lost(self) -> None:
+    def test_element_that_disappears_is_lost(self) -> None:
         result = self.check(op("read", [1, 2], (10, 11)), op("read", [2], (12, 13)))
-        assert (kinds(result), result.lost, result.witness) == (["lost"], 1, (0, 10, 12))
+        assert (finding_kinds(result), result.lost, result.witness) == (["lost"], 1, (0, 10, 12))
 
     def test_lost_although_never_shown(self) -> None:
         result = self.check(op("read", [2], (10, 11)))
-        assert (kinds(result), result.witness) == (["lost"], (0, 10))
+        assert (finding_kinds(result), result.witness) == (["lost"], (0, 10))
 
-    def test_stale(self) -> None:
+    def test_element_missing_from_an_earlier_read_is_stale(self) -> None:
         result = self.check(op("read", [2], (10, 11)), op("read", [1, 2], (12, 13)))
-        assert (kinds(result), result.stale, result.stable) == (["stale"], 1, 2)
+        assert (finding_kinds(result), result.stale, result.stable) == (["stale"], 1, 2)
 
     def test_element_once_read_must_stay_visible(self) -> None:
         result = self.check(
             op("read", [1, 2, 3], (10, 11)), op("read", [1, 2], (12, 13)), op("read", [1, 2, 3], (14, 15))
         )
-        assert kinds(result) == ["stale"]
+        assert finding_kinds(result) == ["stale"]
 
     def test_a_read_at_one_may_be_behind_but_a_final_one_is_not(self) -> None:
         behind = op("read", [2], (12, 13), level="one")
         assert self.check(op("read", [1, 2], (10, 11)), behind).verdict is VALID
         behind.client = "final"
-        assert kinds(self.check(op("read", [1, 2], (10, 11)), behind)) == ["lost"]
+        assert finding_kinds(self.check(op("read", [1, 2], (10, 11)), behind)) == ["lost"]
 
-    def test_unexpected(self) -> None:
-        assert kinds(self.check(op("read", [1, 2, 4], (10, 11)))) == ["unexpected"]
-        assert kinds(self.check(op("read", [1, 2, 99], (10, 11)))) == ["unexpected"]
+    def test_element_without_a_successful_add_is_unexpected(self) -> None:
+        assert finding_kinds(self.check(op("read", [1, 2, 4], (10, 11)))) == ["unexpected"]
+        assert finding_kinds(self.check(op("read", [1, 2, 99], (10, 11)))) == ["unexpected"]
 
-    def test_duplicated(self) -> None:
-        assert kinds(self.check(op("read", [1, 2, 2], (10, 11)))) == ["duplicated"]
+    def test_element_read_twice_is_duplicated(self) -> None:
+        assert finding_kinds(self.check(op("read", [1, 2, 2], (10, 11)))) == ["duplicated"]
 
     def test_concurrent_add_may_or_may_not_be_visible(self) -> None:
         for shown in ([1, 2], [1, 2, 5]):
             assert self.check(op("read", shown, (10, 13)), op("add", 5, (11, 12))).verdict is VALID
 
-    def test_never_read(self) -> None:
+    def test_element_without_a_later_read_is_never_read(self) -> None:
         assert self.check().verdict is UNKNOWN
 
 
@@ -296,7 +296,7 @@ class TestCounter:
     ADDS = (op("increment", 1, (0, 1)), op("increment", 5, (2, 9)), op("increment", 2, (10, None)))
 
     def check(self, *reads: Operation, **options: bool) -> list[str]:
-        return kinds(counter.check(history(*self.ADDS, *reads), **options))
+        return finding_kinds(counter.check(history(*self.ADDS, *reads), **options))
 
     @pytest.mark.parametrize(("shown", "right"), [(None, False), (0, False), (1, True), (6, True), (7, False)])
     def test_concurrent_read_must_be_within_bounds(self, shown: int | None, right: bool) -> None:
@@ -304,11 +304,11 @@ class TestCounter:
 
     @pytest.mark.parametrize(("shown", "right"), [(5, False), (6, True), (7, False), (8, True), (9, False)])
     def test_the_final_value_is_a_sum(self, shown: int, right: bool) -> None:
-        assert (self.check(final(shown, (20, 21))) == []) is right
+        assert (self.check(final_read(shown, (20, 21))) == []) is right
 
     def test_at_least_once_may_be_too_high(self) -> None:
-        assert self.check(final(13, (20, 21)), exactly_once=False) == []
-        assert self.check(final(5, (20, 21)), exactly_once=False) == ["too low"]
+        assert self.check(final_read(13, (20, 21)), exactly_once=False) == []
+        assert self.check(final_read(5, (20, 21)), exactly_once=False) == ["too low"]
 
     def test_increments_may_be_negative_or_nothing(self) -> None:
         adds = (
@@ -317,7 +317,7 @@ class TestCounter:
             op("increment", 4, (4, 5), fail="no_quorum"),
         )
         for shown, right in ((1, True), (-2, True), (0, False), (-3, False), (5, False)):
-            assert (kinds(counter.check(history(*adds, final(shown, (6, 7))))) == []) is right
+            assert (finding_kinds(counter.check(history(*adds, final_read(shown, (6, 7))))) == []) is right
 
     @pytest.mark.parametrize(
         ("stands", "wrong"), [(0, ["too low"]), (2, ["too low"]), (3, []), (8, []), (9, ["too high"]), (None, [])]
@@ -325,19 +325,19 @@ class TestCounter:
     def test_increment_result_includes_the_increment_itself(self, stands: int | None, wrong: list[str]) -> None:
         increments = op("increment", 2, (3, 4), shown={"stands": stands})
         adds = (op("increment", 1, (0, 1)), op("increment", 5, (2, 9)), increments)
-        assert kinds(counter.check(history(*adds))) == wrong
+        assert finding_kinds(counter.check(history(*adds))) == wrong
 
     def test_two_increments_cannot_return_the_same_value(self) -> None:
         increments = [op("increment", 1, at, shown={"stands": 2}) for at in ((0, 5), (1, 6))]
-        assert kinds(counter.check(history(*increments))) == ["told twice"]
+        assert finding_kinds(counter.check(history(*increments))) == ["told twice"]
         # Allowed if the counter also decreases, or if the protocol may repeat increments.
         fallen = [*increments, op("increment", -1, (2, 7))]
-        assert kinds(counter.check(history(*fallen))) == []
-        assert kinds(counter.check(history(*increments), exactly_once=False)) == []
+        assert finding_kinds(counter.check(history(*fallen))) == []
+        assert finding_kinds(counter.check(history(*increments), exactly_once=False)) == []
 
     def test_other_keys_and_huge_sums_are_tolerated(self) -> None:
         wide = (op("increment", 1 << 21, (0, None)), op("write", 5, (1, 2), key="y"), op("read", 5, (3, 4), key="y"))
-        result = counter.check(history(*wide, final(77, (6, 7))))
+        result = counter.check(history(*wide, final_read(77, (6, 7))))
         assert (result.verdict, result.reads) == (VALID, 1)
 
     def test_reads_at_one_are_ignored_and_no_reads_give_unknown(self) -> None:
@@ -368,14 +368,14 @@ class TestWritten:
         ],
     )
     def test_value_must_come_from_an_earlier_unrefused_write(self, shown: str | None, wrong: list[str]) -> None:
-        assert kinds(written.check(history(*self.WRITES, op("read", shown, (7, 8), level="one")))) == wrong
+        assert finding_kinds(written.check(history(*self.WRITES, op("read", shown, (7, 8), level="one")))) == wrong
 
     def test_value_written_to_another_key_is_invalid(self) -> None:
-        assert kinds(written.check(history(*self.WRITES, op("read", "a", (7, 8), key="y", level="one")))) == [
+        assert finding_kinds(written.check(history(*self.WRITES, op("read", "a", (7, 8), key="y", level="one")))) == [
             "never asked for"
         ]
 
-    def test_other_levels_are_judged_elsewhere(self) -> None:
+    def test_other_levels_are_ignored(self) -> None:
         result = written.check(history(*self.WRITES, op("read", "z", (7, 8), level="quorum")))
         assert (result.verdict, result.reads) == (UNKNOWN, 0)
 
@@ -389,9 +389,9 @@ class TestAppends:
     )
 
     def check(self, *reads: Operation) -> list[str]:
-        return kinds(appends.check(history(*self.ADDS, *reads)))
+        return finding_kinds(appends.check(history(*self.ADDS, *reads)))
 
-    def test_a_sound_list(self) -> None:
+    def test_consistent_list_is_valid(self) -> None:
         reads = (op("read", ["a"], (7, 8), level="one"), op("read", ["a", "c", "b"], (9, 10)))
         result = appends.check(history(*self.ADDS, *reads))
         assert (result.verdict, result.lists, result.appends, result.reads, result.shown) == (VALID, 1, 4, 2, 3)
@@ -420,13 +420,13 @@ class TestAppends:
 
     def test_element_read_before_its_append_is_invalid(self) -> None:
         early = op("read", ["z"], (0, 1), key="y")
-        assert kinds(appends.check(history(early, op("append", "z", (2, 3), key="y")))) == ["too early"]
+        assert finding_kinds(appends.check(history(early, op("append", "z", (2, 3), key="y")))) == ["too early"]
 
     def test_a_refused_append_must_not_show(self) -> None:
         refused = op("append", "z", (0, 1), key="y", fail="no_quorum")
-        assert kinds(appends.check(history(refused, op("read", ["z"], (2, 3), key="y")))) == ["unexpected"]
+        assert finding_kinds(appends.check(history(refused, op("read", ["z"], (2, 3), key="y")))) == ["unexpected"]
 
-    def test_clients_that_append_one_element_twice_cannot_be_judged(self) -> None:
+    def test_duplicate_append_values_raise_an_error(self) -> None:
         with pytest.raises(ValueError, match="append the same element"):
             appends.check(history(op("append", 1, (0, 1)), op("append", 1, (2, 3)), op("read", [1], (4, 5))))
 
@@ -439,7 +439,7 @@ class TestAgreement:
     def seen(i: int, node: str, **view: Any) -> Observation:
         return Observation(i, None, node, view)
 
-    def test_sound(self) -> None:
+    def test_consistent_observations_are_valid(self) -> None:
         result = agreement.check(
             [
                 self.seen(0, "n1", term=1, role="leader", digest={"index": 8, "value": "aa"}),
@@ -450,26 +450,26 @@ class TestAgreement:
         )
         assert (result.verdict, result.observations, result.leaders, result.compared) == (VALID, 4, 2, 1)
 
-    def test_two_leaders_of_one_term(self) -> None:
+    def test_two_leaders_in_one_term_are_invalid(self) -> None:
         result = agreement.check([self.seen(0, "n1", term=1, role="leader"), self.seen(5, "n2", term=1, role="leader")])
-        assert (kinds(result), result.witness) == (["two leaders"], (0, 5))
+        assert (finding_kinds(result), result.witness) == (["two leaders"], (0, 5))
 
-    def test_a_term_that_went_back(self) -> None:
+    def test_decreasing_term_is_invalid(self) -> None:
         result = agreement.check([self.seen(0, "n1", term=2), self.seen(1, "n2", term=1), self.seen(2, "n1", term=1)])
-        assert (kinds(result), result.witness) == (["term went back"], (0, 2))
+        assert (finding_kinds(result), result.witness) == (["term went back"], (0, 2))
 
     def test_only_a_wiped_node_may_reset_its_term(self) -> None:
         views = [self.seen(0, "n1", term=2), self.seen(1, "n2", term=2), self.seen(2, "n1", wiped=True)]
         assert agreement.check([*views, self.seen(3, "n1", term=0), self.seen(4, "n1", term=2)]).verdict is VALID
-        assert kinds(agreement.check([*views, self.seen(3, "n2", term=0)])) == ["term went back"]
+        assert finding_kinds(agreement.check([*views, self.seen(3, "n2", term=0)])) == ["term went back"]
 
     @pytest.mark.parametrize("other", ["n1", "n2"])
-    def test_two_digests_at_one_index(self, other: str) -> None:
+    def test_two_digests_at_one_index_are_invalid(self, other: str) -> None:
         views = [
             self.seen(0, "n1", digest={"index": 8, "value": "aa"}),
             self.seen(1, other, digest={"index": 8, "value": "b"}),
         ]
-        assert kinds(agreement.check(views)) == ["divergence"]
+        assert finding_kinds(agreement.check(views)) == ["divergence"]
 
     @pytest.mark.parametrize("view", [None, {"role": None}, {"role": "follower", "term": 3}])
     def test_unknown_without_comparable_observations(self, view: dict[str, Any] | None) -> None:

@@ -20,7 +20,7 @@ from pysyncobj.transport import Transport
 # Longer than any election timeout of the default configuration (0.4 to 1.4 s).
 ELECTION_S = 1.5
 
-Wire = tuple[str, str]
+Link = tuple[str, str]
 
 
 class Killed(BaseException):
@@ -28,14 +28,14 @@ class Killed(BaseException):
 
 
 class Network(Transport):
-    """The engine's interface for a network; messages lie in `Bench.wires` until somebody delivers them."""
+    """The engine's interface for a network; messages lie in `SteppedCluster.queues` until somebody delivers them."""
 
-    def __init__(self, bench: "Bench", name: str) -> None:
+    def __init__(self, cluster: "SteppedCluster", name: str) -> None:
         super().__init__(None, None, [])
-        self._bench, self._name = bench, name
+        self._cluster, self._name = cluster, name
 
     def send(self, node: Node, message: Any) -> bool:
-        self._bench.wires[self._name, node.id].append(message)
+        self._cluster.queues[self._name, node.id].append(message)
         return True
 
 
@@ -53,9 +53,9 @@ class Store(SyncObj):
 
     def write(self, key: str, value: Any = "") -> list[int]:
         """Propose; the list gets the fail reason (0: success) when the engine answers."""
-        answers: list[int] = []
-        self.put(key, value, callback=lambda _result, reason: answers.append(reason))
-        return answers
+        results: list[int] = []
+        self.put(key, value, callback=lambda _result, reason: results.append(reason))
+        return results
 
     @property
     def leads(self) -> bool:
@@ -65,12 +65,12 @@ class Store(SyncObj):
         """(index, term) of what the log holds."""
         return [(index, term) for _, index, term in self._SyncObj__raftLog[:]]
 
-    def last(self) -> int:
+    def last_index(self) -> int:
         """Index of the last entry."""
         return self.log()[-1][0]
 
 
-class Bench:
+class SteppedCluster:
     """The nodes. With a `directory` they have journals and dumps; options go to the engine's configuration."""
 
     def __init__(self, *names: str, directory: str | None = None, **options: Any) -> None:
@@ -79,7 +79,7 @@ class Bench:
         self.now = 1000.0
         syncobj.monotonicTime = lambda: self.now
         self.names = names
-        self.wires: dict[Wire, deque[Any]] = defaultdict(deque)
+        self.queues: dict[Link, deque[Any]] = defaultdict(deque)
         self._directory = directory
         self._options = options
         self.nodes: dict[str, Store] = {}
@@ -92,9 +92,9 @@ class Bench:
         if self._directory is not None:
             files = {f"{kind}File": os.path.join(self._directory, f"{name}.{kind}") for kind in ("journal", "fullDump")}
         conf = SyncObjConf(autoTick=False, useFork=False, **files, **self._options)
-        for wire in self.wires:
+        for wire in self.queues:
             if name in wire:
-                self.wires[wire].clear()
+                self.queues[wire].clear()
         others = [other for other in self.names if other != name]
         node = self.nodes[name] = Store(name, others, conf, Network(self, name))
         for other in others:
@@ -106,27 +106,27 @@ class Bench:
         for name in names or self.names:
             self.nodes[name].doTick(0.0)
 
-    def deliver(self, *wires: Wire) -> bool:
+    def deliver(self, *wires: Link) -> bool:
         """Hand over one message of each of these wires; whether there was any."""
         found = False
         for source, target in wires:
-            if self.wires[source, target]:
+            if self.queues[source, target]:
                 found = True
-                message = self.wires[source, target].popleft()
+                message = self.queues[source, target].popleft()
                 self.nodes[target].network._onMessageReceived(Node(source), message)
         return found
 
-    def settle(self, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> None:
+    def settle(self, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
         """Hand over everything, but lose what goes to or comes from `cut`, and leave what lies on the wires `held`."""
         going = True
         while going:
-            for (source, target), wire in self.wires.items():
+            for (source, target), wire in self.queues.items():
                 if (source in cut or target in cut) and (source, target) not in held:
                     wire.clear()
-            going = self.deliver(*[wire for wire in list(self.wires) if wire not in held])
+            going = self.deliver(*[wire for wire in list(self.queues) if wire not in held])
 
     def advance(
-        self, seconds: float, *names: str, cut: Collection[str] = (), held: Collection[Wire] = (), step: float = 0.05
+        self, seconds: float, *names: str, cut: Collection[str] = (), held: Collection[Link] = (), step: float = 0.05
     ) -> None:
         """Let time pass for these nodes, by default for all that are not in `cut`."""
         names = names or tuple(name for name in self.names if name not in cut)
@@ -136,7 +136,7 @@ class Bench:
             self.tick(*names)
             self.settle(cut=cut, held=held)
 
-    def elect(self, name: str, *, cut: Collection[str] = (), held: Collection[Wire] = ()) -> Store:
+    def elect(self, name: str, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> Store:
         """Let `name` be the first whose election timeout passes, and win."""
         self.now += ELECTION_S
         self.tick(name)
@@ -146,6 +146,6 @@ class Bench:
         return self.nodes[name]
 
 
-def verdict(**found: Any) -> None:
+def print_result(**found: Any) -> None:
     """Print what was found."""
     print(json.dumps(found))
