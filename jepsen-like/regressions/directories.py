@@ -1,4 +1,4 @@
-"""A data directory of this store with writes in its log and a snapshot of some of them, on a disk that can crash."""
+"""A kvstore data directory with log entries and a snapshot of some of them, on a disk that can crash."""
 
 import random
 
@@ -12,13 +12,13 @@ SEGMENT_BYTES = 16 << 10
 
 
 def open_node(disk: SimDisk) -> DataDirectory:
-    """Recover the directory of node a, which works alone, as a start of the server does."""
+    """Recover the directory of the single node `a`, as the server does at start-up."""
     alone = Bootstrap("a", {"a": "a:1"}, "")
     return open_directory(disk, "data", alone, random.Random(1), segment_bytes=SEGMENT_BYTES)
 
 
 def write(node: DataDirectory, last: int, value: bytes = b"v") -> None:
-    """Append, commit and sync entries up to index `last`: each puts a key of its own."""
+    """Append, commit and sync entries up to index `last`. Each puts a different key."""
     for index in range(node.journal.entries[-1][1] + 1, last + 1):
         command = commands.encode([commands.put(b"k%d" % index, value)], Stamp(index, 0, "a", 0))
         node.journal.append(b"\0" + command, index, 1)
@@ -34,7 +34,7 @@ def apply(node: DataDirectory, last: int) -> None:
 
 
 def snapshot(node: DataDirectory) -> SnapshotInfo:
-    """Take a snapshot of what is applied; the log is left as it is."""
+    """Take a snapshot of the applied state, without compacting the log."""
     machine = node.machine
     writer = node.snapshots.writer(machine.applied_index, machine.applied_term, node.journal.configuration)
     for frame in machine.snapshot():

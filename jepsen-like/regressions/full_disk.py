@@ -1,4 +1,4 @@
-"""Fills the file system at the path given with a journal of this store, and prints what happened as JSON."""
+"""Fills the file system at the given path with a kvstore journal, and prints the results as JSON."""
 
 import json
 import os
@@ -13,7 +13,7 @@ COMMAND = b"\0" + b"v" * 1_000
 
 
 def main(directory: str) -> None:
-    """Append until there is no room, read, restart, and make room."""
+    """Append until the disk is full, then read, restart, and free space."""
     path = os.path.join(directory, "journal")
     journal = Journal.open(OsDisk(), path, segment_bytes=SEGMENT_BYTES)
     acknowledged = refused = 1

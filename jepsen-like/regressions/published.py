@@ -1,6 +1,6 @@
-"""Runs a script of `regressions.stock` in a process of its own and returns what it found.
+"""Runs a script of `regressions.stock` in a separate process, and returns its results.
 
-The adapter of this project changes globals of the engine's modules, so the published engine must never run beside it.
+kvstore's adapter changes globals of the engine's modules, so the published engine must not share a process with it.
 """
 
 import json

@@ -1,7 +1,7 @@
-"""Directed schedules on members of this store that are stepped by hand (tests.support.store.lab).
+"""Helpers for directed schedules on kvstore members that the test steps manually.
 
-The same shape as `regressions.stock.stepped_cluster` gives the published engine: `cut` are nodes that lose what goes to
-or comes from them, `held` are connections that stall.
+As in `regressions.stock.stepped_cluster`, `cut` lists the nodes whose messages are dropped, and `held` the stalled
+links.
 """
 
 from collections.abc import Collection
@@ -23,7 +23,7 @@ def settle(lab: Lab, *, cut: Collection[str] = (), held: Collection[Link] = ()) 
 
 
 def advance(lab: Lab, seconds: float, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
-    """Let time pass for everybody."""
+    """Advance the time of all nodes."""
     end = lab.now + seconds
     while lab.now < end:
         lab.now += 0.01
@@ -50,7 +50,7 @@ def elect(lab: Lab, name: str, *, cut: Collection[str] = (), held: Collection[Li
 
 
 def restart(lab: Lab, name: str) -> LabNode:
-    """Start `name` again on its disk; nothing of the former process is left."""
+    """Restart `name` from its disk, discarding the state of its former process."""
     node = lab.nodes[name] = LabNode(lab, name, lab.nodes[name].disk)
     for wire in lab.wires:
         if name in wire:
@@ -61,5 +61,5 @@ def restart(lab: Lab, name: str) -> LabNode:
 
 
 def followers(lab: Lab, leader: LabNode) -> list[LabNode]:
-    """All but the leader."""
+    """All nodes except the leader."""
     return [node for node in lab.nodes.values() if node is not leader]

@@ -1,8 +1,9 @@
 """Fact 1: the engine never fsyncs, and up to 0.3.15 it forgot term and vote.
 
-Engine: `journal.FileJournal.add` writes into a memory map, `journal.MetaStorer.storeMeta` flushes to the page cache;
-nothing calls fsync. 0.3.14 has no place for term and vote at all.
-Here: the step contract of `consensus.member` (5: sync the journal; 6: send what promises anything); `Journal.sync`.
+PySyncObj: `journal.FileJournal.add` writes to a memory map, and `journal.MetaStorer.storeMeta` flushes to the page
+cache. Version 0.3.14 does not store term and vote at all.
+
+kvstore: each step of `kvstore.raft.node` calls `Journal.sync` before it sends votes and acknowledgements.
 """
 
 import subprocess
@@ -52,7 +53,7 @@ def test_kvstore_acknowledges_nothing_before_it_is_synced(monkeypatch: pytest.Mo
 
 
 def request_vote_twice(lab: Lab) -> list[int]:
-    """Votes of a for b, and after a loss of power for c, in one term; and its term in between."""
+    """Request the vote of a for b and, after a power loss, for c in the same term. Return both votes and a's term."""
     votes = []
     for candidate in ("b", "c"):
         request = wire.VoteRequest(term=5, last_index=1, last_term=0, pre=False, transfer=False)

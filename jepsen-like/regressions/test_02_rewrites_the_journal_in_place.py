@@ -1,7 +1,8 @@
-"""Fact 2: compaction rewrites the journal in place; a kill in the middle loses acknowledged entries.
+"""Fact 2: compaction rewrites the journal in place, so a kill during it loses acknowledged entries.
 
-Engine: `journal.FileJournal.deleteEntriesTo` clears the file and adds what is to stay, one by one.
-Here: `Journal.compact` removes whole segments behind the snapshot; the suffix is never written again.
+PySyncObj: `journal.FileJournal.deleteEntriesTo` clears the file, then appends the retained entries one by one.
+
+kvstore: `Journal.compact` deletes whole segments that the snapshot covers, and never rewrites an entry.
 """
 
 from pathlib import Path
@@ -25,7 +26,7 @@ def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None
 
 
 def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
-    """Fill a journal, cut it behind a snapshot, with the power going in the middle; whether that happened."""
+    """Fill a journal and compact it, losing power after `crash_after` operations. Return whether it did."""
     journal = Journal.open(disk, "/journal", segment_bytes=SEGMENT_BYTES)
     for index in range(2, ENTRIES + 1):
         journal.append(b"\0%d" % index + bytes(500), index, 1)

@@ -1,8 +1,10 @@
-"""Fact 3: a follower cuts its log behind prevLogIdx without a conflict, applied entries too, on a healthy cluster.
+"""Fact 3: on a healthy cluster, a follower truncates entries that do not conflict, even applied ones.
 
-Engine: `SyncObj.__onMessageReceived` (append_entries) deletes whatever follows prevLogIdx; as a leader it moves
-nextIndex back on every acknowledgement (next_node_idx), so that it sends again what is there already.
-Here: R1 (`rules.normalise_append`), and `Leadership.append_reply` never moves the next index back on success.
+PySyncObj: `SyncObj.__onMessageReceived` deletes everything after prevLogIdx. A leader moves nextIndex back on every
+acknowledgement, and so resends entries that the follower already has.
+
+kvstore: `rules.normalise_append` truncates only at a conflict, and `Leadership.append_reply` never moves the next index
+back on success.
 """
 
 from pathlib import Path
@@ -24,19 +26,19 @@ def test_kvstore_resends_nothing_after_late_acknowledgements() -> None:
     lab = Lab("a", "b", "c")
     leader = lab.elect()
     follower = followers(lab, leader)[0]
-    there, back = (leader.name, follower.name), (follower.name, leader.name)
+    links, back = (leader.name, follower.name), (follower.name, leader.name)
     for number in range(5):
         leader.propose(b"%d" % number)
-        lab.deliver(there)
+        lab.deliver(links)
     complete = list(follower.journal.entries)
     assert complete == leader.journal.entries
     lab.deliver(back)
     lab.now += 0.06
     leader.run()
-    sent = [message for message in lab.wires[there] if isinstance(message, wire.Append)]
+    sent = [message for message in lab.wires[links] if isinstance(message, wire.Append)]
     assert sent
     assert [message.entries for message in sent] == [[]] * len(sent)
-    while lab.deliver(there):
+    while lab.deliver(links):
         assert follower.journal.entries == complete
         assert follower.journal.durable_index == complete[-1][1]
 

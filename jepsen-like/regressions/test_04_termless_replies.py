@@ -1,7 +1,9 @@
-"""Fact 4: replies carry no term; a stale one after a re-election commits entries that no other replica holds.
+"""Fact 4: replies carry no term, so a stale reply after a re-election commits entries that no other replica holds.
 
-Engine: `SyncObj.__onMessageReceived` (next_node_idx) counts any answer that arrives while it leads.
-Here: R4; `Member._receive_reply` drops answers of another term, `AppendReply` carries term and number.
+PySyncObj: `SyncObj.__onMessageReceived` (next_node_idx) counts any reply that arrives while the node leads.
+
+kvstore: `AppendReply` carries a term and a sequence number, and `RaftNode._receive_reply` drops replies of another
+term.
 """
 
 from pathlib import Path

@@ -1,10 +1,11 @@
-"""Fact 5: no pre-vote, no confirmation of reads; a leader steps down only after 30 s without a majority, and no higher
-term in a reply makes it; vote responses are counted, not collected.
+"""Fact 5: there is no pre-vote, reads are not confirmed, a leader steps down only after 30 s without a majority and not
+for a higher term in a reply, and duplicate votes count twice.
 
-Engine: `SyncObj._onTick` (election, leaderFallbackTimeout), `SyncObj.__onMessageReceived` (request_vote,
+PySyncObj: `SyncObj._onTick` (election, leaderFallbackTimeout) and `SyncObj.__onMessageReceived` (request_vote,
 response_vote).
-Here: R7 and R8 (`Elections.run_pre_vote_if_due`, `vote_request`), R10 (the engine's fallback set to one election
-timeout), R9 (`Following.append`, `Member._receive_reply`), R5 (`Elections.vote_reply`), R11 (`Leadership.read`).
+
+kvstore: `Elections` runs a pre-vote and counts each voter once. `Leadership.read` confirms leadership. A leader steps
+down after one election timeout without a majority, or for any higher term.
 """
 
 import pytest
@@ -62,7 +63,7 @@ def test_published_candidate_is_elected_by_one_nonmember(observed: dict[str, dic
 
 
 def start_campaign(lab: Lab, *, pre: bool) -> int:
-    """Let a campaign until it asks for votes (or pre-votes); the term that it asks for."""
+    """Let node a campaign until it requests votes or pre-votes. Return the requested term."""
     for _ in range(100):
         lab.now += 0.01
         lab.nodes["a"].run()

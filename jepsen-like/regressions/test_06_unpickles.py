@@ -1,10 +1,11 @@
-"""Fact 6: everything on the wire, and membership in the log, is pickle: any client of the port can run code.
+"""Fact 6: all messages, and membership entries in the log, are pickles, so any client of the port can run code.
 
-Engine: `tcp_connection.TcpConnection.__processParseMessage`, `SyncObj.__onMessageReceived` (transmission),
-`SyncObj.__doApplyCommand`, `SyncObj.__parseChangeClusterRequest`.
-Here: `consensus.wire` decodes msgpack into checked messages; `following._readable` refuses the kinds 2 and 3;
-the handlers that unpickle are replaced in `consensus.raft`. (On a live
-cluster: tests/e2e/security/test_no_pickle.py.)
+PySyncObj: `tcp_connection.TcpConnection.__processParseMessage`, `SyncObj.__onMessageReceived` (transmission),
+`SyncObj.__doApplyCommand` and `SyncObj.__parseChangeClusterRequest`.
+
+kvstore: `kvstore.transport.messages` decodes msgpack into validated messages, followers refuse the engine's pickled
+entry kinds, and `kvstore.raft.core` replaces the handlers that unpickle. tests/e2e/security/test_no_pickle.py checks a
+real cluster.
 """
 
 import os

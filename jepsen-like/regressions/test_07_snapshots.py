@@ -1,8 +1,9 @@
-"""Fact 7: snapshots fork a threaded process, get their name without fsync, and a corrupt one is logged and ignored.
+"""Fact 7: a snapshot forks a threaded process and is renamed without fsync; a corrupt one is logged and ignored.
 
-Engine: `serializer.Serializer.serialize` (os.fork, atomicReplace), `SyncObj.__loadDumpFile` (a bare except).
-Here: `__tryLogCompaction` and `__loadDumpFile` are replaced; `snapshots.SnapshotWriter.commit` syncs, renames and
-syncs the directory; `SnapshotStore.latest` checks every byte and raises CorruptData.
+PySyncObj: `serializer.Serializer.serialize` (os.fork, atomicReplace) and `SyncObj.__loadDumpFile` (a bare except).
+
+kvstore: `SnapshotWriter.commit` syncs the file, renames it and syncs the directory. `SnapshotStore.latest` verifies
+every byte, and raises CorruptData.
 """
 
 import os

@@ -1,8 +1,9 @@
-"""Fact 8: no checksums; a full disk ends in SIGBUS, because the journal is a memory map of a sparse file.
+"""Fact 8: there are no checksums, and a full disk causes SIGBUS, because the journal is a memory-mapped sparse file.
 
-Engine: `journal.FileJournal` and `journal.ResizableFile`.
-Here: every record of `journal_format` has a CRC32C; `segments.SegmentFiles` allocates room ahead of time, so that
-`Journal.sync` raises StorageFull before it writes any of a group.
+PySyncObj: `journal.FileJournal` and `journal.ResizableFile`.
+
+kvstore: every record of `journal_format` has a CRC32C. `SegmentFiles` preallocates space, so that `Journal.sync` raises
+StorageFull before it writes any part of a group.
 """
 
 import json
@@ -46,7 +47,7 @@ def test_kvstore_refuses_to_start_on_an_altered_entry() -> None:
 
 
 def run_on_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProcess[str]:
-    """Run the module on a file system of its own, which only it sees; skips where that cannot be had."""
+    """Run the module on a small private file system. Skip the test if none can be mounted."""
     if shutil.which("unshare") is None:
         pytest.skip("no unshare: a small file system cannot be mounted here")
     mounted = f'mount -t tmpfs -o size={TINY_BYTES} tmpfs "$1" || exit 99; shift; exec "$@"'

@@ -1,8 +1,9 @@
-"""Fact 9: a forwarded command whose reply is lost never calls back.
+"""Fact 9: if the reply to a forwarded command is lost, its callback is never called.
 
-Engine: `SyncObj._checkCommandsToApply` keeps the callback in `__commandsWaitingReply` until the leader changes.
-Here: the engine's queue and forwarding are not used (`Core._checkCommandsToApply`); `node.calls.Calls` forwards, with a
-deadline, and ends what waits for a peer whose connection is gone.
+PySyncObj: `SyncObj._checkCommandsToApply` keeps the callback in `__commandsWaitingReply` until the leader changes.
+
+kvstore: the engine's forwarding is not used. `kvstore.node.calls.Calls` forwards with a deadline, and fails pending
+calls when their connection closes.
 """
 
 from pathlib import Path

@@ -1,7 +1,9 @@
-"""Fact 10: restarted between the renaming of a dump and the cutting of the log, it clears the log.
+"""Fact 10: a node that restarts between renaming a dump and compacting the log clears its whole log.
 
-Engine: `SyncObj.__loadDumpFile` clears the journal unless it begins exactly where the dump ends.
-Here: `node.directory._continue_log_from` keeps the log's suffix if it holds the snapshot's last entry.
+PySyncObj: `SyncObj.__loadDumpFile` clears the journal unless it begins exactly where the dump ends.
+
+kvstore: `kvstore.node.recovery.directory` keeps the entries after the snapshot if the log holds the snapshot's last
+entry.
 """
 
 from pathlib import Path

@@ -1,8 +1,10 @@
-"""Fact 11: a late snapshot moves a follower backwards; a missing one is not noticed.
+"""Fact 11: a late snapshot moves a follower backwards, and a missing one is not noticed.
 
-Engine: `SyncObj.__onMessageReceived` (serialized) loads whatever comes; `SyncObj._onTick` takes no notice of a log that
-begins above 1 without a dump.
-Here: `Following.snapshot_chunk` ignores a snapshot at or below the commit index; `node.boot._recover` refuses to start.
+PySyncObj: `SyncObj.__onMessageReceived` (serialized) loads any snapshot. `SyncObj._onTick` accepts a compacted log
+without a dump.
+
+kvstore: `Follower.snapshot_chunk` ignores a snapshot at or below the commit index, and a node refuses to start without
+the snapshot that its log needs.
 """
 
 import pytest

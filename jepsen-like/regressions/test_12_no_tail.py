@@ -1,7 +1,8 @@
-"""Fact 12: no tail is kept behind a snapshot, so that a short lag costs a whole one.
+"""Fact 12: compaction keeps no recent entries, so a follower with a short lag needs a whole snapshot.
 
-Engine: `SyncObj.__tryLogCompaction` cuts the log up to the last applied entry but one.
-Here: `Journal.compact` keeps `log_keep_bytes` of entries behind the snapshot for those that lag.
+PySyncObj: `SyncObj.__tryLogCompaction` deletes the log up to the second last applied entry.
+
+kvstore: `Journal.compact` keeps `log_keep_bytes` of entries before the snapshot for lagging followers.
 """
 
 from pathlib import Path
@@ -30,7 +31,7 @@ def test_kvstore_sends_a_lagging_follower_the_entries() -> None:
     for _ in range(50):
         leader.propose(bytes(1_000))
         lab.settle()
-    there = behind.journal.entries[-1][1]
+    follower_index = behind.journal.entries[-1][1]
     for _ in range(3):
         leader.propose(bytes(4_000))
         lab.settle(behind.name)
@@ -40,9 +41,9 @@ def test_kvstore_sends_a_lagging_follower_the_entries() -> None:
     writer.commit()
     without_tail = Journal.open(leader.disk.copy(), "/journal", segment_bytes=SEGMENT_BYTES)
     compact(without_tail, index, keep_bytes=0)
-    assert without_tail.entries[0][1] > there, "a snapshot would not be needed anyway: the test shows nothing"
+    assert without_tail.entries[0][1] > follower_index, "a snapshot would not be needed anyway: the test shows nothing"
     compact(leader.journal, index, keep_bytes=16 << 10)
-    assert 1 < leader.journal.entries[0][1] <= there
+    assert 1 < leader.journal.entries[0][1] <= follower_index
     sent: list[wire.Message] = []
     end = lab.now + 0.3
     while lab.now < end:
@@ -55,7 +56,7 @@ def test_kvstore_sends_a_lagging_follower_the_entries() -> None:
 
 
 def compact(journal: Journal, index: int, keep_bytes: int) -> None:
-    """Cut the log, which takes a sync for each segment."""
+    """Compact the log, which takes one sync per segment."""
     journal.compact(index, keep_bytes)
     for _ in range(50):
         journal.sync()

@@ -1,8 +1,9 @@
-"""Fact 13: a command a little shorter than a multiple of the batch size is sent with two final chunks.
+"""Fact 13: a command slightly shorter than a multiple of the batch size is sent with two final chunks.
 
-Engine: `SyncObj.__sendAppendEntries` compares with the command's length, but cuts up its pickle, which is longer; the
-follower cannot read what the first final chunk completes, and the exception leaves its tick.
-Here: `__sendAppendEntries` is replaced, and that path is never used: `Leadership._send_entries` sends whole entries.
+PySyncObj: `SyncObj.__sendAppendEntries` compares with the command's length, but splits its pickle, which is longer. The
+follower fails to unpickle the incomplete data, and the exception escapes from its tick.
+
+kvstore: `Leadership._send_entries` sends whole entries.
 """
 
 from pathlib import Path

@@ -1,9 +1,11 @@
-"""Fact 14: "one membership change at a time" is dead code, and a change takes effect at apply after a restart.
+"""Fact 14: the check for one membership change at a time is dead code, and after a restart a change takes effect only
+when it is applied.
 
-Engine: `SyncObj.__changeCluster` looks at `__changeClusterIDx`, which nothing ever sets; `SyncObj.__init__` takes the
-members from its caller and not from the log.
-Here: M1 to M3 (`consensus.membership`): whole sets, effective when appended, folded from snapshot and log, one at
-a time.
+PySyncObj: `SyncObj.__changeCluster` tests `__changeClusterIDx`, which is never set. `SyncObj.__init__` takes the
+members from its caller, not from the log.
+
+kvstore: `kvstore.raft.membership` allows one change at a time, which takes effect when it is appended. A restart
+recovers the members from snapshot and log.
 """
 
 import pytest

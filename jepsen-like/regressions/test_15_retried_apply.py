@@ -1,9 +1,9 @@
-"""Fact 15: an exception while applying is retried at every tick.
+"""Fact 15: a command that raises an exception when applied is retried at every tick.
 
-Engine: `SyncObj.__applyLogEntries` lets it through, `SyncObj._autoTickThread` logs it and ticks again; the callback is
-forgotten at the first attempt.
-Here: `__applyLogEntries` is replaced by `Applier.slice`; an exception stops the member (`Member._fail`), and the
-node says index and command (`node.service.ApplyFailed`).
+PySyncObj: `SyncObj.__applyLogEntries` propagates the exception, and `SyncObj._autoTickThread` logs it and ticks again.
+The callback is lost at the first attempt.
+
+kvstore: an exception in `Applier.apply_slice` stops the node, and `ApplyFailed` names the index and the command.
 """
 
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Users and roles against plain sets; rights against asking every key; parsers of tokens and keys against junk."""
+"""Users, roles and permissions match a simple model, and the parsers of tokens and keys reject arbitrary input."""
 
 import json
 from contextlib import suppress
@@ -38,7 +38,7 @@ from tests.support.store.machines import load
 
 FEW_EXAMPLES = settings(max_examples=40, deadline=None)
 
-# A small world: every key there is, and bounds between and beside them.
+# A small keyspace, and range bounds between and around its keys.
 KEYS = [bytes((a, b)) for a in b"abc" for b in b"xyz"]
 BOUNDS = st.sampled_from([b"", b"a", b"ax", b"ay", b"b", b"bz", b"c", b"cz\x00", b"d"])
 RANGES = st.tuples(BOUNDS, st.none() | BOUNDS).filter(lambda span: span[1] is None or span[0] < span[1])
@@ -53,16 +53,23 @@ def in_range(key: bytes, span: tuple[bytes, bytes | None]) -> bool:
 @FEW_EXAMPLES
 @given(st.lists(st.tuples(VERBSETS, RANGES), max_size=8), VERB, RANGES)
 def test_rights_match_a_key_by_key_check(
-    permissions: list[tuple[int, tuple[bytes, bytes | None]]], verb: int, asked: tuple[bytes, bytes | None]
+    permissions: list[tuple[int, tuple[bytes, bytes | None]]], verb: int, requested: tuple[bytes, bytes | None]
 ) -> None:
     rights = Rights((verbs, *span) for verbs, span in permissions)
     held = [span for verbs, span in permissions if verbs & verb]
     for key in KEYS:
         assert rights.on_key(verb, key) == any(in_range(key, span) for span in held)
     # Every bound there is, and one key behind each, decides about a range as all keys of it would.
-    points = {b"", asked[0], *KEYS, b"cz\x01", b"\xff", *(each for span in held for each in span if each is not None)}
-    wanted = all(any(in_range(point, span) for span in held) for point in points if in_range(point, asked))
-    assert rights.on_range(verb, *asked) == wanted
+    points = {
+        b"",
+        requested[0],
+        *KEYS,
+        b"cz\x01",
+        b"\xff",
+        *(each for span in held for each in span if each is not None),
+    }
+    wanted = all(any(in_range(point, span) for span in held) for point in points if in_range(point, requested))
+    assert rights.on_range(verb, *requested) == wanted
     assert rights.anywhere(verb) == bool(held)
 
 
@@ -70,7 +77,7 @@ NAMES = st.sampled_from(["root", "app", "b", "c"])
 
 
 class AuthAgainstModel(RuleBasedStateMachine):
-    """Two replicas with the same log, one of them restored from a snapshot now and then, and plain dicts."""
+    """Compares two replicas of one log, one sometimes restored from a snapshot, with a model of dicts."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -93,7 +93,7 @@ class TestSurvival:
 
     @given(st.integers(1, 50), PROBABILITIES)
     def test_next_smaller_odd_cluster_lies_between_both_formulas(self, half: int, p: float) -> None:
-        """A node more than 2k - 1 makes Raft no better, whatever p is; by the documented formula it never harms."""
+        """For any p, 2k nodes are no more available than 2k - 1 under Raft, and no less by the documented formula."""
         below = raft_failure(2 * half - 1, p)
         assert documented_failure(2 * half, p) * (1 - ROUNDING) <= below <= raft_failure(2 * half, p) * (1 + ROUNDING)
 
@@ -153,7 +153,7 @@ class TestIntervals:
     @pytest.mark.parametrize("trials", [1, 2, 5, 12, 25])
     @pytest.mark.parametrize("confidence", [0.8, 0.95, familywise_confidence(0.95, 20)])
     def test_clopper_pearson_has_nominal_coverage_for_every_p(self, trials: int, confidence: float) -> None:
-        """By enumeration: the chance of those outcomes whose interval holds p, for p on a grid and at every bound."""
+        """Sum the probabilities of the outcomes whose interval contains p, for p on a grid and at each bound."""
         intervals = [clopper_pearson(x, trials, confidence) for x in range(trials + 1)]
         bounds = [bound for interval in intervals for bound in interval]
         truths = [*np.linspace(0, 1, 101), *bounds, *(np.nextafter(b, 0) for b in bounds)]

@@ -72,7 +72,7 @@ def test_round_robin_chooses_each_candidate_equally_often(nodes: list[Node], rou
 
 
 def test_round_robin_keeps_its_position_across_a_node_failure() -> None:
-    """A counter taken modulo the number of nodes would begin anew, or skip one."""
+    """A counter modulo the number of nodes would restart, or skip a node."""
     balancer = RoundRobin()
     nodes = [Node(name) for name in "abcd"]
     without_b = [node._replace(alive=node.name != "b") for node in nodes]
@@ -95,8 +95,10 @@ def test_smooth_weighted_is_exact_over_every_period(nodes: list[Node], periods: 
 
 @given(nodes=clusters(weight_min=1))
 def test_smooth_weighted_keeps_nodes_within_one_turn_of_their_share(nodes: list[Node]) -> None:
-    """At no moment, so that heavy nodes do not have their turns all at once. Who is chosen has a positive credit, and
-    pays the sum of all weights: no credit ever falls to minus that sum, which is what a whole turn ahead would be.
+    """This holds at every step, so the turns of heavy nodes are spread out.
+
+    The chosen node has a positive credit and pays the sum of all weights, so no credit falls to minus that sum, which
+    would be a whole turn ahead.
     """
     nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)
@@ -124,7 +126,7 @@ def test_smooth_weighted_converges_to_the_weights_after_changes(histories: list[
 @settings(max_examples=50, deadline=None)
 @given(weights=st.lists(st.integers(1, 5), min_size=1, max_size=6), requests=st.integers(1, 200))
 def test_least_connections_keeps_connections_in_proportion_to_weights(weights: list[int], requests: int) -> None:
-    """No node is ahead of another by more than the one connection that it was given last."""
+    """No node exceeds its share by more than its most recent connection."""
     nodes = [Node(f"n{place}", weight) for place, weight in enumerate(weights)]
     balancer = LeastConnections()
     for _ in range(requests):
@@ -148,14 +150,16 @@ def test_rendezvous_moves_keys_only_to_an_added_node(nodes: list[Node], newcomer
         assert after in (before, newcomer)
 
 
-@given(nodes=clusters(weight_min=1), gone=st.integers(0, 6), addresses=st.lists(st.binary(), max_size=40))
-def test_rendezvous_moves_keys_only_from_a_removed_node(nodes: list[Node], gone: int, addresses: list[bytes]) -> None:
+@given(nodes=clusters(weight_min=1), removed=st.integers(0, 6), addresses=st.lists(st.binary(), max_size=40))
+def test_rendezvous_moves_keys_only_from_a_removed_node(
+    nodes: list[Node], removed: int, addresses: list[bytes]
+) -> None:
     nodes = all_alive(nodes)
-    gone %= len(nodes)
-    dead = [node._replace(alive=place != gone) for place, node in enumerate(nodes)]
+    removed %= len(nodes)
+    dead = [node._replace(alive=place != removed) for place, node in enumerate(nodes)]
     for address in addresses:
         before = rendezvous(nodes, address)
-        if before != gone:
+        if before != removed:
             assert rendezvous(dead, address) == before
 
 

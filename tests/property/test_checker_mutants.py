@@ -1,7 +1,7 @@
-"""Each of sixteen bugs in a small store is caught by the right checker. Without a bug, no checker reports one.
+"""The expected checker detects each of sixteen bugs in a small store, and no checker reports a correct store.
 
-The seeds are the same for all and were chosen for none. A bug does harm only in some runs (two leaders need a
-partition, Figure 8 needs its five steps), so each is given several; `long` measures in how many it is caught.
+All bugs use the same seeds, which were not selected. A bug shows only in some runs (two leaders need a partition,
+figure 8 its five steps), so each gets several. The long tests measure the detection rate.
 """
 
 from collections import Counter
@@ -72,7 +72,7 @@ EXPECTED_CHECKERS: dict[str, set[str]] = {
 
 
 def failing_checkers(history: History) -> set[str]:
-    """The checkers that find something wrong."""
+    """The checkers that report a violation."""
     return {name for name, check in CHECKS.items() if check(history).verdict is Verdict.INVALID}
 
 
@@ -82,10 +82,10 @@ def assert_no_false_positives(seeds: Iterable[int]) -> None:
     for seed in seeds:
         history = run(seed)
         results = {name: check(history) for name, check in CHECKS.items()}
-        wrong = {
+        violations = {
             name: result.findings for name, result in results.items() if name != "linearizability" and result.broken
         }
-        assert not wrong, f"seed {seed}: {wrong}"
+        assert not violations, f"seed {seed}: {violations}"
         assert results["linearizability"].verdict is Verdict.VALID, f"seed {seed}: {results['linearizability']}"
         judged.update(name for name, result in results.items() if result.verdict is Verdict.VALID)
         undecided += results["revisions"].undecided

@@ -1,4 +1,4 @@
-"""The checkers of linearizability against each other, and against an oracle that tries everything."""
+"""The linearizability checkers agree with each other, and with a brute-force oracle."""
 
 import random
 
@@ -32,7 +32,7 @@ def format_operations(operations: list[Operation]) -> str:
 
 
 def compare_with_oracle(seeds: range) -> None:
-    """Search and oracle agree on every history, the checker of revisions contradicts neither; all kinds occur."""
+    """Assert that search and oracle agree, the revision checker contradicts neither, and all verdicts occur."""
     seen = {True: 0, False: 0}
     decided = 0
     for seed in seeds:
@@ -82,8 +82,8 @@ def plain_search(calls: list[Call]) -> bool:
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(5, 13), st.booleans())
-def test_search_pruning_does_not_change_the_verdict(chance: random.Random, ops_max: int, versions: bool) -> None:
-    operations = random_history(chance, ops_max=ops_max, versions=versions)
+def test_search_pruning_does_not_change_the_verdict(rng: random.Random, ops_max: int, versions: bool) -> None:
+    operations = random_history(rng, ops_max=ops_max, versions=versions)
     calls = to_calls(operations, KV)
     expected = Verdict.VALID if plain_search(calls) else Verdict.INVALID
     assert search(calls).verdict is expected, format_operations(operations)
@@ -91,8 +91,8 @@ def test_search_pruning_does_not_change_the_verdict(chance: random.Random, ops_m
 
 @settings(max_examples=300, deadline=None)
 @given(st.randoms(use_true_random=False), st.integers(1, 25))
-def test_the_two_checkers_agree(chance: random.Random, ops_max: int) -> None:
-    operations = random_history(chance, ops_max=ops_max, versions=True)
+def test_the_two_checkers_agree(rng: random.Random, ops_max: int) -> None:
+    operations = random_history(rng, ops_max=ops_max, versions=True)
     first, second = search(to_calls(operations, KV)).verdict, check_key(operations).verdict
     assert first is not Verdict.UNKNOWN
     assert second in (first, Verdict.UNKNOWN), format_operations(operations)
@@ -100,8 +100,8 @@ def test_the_two_checkers_agree(chance: random.Random, ops_max: int) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
-def test_violation_window_fails_alone_and_is_minimal(chance: random.Random, versions: bool) -> None:
-    operations = random_history(chance, ops_max=12, versions=versions)
+def test_violation_window_fails_alone_and_is_minimal(rng: random.Random, versions: bool) -> None:
+    operations = random_history(rng, ops_max=12, versions=versions)
     calls = to_calls(operations, KV)
     outcome = search(calls)
     if outcome.verdict is Verdict.VALID:
@@ -126,17 +126,17 @@ def test_violation_window_fails_alone_and_is_minimal(chance: random.Random, vers
 
 @settings(max_examples=200, deadline=None)
 @given(st.randoms(use_true_random=False), st.booleans())
-def test_less_information_never_creates_a_violation(chance: random.Random, versions: bool) -> None:
+def test_less_information_never_creates_a_violation(rng: random.Random, versions: bool) -> None:
     """A linearizable history stays linearizable when a response is removed or the history is truncated."""
-    operations = random_history(chance, ops_max=12, versions=versions)
+    operations = random_history(rng, ops_max=12, versions=versions)
     if search(to_calls(operations, KV)).verdict is Verdict.INVALID:
         return
-    forgotten = chance.choice(operations)
+    forgotten = rng.choice(operations)
     if forgotten.outcome == "ok":
         forgotten.outcome, forgotten.ended = "info", NEVER
         forgotten.revision = forgotten.version = None
     assert search(to_calls(operations, KV)).verdict is Verdict.VALID
-    cut_at = chance.randint(0, 30)
+    cut_at = rng.randint(0, 30)
     known = [op for op in operations if op.i <= cut_at]
     for op in known:
         if op.ended > cut_at:

@@ -59,7 +59,7 @@ FAULTS: Final = (
     "lost before",
     "lost after",
     "late",
-    "late, and told",
+    "late, with an error",
     "twice",
     "refused",
     "refused after",
@@ -101,7 +101,7 @@ class FaultyTransport:
         op = _op(request)
         if fault == "lost before":
             raise Broken("reset")
-        if fault in ("late", "late, and told"):
+        if fault in ("late", "late, with an error"):
             self.late.append(op)
             if fault == "late":
                 self.clock_s += min(total_s, idle_s)
@@ -124,13 +124,13 @@ class FaultyTransport:
         return _reply(op, result)
 
     def _batch(self, request: Request, fault: str, timeout_s: float) -> Reply:
-        """The same faults for all operations of a batch; or, "in part", one for each, which are told one by one."""
+        """Apply one fault to the whole batch or, for "in part", a separate fault to each operation."""
         body = batch._decoded(request.body or b"", request.headers["Content-Type"])
         operations = [batch._op(op, body, Level.QUORUM) for op in body.ops]
         ops = [op.op for op in operations if isinstance(op, BatchItem) and op.op is not None]
         if fault == "lost before":
             raise Broken("reset")
-        if fault in ("late", "late, and told"):
+        if fault in ("late", "late, with an error"):
             self.late += ops
             self.clock_s += timeout_s if fault == "late" else 0.0
             if fault == "late":
@@ -283,14 +283,14 @@ class Run:
             now=lambda: self.transport.clock_s, sleep=self.transport.sleep, uniform=self.transport.rng.uniform
         )
         endpoints = ["http://a:1", "http://b:1", "http://c:1"]
-        made = [
+        instances = [
             AsyncClient(endpoints, timeout_s=4.0, batching=self.batching, transport=self.transport, pacing=pacing)
             for _ in range(clients)
         ]
         await asyncio.gather(
-            *(self._increment(one, KEYS[task % len(KEYS)], increments) for one in made for task in range(tasks))
+            *(self._increment(one, KEYS[task % len(KEYS)], increments) for one in instances for task in range(tasks))
         )
-        for one in made:
+        for one in instances:
             await one.close()
         self.transport.deliver_delayed()
 
@@ -316,7 +316,7 @@ class Run:
         )
 
     async def _delete(self, client: AsyncClient) -> None:
-        """A key that is put and deleted once, so that the first delete finds it, and no other one does."""
+        """Put a key and delete it once. Only the first attempt of the delete can find it."""
         self._tokens += 1
         key = b"once/%d" % self._tokens
         value = b"1 once %d" % self._tokens
@@ -411,12 +411,12 @@ def test_a_client_that_breaks_a_rule_is_caught(broken: str, batching: bool, monk
         return await send(self, endpoint, request, total_s=total_s, idle_s=idle_s)
 
     if broken == "the last one is believed":
-        # What a later attempt was told does not undo an earlier one (rule 4 of kvstore.client.retry).
+        # The error of a later attempt does not undo an earlier attempt (rule 4 of kvstore.client.retry).
         final_error = retry.Attempts.final_error
         monkeypatch.setattr(retry.Attempts, "final_error", lambda history: history._problem or final_error(history))
     else:
         monkeypatch.setattr(FaultyTransport, "send", altered)
-    # The fewer attempts a run makes, the more runs it takes; whoever is caught is so within a few.
+    # Runs with fewer attempts expose a bug less often, but a few runs suffice for each.
     for seed in range(400):
         try:
             run(many_faults(seed), seed, batching=batching)

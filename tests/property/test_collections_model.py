@@ -1,4 +1,4 @@
-"""Runs of steps give the same state on every replica, also on one that was loaded from a snapshot in between."""
+"""Atomic batches give the same state on every replica, including one that was restored from a snapshot."""
 
 import math
 import random

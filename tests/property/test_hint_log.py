@@ -1,8 +1,8 @@
-"""The hint log against a plain list, whatever happens to the disk and to the process.
+"""The hint log matches a list model under disk faults and process crashes.
 
-The model is the list of all records in the order in which they were lined up, each acknowledged or not, and how many of
-them were dropped because the state covered them. A restart may bring back what was dropped (that is noted lazily, and
-the state machine knows it), and what was written and never acknowledged; never anything else, and never less.
+The model lists all records in queue order, each acknowledged or not, and counts those that were dropped because the
+state covers them. A restart may bring back dropped records (drops are persisted lazily, and the state machine
+deduplicates) and unacknowledged ones. It must lose and invent nothing.
 """
 
 import contextlib
@@ -55,7 +55,7 @@ FAILURES = st.sampled_from([LOST, KEPT, None, None])
 
 
 class HintLogCrashMachine(RuleBasedStateMachine):
-    """`written[dropped:synced]` is what has to be pending; behind `synced` lies what waits for an fsync."""
+    """`written[dropped:synced]` must be pending. The records after `synced` are waiting for an fsync."""
 
     steps = 0
 
@@ -135,7 +135,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
 
     @rule()
     def settle_again(self) -> None:
-        """As each applied entry does, whether it was this node's or not."""
+        """Repeat the last settlement, as happens for every applied entry, even one from another node."""
         self._settle(*self.marks[-1])
 
     @rule(ms=st.integers(-500, 900))
@@ -156,14 +156,14 @@ class HintLogCrashMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.disk.capacity_bytes == UNLIMITED)
     @rule(ahead=st.integers(1, 1 << 34), mark=st.integers(0, 3))
     def observe_higher_epoch(self, ahead: int, mark: int) -> None:
-        """What this process acknowledged gets new names, in its order; what is older is another's by now."""
+        """Another process has run as this node: own writes are renumbered in order, older ones dropped."""
         self._settle(self.log.epoch + ahead, mark)
 
     # -- ends and starts
 
     @rule(data=st.data(), fate=FAILURES, act=st.sampled_from(["nothing", "sync", "sync", "settle", "move"]))
     def lose_power(self, data: st.DataObject, fate: Fate | None, act: str) -> None:
-        """At any operation on the disk; what was not synced may be lost, kept, torn or reordered."""
+        """Lose power at any disk operation. Unsynced data may be lost, kept, torn or reordered."""
         self.disk.crash_at = self.disk.operations + data.draw(st.integers(1, 8))
         moved: list[ModelHint] = []
         try:
@@ -208,7 +208,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
 
     @rule(data=st.data(), operation=st.sampled_from(["sync", "pwrite"]))
     def fail(self, data: st.DataObject, operation: str) -> None:
-        """An operation on the disk fails: nothing is acknowledged any more, the node stops and is started again."""
+        """Fail a disk operation. The node acknowledges nothing more, stops, and is restarted."""
         try:
             future = self.opened.submit(b"a", b"1")
         except (Overloaded, StorageFull):
@@ -276,7 +276,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         self.highest = max([self.highest, *(each.stamp for each in results)])
 
     def _covered_count(self, start: int) -> int:
-        """How far the newest mark covers what is written, from `start` on."""
+        """The end of the records, from `start` on, that the newest mark covers."""
         epoch, mark = self.marks[-1]
         while start < len(self.written):
             each = self.written[start]
@@ -286,7 +286,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         return start
 
     def _renumber_own_writes(self, foreign: int) -> list[ModelHint]:
-        """What becomes of this process's own writes when a higher epoch shows up; their names are not known yet."""
+        """Update the model for a higher epoch: this process's writes get new names, which are not known yet."""
         if foreign <= self.log.epoch:
             return []
         own = [each for each in self.written[self.dropped :] if each.epoch == self.log.epoch]
@@ -317,7 +317,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         )
 
     def _restart(self, disk: Any, data: st.DataObject) -> None:
-        """Start again; the state that is recovered may be older than the one that there was, and catches up later."""
+        """Restart. The recovered state may be older than before, and catches up later."""
         self.disk = disk
         self.disk.capacity_bytes = UNLIMITED
         self.recovered = self.marks[data.draw(st.integers(max(len(self.marks) - 4, 0), len(self.marks) - 1))]
@@ -335,7 +335,9 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         self.dropped = self._covered_count(self.dropped)
 
     def _check_recovered(self, found: list[ModelHint]) -> None:
-        """All that was acknowledged and not dropped; before it maybe what was dropped, behind it what was written."""
+        """Assert that all acknowledged, undropped records were recovered. Dropped ones may precede them, unsynced ones
+        follow.
+        """
         whole = self.written
         if any(each.epoch == 0 for each in whole):
             # Power was lost while these were moved: only the disk knows the name that they got.

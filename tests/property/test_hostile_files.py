@@ -50,8 +50,8 @@ def assert_bounded_memory() -> Iterator[None]:
 
 @contextmanager
 def temporary_directory() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as made:
-        yield Path(made)
+    with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as mutated:
+        yield Path(mutated)
 
 
 @cache
@@ -85,7 +85,7 @@ def read_segment(data: bytes, keys: Vault) -> None:
 
 
 def read_snapshot(data: bytes, keys: Vault) -> None:
-    """As a node would at its start, and as a restore would."""
+    """Read a snapshot both as a starting node and as a restore does."""
     with temporary_directory() as directory:
         path = directory / "snapshots" / f"{900:020d}-{4:020d}.snap"
         path.parent.mkdir()
@@ -107,38 +107,36 @@ def assert_read_or_refused(read: Callable[[bytes, Vault], None], data: bytes, ke
 
 
 def mutate(data: bytes, rng: random.Random) -> bytes:
-    """With some bytes changed, cut, moved, repeated, or set to what lengths should not be; here and there a checksum of
-    the header, or of what seems a record or a frame, is made to fit again.
-    """
-    made = bytearray(data)
+    """Change, cut, move or repeat some bytes, or insert invalid lengths. Sometimes repair the affected checksum."""
+    mutated = bytearray(data)
     used = len(data.rstrip(b"\0"))
     for _ in range(rng.randint(1, 3)):
         at = rng.choice([rng.randrange(120), rng.randrange(used), min(used - 1, 8192 + rng.randrange(300))])
         what = rng.randrange(6)
-        at = min(at, len(made) - 1)
+        at = min(at, len(mutated) - 1)
         if at < 0:
             break
         if what == 0:
-            made[at] ^= 1 << rng.randrange(8)
+            mutated[at] ^= 1 << rng.randrange(8)
         elif what == 1:
-            made[at : at + 4] = rng.choice([b"\xff\xff\xff\xff", b"\0\0\0\0", b"\xff\xff\xff\x7f", rng.randbytes(4)])
+            mutated[at : at + 4] = rng.choice([b"\xff\xff\xff\xff", b"\0\0\0\0", b"\xff\xff\xff\x7f", rng.randbytes(4)])
         elif what == 2:
-            del made[at:]
+            del mutated[at:]
         elif what == 3:
             much = rng.randrange(200)
-            made[at:at] = made[rng.randrange(used) :][:much]
+            mutated[at:at] = mutated[rng.randrange(used) :][:much]
         elif what == 4:
-            made[at : at + rng.randrange(40)] = rng.randbytes(rng.randrange(40))
+            mutated[at : at + rng.randrange(40)] = rng.randbytes(rng.randrange(40))
         else:
-            made[at : at + 8] = b"\xff" * 8
-    length = struct.unpack_from("<I", made, 12)[0] if len(made) >= 16 else 0
-    if rng.random() < 0.7 and 16 <= length <= len(made):
-        made[8:12] = struct.pack("<I", google_crc32c.value(bytes(made[12:length])))
-    if rng.random() < 0.5 and len(made) > 8300:
-        (length,) = struct.unpack_from("<I", made, 8196)
-        if 8200 + length <= len(made):
-            made[8192:8196] = struct.pack("<I", google_crc32c.value(bytes(made[8196 : 8200 + length])))
-    return bytes(made)
+            mutated[at : at + 8] = b"\xff" * 8
+    length = struct.unpack_from("<I", mutated, 12)[0] if len(mutated) >= 16 else 0
+    if rng.random() < 0.7 and 16 <= length <= len(mutated):
+        mutated[8:12] = struct.pack("<I", google_crc32c.value(bytes(mutated[12:length])))
+    if rng.random() < 0.5 and len(mutated) > 8300:
+        (length,) = struct.unpack_from("<I", mutated, 8196)
+        if 8200 + length <= len(mutated):
+            mutated[8192:8196] = struct.pack("<I", google_crc32c.value(bytes(mutated[8196 : 8200 + length])))
+    return bytes(mutated)
 
 
 @EXAMPLES
@@ -162,7 +160,7 @@ def test_arbitrary_bytes_are_refused(magic: bytes, rest: bytes, mode: str) -> No
 
 
 def headers() -> Iterator[tuple[Callable[[bytes, Vault], None], bytes]]:
-    """Heads whose checksums fit and whose configuration is anything."""
+    """A strategy for headers with valid checksums and arbitrary configurations."""
     odd: list[Any] = [None, 1, [], [1], [1, 2], [0, [[1]]], [0, [["a"] * 5]], {"a": 1}, [-1, []], b"x", [1 << 63, []]]
     for wire in odd:
         body = struct.pack("<HHIQQ", 1, 0, 0, 900, 4) + msgpack.packb(wire)

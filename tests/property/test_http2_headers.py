@@ -24,12 +24,12 @@ requests = st.lists(st.tuples(names, values), max_size=6, unique_by=lambda field
     st.sampled_from([0, 4_096]),
 )
 @example([([], False, 100), ([], False, 0), ([(b"grpc-timeout", b"1S")], False, 100), ([], False, 100)], 0)
-def test_block_decodes_the_same_with_and_without_the_cache(told, first_size):
+def test_block_decodes_the_same_with_and_without_the_cache(blocks, first_size):
     cache = HeaderCache()
     for _ in range(2):  # two connections that share what is remembered
         encoder, ours, library = Encoder(), HeaderDecoder(cache), Decoder()
         encoder.header_table_size = first_size
-        for fields, huffman, table_size in told:
+        for fields, huffman, table_size in blocks:
             if not first_size:
                 encoder.header_table_size = table_size
             block = encoder.encode([*REQUEST_HEADERS, *fields], huffman=huffman)

@@ -273,14 +273,14 @@ class Model:
 
 
 def split_request_and_token(op: Op) -> tuple[Request, Any]:
-    """A client's put or delete, apart from the name under which it may be repeated."""
+    """Split a client's put or delete into the request and its idempotency token."""
     if op[0] == commands.OP_PUT:
         return (op[0], op[1], op[2], op[3]), op[4] if len(op) == 5 else None
     return (op[0], op[1], b"", op[2]), op[3] if len(op) == 4 else None
 
 
 def runs_from_the_end(results: list[OpResult]) -> list[int]:
-    """For each result, how many runs lie behind its own (0: it is in the last one)."""
+    """For each result, the number of runs after its own; 0 for the last run."""
     behind, runs = [0] * len(results), 0
     for place in range(len(results) - 2, -1, -1):
         this, after = results[place], results[place + 1]
@@ -379,7 +379,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         epoch: str,
         previous: str,
     ) -> None:
-        """A batch of a node's hints: the next ones, some of them again, too late or too early, of an older epoch."""
+        """Forward a node's hints: the next ones, duplicates, hints after a gap, or those of an older epoch."""
         if not self.epochs[node]:
             self._begin_epoch(node, 0)
         known = self.epochs[node]
@@ -400,13 +400,13 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
     @rule(node=st.sampled_from(NODES), follows=st.sampled_from(["applied"] * 4 + ["own", "zero"]))
     def restart(self, node: str, follows: str) -> None:
-        """A new epoch, that names the one that the machine knows, the one that its node had, or none."""
+        """Start a new epoch, whose predecessor is the epoch that the machine knows, the node's last one, or none."""
         own = self.epochs[node][-1][0] if self.epochs[node] else 0
         self._begin_epoch(node, {"applied": self.model.mark(node)[0], "own": own, "zero": 0}[follows])
 
     @rule(place=st.integers(0, 9), wait=WAITS)
     def forged_predecessor(self, place: int, wait: int) -> None:
-        """An epoch that was there before comes again, and names the present one as the one before it."""
+        """Replay an earlier epoch that names the current one as its predecessor."""
         current = self.model.mark(FORGER)[0]
         epochs = [number for number, _ in self.epochs[FORGER] if (FORGER, number) in self.hints and number != current]
         if not epochs:
@@ -461,7 +461,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
     @rule()
     def receipts(self) -> None:
-        """Results of hints: the true one or none, and none forgotten before the bound says so."""
+        """A hint's result is correct or absent, and is not forgotten before its bound is reached."""
         for known in self.model.origins:
             epochs = [epoch for epoch, results in known["results"].items() if results or epoch == known["epoch"]]
             for epoch, results in known["results"].items():
@@ -574,7 +574,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         now_ms = self.machine.last_stamp.ms
         last = revision
         for place, (op, result) in enumerate(zip(command.ops, results, strict=True)):
-            # An answer that is told again has the revision of its own time.
+            # A replayed result has its original revision.
             if result.status != APPLIED or op[0] > commands.OP_DELETE or result.revision <= last:
                 continue
             last += 1
@@ -606,7 +606,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         )
 
     def _catch_up(self) -> None:
-        """The replica becomes what the snapshot and the entries behind it make."""
+        """Rebuild the replica from the snapshot and the later entries."""
         assert_contents(self.drained, self.moment)
         self.replica = load(self.drained)
         for data, expected in zip(self.entries, self.results, strict=True):
@@ -618,7 +618,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
 
 def assert_contents(frames: list[bytes], model: Model) -> None:
-    """Everything that a snapshot holds besides the records, in its order, and within its bounds."""
+    """Assert that the snapshot's contents other than records match the model, in order and within their bounds."""
     found = contents_of(frames)
     assert found["header"]["sessions_next"] == model.next_session
     assert [(number, used_ms, floor) for number, used_ms, floor, _ in found["sessions"]] == [

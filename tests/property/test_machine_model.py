@@ -1,4 +1,4 @@
-"""The state machine against plain dicts: random histories, ranges and paging, snapshots drained while they go on."""
+"""The state machine matches a dict model for random writes, paged ranges, and snapshots taken during writes."""
 
 import copy
 from collections.abc import Generator
@@ -32,7 +32,7 @@ STAMPS = st.builds(Stamp, st.integers(0, 50), st.integers(0, 2), st.sampled_from
 
 
 class Model:
-    """What the documentation says, as plainly as possible."""
+    """The documented behaviour, implemented as simply as possible."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, Record] = {}

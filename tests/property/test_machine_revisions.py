@@ -1,8 +1,6 @@
-"""Everything that changes keys, against a list of whole states, one for each revision: transactions, range deletes,
-leases; reads in the past, and what each revision changed.
+"""Transactions, range deletes, leases, historical reads and change lists match a model that keeps every revision.
 
-The model was written from the prose at the head of the modules, with plain dicts. It copies the whole state at every
-revision, so that what it says of the past needs no cleverness.
+The model follows the modules' documentation, uses plain dicts, and copies the whole state at each revision.
 """
 
 from collections.abc import Callable
@@ -109,7 +107,7 @@ class Model:
         return self.states[-1]
 
     def change(self, puts: dict[bytes, tuple[bytes, int]], deletes: set[bytes]) -> None:
-        """All of it at the next revision; nothing happens if there is nothing to change."""
+        """Apply the puts and deletes at the next revision. Without any, the revision stays."""
         deletes = {key for key in deletes if key in self.now}
         if not puts and not deletes:
             return
@@ -191,8 +189,8 @@ class Model:
         return bool([present == to, present != to, present < to, present > to][relation])
 
     def transact(self, parts: Any) -> tuple[OpResult | None, Any]:
-        """The result, and the answers as `kvstore.model.transactions` describes them, stamps left out. If it may not be
-        carried out: None, and the reasons.
+        """Return the result and the responses (see `kvstore.model.transactions`) without stamps; or None and the
+        reasons if the transaction must be refused.
         """
         taken: list[Any] = []
         chosen = self.choose(parts, taken)
@@ -236,7 +234,7 @@ class Model:
         return succeeded, steps
 
     def cost(self, chosen: Any) -> int:
-        """What its answers count for: 80 bytes for each step and each record, and all keys of ranges and all values."""
+        """The accounted size of the responses: 80 bytes per step and record, plus the keys of ranges and all values."""
         total = 0
         for step in chosen[1]:
             total += 80
@@ -272,7 +270,7 @@ class Model:
 
 
 def without_stamps(answers: Any) -> Any:
-    """What a transaction answered, with records as the model has them."""
+    """A transaction's responses, with records in the model's form."""
     succeeded, steps = answers
     plain = []
     for step in steps:
@@ -308,7 +306,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
 
     @rule(keys=st.lists(KEYS, min_size=2, max_size=5, unique=True), value=VALUES)
     def put_many(self, keys: list[bytes], value: bytes) -> None:
-        """In an order that is not that of the keys."""
+        """Put several keys, not in key order."""
         steps = tuple((OP_PUT, key, value, 0) for key in keys)
         assert self.apply(transaction((), steps, ())).status == APPLIED
         self.model.change(dict.fromkeys(keys, (value, 0)), set())
@@ -347,10 +345,10 @@ class MachineAgainstStates(RuleBasedStateMachine):
         if stale:
             assert result == OpResult(STALE_TERM, 0, 0)
             return
-        there = [lease for lease in leases if lease in self.model.leases]
-        for lease in there:
+        existing = [lease for lease in leases if lease in self.model.leases]
+        for lease in existing:
             self.model.end(lease)
-        assert result == OpResult(APPLIED, self.model.revision, len(there))
+        assert result == OpResult(APPLIED, self.model.revision, len(existing))
 
     @rule(parts=TRANSACTIONS)
     def transact(self, parts: Any) -> None:

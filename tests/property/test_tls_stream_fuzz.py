@@ -28,7 +28,7 @@ class FakeTransport(asyncio.Transport):
         self.sent += bytes(data)
 
     def write_eof(self) -> None:
-        """Nothing more is said."""
+        """Do nothing."""
 
     def can_write_eof(self) -> bool:
         return True
@@ -45,13 +45,13 @@ class FakeTransport(asyncio.Transport):
         return 0
 
     def pause_reading(self) -> None:
-        """As asked."""
+        """Do nothing."""
 
     def resume_reading(self) -> None:
-        """As asked."""
+        """Do nothing."""
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """As asked."""
+        """Do nothing."""
 
 
 class Handshakes:
@@ -80,10 +80,10 @@ def context(tmp_path_factory: pytest.TempPathFactory) -> ssl.SSLContext:
     directory: Path = tmp_path_factory.mktemp("pki")
     authority.make_ca(directory)
     authority.make_node(directory, "n1")
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    made.minimum_version = ssl.TLSVersion.TLSv1_3
-    made.load_cert_chain(directory / "node-n1.pem", directory / "node-n1-key.pem")
-    return made
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_context.minimum_version = ssl.TLSVersion.TLSv1_3
+    server_context.load_cert_chain(directory / "node-n1.pem", directory / "node-n1-key.pem")
+    return server_context
 
 
 def client_hello() -> bytes:
@@ -130,11 +130,11 @@ def test_damaged_client_hello_never_completes_the_handshake(
     for at, value in changes:
         if at < len(data):
             data[at] = value
-    told, raw = asyncio.run(feed(context, split_at(bytes(data) + behind, cuts)))
-    assert told.finished == 0
-    assert set(told.reasons) <= set(REASONS)
-    assert len(told.reasons) <= 1
-    assert len(raw.sent) < 8 << 10, "little is said before anybody has proved anything"
+    handshakes, raw = asyncio.run(feed(context, split_at(bytes(data) + behind, cuts)))
+    assert handshakes.finished == 0
+    assert set(handshakes.reasons) <= set(REASONS)
+    assert len(handshakes.reasons) <= 1
+    assert len(raw.sent) < 8 << 10, "an unauthenticated peer gets little data"
 
 
 @settings(
@@ -142,10 +142,10 @@ def test_damaged_client_hello_never_completes_the_handshake(
 )
 @given(st.binary(min_size=1, max_size=400), st.lists(st.integers(0, 400), max_size=5))
 def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
-    told, raw = asyncio.run(feed(context, split_at(data, cuts)))
-    assert told.finished == 0
+    handshakes, raw = asyncio.run(feed(context, split_at(data, cuts)))
+    assert handshakes.finished == 0
     if data[0] != 0x16:
-        assert told.reasons == ["not_tls"]
+        assert handshakes.reasons == ["not_tls"]
         assert raw.sent == b"this is TLS"
 
 

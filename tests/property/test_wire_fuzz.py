@@ -71,7 +71,7 @@ def read(stream: list[bytes]) -> tuple[list[m.Message], bool]:
 
 
 def frame(payload: bytes, flags: int) -> bytes:
-    """Any payload and flags under a right checksum, so that what lies below the checksum is reached."""
+    """Frame any payload and flags with a valid checksum, so that the decoder gets past the checksum."""
     content = bytes((flags,)) + payload
     return struct.pack(">II", len(content), google_crc32c.value(content)) + content
 
@@ -132,8 +132,8 @@ def test_damaged_payload_with_valid_checksum_raises_only_bad_message(
         payload = bytearray(lz4.frame.compress(bytes(payload)))
     for position, value in changes:
         payload[position % len(payload)] = value
-    found, broken = read(split_at(frame(bytes(payload), flags), positions))
-    assert len(found) + broken == 1
+    found, rejected = read(split_at(frame(bytes(payload), flags), positions))
+    assert len(found) + rejected == 1
 
 
 @given(st.binary(max_size=200))

@@ -11,6 +11,6 @@ from tests.support.store.sim_levels import three_nodes
 @pytest.fixture
 def cluster() -> Iterator[SimCluster]:
     """Three nodes, n1 to n3, that have a leader."""
-    made = three_nodes()
-    yield made
-    made.close()
+    new_cluster = three_nodes()
+    yield new_cluster
+    new_cluster.close()

@@ -85,12 +85,12 @@ def test_cluster_wide_power_loss_keeps_acknowledged_writes(cluster):
 def test_restarted_node_does_not_reuse_call_ids(cluster):
     """A node restarts while the leader still serves its request. That response must not match a new call."""
     requester = follower(cluster)
-    asked = put(cluster, requester, b"from the former process")
+    request = put(cluster, requester, b"from the former process")
     cluster.run_for(0.004)
     cluster.kill(requester)
     cluster.start(requester)
     cluster.run_for(2.0)
-    assert asked.done()
+    assert request.done()
     ids = cluster.node(requester)._calls._next_id
     assert ids > 1 << 32
 
@@ -166,10 +166,10 @@ def test_snapshot_to_full_follower_is_retried_until_it_has_room(cluster):
     disk.capacity_bytes -= disk.free_bytes("")
     cluster.network.heal_all()
     cluster.run_for(1.0)
-    asked = chunks_sent(cluster, leader)
+    request = chunks_sent(cluster, leader)
     cluster.run_for(10.0)
-    assert 8 <= len(asked) <= 12, "about one a second"
-    assert cluster.node(away).engine.leader == leader, "and all else goes on"
+    assert 8 <= len(request) <= 12, "about one a second"
+    assert cluster.node(away).engine.leader == leader, "the cluster is otherwise unaffected"
     disk.capacity_bytes = 1 << 40
     cluster.run_for(3.0)
     assert cluster.converged()
@@ -329,7 +329,7 @@ def test_unresponsive_learner_is_not_promoted(monkeypatch):
     cluster.run_for(1.0)
     monkeypatch.undo()
     cluster.run_for(2.0)
-    assert "n4" not in members(cluster, leader).voters, "it would be one more voter whom nobody can reach"
+    assert "n4" not in members(cluster, leader).voters, "it would be an unreachable voter"
     cluster.network.heal_all()
     cluster.run_for(3.0)
     assert "n4" in members(cluster, leader).voters
@@ -345,7 +345,7 @@ def test_re_added_member_is_bound_to_its_new_directory(cluster):
     cluster.run(cluster.call(leader, lambda node: node.membership.add(lost, f"{lost}:8481", 2.0)))
     assert cluster.node(leader).engine.peer(lost) is not None, "as far as the leader's host knows"
     cluster.run_for(0.3)
-    assert members(cluster, leader).member(lost).identity == "", "nobody has answered"
+    assert members(cluster, leader).member(lost).identity == "", "the new member has not responded"
     cluster.start(lost)
     cluster.run_for(8.0)
     assert members(cluster, leader).member(lost).identity == cluster.processes[lost].transport._hub.hello.identity
@@ -479,10 +479,14 @@ class Divergence:
 
 def deliver_stale_reply() -> None:
     """Deliver a reply from an old term, for entries that its sender has since lost, to a leader that was re-elected."""
-    made = Divergence()
-    cluster, old, near = made.cluster, made.old, next(name for name in made.others if name != made.new)
-    made.follow_the_new_leader()
-    cluster.run(cluster.call(made.new, lambda node: node.membership.transfer(old, 1.0)))
+    divergence = Divergence()
+    cluster, old, near = (
+        divergence.cluster,
+        divergence.old,
+        next(name for name in divergence.others if name != divergence.new),
+    )
+    divergence.follow_the_new_leader()
+    cluster.run(cluster.call(divergence.new, lambda node: node.membership.transfer(old, 1.0)))
     cluster.run_for(0.3)
     assert cluster.leader() == old
     far = [name for name in cluster.names if name not in (old, near)]
@@ -492,9 +496,9 @@ def deliver_stale_reply() -> None:
     for number in range(12):
         put(cluster, old, b"%d" % number, timeout_s=0.5)
         cluster.run_for(0.01)
-    assert cluster.node(near).engine.status().last_index >= made.stalled
+    assert cluster.node(near).engine.status().last_index >= divergence.stalled
     cluster.network.release_s_max = 0.0
-    cluster.network.heal(made.follower, old)
+    cluster.network.heal(divergence.follower, old)
     cluster.run_for(0.2)
     cluster.close()
 
@@ -510,15 +514,15 @@ def test_mutant_counting_old_replies_commits_without_a_majority():
 
 def deliver_early_commit() -> None:
     """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
-    made = Divergence()
-    member, leader = made.cluster.node(made.follower).engine, made.cluster.node(made.new).engine
-    term = rules.term_at(member._journal.entries, made.common)
+    divergence = Divergence()
+    member, leader = divergence.cluster.node(divergence.follower).engine, divergence.cluster.node(divergence.new).engine
+    term = rules.term_at(member._journal.entries, divergence.common)
     commit = leader.status().commit_index
-    assert commit > made.common
-    sample = Append(leader.term, 1, made.common, term, commit, sync_commit=False, reserve=False, entries=[])
-    made.cluster.processes[made.follower].loop.call_soon(member.peer_message, made.new, sample)
-    made.cluster.run_for(0.01)
-    made.cluster.close()
+    assert commit > divergence.common
+    sample = Append(leader.term, 1, divergence.common, term, commit, sync_commit=False, reserve=False, entries=[])
+    divergence.cluster.processes[divergence.follower].loop.call_soon(member.peer_message, divergence.new, sample)
+    divergence.cluster.run_for(0.01)
+    divergence.cluster.close()
 
 
 def test_follower_does_not_commit_beyond_matched_entries():
@@ -569,32 +573,36 @@ def get(cluster: SimCluster, name: str, key: bytes, level: Level = Level.QUORUM)
 
 @pytest.mark.parametrize(("writes", "after"), [(5, 1), (5, 20), (60, 1)])
 def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster, writes, after):
-    made = LostCommits(cluster, writes=writes, after=after)
-    cluster.start(made.up_to_date)
+    divergence = LostCommits(cluster, writes=writes, after=after)
+    cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
-    node = cluster.node(made.up_to_date)
+    node = cluster.node(divergence.up_to_date)
     assert "differs at index" in node.ready()
-    assert [(alarm.code, alarm.node) for alarm in node.alarms] == [("divergence", made.up_to_date)]
+    assert [(alarm.code, alarm.node) for alarm in node.alarms] == [("divergence", divergence.up_to_date)]
     for level in (Level.ONE, Level.QUORUM, Level.ALL):
         with pytest.raises(NotAVoter, match="ask another node"):
-            cluster.run(get(cluster, made.up_to_date, b"lost 0", level))
+            cluster.run(get(cluster, divergence.up_to_date, b"lost 0", level))
         with pytest.raises(NotAVoter, match="ask another node") as refused:
-            cluster.run(put(cluster, made.up_to_date, b"k", level))
+            cluster.run(put(cluster, divergence.up_to_date, b"k", level))
         assert refused.value.outcome == "not_applied"
     with pytest.raises(NotAVoter, match="ask another node"):
-        cluster.run(cluster.call(made.up_to_date, lambda node: node.receipt(f"{made.up_to_date}.1.1", timeout_s=1.0)))
-    assert cluster.run(put(cluster, made.restored, b"k")).outcome == "committed"
-    view = cluster.run(cluster.call(made.restored, lambda node: node.cluster()))
+        cluster.run(
+            cluster.call(
+                divergence.up_to_date, lambda node: node.receipt(f"{divergence.up_to_date}.1.1", timeout_s=1.0)
+            )
+        )
+    assert cluster.run(put(cluster, divergence.restored, b"k")).outcome == "committed"
+    view = cluster.run(cluster.call(divergence.restored, lambda node: node.cluster()))
     assert {"divergence"} == {alarm["code"] for alarm in view.alarms}
     assert cluster.invariants.lost
 
 
 def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
     """Otherwise an alarm could name a correct member, which an operator would then replace."""
-    made = LostCommits(cluster)
-    node = cluster.node(made.restored)
-    cluster.network.block(made.restored, made.up_to_date)
-    cluster.start(made.up_to_date)
+    divergence = LostCommits(cluster)
+    node = cluster.node(divergence.restored)
+    cluster.network.block(divergence.restored, divergence.up_to_date)
+    cluster.start(divergence.up_to_date)
     cluster.run_for(0.3)
 
     def named() -> set[str]:
@@ -602,63 +610,66 @@ def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
             cluster.run(cluster.call(name, lambda each: each.cluster()))
         return {alarm.node for name in NODES for alarm in cluster.node(name).alarms}
 
-    ahead = cluster.node(made.up_to_date)
+    ahead = cluster.node(divergence.up_to_date)
     assert ahead.engine.leader is None, "it has not heard from the leader"
     while node.machine.applied_index < ahead.machine.applied_index:
-        cluster.run(put(cluster, made.restored, b"lost 0"))
+        cluster.run(put(cluster, divergence.restored, b"lost 0"))
     assert node.machine.digest != ahead.machine.digest
-    for asked in (made.lagging, made.restored):
-        with pytest.raises(MembersUnreachable, match=made.up_to_date):
-            cluster.run(get(cluster, asked, b"lost 0", Level.ALL))
-    assert named() <= {made.up_to_date}
-    cluster.network.heal(made.restored, made.up_to_date)
+    for request in (divergence.lagging, divergence.restored):
+        with pytest.raises(MembersUnreachable, match=divergence.up_to_date):
+            cluster.run(get(cluster, request, b"lost 0", Level.ALL))
+    assert named() <= {divergence.up_to_date}
+    cluster.network.heal(divergence.restored, divergence.up_to_date)
     cluster.run_for(1.5)
     assert "differs at index" in ahead.ready()
-    for asked in (made.lagging, made.restored):
-        with pytest.raises(MembersUnreachable, match=made.up_to_date):
-            cluster.run(get(cluster, asked, b"lost 0", Level.ALL))
-    assert named() == {made.up_to_date}
+    for request in (divergence.lagging, divergence.restored):
+        with pytest.raises(MembersUnreachable, match=divergence.up_to_date):
+            cluster.run(get(cluster, request, b"lost 0", Level.ALL))
+    assert named() == {divergence.up_to_date}
 
 
 @pytest.mark.parametrize(("writes", "after"), [(1, 1), (60, 300)])
 def test_node_unable_to_detect_lost_commits_converges(cluster, writes, after):
-    made = LostCommits(cluster, writes=writes, after=after)
-    cluster.start(made.up_to_date)
+    divergence = LostCommits(cluster, writes=writes, after=after)
+    cluster.start(divergence.up_to_date)
     cluster.run_for(2.0)
     assert cluster.converged()
-    assert cluster.run(get(cluster, made.up_to_date, b"lost 0")).record is None
-    assert cluster.run(get(cluster, made.up_to_date, b"kept")).record is not None
+    assert cluster.run(get(cluster, divergence.up_to_date, b"lost 0")).record is None
+    assert cluster.run(get(cluster, divergence.up_to_date, b"kept")).record is not None
 
 
 def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
-    made = LostCommits(cluster)
-    cluster.start(made.up_to_date)
+    divergence = LostCommits(cluster)
+    cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
-    cluster.kill(made.restored)
-    cluster.kill(made.lagging)
-    restart(cluster, made.up_to_date)
+    cluster.kill(divergence.restored)
+    cluster.kill(divergence.lagging)
+    restart(cluster, divergence.up_to_date)
     cluster.run_for(1.0)
     with pytest.raises(KvError) as refused:
-        cluster.run(get(cluster, made.up_to_date, b"lost 0", Level.ONE))
+        cluster.run(get(cluster, divergence.up_to_date, b"lost 0", Level.ONE))
     assert refused.value.code in ("no_quorum", "no_leader")
-    assert cluster.node(made.up_to_date).machine.get(b"lost 0") is not None
-    cluster.start(made.restored)
+    assert cluster.node(divergence.up_to_date).machine.get(b"lost 0") is not None
+    cluster.start(divergence.restored)
     cluster.run_for(2.0)
-    assert "differs at index" in cluster.node(made.up_to_date).ready()
+    assert "differs at index" in cluster.node(divergence.up_to_date).ready()
 
 
 def test_diverged_node_is_replaced_like_a_dead_member(cluster):
-    made = LostCommits(cluster)
-    cluster.start(made.up_to_date)
+    divergence = LostCommits(cluster)
+    cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
-    cluster.run(cluster.call(made.restored, lambda node: node.membership.remove(made.up_to_date, 2.0)))
-    cluster.wipe(made.up_to_date)
+    cluster.run(cluster.call(divergence.restored, lambda node: node.membership.remove(divergence.up_to_date, 2.0)))
+    cluster.wipe(divergence.up_to_date)
     cluster.run(
-        cluster.call(made.restored, lambda node: node.membership.add(made.up_to_date, f"{made.up_to_date}:8481", 2.0))
+        cluster.call(
+            divergence.restored,
+            lambda node: node.membership.add(divergence.up_to_date, f"{divergence.up_to_date}:8481", 2.0),
+        )
     )
-    cluster.start(made.up_to_date)
+    cluster.start(divergence.up_to_date)
     cluster.run_for(8.0)  # until the others know that the connection to its former host is dead
-    assert made.up_to_date in members(cluster, made.restored).voters
+    assert divergence.up_to_date in members(cluster, divergence.restored).voters
     assert cluster.converged()
 
 

@@ -19,7 +19,7 @@ def run(seed: int) -> tuple[str | None, set[int], dict[str, int]]:
     """Return the problem found (or None), the numbers of the keys that files used, and the run's counts."""
     silence_logs()
     running = Run(make_schedule(seed, members=True))
-    cluster, chance = running.cluster, random.Random(f"keys {seed}")
+    cluster, rng = running.cluster, random.Random(f"keys {seed}")
     # One node stays unencrypted.
     for place, name in enumerate(cluster.names[1:], 1):
         entropy = random.Random(f"data keys {seed} {name}").randbytes
@@ -27,9 +27,9 @@ def run(seed: int) -> tuple[str | None, set[int], dict[str, int]]:
     seen: set[int] = set()
 
     def rotate() -> None:
-        name = chance.choice(list(cluster.vaults))
+        name = rng.choice(list(cluster.vaults))
         keys = cluster.vaults[name]
-        keys.replace(ring(*keys.numbers, active=chance.choice([0, *keys.numbers])))
+        keys.replace(ring(*keys.numbers, active=rng.choice([0, *keys.numbers])))
         process = cluster.processes.get(name)
         if process is not None and process.node is not None:
             process.node.renewal.rotated()

@@ -218,10 +218,10 @@ def test_idempotency_key_held_by_two_nodes_applies_once(cluster) -> None:
     leader, near, far = leader_and_followers(cluster)
     cluster.partition([leader], [near], [far])
     here = write_one(cluster, near, b"k", b"v", idempotency_token=b"same")
-    there = write_one(cluster, far, b"k", b"v", idempotency_token=b"same")
+    remote_write = write_one(cluster, far, b"k", b"v", idempotency_token=b"same")
     other = write_one(cluster, leader, b"k", b"something else", idempotency_token=b"same")
     heal(cluster)
-    statuses = [receipt(cluster, leader, each) for each in (here, there, other)]
+    statuses = [receipt(cluster, leader, each) for each in (here, remote_write, other)]
     assert running(cluster, leader).machine.revision == 1
     # Whichever came first, identical requests share a result and a different request conflicts.
     assert sorted((each.state, each.reason) for each in statuses) in (
@@ -237,7 +237,7 @@ def refuse_handoff(monkeypatch) -> None:
     """Refuse every batch, as during constant leader changes."""
 
     async def refused(self, *_arguments):
-        raise NoLeader("nobody leads")
+        raise NoLeader("there is no leader")
 
     monkeypatch.setattr(Forwarder, "_send", refused)
 

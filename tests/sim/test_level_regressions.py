@@ -187,11 +187,11 @@ def test_leadership_lost_during_drain_leaves_no_queued_proposal() -> None:
 def test_refused_drain_is_retried_with_a_pause() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
-    asked = 0
+    requests = 0
 
     async def refuse(_peer, _body):  # type: ignore[no-untyped-def]
-        nonlocal asked
-        asked += 1
+        nonlocal requests
+        requests += 1
         raise NotAVoter("not today")
 
     running(cluster, near)._calls.serve(CALL_DRAIN, refuse)
@@ -199,7 +199,7 @@ def test_refused_drain_is_retried_with_a_pause() -> None:
         write(cluster, leader, b"k", b"v", ALL, timeout_s=4.0)
     assert refused.value.outcome == "not_applied"
     assert refused.value.missing == (near,)
-    assert asked < 100
+    assert requests < 100
 
 
 def test_brief_leader_with_fast_clock_forgets_no_idempotency_key() -> None:

@@ -130,7 +130,7 @@ def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[t
 
     Before that write, each follower acknowledges a write at level ONE, stamped by a clock that is ahead.
     """
-    wrong = []
+    mismatches = []
     leader, near, far = leader_and_followers(cluster)
     for name in (near, far):
         cluster.processes[name].clock.jump_ms += 400
@@ -139,8 +139,8 @@ def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[t
         for name in (near, far):
             write_one(cluster, name, key, b"one %d" % number)
         write(cluster, (leader, near, far)[number % 3], key, last, ALL)
-        wrong += [(shown, last) for shown in values(cluster, key) if shown != last]
-    return wrong
+        mismatches += [(shown, last) for shown in values(cluster, key) if shown != last]
+    return mismatches
 
 
 def test_all_write_hides_older_pending_writes_on_every_node(cluster) -> None:
@@ -236,15 +236,15 @@ def test_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluster, pla
 
 @pytest.mark.parametrize("jump_ms", [5_000, -5_000])
 def test_leader_with_wrong_clock_hands_over_and_raises_alarm(cluster, jump_ms) -> None:
-    wrong = cluster.leader()
+    mismatches = cluster.leader()
     elections = cluster.invariants.elections_total
-    cluster.processes[wrong].clock.jump_ms = jump_ms
+    cluster.processes[mismatches].clock.jump_ms = jump_ms
     cluster.run_for(4.0)
-    assert cluster.leader() != wrong
+    assert cluster.leader() != mismatches
     assert cluster.invariants.elections_total == elections + 1
-    assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, wrong)}] * 3
-    write(cluster, wrong, b"k", b"v", ALL)
-    cluster.processes[wrong].clock.jump_ms = 0
+    assert [alarms(cluster, name) for name in NODES] == [{(CLOCK_DRIFT, mismatches)}] * 3
+    write(cluster, mismatches, b"k", b"v", ALL)
+    cluster.processes[mismatches].clock.jump_ms = 0
     cluster.run_for(4.0)
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
 
@@ -330,9 +330,9 @@ def bounded_reads(
 
 @pytest.fixture
 def counting_writer(cluster):
-    made = CountingWriter(cluster, cluster.leader())
-    yield made
-    made.stop()
+    writer = CountingWriter(cluster, cluster.leader())
+    yield writer
+    writer.stop()
 
 
 def test_bounded_read_is_immediate_on_a_healthy_link(cluster, counting_writer) -> None:

@@ -73,9 +73,9 @@ def test_a_trial_is_the_same_each_time() -> None:
 
 def test_random_failures_over_time_match_the_formulas() -> None:
     """The time lost to failover is reported separately."""
-    lived = simulate_over_time(FailureModel(3, 20.0, 10.0, 300.0, 2))
-    assert not isinstance(lived, str), lived
-    found = evaluate_over_time(lived)
+    record = simulate_over_time(FailureModel(3, 20.0, 10.0, 300.0, 2))
+    assert not isinstance(record, str), record
+    found = evaluate_over_time(record)
     assert (found["wrong"], found["verdict"]) == ([], "confirmed")
     assert found["failures"] > 10
     for stats in found["levels"].values():
@@ -89,9 +89,9 @@ def test_random_failures_over_time_match_the_formulas() -> None:
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
     with MUTANTS[mutant]():
-        lived = simulate_over_time(FailureModel(4, 20.0, 20.0, 600.0, 3))
-    assert not isinstance(lived, str), lived
-    assert evaluate_over_time(lived)["verdict"] == "refuted"
+        record = simulate_over_time(FailureModel(4, 20.0, 20.0, 600.0, 3))
+    assert not isinstance(record, str), record
+    assert evaluate_over_time(record)["verdict"] == "refuted"
 
 
 @pytest.mark.parametrize("fault", FAULTS)

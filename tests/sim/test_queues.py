@@ -1,4 +1,4 @@
-"""The checks of job queues in the simulator notice a store that breaks its promises."""
+"""The simulator's job queue checks detect a faulty store."""
 
 from unittest import mock
 

@@ -131,7 +131,7 @@ def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
 @pytest.mark.long
 @pytest.mark.both_cores
 def test_all_checks_pass_for_ten_thousand_fresh_seeds(capsys):
-    """Members change in a third of them. `kv chaos simulate --members --seed SEED` repeats one."""
+    """A third of them change the membership. `kv chaos simulate --members --seed SEED` replays one."""
     first = random.SystemRandom().randrange(10**9, 10**12)
     results = []
     with capsys.disabled():

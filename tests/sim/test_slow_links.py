@@ -1,4 +1,4 @@
-"""Bulk data on a slow link makes writes slow and costs no leader, and a returning member catches up."""
+"""Bulk data on a slow link slows writes but causes no election, and a returning member catches up."""
 
 import asyncio
 import random
@@ -35,11 +35,11 @@ def incompressible_bytes(number, size):
 def cluster():
     silence_logs()
     settings = RaftSettings(snapshot_log_bytes=100_000, log_keep_bytes=20_000)
-    made = SimCluster(NODES, seed=1, settings=settings, segment_bytes=64 << 10)
-    made.start_all()
-    made.run_for(2.0)
-    yield made
-    made.close()
+    new_cluster = SimCluster(NODES, seed=1, settings=settings, segment_bytes=64 << 10)
+    new_cluster.start_all()
+    new_cluster.run_for(2.0)
+    yield new_cluster
+    new_cluster.close()
 
 
 def slow_down(cluster, names=NODES):

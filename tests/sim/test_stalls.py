@@ -1,4 +1,4 @@
-"""A node does not take its own stall for the silence of its peers (rule R14), nor a hung member for a live one."""
+"""A node does not mistake its own stall for silence of its peers, nor a hung member for a live one."""
 
 import pytest
 

@@ -178,7 +178,7 @@ class _Run:
         hosts.cluster.run_for(STOP_S + 10.0)
         self._check_final_state()
 
-    # -- what happens
+    # -- events and faults
 
     def _request(self, work: Callable[[Deployments], Any]) -> Any:
         """A request from one of the hosts; None if that cannot reach the store."""
@@ -285,7 +285,7 @@ class _Run:
         self.counts["faults"] += 1
         self.hosts.schedule(self._rng.choice(seconds), work)
 
-    # -- what must hold
+    # -- checks
 
     def _ready_count(self) -> int:
         return sum(machine.serving(SHOP) for machine in self.hosts.machines.values())
@@ -399,7 +399,7 @@ def _old_instances_end_too_early() -> Any:
 
 
 def _silent_hosts_replaced_at_once() -> Any:
-    """What a host runs is started elsewhere as soon as its agent is silent."""
+    """A host's instances are replaced as soon as its agent is silent."""
     hosts = Controller._hosts
 
     def hosts_without_grace(self: Controller) -> Any:
@@ -409,32 +409,32 @@ def _silent_hosts_replaced_at_once() -> Any:
 
 
 def _assignments_not_saved() -> Any:
-    """An agent that starts again knows nothing of what it runs until the store tells it."""
+    """A restarted agent forgets its assignments until it reaches the store."""
     return mock.patch.object(local_state.StateFile, "save", mock.AsyncMock())
 
 
 def _removal_reported_early() -> Any:
-    """A service that was removed counts as ended at once."""
+    """A service is reported as removed while its processes still run."""
     return mock.patch.object(controller, "remove", return_value=(True, {}))
 
 
 def _busy_port_reused() -> Any:
-    """A new instance is started on its fixed port while an old one holds it, and responds to its checks."""
+    """A new instance is started on a port that an old one holds, so the old one answers its checks."""
     return mock.patch.object(ports, "choose", lambda wanted, *_: wanted)
 
 
 def _late_crashes_do_not_count() -> Any:
-    """A deployment that was complete stays a success, whatever its instances do."""
+    """A complete deployment stays successful even if its instances then crash."""
     return mock.patch.object(rollout, "_on_probation", return_value=False)
 
 
 def _ready_after_first_check() -> Any:
-    """An instance is ready as soon as it is healthy."""
+    """An instance is ready after its first successful check."""
     return mock.patch.dict(globals(), _STRATEGY=msgspec.structs.replace(_STRATEGY, min_ready_s=0.0))
 
 
 def _haproxy_is_not_consulted() -> Any:
-    """An instance is ready when its agent's check passes."""
+    """An instance is ready when its agent's check passes, even if HAProxy's fails."""
     return mock.patch.object(rollout, "proxy_check_problem", return_value="")
 
 

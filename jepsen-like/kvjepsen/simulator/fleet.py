@@ -209,7 +209,7 @@ class _Outage:
 
 @dataclass(slots=True)
 class _GroundTruth:
-    """What really happened, and what each agent has reported."""
+    """The true instances and outages of a run, and the instances that each agent has listed."""
 
     instances: dict[str, _Instance] = field(default_factory=dict)
     faults: dict[str, list[_Outage]] = field(default_factory=lambda: {host: [] for host in HOSTS})
@@ -267,7 +267,7 @@ class _Run:
     def close(self) -> None:
         self._hosts.close()
 
-    # -- what happens
+    # -- events and faults
 
     def _register(self, host: str, service: str) -> None:
         self._port += 1
@@ -359,21 +359,19 @@ class _Run:
             registered = {each.instance.id for name in SERVICES for each in agent.registry.service(name).instances}
             healthy = {each.instance.id for name in SERVICES for each in agent.registry.service(name).healthy}
             if back := (truth.forgotten[observer] & registered):
-                raise Violation(f"{observer} tells {min(back)} again, which was deregistered")
+                raise Violation(f"{observer} lists the deregistered {min(back)} again")
             for name in truth.reported[observer] - registered:
                 if not truth.instances[name].deregistered:
-                    raise Violation(f"{observer} has forgotten {name}, which nobody has deregistered")
+                    raise Violation(f"{observer} has forgotten {name}, which was not deregistered")
             for name in truth.reported[observer] - healthy:
                 instance = truth.instances[name]
                 if not instance.deregistered and not truth.may_have_lost_lease(instance.host, refreshed_s, now_s):
-                    raise Violation(
-                        f"{observer} does not tell {name} any more, and nothing is wrong with {instance.host}"
-                    )
+                    raise Violation(f"{observer} no longer lists {name}, although {instance.host} has had no fault")
             for service in SERVICES:
                 seen = (truth.reported[observer] | healthy) & registered
                 known = {name for name in seen if truth.instances[name].service == service}
                 if 2 * len(known & healthy) < len(known):
-                    raise Violation(f"{observer} tells {len(known & healthy)} of {len(known)} instances of {service}")
+                    raise Violation(f"{observer} lists {len(known & healthy)} of {len(known)} instances of {service}")
             truth.reported[observer] |= healthy
             truth.forgotten[observer] |= {
                 name
@@ -410,7 +408,7 @@ def _write_unsynced(path: Path, text: str, **_: Any) -> None:
 
 
 def _silent_hosts_always_omitted() -> Any:
-    """Instances of silent hosts are in no answer, however few are left."""
+    """Instances on silent hosts are never listed, even if too few others remain."""
     return mock.patch.object(
         Registry,
         "_routable_instances",
@@ -419,7 +417,7 @@ def _silent_hosts_always_omitted() -> Any:
 
 
 def _restarted_agent_registers_again() -> Any:
-    """An agent that comes back registers everything again, also what was deregistered meanwhile."""
+    """A restarted agent registers all its instances again, even those deregistered meanwhile."""
 
     async def adopt(self: Agent) -> None:
         registered = await instances_table(self._client).get(self.name)
@@ -429,7 +427,7 @@ def _restarted_agent_registers_again() -> Any:
 
 
 def _silent_hosts_are_forgotten_at_once() -> Any:
-    """What was on a silent host is forgotten at once, and not after an hour."""
+    """The instances of a silent host are forgotten after seconds, instead of after an hour."""
     return mock.patch.object(limits, "FLEET_HOST_EXPIRY_S", 5.0)
 
 

@@ -66,7 +66,7 @@ _PORT_RULE: Final = re.compile(r"tcp dport \{ ([\d, ]+) \} (?:ip saddr (\S+)/32 
 @dataclass(slots=True)
 class Instance:
     """A process. A `faulty` one fails every fifth request. For its first seconds it uses a whole CPU. `started_open`:
-    its port was open to everybody when it started.
+    its port was open to any address when it started.
     """
 
     host: str

@@ -231,7 +231,7 @@ class _Run:
             flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _RESTORED_S_MAX
             is_open, instance.started_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open, False
             if instance.service == SHOP and is_open and not flushed:
-                raise Violation(f"the port of {task_id} on {host} is open to everybody")
+                raise Violation(f"the port of {task_id} on {host} is open to any address")
             for source in map(hosts.address, PROXIES) if instance.service == SHOP else (UNKNOWN_ADDRESS,):
                 if not hosts.is_open(instance, source):
                     raise Violation(f"the port of {task_id} on {host} is closed to {source}")
@@ -251,7 +251,7 @@ class _Run:
                 if not admitted and instance.service == _CALLER and informed:
                     raise Violation(f"HAProxy on {host} refuses {task_id}")
 
-    # -- all of them
+    # -- shared by all scenarios
 
     def _is_current(self, host: str) -> bool:
         """Whether the agent of a host follows the store."""
@@ -330,29 +330,29 @@ def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **mor
 
 
 def _no_clamp() -> Any:
-    """A step upwards ignores the maximum."""
+    """Scaling up ignores the maximum."""
     return mock.patch.object(scaling, "scaled_up", lambda policy, replicas: 2 * replicas)
 
 
 def _unknown_is_idle() -> Any:
-    """Instances without figures count as idle for a step downwards."""
+    """Unmeasured instances count as idle when scaling down."""
     demand = scaling._demand
     return mock.patch.object(scaling, "_demand", lambda seen, replicas: demand(seen, seen.measured))
 
 
 def _starting_instances_are_measured() -> Any:
-    """An instance counts from its first sample on."""
+    """The load of a starting instance counts from its first sample."""
     return mock.patch.object(limits, "FLEET_LOAD_WINDOW_S", limits.FLEET_LOAD_SAMPLE_S)
 
 
 def _useless_steps_are_repeated() -> Any:
-    """A slow database gets more and more instances."""
+    """Scaling up continues although it does not help, as with a slow database."""
     return mock.patch.object(scaling, "_has_helped", return_value=True)
 
 
 @contextmanager
 def _deployment_resets_replicas() -> Iterator[None]:
-    """A deployment goes back to the `replicas` of its file."""
+    """A deployment resets a scaled service to the `replicas` of its file."""
     begin = rollout._start_deployment
     with (
         mock.patch.object(rollout, "_start_deployment", lambda state, *more: begin(replace(state, scaled=None), *more)),
@@ -369,12 +369,12 @@ def _old_instances_end_before_the_shares_move() -> Any:
 
 
 def _superseded_release_gets_requests() -> Any:
-    """A candidate that is superseded is treated as part of the old release."""
+    """A superseded candidate release still gets requests."""
     return mock.patch.object(trials, "abort", lambda state: replace(state, traffic=None))
 
 
 def _no_verdict() -> Any:
-    """Failed requests reject no release."""
+    """A release is never rejected for failed requests."""
     return mock.patch.object(traffic, "rejection_reason", return_value="")
 
 

@@ -1,1 +1,1 @@
-"""Scripts that drive the engine as it is published. They import nothing of this project, and print one JSON object."""
+"""Scripts that drive the published engine. They import nothing from kvstore, and print one JSON object."""

@@ -1,4 +1,4 @@
-"""A node acknowledges writes, is killed after a dump of older ones got its name and before the log is cut."""
+"""A node acknowledges writes, and is killed after a dump of older writes is renamed but before the log is compacted."""
 
 import sys
 from typing import Any

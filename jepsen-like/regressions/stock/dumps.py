@@ -1,4 +1,4 @@
-"""How a dump of the state is made, and what becomes of one that is damaged."""
+"""How the engine writes a dump, and how it starts from a damaged one."""
 
 import os
 import sys
@@ -39,7 +39,7 @@ class Counter(SyncObj):
 
 
 def fork_in_default_configuration() -> None:
-    """A node as the manual shows it: the engine's own thread, and fork left on."""
+    """Run a node configured as in the engine's manual: with its own thread, and with fork enabled."""
     counter = Counter(SyncObjConf(fullDumpFile=os.path.join(directory, "alone.fullDump")))
     deadline = time.monotonic() + 40.0
     while not counter.isReady() and time.monotonic() < deadline:
@@ -52,7 +52,7 @@ def fork_in_default_configuration() -> None:
 
 
 def start_on_damaged_dump() -> dict[str, Any]:
-    """The only copy of acknowledged writes, once the log is cut, is a dump; one byte of it changes."""
+    """Compact the log, so that a dump is the only copy of acknowledged writes; change one byte of it, and restart."""
     cluster = SteppedCluster("a", directory=directory)
     node = cluster.nodes["a"]
     results = [node.write(f"k{number}") for number in range(10)]

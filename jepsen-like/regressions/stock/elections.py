@@ -6,7 +6,7 @@ from regressions.stock.stepped_cluster import ELECTION_S, SteppedCluster, print_
 
 
 def isolated_node_rejoins() -> dict[str, Any]:
-    """c loses its messages for 3 s, less than the engine waits before it calls the connection dead."""
+    """Node c is isolated for 3 s, which is less than the engine's connection timeout."""
     cluster = SteppedCluster("a", "b", "c")
     leader = cluster.elect("a")
     before = leader.raftCurrentTerm
@@ -49,7 +49,7 @@ def nonmember_votes_twice() -> bool:
 
 
 def follower_has_higher_term() -> dict[str, Any]:
-    """b is in a higher term than the leader a, which goes on sending to it."""
+    """Node b has a higher term than the leader a, which keeps sending to it."""
     cluster = SteppedCluster("a", "b", "c")
     leader = cluster.elect("a")
     request = {"type": "request_vote", "term": 9, "last_log_index": 1, "last_log_term": 0}

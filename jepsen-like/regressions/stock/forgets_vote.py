@@ -1,4 +1,4 @@
-"""A node votes, is killed and started again on its files, and is asked for a second vote in the same term."""
+"""A node votes, is killed and restarted, and receives a second vote request in the same term."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Writes until the file system of the journal is full. Prints a line for every hundred that are acknowledged."""
+"""Writes until the journal's file system is full. Prints a line for every hundred acknowledged writes."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""A node that works alone acknowledges writes, cuts its log behind a dump and is killed while it does that."""
+"""A single node acknowledges writes, and is killed while it compacts its log after a dump."""
 
 import sys
 from pathlib import Path
@@ -15,7 +15,7 @@ delete_entries = journal.FileJournal.deleteEntriesTo
 
 
 def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
-    """What was acknowledged, what is there after the restart, and whether the process was killed at all."""
+    """Return the acknowledged writes, those present after the restart, and whether the process was killed."""
     directory.mkdir()
     left = [writes_before_kill]
 

@@ -1,7 +1,7 @@
-"""A follower comes back, refuses two heartbeats before the leader has seen the first refusal, and gets two snapshots.
+"""A returning follower rejects two heartbeats before the leader sees the first rejection, and so gets two snapshots.
 
-Between them it gets, and applies, what lies behind the snapshot. Then: a node whose dump is gone, while its log begins
-behind it.
+Between them it applies entries that follow the snapshot. In a second scenario, a node starts with a compacted log but
+without its dump.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""A follower forwards a command; the leader's answer is lost with its connection, which is there again at once."""
+"""A follower forwards a command. The leader's reply is lost when the link breaks and at once recovers."""
 
 from regressions.stock.stepped_cluster import SteppedCluster, print_result
 

@@ -1,4 +1,4 @@
-"""Three nodes with journals take a write and acknowledge it; every call that could make a file durable is counted."""
+"""Three nodes with journals acknowledge a write. Counts every call that could make a file durable."""
 
 import mmap
 import os

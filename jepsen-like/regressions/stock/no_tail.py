@@ -1,4 +1,4 @@
-"""A follower lacks three small entries when the leader cuts its log."""
+"""A follower lacks three small entries when the leader compacts its log."""
 
 from regressions.stock.stepped_cluster import SteppedCluster, print_result
 

@@ -1,4 +1,4 @@
-"""A command whose application raises an exception; the ticks go on as the engine's own thread lets them."""
+"""Applying a command raises an exception. The node keeps ticking, as it would in the engine's own thread."""
 
 from typing import Any
 

@@ -1,7 +1,7 @@
-"""A leader for the third time, and alone, gets late answers to what it sent in its first two terms, and counts them.
+"""An isolated leader in its third leadership counts delayed replies from its first two.
 
-Five nodes. What b and c say was true when they said it: each held a long log of a's, which later leaders replaced. Two
-connections stall, from b and then from c to a; what was sent on them arrives in order, once, and late.
+There are five nodes. The replies of b and c were true when they were sent: each held a long log from a, which later
+leaders overwrote. The links from b, and then from c, to a stall; their messages arrive late, but once and in order.
 """
 
 from regressions.stock.stepped_cluster import SteppedCluster, print_result
@@ -12,7 +12,7 @@ stalled: set[tuple[str, str]] = set()
 
 
 def lead_with_one_follower(follower: str, cut: set[str]) -> None:
-    """The writes of the leader a reach this follower alone, whose answers lie on a connection that stalls."""
+    """Replicate the writes of leader a only to `follower`, whose replies stay queued on a stalled link."""
     stalled.add((follower, "a"))
     for number in range(8):
         a.write(f"{follower}-{number}")
@@ -20,7 +20,7 @@ def lead_with_one_follower(follower: str, cut: set[str]) -> None:
 
 
 def elect_replacement(leader: str, cut: set[str]) -> None:
-    """The others elect `leader`, whose log then takes the place of that of `cut`."""
+    """The other nodes elect `leader`, whose log then overwrites that of `cut`."""
     cluster.elect(leader, cut=cut, held=stalled)
     cluster.advance(0.5, leader, held=stalled)
 

@@ -1,8 +1,7 @@
-"""The published engine on a bench: several nodes in one process, on a clock and a network that are moved by hand.
+"""Several nodes of the published engine in one process, with a manually stepped clock and network.
 
-Nothing of the engine is changed but its clock, which it reads as a module global, and its network, which is its own
-interface for one. Connections are first-in, first-out, as TCP is: a message may be late or lost with its connection,
-never overtaken on it.
+Only the engine's clock (a module global) and its transport (a public interface) are replaced. Links are first-in,
+first-out, like TCP: a message may be delayed or lost, but never reordered.
 """
 
 import json
@@ -24,11 +23,11 @@ Link = tuple[str, str]
 
 
 class Killed(BaseException):
-    """The process ends here: raised by a script in the place where SIGKILL strikes. What was written stays written."""
+    """Raised by a script to simulate SIGKILL at that point. Written data survives."""
 
 
 class Network(Transport):
-    """The engine's interface for a network; messages lie in `SteppedCluster.queues` until somebody delivers them."""
+    """The engine's transport. Messages wait in `SteppedCluster.queues` until the script delivers them."""
 
     def __init__(self, cluster: "SteppedCluster", name: str) -> None:
         super().__init__(None, None, [])
@@ -52,7 +51,7 @@ class Store(SyncObj):
         self.data[key] = value
 
     def write(self, key: str, value: Any = "") -> list[int]:
-        """Propose; the list gets the fail reason (0: success) when the engine answers."""
+        """Propose a put. The returned list receives the engine's fail reason (0 for success) when it completes."""
         results: list[int] = []
         self.put(key, value, callback=lambda _result, reason: results.append(reason))
         return results
@@ -62,7 +61,7 @@ class Store(SyncObj):
         return self._isLeader()
 
     def log(self) -> list[tuple[int, int]]:
-        """(index, term) of what the log holds."""
+        """The (index, term) of each log entry."""
         return [(index, term) for _, index, term in self._SyncObj__raftLog[:]]
 
     def last_index(self) -> int:
@@ -71,7 +70,9 @@ class Store(SyncObj):
 
 
 class SteppedCluster:
-    """The nodes. With a `directory` they have journals and dumps; options go to the engine's configuration."""
+    """A cluster of the published engine. With a `directory`, nodes have journals and dumps. Options configure the
+    engine.
+    """
 
     def __init__(self, *names: str, directory: str | None = None, **options: Any) -> None:
         logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
@@ -87,7 +88,7 @@ class SteppedCluster:
             self.start(name)
 
     def start(self, name: str) -> Store:
-        """Start `name`, or start it again from its files; what its former process had on its connections is gone."""
+        """Start `name`, or restart it from its files, dropping the messages queued for its former process."""
         files = {}
         if self._directory is not None:
             files = {f"{kind}File": os.path.join(self._directory, f"{name}.{kind}") for kind in ("journal", "fullDump")}
@@ -102,12 +103,12 @@ class SteppedCluster:
         return node
 
     def tick(self, *names: str) -> None:
-        """One turn of these nodes' loops, all of them by default."""
+        """Run one iteration of these nodes' loops; by default, of all nodes."""
         for name in names or self.names:
             self.nodes[name].doTick(0.0)
 
     def deliver(self, *wires: Link) -> bool:
-        """Hand over one message of each of these wires; whether there was any."""
+        """Deliver one message on each of these links. Return whether there was any."""
         found = False
         for source, target in wires:
             if self.queues[source, target]:
@@ -117,7 +118,7 @@ class SteppedCluster:
         return found
 
     def settle(self, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> None:
-        """Hand over everything, but lose what goes to or comes from `cut`, and leave what lies on the wires `held`."""
+        """Deliver all messages, except those to or from `cut` (dropped) and those on `held` links (kept)."""
         going = True
         while going:
             for (source, target), wire in self.queues.items():
@@ -137,7 +138,7 @@ class SteppedCluster:
             self.settle(cut=cut, held=held)
 
     def elect(self, name: str, *, cut: Collection[str] = (), held: Collection[Link] = ()) -> Store:
-        """Let `name` be the first whose election timeout passes, and win."""
+        """Elect `name`, by letting its election timeout expire first."""
         self.now += ELECTION_S
         self.tick(name)
         self.settle(cut=cut, held=held)
@@ -147,5 +148,5 @@ class SteppedCluster:
 
 
 def print_result(**found: Any) -> None:
-    """Print what was found."""
+    """Print the script's results as JSON."""
     print(json.dumps(found))

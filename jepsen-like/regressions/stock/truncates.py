@@ -1,7 +1,7 @@
-"""Acknowledgements of a follower come late; the leader sends again what is there already; the follower cuts its log.
+"""A follower's acknowledgements are delayed, so the leader resends entries, and the follower truncates its log.
 
-First: what was acknowledged to the client is lost when the leader then fails. Second: what a follower had applied is
-cut. No message is reordered, repeated by the network, or older than one that arrived before.
+In the first scenario, acknowledged writes are lost when the leader then fails. In the second, applied entries are
+truncated. The network reorders and duplicates nothing.
 """
 
 from regressions.stock.stepped_cluster import SteppedCluster, print_result
@@ -20,7 +20,7 @@ def five_writes(cluster: SteppedCluster, cut: set[str]) -> list[list[int]]:
 
 
 def deliver_first_acknowledgement(cluster: SteppedCluster) -> None:
-    """Of b's acknowledgements those up to the first write's; the leader now sends the rest of its log again."""
+    """Deliver b's acknowledgements up to that of the first write. The leader then resends the rest of its log."""
     arrived = 0
     while arrived < INITIAL_ENTRIES + 1:
         arrived = cluster.queues["b", "a"][0]["next_node_idx"] - 1

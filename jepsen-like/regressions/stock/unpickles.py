@@ -34,7 +34,7 @@ def payload(name: str) -> bytes:
 
 
 def send_as_leader(*messages: dict[str, Any]) -> None:
-    """Appends reach a, one after the other; what they raise there is of no interest."""
+    """Send each append to node a as if from its leader, ignoring any exception."""
     cluster = SteppedCluster("a", "b", "c")
     append = {"type": "append_entries", "term": 1, "prevLogIdx": 1, "prevLogTerm": 0, "commit_index": 2}
     cluster.queues["b", "a"].extend(append | message for message in messages)
@@ -46,7 +46,7 @@ def send_as_leader(*messages: dict[str, Any]) -> None:
 
 
 def send_over_tcp() -> None:
-    """A stranger connects to the port of a node and sends one frame: no handshake, no password."""
+    """Connect to a node's port without a handshake or password, and send one frame."""
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         port = reserved.getsockname()[1]

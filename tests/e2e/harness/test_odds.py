@@ -23,7 +23,7 @@ TIE_TRIALS = [Trial(2, ("n1",), leader_failed=True), Trial(2, ("n2",), leader_fa
 
 @pytest.fixture(autouse=True)
 def _long_write_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write that a stall delays must not count as one that the cluster could not serve."""
+    """Extend the deadline, so that a write delayed by a stall does not count as not served."""
     monkeypatch.setattr("kvjepsen.odds.trials.DEADLINE_S", 6.0)
 
 
@@ -33,7 +33,7 @@ def leftover_processes() -> list[str]:
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
             command = path.read_text(errors="replace")
-            # Nodes and proxies are modules of ours; the variables of other programs are nobody's business here.
+            # Nodes and proxies are modules of ours; the variables of other programs are not read.
             if "\0-m\0kv" not in command:
                 continue
             if f"{MARKER_VARIABLE}={os.getpid()}".encode() in (path.parent / "environ").read_bytes().split(b"\0"):
@@ -42,7 +42,7 @@ def leftover_processes() -> list[str]:
 
 
 def run_odds(*arguments: str) -> Result:
-    """`kv chaos odds` in this process."""
+    """Run `kv chaos odds` in this process."""
     return CliRunner().invoke(cli, ["chaos", "odds", *arguments], standalone_mode=False)
 
 
@@ -78,7 +78,7 @@ def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, faul
 
 
 def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
-    """The run reports the confirmation in its output and its folder, and each subset ran once."""
+    """Assert that the output and the result folder report a confirmation, and that each subset ran once."""
     assert (done.exception, done.return_value) == (None, 0), done.stderr
     found = json.loads((folder / "odds.json").read_text())
     assert json.loads(done.stdout) == found
@@ -92,7 +92,7 @@ def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("budget_s", [4, 7, 9])
 def test_interrupted_run_leaves_no_process(budget_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wherever the budget ends: in a trial, while nodes are being started again."""
+    """The budget may end during a trial, or while nodes restart."""
     monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
     done = run_odds("--nodes", "3", "--exhaustive", "--budget", str(budget_s), "-o", "json")
     assert (done.exception, done.return_value) == (None, 5)

@@ -1,4 +1,4 @@
-"""The report in a real browser: drawn without an error, its script run under its own policy, in light and dark."""
+"""The report renders in a real browser without errors, under its content security policy, in light and dark mode."""
 
 import re
 import struct

@@ -13,7 +13,7 @@ SEEDS = (101, 102, 103)
 
 
 def run_with_mutant(mutant: str, seed: int, seconds: float, out: Path, *, held_disks: bool = False) -> str:
-    """The verdict of one run against nodes with the bug."""
+    """Return the verdict of one run against nodes with this mutant."""
     spec = MUTANTS[mutant][1]
     plan = Plan(
         nodes=spec.nodes,

@@ -25,7 +25,7 @@ PHASES = {"before": (0, 8), "faults": (8, 40), "after": (40, 48), "final": (48, 
 
 
 class Fault(NamedTuple):
-    """From and to in seconds of the run."""
+    """A fault of the generated run. Times are in seconds from its start."""
 
     fault: str
     title: str
@@ -40,7 +40,7 @@ FAULTS = [
     Fault(
         "kill", "SIGKILL for one node", ["n2"], "leader", 10, 14, ["election: term 3 to 4, n1 leads", "n2: another pid"]
     ),
-    Fault("pause", "One node is stopped and goes on later", ["n4"], "follower", 16.5, 19, ["no answer from n4"]),
+    Fault("pause", "One node is paused and resumed", ["n4"], "follower", 16.5, 19, ["no answer from n4"]),
     Fault(
         "partition",
         "Cut off from all others",
@@ -124,7 +124,7 @@ class _HistoryBuilder:
         self.recorder.observe(node, {"term": term, "role": role, "commit_index": self.revision, "reachable": True})
 
     def invoke(self, client: str, process: int) -> None:
-        """One operation of a client, and the next one after it."""
+        """Run one operation of a client, and schedule its next one."""
         if self.now >= 48 * SECOND_NS:
             return
         workload, level = self.rng.choice([("register", "quorum")] * 4 + [("levels", "one"), ("levels", "all")])
@@ -157,7 +157,7 @@ class _HistoryBuilder:
         return held[-1][:3] if held else (0, None, 0)
 
     def stale_record(self, key: str) -> tuple[int, Any, int]:
-        """What a node that is a little behind has: never older than the last write at ALL."""
+        """The record on a slightly lagging node, which is never older than the last write at ALL."""
         held = self.keys.get(key, [])
         behind = self.now - self.rng.randint(0, 300_000_000)
         kept = [e for at, e in enumerate(held) if e[0] <= behind or any(later[3] == "all" for later in held[at:])]
@@ -217,7 +217,7 @@ class _HistoryBuilder:
         self.later(self.rng.expovariate(self.rate / 8) * 1_000, lambda: self.invoke(client, process))
 
     def finish(self) -> None:
-        """Wait for what is open, then read every key."""
+        """Wait for pending operations, then read every key."""
         for at, key in enumerate(sorted(self.keys)):
             self.at(48.9 + at / 1_000, lambda key=key: self.final_read(key))
 

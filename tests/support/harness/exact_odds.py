@@ -1,7 +1,8 @@
-"""The odds in exact fractions, from first principles: every subset of nodes that may be down, or one node at a time.
+"""Availability in exact fractions, from first principles: by enumerating subsets of nodes, or adding one node at a
+time.
 
-Written without looking at kvstore/availability.py: nothing here knows a binomial coefficient. A double is an exact
-fraction, so the results are exact for the very p that the code under test is given.
+It is independent of kvstore/availability.py, and uses no binomial coefficient. A double is an exact fraction, so the
+results are exact for the p that the code under test receives.
 """
 
 from collections.abc import Callable
@@ -12,23 +13,23 @@ Up = tuple[bool, ...]
 
 
 def subsets(n: int, p: Fraction) -> list[tuple[Up, Fraction]]:
-    """Every combination of nodes up and down, with its chance."""
+    """Every combination of nodes up and down, with its probability."""
     found = []
     for up in product((True, False), repeat=n):
-        chance = Fraction(1)
+        probability = Fraction(1)
         for alive in up:
-            chance *= 1 - p if alive else p
-        found.append((up, chance))
+            probability *= 1 - p if alive else p
+        found.append((up, probability))
     return found
 
 
 def probability_of(served: Callable[[Up], bool], n: int, p: Fraction) -> Fraction:
-    """The chance of the combinations for which `served` holds."""
-    return sum((chance for up, chance in subsets(n, p) if served(up)), Fraction(0))
+    """The total probability of the combinations for which `served` holds."""
+    return sum((probability for up, probability in subsets(n, p) if served(up)), Fraction(0))
 
 
 def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:
-    """The chance of 0, 1, ... n failures, by adding one node after the other; whole numbers over one denominator."""
+    """The probabilities of 0 to n failures, computed by adding one node at a time, in integers over one denominator."""
     fail, live = p.numerator, p.denominator - p.numerator
     weights = [1]
     for _ in range(n):
@@ -37,7 +38,7 @@ def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:
 
 
 def is_served(level: str, pinned: bool) -> Callable[[Up], bool]:
-    """What a level needs, in words: a node, more than half of them, all; and the first one, if the client is pinned."""
+    """The predicate for a level: one node, a majority or all are up; for a pinned client, also the first node."""
 
     def served(up: Up) -> bool:
         if pinned and not up[0]:

@@ -15,25 +15,26 @@ def op(
     fail: str | None = None,
     **fields: Any,
 ) -> Operation:
-    """`value` is what a read showed, or what the others asked for. `at=(i, None)`: its outcome is unknown. A moment is
-    an `i`, and as many milliseconds.
+    """Build an operation. `value` is a read's result, or the argument of any other operation.
+
+    `at` has the invocation and the completion (None for an unknown outcome), each both an index and a time in ms.
     """
     began, ended = at
     outcome = "info" if ended is None else "fail" if fail is not None else "ok"
-    made = Operation(began, began * 1_000_000, began if process is None else process, f, key)
-    made.value, made.shown = (None, value) if f == "read" else (value, value)
-    made.outcome, made.error = outcome, fail
+    operation = Operation(began, began * 1_000_000, began if process is None else process, f, key)
+    operation.value, operation.shown = (None, value) if f == "read" else (value, value)
+    operation.outcome, operation.error = outcome, fail
     if ended is not None:
-        made.answered = made.ended = ended
-        made.answered_ns = made.ended_ns = ended * 1_000_000
+        operation.answered = operation.ended = ended
+        operation.answered_ns = operation.ended_ns = ended * 1_000_000
     for name, given in fields.items():
-        assert hasattr(made, name)
-        setattr(made, name, given)
-    return made
+        assert hasattr(operation, name)
+        setattr(operation, name, given)
+    return operation
 
 
 def history(*operations: Operation, observations: list[Observation] | None = None) -> History:
-    """In the order of their invocation."""
-    moments = [moment for made in operations for moment in (made.i, made.ended) if moment != NEVER]
+    """Build a history from the operations, in invocation order."""
+    moments = [moment for operation in operations for moment in (operation.i, operation.ended) if moment != NEVER]
     assert len(set(moments)) == len(moments), "every moment belongs to one event"
-    return History(sorted(operations, key=lambda made: made.i), [], observations or [])
+    return History(sorted(operations, key=lambda operation: operation.i), [], observations or [])

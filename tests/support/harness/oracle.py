@@ -10,7 +10,7 @@ from kvjepsen.records import Operation
 
 
 def is_linearizable(operations: Sequence[Operation]) -> bool:
-    """Whether the operations of one key have an order that agrees with real time and explains every answer."""
+    """Whether one key's operations have an order that respects real time and explains every response."""
     certain = [op for op in operations if _is_certain(op)]
     possible = [op for op in operations if op.outcome == "info" and op.f != "read" and not _is_certain(op)]
     return any(
@@ -42,7 +42,7 @@ def _respects_real_time(order: Sequence[Operation]) -> bool:
 def _is_legal(order: Sequence[Operation]) -> bool:
     value: object = None
     version = 0
-    revisions: list[int | None] = [0]  # of each mutation so far; None while nobody has told it
+    revisions: list[int | None] = [0]  # of each mutation so far; None until a response reveals it
     barred: list[set[int]] = [set()]  # what the unknown ones are known not to be
 
     def has(revision: int) -> bool:

@@ -1,6 +1,6 @@
-"""Small histories of one key from a seed: answers of a real register, some of them altered afterwards.
+"""Generates small single-key histories from a seed: responses of a correct register, some of them then corrupted.
 
-Half of them or so are linearizable. With `versions` they carry revisions, versions and conditions on revisions.
+About half are linearizable. With `versions`, they include revisions, versions and revision conditions.
 """
 
 import random
@@ -54,7 +54,7 @@ class _Register:
         self._revision, self._version, self._store = 0, 0, 0
 
     def choose_request(self, op: Operation) -> None:
-        """What the operation asks for."""
+        """Choose the operation's function and arguments."""
         rng = self._rng
         if op.f == "write":
             op.value = rng.randint(1, 3)
@@ -64,7 +64,7 @@ class _Register:
             op.asked_revision = rng.randint(0, 4)
 
     def apply(self, op: Operation) -> None:
-        """It takes effect now."""
+        """Apply the operation: this is its linearization point."""
         if self._rng.random() < 0.3:
             self._store += 1  # another key was written
         if op.f == "read":

@@ -1,4 +1,4 @@
-"""Histories from what a recorder has written into memory."""
+"""Parses the history that a recorder wrote to memory."""
 
 import io
 
@@ -8,7 +8,7 @@ from kvjepsen.records import History, Line, Pairing
 
 
 def parse_history(sink: io.BytesIO) -> History:
-    """The operations in it."""
+    """Return the history recorded in `sink`."""
     pairing = Pairing()
     for line in sink.getvalue().splitlines():
         pairing.add(msgspec.json.decode(line, type=Line))

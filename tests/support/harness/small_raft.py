@@ -1,8 +1,8 @@
-"""A small replicated store on virtual time, correct unless one of its bugs is switched on: it makes histories.
+"""A small replicated store on virtual time that generates histories. It is correct unless a bug is switched on.
 
-Raft in a few lines: elections, a log that followers copy, commit by majority, reads confirmed by a majority, vote and
-log on a disk that forgets what was not synced. No part of the product is in it: what the checkers say of its histories
-must not depend on the code that they are there to check. `small_runs.py` puts clients and faults to it.
+It is a minimal Raft: elections, log replication, majority commit, confirmed reads, and a disk that loses unsynced data.
+It shares no code with the product, so that the checkers are tested independently of the code that they check.
+`small_runs.py` adds clients and faults.
 """
 
 import heapq
@@ -46,7 +46,7 @@ class LeaderState(NamedTuple):
 
 
 class Node:
-    """One member. What is on its disk: `log` up to `synced`, `term`, `voted_for`, `synced_commit`."""
+    """One member. Its durable state is `log` up to `synced`, `term`, `voted_for` and `synced_commit`."""
 
     def __init__(self, name: str, cluster: "Cluster") -> None:
         self.name, self.cluster = name, cluster
@@ -61,7 +61,7 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        """Begin, or begin again, from the disk."""
+        """Start or restart from the durable state."""
         self.up, self.role, self.leader = True, "follower", None
         self.life += 1
         self.commit = self.applied = 0
@@ -75,7 +75,7 @@ class Node:
         self.wait_for_leader()
 
     def stop(self, *, power: bool) -> None:
-        """Killed; with `power` what was not synced is gone too."""
+        """Kill the node. With `power`, unsynced data is lost too."""
         if not self.up:
             return
         self.up = False
@@ -90,7 +90,7 @@ class Node:
             self.voted_for = None
 
     def later(self, ms: float, action: Callable[[], None]) -> None:
-        """After a while, if it still runs and was not restarted."""
+        """Run `action` after `ms`, unless the node has stopped or restarted by then."""
         life = self.life
         self.cluster.clock.after(ms, lambda: action() if self.up and self.life == life else None)
 
@@ -126,8 +126,8 @@ class Node:
             self.voted_for, self.last_heard = candidate.name, self.cluster.clock.now
             for callback in list(self.cluster.on_vote):
                 callback(self)
-        mine = self.term
-        self.send(candidate, lambda: candidate.on_vote(self, mine, granted))
+        own_term = self.term
+        self.send(candidate, lambda: candidate.on_vote(self, own_term, granted))
 
     def on_vote(self, voter: "Node", term: int, granted: bool) -> None:
         self.see_term(term)
@@ -170,7 +170,7 @@ class Node:
         self.replicate()
 
     def acknowledge_early(self) -> None:
-        """The bug: the leader's own copy is taken to be enough."""
+        """A bug: acknowledge once only the leader has the entry."""
         for index in sorted(self.waiting):
             if (
                 self.applied < index <= len(self.log)
@@ -204,7 +204,7 @@ class Node:
         self.later(HEARTBEAT_MS, lambda: self.heartbeat(term))
 
     def replicate(self) -> None:
-        """To each what it has and a few entries more."""
+        """Send each follower its next few entries."""
         self.round += 1
         self.sent_at[self.round] = self.cluster.clock.now
         leader_state = LeaderState(self.commit, self.round, self.fresh)
@@ -238,8 +238,8 @@ class Node:
     ) -> None:
         self.see_term(term)
         if term < self.term:
-            mine = self.term
-            self.send(leader, lambda: leader.see_term(mine))
+            own_term = self.term
+            self.send(leader, lambda: leader.see_term(own_term))
             return
         if self.role != "leader":
             self.role = "follower"
@@ -288,7 +288,7 @@ class Node:
         return 0 < self.commit <= len(self.log) and self.log[self.commit - 1].term == self.term
 
     def advance_commit_index(self) -> None:
-        """The commit index of a leader."""
+        """Advance the leader's commit index."""
         if self.role != "leader":
             return
         early = self.cluster.bug == "acknowledged before fsync"
@@ -309,7 +309,7 @@ class Node:
         self.acknowledge_level_all()
 
     def acknowledge_level_all(self) -> None:
-        """Writes at ALL whose entry every node has, durably."""
+        """Acknowledge the writes at ALL whose entry is durable on every node."""
         counts = sorted([min(self.applied, self.synced_commit), *self.all_applied.values()])
         everywhere = counts[1 if self.cluster.bug == "ALL acknowledged at n-1" else 0]
         for index in [index for index in self.waiting if index <= everywhere]:
@@ -339,7 +339,7 @@ class Node:
     # Reads.
 
     def read(self, key: str, respond: Respond) -> None:
-        """Linearizable: the leader confirms that it leads after the read came, then answers what it has applied."""
+        """A linearizable read: confirm leadership after the request arrives, then respond from the applied state."""
         if self.cluster.bug == "stale read":
             self.respond_to_read(key, respond)
             return
@@ -367,7 +367,7 @@ class Node:
         respond("ok", revision, version, value)
 
     def read_locally(self, key: str, expected_revision: int | None, age_ms: float | None, respond: Respond) -> None:
-        """Level ONE: at once, or once the state is new enough."""
+        """A read at level ONE: respond as soon as the local state is fresh enough."""
         behind = (
             expected_revision is not None
             and self.state.revision < expected_revision

@@ -1,8 +1,7 @@
-"""Runs of the small store: clients and faults from a seed, and the history that comes of it.
+"""Runs the small store with clients and faults from a seed, and returns the history.
 
-Clients keep a session, send a cas again when no answer comes, and give up in the end; faults are crashes, losses of
-power of one node or all, restarts in quick succession, and nodes cut off from the others. Then everything is healed,
-and every key is read on every node.
+Clients keep a session, retry a cas that gets no response, and eventually time out. Faults are crashes, power losses of
+one or all nodes, rapid restarts and isolation. At the end, all faults are healed and every key is read on every node.
 """
 
 import io
@@ -27,7 +26,7 @@ RETRY_MS = 45.0
 
 
 def run(seed: int, bug: str = "") -> History:
-    """One run. The same seed gives the same clients and faults, but for what the bug changes."""
+    """Execute one run. A seed gives the same clients and faults, apart from the effects of the bug."""
     rng = random.Random(seed)
     cluster = Cluster(rng, rng.choice((3, 3, 5)), bug)
     sink = io.BytesIO()
@@ -88,7 +87,7 @@ class Client:
             f = {COUNTER: "increment", LIST: "append", SET: "add"}[key]
             value = rng.randint(1, 3) if key == COUNTER else next(self.next_value)
             line = self.recorder.invoke(self.process, f, value=value, level="quorum", **fields)
-            self.finish(line, self.send_write(node, f, key, value, None, "quorum"), again=True)
+            self.finish(line, self.send_write(node, f, key, value, None, "quorum"), retry=True)
 
     def read_locally(self, node: Node, key: str, fields: dict[str, Any]) -> None:
         kind = self.cluster.rng.random()
@@ -117,7 +116,7 @@ class Client:
         expected_revision = self.known if f == "write" and rng.random() < 0.1 else None
         level = "all" if f == "write" and rng.random() < 0.4 else "quorum"
         line = self.recorder.invoke(self.process, f, value=value, level=level, revision=expected_revision, **fields)
-        self.finish(line, self.send_write(node, f, key, value, expected_revision, level), again=f == "cas")
+        self.finish(line, self.send_write(node, f, key, value, expected_revision, level), retry=f == "cas")
 
     def send_read(self, node: Node, key: str) -> Any:
         def arrive(respond: Any) -> None:
@@ -156,11 +155,11 @@ class Client:
 
         return lambda respond: self.cluster.clock.after(self.cluster.rng.uniform(0.5, 2), lambda: arrive(respond))
 
-    def finish(self, line: Line, send: Any, *, again: bool = False) -> None:
+    def finish(self, line: Line, send: Any, *, retry: bool = False) -> None:
         """Send the operation, record its response, and continue."""
         waiting = _PendingOperation(self, line)
         send(waiting.attempt(first=True))
-        if again:
+        if retry:
             for attempt in (1, 2):
                 self.cluster.clock.after(attempt * RETRY_MS, lambda: waiting.done or send(waiting.attempt(first=False)))
         self.cluster.clock.after(TIMEOUT_MS, waiting.time_out)
@@ -179,7 +178,7 @@ class _Attempt:
 
 
 class _PendingOperation:
-    """An operation that was sent; the first answer counts."""
+    """An operation in flight. Its first response counts."""
 
     def __init__(self, client: Client, line: Line) -> None:
         self.client, self.line = client, line
@@ -293,10 +292,10 @@ class _Faults:
 
 
 class _Figure8:
-    """Figure 8 of the Raft paper, as far as faults can bring it about.
+    """Approximates figure 8 of the Raft paper with faults.
 
-    A leader is cut off with entries that nobody else has. Who follows it is cut off before it can tell anybody. The
-    first one comes back, leads again, and is cut off while it hands out its old entries; then the second one returns.
+    A leader with unreplicated entries is isolated. Its successor is isolated before it replicates anything. The first
+    leader returns, is re-elected, and is isolated while it replicates its old entries. Then the second returns.
     """
 
     def __init__(self, cluster: Cluster, leader: Node) -> None:

@@ -246,7 +246,7 @@ class TestIntervals:
     @pytest.mark.parametrize("confidence", [0.5, 0.95, 0.999999])
     @pytest.mark.parametrize(("successes", "trials"), [(0, 1), (1, 1), (3, 10), (99, 100), (60, 150)])
     def test_clopper_pearson_solves_its_equations(self, successes: int, trials: int, confidence: float) -> None:
-        """At the bounds the exact tails are half of what the confidence leaves."""
+        """At each bound, the exact binomial tail is (1 - confidence) / 2."""
         low, high = clopper_pearson(successes, trials, confidence)
         tail = (1 - confidence) / 2
         if successes:

@@ -202,10 +202,12 @@ def test_scenarios_cover_single_and_mixed_protocols() -> None:
         ({"mutant": "stock"}, "does not support the Redis and etcd protocols"),
     ],
 )
-@pytest.mark.parametrize("door", ["redis", "etcd"])
-def test_protocol_unsupported_by_target_is_rejected(given: dict, expected_text: str, door: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("protocol", ["redis", "etcd"])
+def test_protocol_unsupported_by_target_is_rejected(
+    given: dict, expected_text: str, protocol: str, tmp_path: Path
+) -> None:
     with pytest.raises(BadPlan, match=expected_text):
-        run(Plan(workloads=("register",), protocols=(door,)), tmp_path / "out", **given)
+        run(Plan(workloads=("register",), protocols=(protocol,)), tmp_path / "out", **given)
     assert not (tmp_path / "out").exists()
 
 

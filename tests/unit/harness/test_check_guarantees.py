@@ -63,9 +63,11 @@ class TestDurability:
     def test_a_delete_and_a_cas_are_writes(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("cas", [1, 2], (2, 3), revision=6))
         assert durability.check(history(*writes, final_read(2, (6, 7), revision=6))).verdict is VALID
-        gone = op("delete", None, (4, 5), revision=7)
-        assert durability.check(history(*writes, gone, final_read(None, (6, 7)))).verdict is VALID
-        assert finding_kinds(durability.check(history(*writes, gone, final_read(2, (6, 7), revision=6)))) == ["stale"]
+        deletion = op("delete", None, (4, 5), revision=7)
+        assert durability.check(history(*writes, deletion, final_read(None, (6, 7)))).verdict is VALID
+        assert finding_kinds(durability.check(history(*writes, deletion, final_read(2, (6, 7), revision=6)))) == [
+            "stale"
+        ]
 
     def test_one_revision_twice_is_found_without_a_read(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("write", 1, (2, 3), key="y", revision=5))
@@ -110,8 +112,8 @@ class TestSessions:
         assert self.check(read, op("write", 3, (6, 7), key="y", revision=7, client="b")) == []
 
     def test_read_at_one_guarantees_only_its_minimum_revision(self) -> None:
-        def old(asked: int | None) -> Operation:
-            return op("read", 1, (4, 5), revision=5, client="a", level="one", asked_revision=asked)
+        def old(min_revision: int | None) -> Operation:
+            return op("read", 1, (4, 5), revision=5, client="a", level="one", asked_revision=min_revision)
 
         assert self.check(old(None)) == []
         assert self.check(old(5)) == []
@@ -436,44 +438,55 @@ class TestAppends:
 
 class TestAgreement:
     @staticmethod
-    def seen(i: int, node: str, **view: Any) -> Observation:
+    def observation(i: int, node: str, **view: Any) -> Observation:
         return Observation(i, None, node, view)
 
     def test_consistent_observations_are_valid(self) -> None:
         result = agreement.check(
             [
-                self.seen(0, "n1", term=1, role="leader", digest={"index": 8, "value": "aa"}),
-                self.seen(1, "n2", term=1, role="follower", digest={"index": 8, "value": "aa"}),
-                self.seen(2, "n2", term=2, role="leader", digest={"index": 16, "value": "bb"}),
-                self.seen(3, "n1", term=1, role="leader"),
+                self.observation(0, "n1", term=1, role="leader", digest={"index": 8, "value": "aa"}),
+                self.observation(1, "n2", term=1, role="follower", digest={"index": 8, "value": "aa"}),
+                self.observation(2, "n2", term=2, role="leader", digest={"index": 16, "value": "bb"}),
+                self.observation(3, "n1", term=1, role="leader"),
             ]
         )
         assert (result.verdict, result.observations, result.leaders, result.compared) == (VALID, 4, 2, 1)
 
     def test_two_leaders_in_one_term_are_invalid(self) -> None:
-        result = agreement.check([self.seen(0, "n1", term=1, role="leader"), self.seen(5, "n2", term=1, role="leader")])
+        result = agreement.check(
+            [self.observation(0, "n1", term=1, role="leader"), self.observation(5, "n2", term=1, role="leader")]
+        )
         assert (finding_kinds(result), result.witness) == (["two leaders"], (0, 5))
 
     def test_decreasing_term_is_invalid(self) -> None:
-        result = agreement.check([self.seen(0, "n1", term=2), self.seen(1, "n2", term=1), self.seen(2, "n1", term=1)])
+        result = agreement.check(
+            [self.observation(0, "n1", term=2), self.observation(1, "n2", term=1), self.observation(2, "n1", term=1)]
+        )
         assert (finding_kinds(result), result.witness) == (["term went back"], (0, 2))
 
     def test_only_a_wiped_node_may_reset_its_term(self) -> None:
-        views = [self.seen(0, "n1", term=2), self.seen(1, "n2", term=2), self.seen(2, "n1", wiped=True)]
-        assert agreement.check([*views, self.seen(3, "n1", term=0), self.seen(4, "n1", term=2)]).verdict is VALID
-        assert finding_kinds(agreement.check([*views, self.seen(3, "n2", term=0)])) == ["term went back"]
+        views = [
+            self.observation(0, "n1", term=2),
+            self.observation(1, "n2", term=2),
+            self.observation(2, "n1", wiped=True),
+        ]
+        assert (
+            agreement.check([*views, self.observation(3, "n1", term=0), self.observation(4, "n1", term=2)]).verdict
+            is VALID
+        )
+        assert finding_kinds(agreement.check([*views, self.observation(3, "n2", term=0)])) == ["term went back"]
 
     @pytest.mark.parametrize("other", ["n1", "n2"])
     def test_two_digests_at_one_index_are_invalid(self, other: str) -> None:
         views = [
-            self.seen(0, "n1", digest={"index": 8, "value": "aa"}),
-            self.seen(1, other, digest={"index": 8, "value": "b"}),
+            self.observation(0, "n1", digest={"index": 8, "value": "aa"}),
+            self.observation(1, other, digest={"index": 8, "value": "b"}),
         ]
         assert finding_kinds(agreement.check(views)) == ["divergence"]
 
     @pytest.mark.parametrize("view", [None, {"role": None}, {"role": "follower", "term": 3}])
     def test_unknown_without_comparable_observations(self, view: dict[str, Any] | None) -> None:
-        views = [] if view is None else [self.seen(at, f"n{at}", **view) for at in range(3)]
+        views = [] if view is None else [self.observation(at, f"n{at}", **view) for at in range(3)]
         assert agreement.check(views).verdict is UNKNOWN
 
 

@@ -53,7 +53,7 @@ def visible_files(disk: OsDisk | SimDisk, directory: str) -> dict[str, bytes]:
     return files
 
 
-@pytest.mark.usefixtures("held")
+@pytest.mark.usefixtures("held_disk_installed")
 @pytest.mark.parametrize("seed", range(15))
 def test_held_disk_matches_simulated_disk(tmp_path: Path, seed: int) -> None:
     """After each random operation both disks show the same files, and keep the same ones in a crash."""
@@ -71,7 +71,7 @@ def test_held_disk_matches_simulated_disk(tmp_path: Path, seed: int) -> None:
 def apply_random_operation(rng: random.Random, disk: OsDisk, real: str, model: SimDisk, simulated: str) -> None:
     """Apply one random operation to both disks."""
     sides = [(disk, real), (model, simulated)]
-    there = disk.list(real)
+    existing = disk.list(real)
     name, other = rng.choice(NAMES), rng.choice(NAMES)
     kind = rng.choice(("create", "write", "write", "write", "resize", "sync", "sync", "rename", "remove", "sync_dir"))
     data, offset, size = rng.randbytes(rng.randint(1, 700)), rng.randint(0, 900), rng.randint(0, 1_500)
@@ -79,9 +79,9 @@ def apply_random_operation(rng: random.Random, disk: OsDisk, real: str, model: S
         path = os.path.join(directory, name)
         if kind == "sync_dir":
             side.sync_dir(directory)
-        elif kind == "create" and name not in there:
+        elif kind == "create" and name not in existing:
             side.open(path, create=True).close()
-        elif name not in there:
+        elif name not in existing:
             continue
         elif kind == "rename":
             if name != other:
@@ -99,7 +99,7 @@ def apply_random_operation(rng: random.Random, disk: OsDisk, real: str, model: S
             file.close()
 
 
-@pytest.mark.usefixtures("held")
+@pytest.mark.usefixtures("held_disk_installed")
 def test_killed_journal_keeps_only_synced_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     journal = Journal.open(OsDisk(), str(tmp_path / "journal"))
     journal.set_term(1, "n1")

@@ -83,7 +83,7 @@ def test_rows_cover_only_what_exists():
 
 
 def check_events(*events):
-    """Each event is (second, name of a fault or view of a node)."""
+    """Run the stability checker. Each event is (second, a fault's name or a node's view)."""
     sink, pairing = io.BytesIO(), Pairing()
     times = iter([0, *(round(second * 1e9) for second, _ in events)])
     recorder = Recorder(sink, lambda: next(times))
