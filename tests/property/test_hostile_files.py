@@ -188,7 +188,7 @@ def test_group_that_marks_later_data_durable_is_refused(mode: str, mark: int) ->
     group = bytearray(data[8192 : 8192 + 33])
     group[25:33] = struct.pack("<Q", mark)
     group[:4] = struct.pack("<I", google_crc32c.value(bytes(group[4:])))
-    with pytest.raises(CorruptData, match="another place"):
+    with pytest.raises(CorruptData, match="another segment or offset"):
         read_segment(data[:8192] + bytes(group) + data[8225:], KEYS[mode])
 
 

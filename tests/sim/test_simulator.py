@@ -225,7 +225,7 @@ def test_mutant_is_detected_by_its_known_seeds(mutant):
 def test_early_or_late_expiry_is_detected(mutant):
     schedules = (make_schedule(seed, events=False, queues=False) for seed in EXPIRY_DETECTING_SEEDS[mutant])
     found = next(filter(None, (run(schedule, mutant).problem for schedule in schedules if schedule.expiry)), "")
-    assert found.startswith(("Broken: expired early", "Broken: expired late")), found
+    assert found.startswith(("Violation: expired early", "Violation: expired late")), found
 
 
 def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():

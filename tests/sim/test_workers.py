@@ -229,7 +229,7 @@ def test_a_run_with_workers_passes() -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_worker_mutant_is_detected(mutant: str) -> None:
-    assert simulate_workers(14, mutant).problem.startswith("Broken")
+    assert simulate_workers(14, mutant).problem.startswith("Violation")
 
 
 @pytest.mark.long

@@ -136,7 +136,7 @@ class History:
         return operation
 
     def on_log_loss(self, committed: Sequence[Entry], start: int) -> None:
-        """Check and archive the history: the log `committed` was just lost from index `start` on. Raises Broken."""
+        """Check and archive the history: the log `committed` was just lost from index `start` on. Raises Violation."""
         ended = [operation for operation in self.operations if operation.outcome == "ok" and not operation.astray]
         _, written = self._replay(committed, ended)
         _check_writes(ended, written)
@@ -151,7 +151,7 @@ class History:
         self._floors, self._last_read_revision = [(float("-inf"), 0)], {}
 
     def record_write(self, operation: RecordedOperation, revision: int, now_s: float) -> None:
-        """A write was acknowledged. Raises Broken."""
+        """A write was acknowledged. Raises Violation."""
         operation.outcome, operation.revision, operation.at_s = "ok", revision, now_s
         if operation.before_log_loss:
             return
@@ -188,7 +188,7 @@ class History:
         now_s: float,
         staleness_s: float | None = None,
     ) -> None:
-        """Record and check a read; `incarnation` is that of the node that served it. Raises Broken."""
+        """Record and check a read; `incarnation` is that of the node that served it. Raises Violation."""
         operation.outcome, operation.revision, operation.at_s, operation.shown = "ok", revision, now_s, shown
         operation.applied_index, operation.incarnation = applied_index, incarnation
         operation.astray = operation.level == "one" and operation.node in self.astray
@@ -220,7 +220,7 @@ class History:
     def check(
         self, committed: Sequence[Entry], lost_disks: Collection[str], rollbacks: Collection[DiskRollback] = ()
     ) -> Machine:
-        """Check every response against the log, and return the final state. Raises Broken.
+        """Check every response against the log, and return the final state. Raises Violation.
 
         Writes that only one node acknowledged may be missing if that node is in `lost_disks`, or if they fall in one of
         its `rollbacks` intervals.

@@ -62,7 +62,7 @@ class ClockJumps:
                 self._cluster.jump_clock(name, -fault.amount)
 
     async def check(self, name: str, until_s: float) -> None:
-        """Check the rules through the voter `name`, when all faults have ended. Raises Broken."""
+        """Check the rules through the voter `name`, when all faults have ended. Raises Violation."""
         cluster = self._cluster
         node = cluster.node(name)
         if not self.jumps or node is None:

@@ -223,7 +223,7 @@ class StreamWorkload:
                 raise Violation(f"the stream cannot be read to its end: {outcome}")
 
     def check(self, machine: Machine) -> None:
-        """Check all operations against the state at the end of the log. Raises Broken."""
+        """Check all operations against the state at the end of the log. Raises Violation."""
         stream_state = machine.streams.get(STREAM)
         events = [] if stream_state is None else _all_events(stream_state)
         ids_by_value = {value: event.id for value, event in zip(self._values(events), events, strict=True)}

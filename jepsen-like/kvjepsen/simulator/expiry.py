@@ -68,7 +68,7 @@ class ExpiryWorkload:
         self.expired = 0
 
     async def run(self) -> None:
-        """Write keys and leases, and watch them until all are gone. Raises Broken."""
+        """Write keys and leases, and watch them until all are gone. Raises Violation."""
         writing = asyncio.gather(*(self._create_and_check(number) for number in range(_ITEMS)))
         last_term, last_s = 0, 0.0
         while not writing.done() or self._unexpired:

@@ -139,7 +139,7 @@ class QueueWorkload:
         return result
 
     def check(self, committed: Iterable[Entry]) -> None:
-        """Check the rules against the committed log. Raises Broken."""
+        """Check the rules against the committed log. Raises Violation."""
         if not self._pushes:
             return
         machine, present, left = Machine(), set[bytes](), set[bytes]()
@@ -177,7 +177,7 @@ def _released_handouts(ops: Sequence[Op]) -> list[int]:
 
 
 def _stored_jobs(machine: Machine, index: int) -> set[bytes]:
-    """The jobs in all queues and hand-outs. Raises Broken if one is in two places."""
+    """The jobs in all queues and hand-outs. Raises Violation if one is in two places."""
     collections = machine.collections
     queues = (collections.get(name) for _, names in _QUEUES.values() for name in names)
     parts = [part for queue in queues if queue is not None for part in queue.flat()]
