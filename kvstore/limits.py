@@ -122,7 +122,7 @@ SLICE_ITEMS_MAX: Final = 512
 SLICE_SMALL_ITEMS_MAX: Final = 64
 SLICE_ITEM_BYTES: Final = 1_024
 # During a long turn a node sends keepalives: the CPU time between two checks, and the turn after which it stops.
-BUSY_CHECK_CPU_S: Final = 0.02
+BUSY_CHECK_CPU_S: Final = 0.01
 BUSY_TURN_S_MAX: Final = 30.0
 # The cycle collector: the time between two scans of new objects, and the growth of a process, beyond that of its data,
 # that causes a scan of all objects.
@@ -249,6 +249,8 @@ JOB_KEYS_EXAMINED_MAX: Final = 10_000
 HUEY_BATCH_JOBS_MAX: Final = 15
 HUEY_DUE_BYTES_MAX: Final = 512 << 10
 REDIS_FLUSHED_KEYS_MAX: Final = 500
+# Of the operands of a union, intersection or difference, so many members are combined together.
+REDIS_SET_SHARD_MEMBERS_MAX: Final = 150_000
 REDIS_NUMBER_BYTES_MAX: Final = 400
 REDIS_SCRIPTS_CACHED_MAX: Final = 1_024
 REDIS_SCRIPT_BYTES_MAX: Final = 128 << 10

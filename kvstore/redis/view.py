@@ -207,8 +207,9 @@ class View:
         self._read_work += elements * weight
 
     def cost(self) -> tuple[int, int]:
-        """The items and bytes (`kvstore.util.slices`) of the reads so far."""
-        return (self._total_work + self._read_work) // work.CHANGE, limits.REDIS_REPLY_BYTES_MAX - self._room
+        """The items and bytes (`kvstore.util.slices`) of the reads so far, without the first key."""
+        items = (self._total_work + self._read_work) // work.CHANGE + max(len(self._records) - 1, 0)
+        return items, limits.REDIS_REPLY_BYTES_MAX - self._room
 
     # -- what is to be written
 

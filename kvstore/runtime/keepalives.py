@@ -21,7 +21,7 @@ _NOT_INTERRUPTIBLE: Final = frozenset({"raft", "server", "telemetry", "tls", "tr
 
 
 class BusyKeepalives:
-    """Calls `send` once in `heartbeat_s` while a turn of `loop` lasts longer than that. Main thread only."""
+    """Calls `send` twice in each `heartbeat_s` that one turn of `loop` lasts. Main thread only."""
 
     def __init__(
         self,
@@ -32,14 +32,13 @@ class BusyKeepalives:
     ) -> None:
         self._loop = loop
         self._monotonic = monotonic  # the loop's clock may stand still during a turn
-        self._heartbeat_s = heartbeat_s
+        self._interval_s = heartbeat_s / 2
         self._send = send
-        self._turned_s = self._sent_s = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._busy_since_s: float | None = None  # the first signal in this turn
+        self._sent_s = 0.0
 
     def start(self) -> None:
-        """Install the signal handler, and start the timers."""
-        self._on_turn()
+        """Install the signal handler, and start the timer."""
         signal.signal(signal.SIGVTALRM, self.on_signal)
         signal.siginterrupt(signal.SIGVTALRM, False)
         signal.setitimer(signal.ITIMER_VIRTUAL, limits.BUSY_CHECK_CPU_S, limits.BUSY_CHECK_CPU_S)
@@ -48,20 +47,21 @@ class BusyKeepalives:
         """Stop."""
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         signal.signal(signal.SIGVTALRM, signal.SIG_IGN)
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_turn(self) -> None:
-        self._turned_s = self._sent_s = self._monotonic()
-        self._timer = self._loop.call_later(self._heartbeat_s / 2, self._on_turn)
 
     def on_signal(self, _signal: int, frame: FrameType | None) -> None:
         """The signal handler. `frame` is the code that it has interrupted."""
         now_s = self._monotonic()
-        is_due = now_s - self._sent_s >= self._heartbeat_s and now_s - self._turned_s < limits.BUSY_TURN_S_MAX
+        if self._busy_since_s is None:
+            self._busy_since_s = self._sent_s = now_s
+            self._loop.call_soon_threadsafe(self._on_next_turn)
+            return
+        is_due = now_s - self._sent_s >= self._interval_s and now_s - self._busy_since_s < limits.BUSY_TURN_S_MAX
         if is_due and is_interruptible(frame):
             self._sent_s = now_s
             self._send()
+
+    def _on_next_turn(self) -> None:
+        self._busy_since_s = None
 
 
 def is_interruptible(frame: FrameType | None) -> bool:

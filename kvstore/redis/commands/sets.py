@@ -4,6 +4,7 @@ import random
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, TypeVar, cast
+from zlib import crc32
 
 from kvstore import limits
 from kvstore.model import steps
@@ -165,6 +166,25 @@ def _difference(sets: Sequence[Collection[bytes]]) -> _Steps[dict[bytes, None]]:
     return members
 
 
+def _in_shards(combine: _Combine, sets: list[list[bytes]]) -> _Steps[list[bytes]]:
+    """`combine`, for one share of the members at a time: growing or freeing a large dict cannot be interrupted."""
+    count = sum(map(len, sets)) // limits.REDIS_SET_SHARD_MEMBERS_MAX + 1
+    if count == 1:
+        return list((yield from combine(sets)))
+    sharded = []
+    while sets:
+        shards: list[list[bytes]] = [[] for _ in range(count)]
+        for part in _parts(sets.pop(0)):
+            for member in part:
+                shards[crc32(member) % count].append(member)
+            yield
+        sharded.append(shards)
+    members: list[bytes] = []
+    for _ in range(count):
+        members += yield from combine([shards.pop() for shards in sharded])
+    return members
+
+
 def _narrowed(combine: _Combine, sets: list[Collection[bytes]]) -> list[Collection[bytes]]:
     """The operands without members that cannot matter, if a small set decides which can."""
     if combine is _union:
@@ -193,12 +213,10 @@ def _read(view: View, combine: _Combine, keys: Iterable[bytes], *, count_up_to: 
         return Members(view.counted(members)) if count_up_to is None else min(len(members), count_up_to)
 
     def steps(copies: list[list[bytes]]) -> _Steps[Reply]:
-        members = yield from combine(copies)
+        members = yield from _in_shards(combine, copies)
         if count_up_to is not None:
             return min(len(members), count_up_to)
-        yield
-        listed = list(members)
-        return Paged(len(listed), lambda part: Members(listed[part]))
+        return Paged(len(members), lambda part: Members(members[part]))
 
     return Stepwise(steps(list(map(list, sets))), total)
 
@@ -208,11 +226,11 @@ def _combined(combine: _Combine) -> Function:
 
 
 def _stored(combine: _Combine) -> Function:
-    def store(view: View, target: bytes, members: dict[bytes, None]) -> Reply:
+    def store(view: View, target: bytes, members: Iterable[bytes]) -> Reply:
         added = (steps.SET_ADD, (target,), tuple(members))
         return view.defer([(steps.DELETE, (target,)), added], lambda _, count: count)
 
-    async def store_in_slices(view: View, target: bytes, combining: _Steps[dict[bytes, None]]) -> Reply:
+    async def store_in_slices(view: View, target: bytes, combining: _Steps[list[bytes]]) -> Reply:
         while True:
             await slices.take(limits.SLICE_ITEMS_MAX)
             try:
@@ -225,7 +243,7 @@ def _stored(combine: _Combine) -> Function:
         if view.suspended or sum(map(len, sets)) <= _slice_length():
             return store(view, arguments[1], _finish(combine(sets)))
         view.suspend()
-        return store_in_slices(view, arguments[1], combine(list(map(list, sets))))
+        return store_in_slices(view, arguments[1], _in_shards(combine, list(map(list, sets))))
 
     return run
 

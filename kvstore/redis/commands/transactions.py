@@ -62,7 +62,7 @@ async def watch(client: Client, arguments: list[bytes]) -> Reply:
         raise too_large(f"{limits.REDIS_WATCHED_KEYS_MAX:,} keys at most are watched")
     await services.changes.fresh(Level.QUORUM, keys)
     client.permit(permissions.both(*(permissions.on_key(READ, key) for key in keys)))
-    slices.spend(len(keys))
+    await slices.take(2 * len(keys))
     machine = services.store.machine
     for key in keys:
         session.watched[key] = Watched(machine.revision, machine.guard_of(key))

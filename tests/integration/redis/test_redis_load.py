@@ -119,13 +119,14 @@ async def test_large_reply_is_consistent_despite_writes_between_slices(server, r
     assert await redis.read() == NAMES * 5
 
 
-async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server, redis, small_slices):
+@pytest.mark.parametrize("command", [["LPOS list absent"], ["EXISTS", *NAMES]], ids=["LPOS", "EXISTS"])
+async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server, redis, small_slices, command):
     await redis("RPUSH", "list", *NAMES * 10)
     with TurnMeter() as one:
-        await redis("LPOS list absent")
+        await redis(*command)
     clients = [await server.connect() for _ in range(10)]
     with TurnMeter() as ten:
-        await asyncio.gather(*(client("LPOS list absent") for client in clients))
+        await asyncio.gather(*(client(*command) for client in clients))
     assert limits.TURN_ITEMS_MAX < one.longest <= ten.longest < 2 * one.longest
 
 
@@ -176,6 +177,16 @@ async def test_a_stored_union_is_computed_in_slices_and_again_if_a_set_changes(s
     with mock.patch.object(sets, "_parts", counted_parts):
         assert await redis.transaction("SUNIONSTORE stored even set", "SCARD stored") == [COUNT + 1] * 2
     assert max(counts) < COUNT
+
+
+@pytest.mark.parametrize("command", ["SUNION even set absent", "SINTER set even", "SDIFF set even"])
+async def test_large_sets_are_combined_in_shards(redis, small_slices, monkeypatch, command):
+    await redis.transaction(f"SADD set {' '.join(NAMES)}", f"SADD even {' '.join(NAMES[::2])}")
+    expected = await redis(command)
+    monkeypatch.setattr(limits, "REDIS_SET_SHARD_MEMBERS_MAX", 100)
+    with mock.patch.object(sets, "_parts", side_effect=sets._parts) as parts:
+        assert sorted(await redis(command)) == sorted(expected)
+    assert parts.call_count > COUNT // 100
 
 
 async def test_spop_of_a_large_set_does_not_visit_every_member(redis):
