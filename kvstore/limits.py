@@ -91,6 +91,8 @@ LEASE_STALL_S_MIN: Final = 0.2
 # Deadlines of keys: the keys of one expiry entry, and the pause after one that has left no due key.
 KEYS_EXPIRED_AT_ONCE_MAX: Final = 1_000
 EXPIRY_PAUSE_S: Final = 0.01
+# With one, the leader and its followers would apply by turns instead of together.
+EXPIRY_ENTRIES_IN_FLIGHT_MAX: Final = 2
 # After a restart of the whole cluster, the downtime counts against deadlines so much later. Part of the log's format.
 DOWNTIME_CREDIT_DELAY_MS: Final = 600_000
 # While deadlines exist, the expiry clock is logged at least so often.

@@ -1,10 +1,11 @@
-"""The leader's part in the expiry of keys: one timer for the nearest deadline, and one entry in flight.
+"""The leader's part in the expiry of keys: one timer for the nearest deadline, and few entries in flight.
 
 Which keys are due is decided when the entry is applied (`kvstore.state.expiry`), so a new leader has nothing to load.
 """
 
 import asyncio
 from contextlib import suppress
+from itertools import islice, takewhile
 from typing import Any
 
 from kvstore import limits
@@ -29,7 +30,7 @@ class KeyExpiry:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._paused_until = 0.0
-        self._in_flight = False
+        self._in_flight = 0
         self._closed = False
 
     @property
@@ -39,7 +40,11 @@ class KeyExpiry:
 
     def check(self) -> None:
         """Bring the timer forward if necessary. To be called when entries were applied or the leader has changed."""
-        if self._in_flight or self._closed or (wait_ms := self._wait_ms()) is None:
+        if (
+            self._in_flight >= limits.EXPIRY_ENTRIES_IN_FLIGHT_MAX
+            or self._closed
+            or (wait_ms := self._wait_ms()) is None
+        ):
             return
         loop = self._context.loop
         at = max(loop.time() + wait_ms / 1000, self._paused_until)
@@ -61,17 +66,24 @@ class KeyExpiry:
 
     def _on_timer(self) -> None:
         self._timer = None
+        if self._in_flight and not self._has_backlog():
+            return
         self._state.machine.deadlines.find_earliest()
         if self._wait_ms() == 0:
-            self._in_flight = True
-            self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX)).add_done_callback(
-                self._on_proposal_done
-            )
-        else:
-            self.check()
+            self._in_flight += 1
+            proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
+            proposal.add_done_callback(self._on_proposal_done)
+            self._paused_until = self._context.in_s(limits.EXPIRY_PAUSE_S)  # or the next would share its entry
+        self.check()
+
+    def _has_backlog(self) -> bool:
+        """Whether more keys are due than the entries in flight will delete."""
+        now_ms, taken = self._clock.now_ms(), self._in_flight * limits.KEYS_EXPIRED_AT_ONCE_MAX
+        due = takewhile(lambda key: key[0] < now_ms, self._state.machine.deadlines.ascending())
+        return any(islice(due, taken, taken + 1))
 
     def _on_proposal_done(self, proposal: "asyncio.Future[Any]") -> None:
-        self._in_flight = False
+        self._in_flight -= 1
         if proposal.cancelled() or proposal.exception() is not None:
             pause_s = limits.EXPIRY_RETRY_S if self._context.engine.leads else 0.0
         else:

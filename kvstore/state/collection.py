@@ -2,6 +2,9 @@
 
 Python's `set` is never used: its order differs between processes. Hashes and sets keep the order of insertion, and so
 do snapshots.
+
+Long passes are loops in Python, where a chain of builtins would be a little faster: a builtin cannot be interrupted for
+keepalives (`kvstore.runtime.keepalives`).
 """
 
 import math
@@ -235,8 +238,8 @@ class Scannable(Collection):
         super().__init__()
         self._index: ScanIndex | None = None
 
-    def members(self) -> Iterable[bytes]:
-        """All members. Those of a hash or set are in the order of insertion."""
+    def members(self) -> Mapping[bytes, Any]:
+        """All members, as keys. Those of a hash or set are in the order of insertion."""
         raise NotImplementedError
 
     def copy(self) -> Self:
@@ -277,7 +280,7 @@ class Hash(Scannable):
     def __len__(self) -> int:
         return len(self.fields)
 
-    def members(self) -> Iterable[bytes]:
+    def members(self) -> Mapping[bytes, Any]:
         return self.fields
 
     def flat(self) -> Iterator[Any]:
@@ -340,7 +343,7 @@ class SortedSet(Scannable):
     def __len__(self) -> int:
         return len(self.scores)
 
-    def members(self) -> Iterable[bytes]:
+    def members(self) -> Mapping[bytes, Any]:
         return self.scores
 
     def flat(self) -> Iterator[Any]:
@@ -385,17 +388,17 @@ class SortedSet(Scannable):
         """Remove the members at `ranks`. Only they are hashed, or only the others if those are fewer."""
         keeps_few = 2 * len(ranks) > len(self)
         entries = self.order[: ranks.start] + self.order[ranks.stop :] if keeps_few else self.slice(ranks)
-        members, scores = list(map(itemgetter(1), entries)), map(itemgetter(0), entries)
+        members = [member for _, member in entries]
         del self.order[ranks.start : ranks.stop]
         if keeps_few:
-            self.scores = dict(zip(members, scores, strict=True))
+            self.scores = {member: score for score, member in entries}
             self.size, self.checksum, self._index = 0, 0, None
             self._count(members, self.scores.values(), 1)
             self._on_added(members)
         else:
             for member in members:
                 del self.scores[member]
-            self._count(members, scores, -1)
+            self._count(members, map(itemgetter(0), entries), -1)
             self._on_removed(members)
 
     def slice(self, ranks: range) -> list[tuple[float, bytes]]:

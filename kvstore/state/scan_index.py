@@ -5,8 +5,7 @@ exactly once. The index is derived from the members; it is in no snapshot and no
 """
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Collection, Sequence
 from itertools import filterfalse
 from typing import Final
 from zlib import crc32
@@ -17,7 +16,8 @@ UNINDEXED_MAX: Final = 512
 _BUCKET_MAX: Final = 256
 # Removing one member from its bucket takes as long as filtering so many.
 _FILTERED_PER_REMOVAL: Final = 16
-CRC_END: Final = 1 << 32
+_CRC_BITS: Final = 32
+CRC_END: Final = 1 << _CRC_BITS
 
 
 class ScanIndex:
@@ -25,16 +25,15 @@ class ScanIndex:
 
     __slots__ = ("_buckets", "_starts")
 
-    def __init__(self, members: Iterable[bytes] = ()) -> None:
-        ordered, begin = sorted(members, key=crc32), 0
-        self._starts = [0]
-        self._buckets: list[list[bytes]] = []
-        for end in range(_BUCKET_MAX // 2, len(ordered), _BUCKET_MAX // 2):
-            if (start := crc32(ordered[end])) != crc32(ordered[end - 1]):
-                self._starts.append(start)
-                self._buckets.append(sorted(ordered[begin:end]))
-                begin = end
-        self._buckets.append(sorted(ordered[begin:]))
+    def __init__(self, members: Collection[bytes] = ()) -> None:
+        shift = _CRC_BITS - (len(members) // (_BUCKET_MAX * 3 // 4)).bit_length()
+        self._starts = list(range(0, CRC_END, 1 << shift))
+        self._buckets: list[list[bytes]] = [[] for _ in self._starts]
+        for member in members:
+            self._buckets[crc32(member) >> shift].append(member)
+        for position in reversed(range(len(self._buckets))):
+            self._buckets[position].sort()
+            self._split(position)
 
     def copy(self) -> "ScanIndex":
         """An independent copy."""
@@ -53,7 +52,7 @@ class ScanIndex:
     def remove_all(self, members: Sequence[bytes]) -> None:
         """Remove distinct members that are present."""
         starts, buckets = self._starts, self._buckets
-        ends = list(map(partial(bisect_right, starts), map(crc32, members)))
+        ends = [bisect_right(starts, crc32(member)) for member in members]
         touched = sorted(set(ends), reverse=True)
         if len(members) * _FILTERED_PER_REMOVAL > len(touched) * _BUCKET_MAX:
             is_removed = set(members).__contains__

@@ -166,6 +166,17 @@ def test_keys_due_together_expire_in_bounded_entries(cluster, monkeypatch):
     assert node.machine.applied_index == index + 10
 
 
+def test_a_backlog_of_due_keys_has_two_entries_in_flight(cluster, monkeypatch):
+    monkeypatch.setattr(limits, "KEYS_EXPIRED_AT_ONCE_MAX", 10)
+    set_keys(cluster, 1_000, *(b"%d" % number for number in range(100)))
+    cluster.network.delay_s = (0.02, 0.02)
+    node, in_flight = running(cluster, cluster.leader()), set()
+    while len(node.machine):
+        cluster.run_for(0.005)
+        in_flight.add(node.engine.status().last_index - node.machine.applied_index)
+    assert max(in_flight) == 2
+
+
 def test_long_lease_keeps_remaining_time_through_elections(cluster):
     lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
     due = cluster.time.now + 3_600
