@@ -21,20 +21,20 @@ pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.plugins.early_failur
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 # In these folders clients and servers share the test's event loop.
-IN_PROCESS = [Path(__file__).parent / tier for tier in ("unit", "property", "integration")]
+IN_PROCESS_TIERS = [Path(__file__).parent / tier for tier in ("unit", "property", "integration")]
 
 
 def pytest_asyncio_loop_factories(item: pytest.Item):
-    in_process = any(map(item.path.is_relative_to, IN_PROCESS)) and not item.get_closest_marker("long")
+    in_process = any(map(item.path.is_relative_to, IN_PROCESS_TIERS)) and not item.get_closest_marker("long")
     return {"loop": StallProofLoop if in_process else asyncio.new_event_loop}
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """The workers of pytest-xdist ignore SIGINT, and so would what is started by them."""
+    """Restore SIGINT, which pytest-xdist workers and so their children would ignore, and set suite-wide defaults."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Tests count requests and refusals. On a slow machine a client's request for the member list would be among them.
     limits.DISCOVERY_S_MIN = 3600.0
-    # A stall of the machine is no failure. The tests of every change repeat their examples; other runs draw new ones.
+    # A stalled machine is not a failure. The default run repeats the same examples; other runs draw new ones.
     hypothesis.settings.register_profile(
         "kvstore",
         deadline=None,
@@ -42,18 +42,18 @@ def pytest_configure(config: pytest.Config) -> None:
         derandomize="not long" in config.option.markexpr,
     )
     hypothesis.settings.load_profile("kvstore")
-    gc.disable()  # what is loaded stays
+    gc.disable()  # collection only creates objects that live for the whole run
 
 
 def pytest_collection_finish() -> None:
-    """The thousands of tests stay, too: the collector need not walk over them again and again."""
+    """Freeze the collected tests, so that the garbage collector does not scan them repeatedly."""
     gc.freeze()
     gc.enable()
     protocols.tune_garbage_collector()
 
 
-def plain_logs() -> None:
-    """As structlog has them by itself, but that tracebacks are not drawn with rich: that can take most of a test."""
+def use_plain_logs() -> None:
+    """Use structlog's defaults, but with plain tracebacks: rendering them with rich can take most of a test's time."""
     structlog.reset_defaults()
     *others, _ = structlog.get_config()["processors"]
     plain = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
@@ -61,8 +61,8 @@ def plain_logs() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _logs_as_they_were() -> Iterator[None]:
-    """What one test has silenced (kvstore.testing.silence_logs) the next may look at."""
-    plain_logs()
+def _reset_logging() -> Iterator[None]:
+    """Reset logging for each test, because an earlier one may have called kvstore.testing.silence_logs."""
+    use_plain_logs()
     yield
     structlog.reset_defaults()

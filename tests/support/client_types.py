@@ -1,5 +1,7 @@
-"""What type checkers know of the blocking client, whose methods are made from those of AsyncClient. mypy reads this
-with the packages; nothing runs it. A wrong line that is no longer refused is reported: its `type: ignore` is unused.
+"""Static type tests for the blocking client, whose methods are generated from those of AsyncClient.
+
+mypy checks this module; it is never run. If an invalid call is no longer rejected, mypy reports its `type: ignore` as
+unused.
 """
 
 from collections.abc import Iterator

@@ -12,7 +12,7 @@ from kvcluster.topology import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# What PYTHONPATH is for the packages of this source tree, installed or not.
+# The PYTHONPATH that makes this source tree importable, whether or not it is installed.
 SOURCES = os.pathsep.join(str(ROOT / part) for part in (".", "cli", "cluster", "jepsen-like"))
 
 
@@ -24,9 +24,9 @@ def environment() -> dict[str, str]:
 
 
 def environment_with_kv(directory: Path) -> dict[str, str]:
-    """The same, in which `kv` is that of these sources and `python` the one that has what they need.
+    """`environment()` with `kv` from this source tree and the current `python` first on PATH.
 
-    Both are put into `directory`/bin, which is made.
+    Both are scripts in `directory`/bin, which is created.
     """
     programs = directory / "bin"
     programs.mkdir()
@@ -45,7 +45,7 @@ def kv(*arguments: str, env: Mapping[str, str] = NO_ENV) -> subprocess.Completed
 def run_module(
     module: str, *arguments: str, timeout_s: float = 60.0, env: Mapping[str, str] = NO_ENV
 ) -> subprocess.CompletedProcess[str]:
-    """The same for `python -m MODULE ARGUMENTS`."""
+    """Run `python -m MODULE ARGUMENTS` from this source tree, with no `kv` settings but those in `env`."""
     return subprocess.run(
         [sys.executable, "-m", module, *arguments],
         env={**environment(), **env},

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from tests.support.commands import ROOT, environment_with_kv, reserved_ports
 
-# A block that nothing runs says why behind its language: ```sh norun: needs a printer
+# A block that no test runs gives the reason after its language: ```sh norun: needs a printer
 _NOT_RUN: Final = "norun: "
 
 _BLOCK: Final = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
@@ -20,7 +20,7 @@ trap 'for group in $(jobs -p); do kill -9 -- "-$group" 2>/dev/null || true; done
 
 
 class Block(NamedTuple):
-    """A fenced block: `line` is that of its fence, `reason` why it is not run, if it is not."""
+    """A fenced block. `line` is the line of its opening fence, and `rest` is the text after the language."""
 
     page: str
     line: int
@@ -34,7 +34,7 @@ class Block(NamedTuple):
 
 
 def names() -> list[str]:
-    """Every page, relative to the project."""
+    """The paths of all pages, relative to the repository."""
     patterns = "*.md", "docs/**/*.md", "jepsen-like/*.md"
     return sorted(str(path.relative_to(ROOT)) for pattern in patterns for path in ROOT.glob(pattern))
 
@@ -62,7 +62,7 @@ def blocks(page: str) -> list[Block]:
 
 
 def prose(page: str) -> str:
-    """A page without its blocks."""
+    """The text of a page without its fenced blocks."""
     return _BLOCK.sub("", read(page))
 
 
@@ -81,7 +81,7 @@ def run_commands(
     script = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: f"127.0.0.1:{ports[found[1]]}", script)
     (directory / "etc").mkdir(exist_ok=True)
     script = script.replace("/etc/kv/", f"{directory}/etc/")
-    with (directory / "said").open("w") as log:
+    with (directory / "output").open("w") as log:
         shell = subprocess.Popen(
             ["bash", "-c", _PRELUDE + script],
             cwd=directory,
@@ -94,7 +94,7 @@ def run_commands(
         finally:
             shell.terminate()  # its trap ends the nodes
             shell.wait()
-    printed = (directory / "said").read_text()
+    printed = (directory / "output").read_text()
     parts = printed.split("+\n")
     assert (shell.returncode, len(parts)) == (0, len(texts)), printed
     return parts

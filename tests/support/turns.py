@@ -7,7 +7,7 @@ from kvstore.util.slices import Budget
 
 
 class TurnMeter:
-    """Within `with`: `total` items were charged, at most `longest` of them in one turn."""
+    """Measures sliced work inside `with`: `total` is all charged items, and `longest` the most in one turn."""
 
     def __init__(self):
         self.longest = 0
@@ -30,5 +30,5 @@ class TurnMeter:
 
     @property
     def within_budget(self):
-        """Whether no turn was overdrawn by more than its last slice."""
+        """Whether no turn exceeded its budget by more than its last slice."""
         return self.longest <= limits.TURN_ITEMS_MAX + 2 * limits.SLICE_ITEMS_MAX

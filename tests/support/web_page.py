@@ -20,12 +20,15 @@ VIEWS = (
 PATIENCE_MS = 60_000.0
 AXE = Path(__file__).resolve().parents[1] / "browser/node_modules/axe-core/axe.min.js"
 
-# An answer that is an error is told on the console, whatever the page makes of it.
+# The browser logs every HTTP error response to the console, even if the page handles it.
 _HTTP_ERROR_MESSAGE = "Failed to load resource:"
 
 
 class MonitoredPage:
-    """A page of `endpoint` in a context of its own, which believes every certificate: users tell browsers of a CA."""
+    """The web page of `endpoint` in its own browser context, which accepts any certificate.
+
+    Console messages, script errors, dialogs and requests to other hosts are collected in `problems`, and fail `close`.
+    """
 
     def __init__(
         self, browser: Any, endpoint: str, *, width: int = 1280, height: int = 800, scheme: str = "light"
@@ -55,7 +58,7 @@ class MonitoredPage:
             self.problems.append(f"request: {request.url}")
 
     def go(self, view: str = "") -> Any:
-        """Opens a view, its parameters behind a question mark; the page, once the head of the view is there."""
+        """Open a view (with optional parameters after "?"), and return the page once the view's heading appears."""
         url = f"{self.endpoint}/ui#/{view}"
         # Within the page, the previous view stays until the event for the new address is handled.
         self.page.evaluate("url => location.href === url || document.querySelector('h1')?.classList.add('left')", url)
@@ -73,7 +76,7 @@ def button(page: Any, name: str) -> Any:
 
 
 def pick(page: Any, *path: str) -> None:
-    """Opens folders, and at last a key."""
+    """Click through the folders of `path` in the key tree, and then its last element."""
     for position, name in enumerate(path):
         if position:  # rows move when the folder above them has loaded
             page.get_by_role("treeitem").filter(has_text="Loading…").first.wait_for(state="detached")
@@ -81,7 +84,7 @@ def pick(page: Any, *path: str) -> None:
 
 
 def accessibility_violations(page: Any) -> list[str]:
-    """What axe finds to be a serious or critical violation."""
+    """The serious and critical accessibility violations that axe finds."""
     page.evaluate(AXE.read_text(encoding="utf-8"))
     found = page.evaluate("axe.run(document, {resultTypes: ['violations']})")
     return [

@@ -1,4 +1,4 @@
-"""Adds up the closing lines of several pytest runs (one a line on standard input) and prints one of the same form."""
+"""Adds up the summary lines of several pytest runs, read from standard input, and prints one summary line."""
 
 import re
 import sys
@@ -7,7 +7,7 @@ ORDER = ("failed", "passed", "skipped", "deselected", "xfailed", "xpassed", "war
 
 
 def add(lines: list[str]) -> str:
-    """`===== 3 passed, 1 skipped in 0.12s =====` for each line given, as one such line for all of them."""
+    """Combine lines such as `===== 3 passed, 1 skipped in 0.12s =====` into one."""
     counts = dict.fromkeys(ORDER, 0)
     seconds = 0.0
     for line in lines:
@@ -18,8 +18,8 @@ def add(lines: list[str]) -> str:
                 counts[known] += int(number)
         took = re.search(r" in ([\d.]+)s", plain)
         seconds += float(took[1]) if took else 0.0
-    told = [f"{count} {_word(word, count)}" for word, count in counts.items() if count] or ["no tests ran"]
-    return f" {', '.join(told)} in {seconds:.2f}s ".center(80, "=")
+    parts = [f"{count} {_word(word, count)}" for word, count in counts.items() if count] or ["no tests ran"]
+    return f" {', '.join(parts)} in {seconds:.2f}s ".center(80, "=")
 
 
 def _word(word: str, count: int) -> str:

@@ -1,11 +1,9 @@
-"""Asks the package index for known vulnerabilities of every locked version: python -m tests.tools.lock_audit
+"""Checks every locked version for known vulnerabilities: python -m tests.tools.lock_audit
 
-It reads the locks and asks the index that pip is configured for, by its JSON API
-(`/pypi/NAME/VERSION/json`), which lists the vulnerabilities of a release and says whether it was withdrawn. What it
-could not ask it counts as skipped, with the reason, and never as passed.
+It queries the JSON API (`/pypi/NAME/VERSION/json`) of the index that pip is configured for, which lists a release's
+vulnerabilities and whether it was yanked. A version that cannot be queried counts as skipped, never as passed.
 
-Exit codes: 0 all were audited and nothing is known; 1 something is known of one of them; 3 nothing is known, but not
-all could be audited.
+Exit codes: 0 all versions are clean; 1 at least one has an advisory; 3 none has one, but some were skipped.
 """
 
 import argparse
@@ -26,10 +24,10 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[2]
 LOCKS = ("requirements.lock", "requirements-image.lock", "requirements-dev.lock")
 OK, FOUND, INCOMPLETE = 0, 1, 3
-ANSWER_S_MAX = 20.0
-ANSWER_BYTES_MAX = 64 << 20
-# After so many in a row that the index does not answer, it is not asked any more.
-UNANSWERED_MAX = 3
+RESPONSE_S_MAX = 20.0
+RESPONSE_BYTES_MAX = 64 << 20
+# After this many consecutive failures, the remaining versions are skipped.
+FAILURES_MAX = 3
 
 _PIN = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)(?:\[[^\]]*\])?==([^\s;\\]+)")
 
@@ -42,42 +40,46 @@ class Pin(NamedTuple):
 
 
 class NotAudited(Exception):
-    """Why a version could not be asked for."""
+    """A version could not be queried; the message is the reason."""
 
 
 @dataclass
 class Audit:
-    """What came out. `skipped`: with the reason. `known`: what is wrong, in words."""
+    """The result of an audit. `skipped` maps versions to reasons, and `advisories` to descriptions."""
 
     audited: list[Pin] = field(default_factory=list)
     skipped: dict[Pin, str] = field(default_factory=dict)
-    known: dict[Pin, list[str]] = field(default_factory=dict)
+    advisories: dict[Pin, list[str]] = field(default_factory=dict)
 
     @property
     def exit_code(self) -> int:
-        """See above."""
-        return FOUND if self.known else INCOMPLETE if self.skipped or not self.audited else OK
+        """FOUND, INCOMPLETE or OK."""
+        return FOUND if self.advisories else INCOMPLETE if self.skipped or not self.audited else OK
 
     def lines(self) -> list[str]:
-        """For people: what is known, and how much of the locks this covers."""
-        told = [f"{pin.name} {pin.version}: {each}" for pin, found in sorted(self.known.items()) for each in found]
+        """The report: the advisories, and how many versions were audited or skipped."""
+        lines = [
+            f"{pin.name} {pin.version}: {each}" for pin, found in sorted(self.advisories.items()) for each in found
+        ]
         count = len(self.audited) + len(self.skipped)
-        told.append(f"audited {len(self.audited)} of {count} locked versions, {len(self.known)} with something known")
+        lines.append(
+            f"audited {len(self.audited)} of {count} locked versions, {len(self.advisories)} with something known"
+        )
         for reason, number in Counter(self.skipped.values()).most_common():
-            told.append(f"skipped {number}: {reason}")
-        return told
+            lines.append(f"skipped {number}: {reason}")
+        return lines
 
 
 def pins(texts: Iterable[str]) -> list[Pin]:
-    """Every version in lock files, once."""
+    """The distinct versions in these lock files."""
     found = {
         Pin(match[1].lower(), match[2]) for text in texts for line in text.splitlines() if (match := _PIN.match(line))
     }
     return sorted(found)
 
 
-def known(document: Any) -> list[str]:
-    """What the index says against a release, from its JSON. Raises NotAudited if that is not what it should be."""
+def advisories(document: Any) -> list[str]:
+    """The advisories in a release's JSON document. Raises NotAudited if the document is malformed."""
     if not isinstance(document, dict) or not isinstance(document.get("vulnerabilities"), list):
         raise NotAudited("the index tells no vulnerabilities")
     found = []
@@ -95,51 +97,51 @@ def known(document: Any) -> list[str]:
     return found
 
 
-def audit(locked: list[Pin], ask: Callable[[Pin], Any]) -> Audit:
-    """`ask` gives the JSON of a release, or raises NotAudited."""
+def audit(locked: list[Pin], fetch: Callable[[Pin], Any]) -> Audit:
+    """Audit the locked versions. `fetch` returns a release's JSON document, or raises NotAudited."""
     result = Audit()
-    silent: list[str] = []
+    failures: list[str] = []
     for pin in locked:
-        if len(silent) >= UNANSWERED_MAX:
-            result.skipped[pin] = f"the index does not answer such questions ({silent[-1]})"
+        if len(failures) >= FAILURES_MAX:
+            result.skipped[pin] = f"the index does not answer such questions ({failures[-1]})"
             continue
         try:
-            found = known(ask(pin))
-        except NotAudited as why:
-            result.skipped[pin] = str(why)
-            silent.append(str(why))
+            found = advisories(fetch(pin))
+        except NotAudited as error:
+            result.skipped[pin] = str(error)
+            failures.append(str(error))
             continue
-        silent.clear()
+        failures.clear()
         result.audited.append(pin)
         if found:
-            result.known[pin] = found
+            result.advisories[pin] = found
     return result
 
 
-def asker(base: str) -> Callable[[Pin], Any]:
-    """Asks the JSON API at `base`."""
+def index_client(base: str) -> Callable[[Pin], Any]:
+    """Return a function that fetches a release from the JSON API at `base`."""
     context = ssl.create_default_context(cafile=os.environ.get("PIP_CERT") or None)
 
-    def ask(pin: Pin) -> Any:
+    def fetch(pin: Pin) -> Any:
         try:
             with urllib.request.urlopen(
-                f"{base}/{pin.name}/{pin.version}/json", timeout=ANSWER_S_MAX, context=context
-            ) as answer:
-                return json.loads(answer.read(ANSWER_BYTES_MAX))
-        except urllib.error.HTTPError as refused:
-            raise NotAudited(f"HTTP status {refused.code}") from refused
-        except (OSError, ValueError) as failed:
-            raise NotAudited(type(getattr(failed, "reason", failed)).__name__) from failed
+                f"{base}/{pin.name}/{pin.version}/json", timeout=RESPONSE_S_MAX, context=context
+            ) as response:
+                return json.loads(response.read(RESPONSE_BYTES_MAX))
+        except urllib.error.HTTPError as error:
+            raise NotAudited(f"HTTP status {error.code}") from error
+        except (OSError, ValueError) as error:
+            raise NotAudited(type(getattr(error, "reason", error)).__name__) from error
 
-    return ask
+    return fetch
 
 
 def api_base() -> str:
-    """Where the index that pip uses has its JSON API: what is configured, or pip's own default."""
-    told = subprocess.run(
+    """The URL of the JSON API of pip's configured or default index."""
+    configured = subprocess.run(
         [sys.executable, "-m", "pip", "config", "get", "global.index-url"], capture_output=True, text=True, check=False
     )
-    index = os.environ.get("PIP_INDEX_URL") or told.stdout.strip()
+    index = os.environ.get("PIP_INDEX_URL") or configured.stdout.strip()
     if not index:
         from pip._internal.models.index import PyPI
 
@@ -148,10 +150,10 @@ def api_base() -> str:
 
 
 def main() -> int:
-    """Print what is known and how much was audited."""
+    """Run the audit and print its report."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.parse_args()
-    result = audit(pins((ROOT / name).read_text() for name in LOCKS), asker(api_base()))
+    result = audit(pins((ROOT / name).read_text() for name in LOCKS), index_client(api_base()))
     print("\n".join(result.lines()))
     return result.exit_code
 

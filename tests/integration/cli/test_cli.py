@@ -6,7 +6,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +23,7 @@ from kvstore.model.results import OpResult
 from kvstore.state.machine import Machine
 from kvstore.telemetry.metrics import Metrics
 from tests.support.cli.golden_output import check_golden
+from tests.support.cluster.forked_nodes import ForkServer
 from tests.support.commands import environment
 from tests.support.servers.memory_store import MemoryStore
 
@@ -29,7 +31,7 @@ MODES = ("simple", "table", "json", "raw")
 
 
 class CommandResult(NamedTuple):
-    """How a command ended."""
+    """The exit code, standard output and standard error of a command."""
 
     code: int
     out: bytes
@@ -37,28 +39,47 @@ class CommandResult(NamedTuple):
 
 
 class Kv:
-    """Runs `kv` with a clean environment and the server's endpoint."""
+    """Runs `kv` in a forked process, with a clean environment, the server's endpoint, and pipes as its streams."""
 
-    def __init__(self, endpoint: str, directory: Path) -> None:
+    def __init__(self, fork_server: ForkServer, endpoint: str, directory: Path) -> None:
         self.env = {**environment(), "COLUMNS": "100", "KV_ENDPOINTS": endpoint, "KV_TIMEOUT": "2"}
         self.directory = directory
+        self._fork_server = fork_server
 
     async def __call__(self, *arguments: str | bytes, stdin: bytes = b"") -> CommandResult:
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "kvcli.main",
-            *arguments,
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-            env=self.env,
-            cwd=self.directory,
-        )
-        async with asyncio.timeout(60):
-            out, err = await process.communicate(stdin)
-        assert process.returncode is not None
-        return CommandResult(process.returncode, out, err.decode())
+        command = [sys.executable, "-m", "kvcli", *map(os.fsdecode, arguments)]
+        (child_in, to_child), (from_out, child_out), (from_err, child_err) = os.pipe(), os.pipe(), os.pipe()
+        process = self._fork_server.start(command, self.env, self.directory, child_in, child_out, child_err)
+        for descriptor in (child_in, child_out, child_err):
+            os.close(descriptor)
+        try:
+            async with asyncio.timeout(60):
+                _, out, err = await asyncio.gather(
+                    asyncio.to_thread(write_all, to_child, stdin),
+                    asyncio.to_thread(read_all, from_out),
+                    asyncio.to_thread(read_all, from_err),
+                )
+                return CommandResult(await asyncio.to_thread(process.wait), out, err.decode())
+        finally:
+            process.kill()
+
+
+def write_all(descriptor: int, data: bytes) -> None:
+    with suppress(BrokenPipeError), open(descriptor, "wb") as pipe:
+        pipe.write(data)
+
+
+def read_all(descriptor: int) -> bytes:
+    with open(descriptor, "rb") as pipe:
+        return pipe.read()
+
+
+@pytest.fixture(scope="module")
+def fork_server() -> Iterator[ForkServer]:
+    """Preloads only what every command imports, so that each command still has to import its own modules."""
+    server = ForkServer(["kvcli.main", "kvstore.client.http_transport"])
+    yield server
+    server.close()
 
 
 @pytest.fixture
@@ -67,11 +88,11 @@ async def store() -> MemoryStore:
 
 
 @pytest.fixture
-async def kv(store: MemoryStore, tmp_path: Path) -> AsyncIterator[Kv]:
+async def kv(fork_server: ForkServer, store: MemoryStore, tmp_path: Path) -> AsyncIterator[Kv]:
     server = HttpServer(store, Metrics(), listen=("127.0.0.1", 0))
     await server.start()
     host, port = server.address
-    yield Kv(f"http://{host}:{port}", tmp_path)
+    yield Kv(fork_server, f"http://{host}:{port}", tmp_path)
     await server.close()
 
 

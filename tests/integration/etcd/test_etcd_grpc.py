@@ -15,7 +15,7 @@ from kvstore.etcd.key_calls import KeyCalls
 from kvstore.etcd.proto import health_pb2, lock_pb2, rpc_pb2
 from kvstore.etcd.transactions import Plan
 from kvstore.model.commands import set_setting
-from tests.support.fakes.http2_client import REQUEST_HEADERS, TURNS, FrameClient, data, run_until_idle, server
+from tests.support.fakes.http2_client import IDLE_ITERATIONS, REQUEST_HEADERS, FrameClient, data, run_until_idle, server
 from tests.support.programs.etcd import Stub, channel
 from tests.support.security.etcd_permissions import ALL_KEYS, check_range_permissions, watch_request
 from tests.support.security.pki import Pki
@@ -524,6 +524,6 @@ async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixt
     client.send(client.headers(1, pseudo_headers=headers.items()), data(1, bytes(15_000)))
     await run_until_idle()
     left = len(client.connection._streams[1].body)
-    assert 15_000 - 5 * TURNS * limits.GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
+    assert 15_000 - 5 * IDLE_ITERATIONS * limits.GRPC_MESSAGES_AT_ONCE_MAX <= left < 15_000
     client.transport.close()
     await run_until_idle()

@@ -8,7 +8,7 @@ GOLDEN = ROOT / "tests" / "golden" / "cli"
 
 
 def check_golden(name: str, text: str) -> None:
-    """Compares with tests/golden/cli/NAME.txt; KV_GOLDEN=write writes it instead."""
+    """Compare `text` with tests/golden/cli/NAME.txt. With KV_GOLDEN=write, write the file first."""
     path = GOLDEN / f"{name}.txt"
     if os.environ.get("KV_GOLDEN") == "write":
         path.write_text(text, encoding="utf-8")

@@ -6,8 +6,9 @@ _ALIKE_MIN = 3
 
 
 def shape_of(value: Any) -> str:
-    """`{a, b: {c}, d: [{e}]}`: names in order, and below them only what has names of its own. An object whose members
-    are all alike is a table: `{NAME: {c}}`.
+    """The field names of a JSON value, in order and nested, such as `{a, b: {c}, d: [{e}]}`.
+
+    An object whose members all have the same shape is written as a map: `{NAME: {c}}`.
     """
     if isinstance(value, list):
         shapes = list(dict.fromkeys(shape_of(each) for each in value))

@@ -1,4 +1,4 @@
-"""`kv` as the tests of real clusters use it."""
+"""`kv` bound to the endpoints of one cluster."""
 
 import io
 import json
@@ -15,7 +15,7 @@ Captured = pytest.CaptureFixture[bytes]
 
 
 class Kv:
-    """The command, at one cluster: in this process, or started for what does not end by itself."""
+    """Runs `kv` in this process and checks its exit code. `start` runs a long-lived command as a subprocess."""
 
     def __init__(self, endpoints: list[str], monkeypatch: pytest.MonkeyPatch, captured: Captured) -> None:
         self._env = {**environment(), "KV_ENDPOINTS": ",".join(endpoints), "KV_TIMEOUT": "20"}
@@ -35,7 +35,7 @@ class Kv:
         return captured.out.decode()
 
     def code(self, *arguments: str) -> int:
-        """The exit code, whatever it is."""
+        """Run a command and return its exit code without checking it."""
         exit_code = run(arguments)
         self._captured.readouterr()
         return exit_code

@@ -15,7 +15,7 @@ from typing import Self
 
 
 def shell(command: Sequence[str]) -> None:
-    """What runs on the terminal."""
+    """Run `command` as a foreground job, and report when it stops or ends."""
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     job = subprocess.Popen(command, process_group=0, restore_signals=True, preexec_fn=_restore_sigttou)
     while True:
@@ -35,7 +35,7 @@ def _restore_sigttou() -> None:
 
 
 class JobTerminal:
-    """Simulates a user at that terminal."""
+    """Runs a command under that shell on a pseudo-terminal, and lets a test type and read there."""
 
     def __init__(self, *command: str) -> None:
         self.pid, self._terminal = pty.fork()
@@ -48,22 +48,22 @@ class JobTerminal:
         return self
 
     def __exit__(self, *_: object) -> None:
-        os.close(self._terminal)  # the end of everything that runs on it
+        os.close(self._terminal)  # hangs up, which ends all processes on the terminal
         os.waitpid(self.pid, 0)
 
     def type(self, text: str) -> None:
-        """As it comes from the keyboard: control characters are what the terminal makes of them."""
+        """Send keystrokes. The terminal interprets control characters."""
         os.write(self._terminal, text.encode())
 
     def expect(self, text: str, within_s: float = 30.0) -> None:
-        """Waits until `text` is shown behind what was seen before."""
+        """Wait until `text` appears after the previously expected text."""
         deadline = time.monotonic() + within_s
         while (at := self.shown.find(text, self._seen)) < 0:
             ready, _, _ = select.select([self._terminal], [], [], max(0.0, deadline - time.monotonic()))
             assert ready, (text, self.shown)
             try:
                 self.shown += os.read(self._terminal, 4_096).decode()
-            except OSError:  # everybody has left
+            except OSError:  # no process has the terminal open any more
                 raise AssertionError((text, self.shown)) from None
         self._seen = at + len(text)
 

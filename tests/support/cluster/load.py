@@ -1,7 +1,7 @@
-"""Load for tests: writers over a bounded set of keys, through the client library, noting everything in a ledger.
+"""Write load on a bounded set of keys, through the client library, recorded in a ledger.
 
-Each writer owns its keys and has one write in flight. Values are unique. Most writes are puts, some are deletes; most
-wait for QUORUM, some for ALL. A write whose outcome is unknown is left open in the ledger and not repeated.
+Each writer owns its keys and has one write in flight. Values are unique. Most writes are puts and some are deletes;
+most use QUORUM and some ALL. A write with an unknown outcome stays open in the ledger and is not retried.
 """
 
 import asyncio
@@ -32,9 +32,9 @@ async def load(
     writers: int = WRITERS_DEFAULT,
     keys_per_writer: int = KEYS_PER_WRITER_DEFAULT,
 ) -> AsyncIterator[None]:
-    """Writers run inside the `async with`; on leaving it, each finishes the write that it has under way.
+    """Run writers during the block. On exit, each finishes its current write.
 
-    An error that is none of the store's ends the run: it is raised on leaving.
+    An exception that is not one of the store's errors ends its writer, and is raised on exit.
     """
     stop = asyncio.Event()
     async with AsyncExitStack() as clients:
@@ -73,7 +73,7 @@ class _Writer:
                 await asyncio.sleep(_REFUSED_PAUSE_S)
 
     async def _write(self, key: bytes, value: bytes | None, level: str) -> bool:
-        """True unless the cluster could not take the write."""
+        """Return False if the write was refused or its outcome is unknown."""
         try:
             if value is None:
                 await self._client.delete(key, level=level)

@@ -1,9 +1,9 @@
-"""The nodes of a deployment file, started as it says, on a network of its names: the file that is its argument.
+"""Runs the nodes of a compose file or StatefulSet under their own host names.
 
     unshare --net --mount python -m tests.support.cluster.named_nodes FILE DIRECTORY
 
-It is alone on its network, so that names and ports are free, and sees another /etc/hosts. It writes, kills the leader,
-writes again, asks every node by its name, and prints what it saw as one line of JSON.
+The private network and /etc/hosts keep names and ports free. The program writes a key, kills the leader, writes again,
+reads from each remaining node by name, and prints the results as one line of JSON.
 """
 
 import json
@@ -26,7 +26,7 @@ POLL_S = 0.1
 
 
 class NodeSpec(NamedTuple):
-    """A node: the host by which it is reached, what is run for it, and with which variables."""
+    """A node's host name, command line and environment."""
 
     host: str
     command: list[str]
@@ -34,7 +34,7 @@ class NodeSpec(NamedTuple):
 
 
 def compose_nodes(file: Path, directory: Path, base_env: dict[str, str]) -> dict[str, NodeSpec]:
-    """The services of a compose file, each with what its image runs."""
+    """The nodes of a compose file, each with the command of its image."""
     services = yaml.safe_load(file.read_text(encoding="utf-8"))["services"]
     return {
         name: NodeSpec(
@@ -47,7 +47,7 @@ def compose_nodes(file: Path, directory: Path, base_env: dict[str, str]) -> dict
 
 
 def stateful_set_nodes(file: Path, directory: Path, base_env: dict[str, str]) -> dict[str, NodeSpec]:
-    """The pods of a StatefulSet, with the certificates that the head of the file tells to make."""
+    """The nodes of a StatefulSet. Also creates the certificates, with the commands in the file's header comment."""
     text = file.read_text(encoding="utf-8")
     for line in re.findall(r"^#   (.*kv cert .*)$", text, re.MULTILINE):
         subprocess.run(["sh", "-ec", line], cwd=directory, env=base_env, check=True, stdout=sys.stderr)
@@ -74,7 +74,7 @@ def _set_up_network(hosts: list[str], directory: Path) -> None:
 
 
 def _wait_for_leader(endpoints: list[str], tls: Tls | None, count: int) -> str:
-    """The leader that every one of `count` nodes names."""
+    """Wait until all `count` nodes are reachable and agree on a leader, and return its name."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:
@@ -115,7 +115,7 @@ def _write_and_fail_over(
 
 
 def main() -> int:
-    """Start them, see, and end them."""
+    """Start the nodes, run the failover scenario, and stop them."""
     file, directory = Path(sys.argv[1]), Path(sys.argv[2])
     base_env = environment_with_kv(directory)
     if file.name == "statefulset.yml":

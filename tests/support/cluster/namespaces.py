@@ -1,8 +1,8 @@
-"""Several hosts on one machine: each has an address, a name, a clock since its start and processes of its own, in Linux
-namespaces. Cables are pulled and power is cut.
+"""Simulated hosts in Linux namespaces, each with its own address, host name, uptime and processes. A test can
+disconnect them or power them off.
 
-A host has no named resources, so no cleanup is needed: its network and processes end with its first process, which ends
-with its creator, however the creator exits.
+A host has no named resources, so it needs no cleanup: its network and processes end with its init process, which ends
+when its creator exits for any reason.
 """
 
 import os
@@ -24,9 +24,9 @@ _NAMESPACE_FLAGS: Final = ("--mount", "--uts", "--ipc", "--net", "--pid", "--tim
 _SUBNET: Final = "10.80.0"
 # The mount point of a host's own directory: one that exists, is open to every user, and does not hide this checkout.
 DISK: Final = "/media" if Path(__file__).resolve().is_relative_to("/srv") else "/srv"
-# A machine is up for so long before its services start.
+# A host's uptime when its services start.
 _UPTIME_S: Final = 10
-# Whatever has lost its parent is this one's, which asks for nobody's end.
+# The host's init process. It ignores SIGCHLD, so the kernel reaps orphans.
 _INIT_PROGRAM: Final = """
 import signal
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -63,19 +63,19 @@ def _unshare_command() -> list[str]:
 
 
 class Process:
-    """Something that runs on a host, with its output in a file there."""
+    """A process on a host. Its output goes to a file on that host's disk."""
 
     def __init__(self, host: "Host", name: str, child: "subprocess.Popen[bytes]") -> None:
         self._host, self._name, self._child = host, name, child
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Its exit code."""
+        """Send the signal, and return the exit code."""
         pid = (self._host.directory / f"{self._name}.pid").read_text().strip()
         self._host.run("kill", f"-{number.value}", pid)
         return self._child.wait(PATIENCE_S)
 
     def wait(self) -> int:
-        """Its exit code, once it has ended."""
+        """Wait for the process to exit, and return its exit code."""
         return self._child.wait(PATIENCE_S)
 
     @property
@@ -85,7 +85,7 @@ class Process:
 
 
 class Host:
-    """A machine. `directory` is its disk, which it has at DISK; it outlasts a loss of power."""
+    """A simulated host. `directory` is its disk, mounted at DISK; it survives `power_off`."""
 
     def __init__(self, network: "Network", name: str, address: str, directory: Path) -> None:
         self.name, self.address, self.directory = name, address, directory
@@ -121,9 +121,9 @@ class Host:
         """Kill all the host's processes at once, without notice to peers. Idempotent."""
         if self._init is None:
             return
-        self._network.disconnect(self)  # first: the kernel says good-bye for those that it ends
+        self._network.disconnect(self)  # first, or the kernel would tell peers about the closed connections
         if self.pid:
-            os.kill(self.pid, signal.SIGKILL)  # the kernel ends all others before this one is gone
+            os.kill(self.pid, signal.SIGKILL)  # the kernel kills all other processes in the namespace first
         else:
             self._init.kill()
         self._init.wait()
@@ -181,7 +181,7 @@ class Connectable(Protocol):
 
 
 class Network:
-    """Hosts by their names, on one switch; they find each other by these names."""
+    """Hosts on one switch that resolve each other's names. Entering it powers them on and returns them by name."""
 
     def __init__(self, directory: Path, names: Sequence[str]) -> None:
         self.names = directory / "hosts"
@@ -209,7 +209,7 @@ class Network:
         self.end()
 
     def end(self) -> None:
-        """Switches everything off."""
+        """Power off all hosts and the switch."""
         for host in (*self.hosts.values(), self._switch):
             host.power_off()
 
@@ -218,7 +218,7 @@ class Network:
         if host is self._switch:
             return
         port = ["link", "add", host.name, "type", "veth", "peer", "name", "eth0", "netns", str(host.pid)]
-        # The switch has another /proc, and would not know the process.
+        # The switch has its own /proc, where the host's pid would be unknown.
         subprocess.run(["nsenter", f"--net=/proc/{self._switch.pid}/ns/net", "ip", *port], check=True)
         self._switch.run("ip", "link", "set", host.name, "master", "switch", "up")
         for words in (["address", "add", f"{host.address}/24", "dev", "eth0"], ["link", "set", "eth0", "up"]):

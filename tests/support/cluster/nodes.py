@@ -1,4 +1,4 @@
-"""Nodes beyond those of a cluster directory, started by hand as an operator would."""
+"""Starting single nodes outside the supervisor, as an operator would, and waiting for their log lines."""
 
 import asyncio
 import os
@@ -16,7 +16,7 @@ TIMEOUT_S = 30.0
 
 
 class ExtraNodes:
-    """Nodes beyond the first ones, started by hand as an operator would."""
+    """Nodes that join a cluster later and are not in its topology."""
 
     def __init__(self, directory: Path, env: Mapping[str, str] = NO_ENV) -> None:
         self._env = env
@@ -26,13 +26,13 @@ class ExtraNodes:
         self.peer: dict[str, str] = {}
 
     def reserve_addresses(self, name: str) -> str:
-        """Pick addresses for `name`; its peer address."""
+        """Reserve ports for `name`, and return its peer address."""
         http, peer = reserved_ports(2, self._directory)
         self.http[name], self.peer[name] = f"http://{HOST}:{http}", f"{HOST}:{peer}"
         return self.peer[name]
 
     def start(self, name: str, join: str = "", data_dir: Path | None = None, *flags: str) -> None:
-        """Run `name` with the addresses that were chosen for it; `flags`: other flags."""
+        """Start `name` on its reserved addresses, with these further flags."""
         command = [sys.executable, "-m", "kvcli", "serve", "--name", name, "--join", join]
         command += ["--data-dir", str(data_dir or self._directory / name), "--listen-peer", self.peer[name]]
         command += ["--listen", self.http[name].removeprefix("http://")]
@@ -50,7 +50,7 @@ class ExtraNodes:
             await asyncio.sleep(0.05)
 
     def terminate(self, name: str) -> int:
-        """Ask `name` to end; its exit code."""
+        """Send SIGTERM to `name`, and return its exit code."""
         process = self._running.pop(name)
         process.terminate()
         return process.wait(timeout=TIMEOUT_S)
@@ -74,7 +74,7 @@ async def wait_for_log(cluster: Cluster, name: str, text: str) -> None:
 
 
 def serve_until_refused(cluster: Cluster, name: str) -> subprocess.CompletedProcess[str]:
-    """Start the node by hand on its directory, as a cluster of its own would: it must not get far enough to listen."""
+    """Run the node's directory as a single-node cluster, and wait for it to exit. It must refuse to start."""
     node = cluster.topology.node(name)
     command = [
         sys.executable,

@@ -10,7 +10,7 @@ Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]
 
 @contextlib.asynccontextmanager
 async def raw_server(handler: Handler) -> AsyncIterator[str]:
-    """A server on a free port that treats every connection as `handler` does, and cuts what is left at the end."""
+    """Serve each connection to a free port with `handler`, and yield the URL. Open connections are closed on exit."""
     tasks: set[asyncio.Task[None]] = set()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -39,7 +39,7 @@ async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
 
 
 async def read_request(reader: asyncio.StreamReader) -> bytes:
-    """Head and body of one request."""
+    """Read one HTTP message that has a Content-Length or no body."""
     head = await reader.readuntil(b"\r\n\r\n")
     length = next((int(line[15:]) for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:")), 0)
     return head + await reader.readexactly(length)
@@ -47,7 +47,9 @@ async def read_request(reader: asyncio.StreamReader) -> bytes:
 
 @contextlib.asynccontextmanager
 async def flaky_proxy(endpoint: str, rng: random.Random, fault_rate: float) -> AsyncIterator[str]:
-    """A proxy for `endpoint` that cuts some connections: before the request arrives, after it, or within the answer."""
+    """A proxy for `endpoint` that drops `fault_rate` of the requests' connections: before the request is forwarded,
+    before the response, or halfway through it.
+    """
     host, _, port = endpoint.removeprefix("http://").partition(":")
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -4,7 +4,9 @@ import asyncio
 
 
 class FakeHeldLock:
-    """A lock that has `remaining_seconds`; they pass only while somebody waits for the loss."""
+    """A held lock with `remaining_seconds` left. With `passing`, each `wait_lost` uses up its timeout at once;
+    otherwise it blocks forever.
+    """
 
     def __init__(self, remaining_seconds: float = 60.0, *, passing: bool = False) -> None:
         self.remaining_seconds = remaining_seconds

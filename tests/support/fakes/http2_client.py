@@ -12,7 +12,7 @@ from kvstore.net.http2.server import Http2Server
 from kvstore.util.memory_budget import MemoryBudget
 
 REQUEST_HEADERS = ((":method", "POST"), (":scheme", "http"), (":path", "/"), (":authority", "here"))
-TURNS = 50
+IDLE_ITERATIONS = 50
 
 
 class Frame(NamedTuple):
@@ -23,7 +23,7 @@ class Frame(NamedTuple):
 
 
 class FakeTransport(asyncio.Transport):
-    """Accepts all writes. `closed`: closed by this side, cleanly or not."""
+    """Records all writes. `closed` says how the server ended the connection: "eof", "closed" or "aborted"."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -68,7 +68,7 @@ class FakeTransport(asyncio.Transport):
 
 
 class FrameClient:
-    """At the other end of one connection of `server`."""
+    """The client end of one connection to `server`."""
 
     def __init__(
         self,
@@ -84,13 +84,13 @@ class FrameClient:
         self._decoder = Decoder()
 
     def send(self, *frames: bytes) -> None:
-        """Send everything at once."""
+        """Deliver the frames to the server in one read."""
         self.connection.data_received(b"".join(frames))
 
     def headers(
         self, stream: int, *more: tuple[str, str], ends: bool = False, pseudo_headers: Any = REQUEST_HEADERS
     ) -> bytes:
-        """The frame that begins a request."""
+        """The HEADERS frames that start a request."""
         return f.header_frames(stream, self._encoder.encode([*pseudo_headers, *more]), ends=ends)
 
     def request(self, stream: int, body: bytes = b"", *more: tuple[str, str]) -> None:
@@ -113,7 +113,7 @@ class FrameClient:
         return dict(self._decoder.decode(frame.payload))
 
     async def response(self, stream: int) -> tuple[dict[str, str], bytes]:
-        """Headers and trailers, and the body, of what is answered at once."""
+        """The headers with the trailers, and the body, of a response that needs no further input."""
         await run_until_idle()
         fields, body = {}, b""
         for frame in self.received_frames():
@@ -124,7 +124,7 @@ class FrameClient:
         return fields, body
 
     def goaway(self) -> tuple[int, str] | None:
-        """Why this side was sent away."""
+        """The error code and message of the GOAWAY frame that was received, if any."""
         for frame in self.received_frames():
             if frame.kind == f.GOAWAY:
                 return f.word_of(frame.payload, 4)[0], frame.payload[8:].decode()
@@ -132,7 +132,7 @@ class FrameClient:
 
 
 def data(stream: int, body: bytes, *, ends: bool = False) -> bytes:
-    """One frame of a body."""
+    """A DATA frame."""
     return f.frame(f.DATA, f.END_STREAM if ends else 0, stream, body)
 
 
@@ -144,5 +144,5 @@ def server(serve: Serve, begin: Begin = lambda _stream: False) -> Http2Server:
 
 async def run_until_idle() -> None:
     """Run the loop until all work that needs neither time nor input is done."""
-    for _ in range(TURNS):
+    for _ in range(IDLE_ITERATIONS):
         await asyncio.sleep(0)

@@ -40,6 +40,6 @@ class ScriptedRedisServer:
 
     @asynccontextmanager
     async def open(self, *first: tuple[bytes, ...]) -> AsyncIterator[RedisClient]:
-        """A client of it."""
+        """Listen during the block, and yield a client whose connections start with the commands `first`."""
         async with self.listening() as address, RedisClient(address, *first) as client:
             yield client

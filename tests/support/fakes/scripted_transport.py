@@ -41,9 +41,9 @@ def problem(error: KvError, retry_after: str | None = None) -> Reply:
 
 
 class ScriptedTransport:
-    """Answers each attempt by `script(endpoint, number)`; a silence takes as much virtual time as was granted.
+    """Responds to each attempt with `script(endpoint, number)`. A timeout uses up the attempt's virtual time.
 
-    Sessions are opened (numbered from 1) and closed without the script, unless `opening` says how that goes.
+    Sessions open (numbered from 1) and close without the script. If `opening` is given, it scripts the opening.
     """
 
     def __init__(self, script: Script, opening: Script | None = None) -> None:
@@ -92,16 +92,16 @@ class ScriptedTransport:
         return [endpoint for endpoint, _ in self.attempts]
 
     def headers(self, name: str) -> list[str | None]:
-        """The value of that header in each attempt."""
+        """The value of the header `name` in each attempt."""
         return [request.headers.get(name) for _, request in self.attempts]
 
 
 def client(net: ScriptedTransport, *endpoints: str, timeout_s: float = 5.0, sessions: bool = True) -> AsyncClient:
-    """A client on `net`, whose pauses are as long as they may be."""
+    """A client that uses `net`, and whose random backoff always takes its maximum."""
     pacing = Pacing(now=lambda: net.clock_s, sleep=net.sleep, uniform=lambda low, high: high)
     return AsyncClient(endpoints or (A, B, C), timeout_s=timeout_s, sessions=sessions, transport=net, pacing=pacing)
 
 
 def by_endpoint(**steps: Step) -> Script:
-    """The same step at every attempt of an endpoint: a=..., b=..., c=..."""
+    """A script with one fixed step for each endpoint: a=..., b=..., c=..."""
     return lambda endpoint, number: steps[endpoint.removeprefix("http://").removesuffix(":1")]

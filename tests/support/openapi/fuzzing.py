@@ -27,7 +27,9 @@ def fuzz(
     timeout_ms: int = 0,
     config: Path = CONFIG,
 ) -> FuzzResult:
-    """Runs it. `timeout_ms`: what requests say at most, for a store that waits; `bound_s`: for the whole."""
+    """Run Schemathesis against `endpoint` for at most `bound_s`. A non-zero `timeout_ms` caps the timeout of each
+    request, for a real cluster.
+    """
     report = folder / "report.json"
     command = [
         sys.executable,

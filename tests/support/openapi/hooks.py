@@ -14,8 +14,8 @@ from schemathesis import GenerationMode
 from schemathesis.core.parameters import ParameterLocation
 
 MSGPACK = "application/msgpack"
-# In its coverage phase schemathesis 4.32 knows no valid value of headers with a pattern, and puts an invalid one into
-# every request; and one idempotency key, so that the second request under it is a conflict.
+# In its coverage phase, Schemathesis 4.32 puts an invalid value of each header with a pattern into every request. It
+# also reuses one idempotency key, so the second request with that key is a conflict.
 HEADERS_TESTED_SEPARATELY = ("If-Match", "KV-Session", "KV-Stamp", "Last-Event-ID", "Idempotency-Key")
 MUTUALLY_EXCLUSIVE = {
     "prefix": ("start", "end", "key"),
@@ -35,7 +35,7 @@ UNREACHABLE_PEER = "127.0.0.1:1"
 def encode_msgpack(context: Any, value: Any) -> bytes:
     try:
         return msgspec.msgpack.encode(value)
-    except OverflowError:  # a whole number that msgpack has no room for: JSON in its place is no msgpack, and refused
+    except OverflowError:  # the integer is too large for msgpack; JSON is sent instead, and must be refused
         return msgspec.json.encode(value)
 
 
@@ -51,18 +51,19 @@ def before_call(context: Any, case: Any, kwargs: dict[str, Any]) -> None:
         for name in HEADERS_TESTED_SEPARATELY:
             case.headers.pop(name, None)
     for name, value in list(case.headers.items()):
-        if not isinstance(value, (str, bytes)):  # a number out of an answer, which its stateful phase sends back
+        if not isinstance(value, (str, bytes)):  # a number from a response, which the stateful phase sends back
             case.headers[name] = str(value)
     if case.meta.generation.mode is GenerationMode.POSITIVE:
         drop_conflicting_parameters(case.query, case.headers)
         drop_conflicting_fields(case.body)
-    if case.path == "/v1/watch":  # a stream without an end: read for so long. Its head has to be there by then.
+    if case.path == "/v1/watch":  # an endless stream: read for this long, and expect the headers by then
         kwargs["timeout"] = 2.0 if TIMEOUT_MS_MAX else 0.2
     if TIMEOUT_MS_MAX:
         protect_cluster(case)
 
 
 def protect_cluster(case: Any) -> None:
+    """Cap the request's timeout, and keep it from removing real members or adding reachable ones."""
     if "timeout_ms" in {parameter.name for parameter in case.operation.query}:
         timeout_ms = case.query.get("timeout_ms", TIMEOUT_MS_MAX)
         case.query["timeout_ms"] = (

@@ -9,7 +9,7 @@ import asyncio
 import selectors
 import time
 
-# What one iteration counts for at most, besides its wait: timers still fire in a loop that never waits.
+# The most that one iteration's work adds to the clock. It is not zero, so timers fire in a loop that never waits.
 BUSY_S_MAX = 0.00025
 
 
@@ -37,5 +37,5 @@ class StallProofLoop(asyncio.SelectorEventLoop):
         return self._clock.now
 
     def advance(self, seconds: float) -> None:
-        """A stall that does count: the timers of the next `seconds` fire in one iteration."""
+        """Advance the clock, so that the timers of the next `seconds` fire in one iteration."""
         self._clock.now += seconds

@@ -16,17 +16,17 @@ def watch_request(**fields: Any) -> rpc_pb2.WatchRequest:
 
 
 READ, WRITE = 0, 1
-PERMISSION_CASES = [  # what is granted, a range that somebody asks for, and whether he may
-    ([(READ, "b", "d")], ("b", "d"), True),  # a range that is no prefix
+PERMISSION_CASES = [  # the grants, the requested range, and whether the request is allowed
+    ([(READ, "b", "d")], ("b", "d"), True),  # a range that is not a prefix
     ([(READ, "b", "d")], ("bx", "c"), True),
     ([(READ, "b", "d")], ("c", ""), True),
     ([(READ, "b", "d")], ("a", "d"), False),
     ([(READ, "b", "d")], ("b", "dd"), False),
     ([(READ, "b", "d")], ("b", "\0"), False),
     ([(READ, "b", "d")], ("d", ""), False),
-    ([(READ, "a", "c"), (READ, "c", "e")], ("b", "d"), True),  # what several grants cover together
+    ([(READ, "a", "c"), (READ, "c", "e")], ("b", "d"), True),  # several grants cover the range together
     ([(READ, "a", "c"), (READ, "b", "e")], ("a", "e"), True),
-    ([(READ, "a", "c"), (READ, "cc", "e")], ("b", "d"), False),  # or almost
+    ([(READ, "a", "c"), (READ, "cc", "e")], ("b", "d"), False),  # they leave a gap
     ([(READ, "a", ""), (READ, "c", "")], ("a", "d"), False),
     ([(READ, "a", "c"), (WRITE, "c", "e")], ("b", "d"), False),
     ([(READ, "b", "\0")], ("c", "\0"), True),

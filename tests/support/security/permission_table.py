@@ -1,4 +1,4 @@
-"""What each operation needs, with its requests in every protocol. test_permissions.py sends them with every role."""
+"""The permissions that each operation needs, and its requests in every protocol, for test_permissions.py."""
 
 import json
 from hashlib import sha1
@@ -45,8 +45,8 @@ class Etcd:
 
 
 class Operation(NamedTuple):
-    """`needs` are verbs on the keys that begin with `prefix`; with None, on any key. `instead`: a verb that
-    is enough by itself.
+    """An operation needs the verbs `needs` on the keys under `prefix`, or on any key if that is None. The verb
+    `instead` also suffices.
     """
 
     name: str
@@ -244,7 +244,9 @@ OPERATIONS = [
 
 
 def other_redis_commands() -> list[Operation]:
-    """The commands for which any arguments will do, with the verbs that the command table declares."""
+    """The remaining Redis commands, whose arguments do not affect their permission, with the verbs of the command
+    table.
+    """
     listed = {request.words[0] for each in OPERATIONS for request in each.requests if isinstance(request, Redis)}
     operations = []
     for command in COMMANDS:

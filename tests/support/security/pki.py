@@ -14,7 +14,7 @@ from kvstore.tls.listener import CertificateReloader
 
 
 class Pki:
-    """A CA in `directory`, and what it has signed."""
+    """A certificate authority in `directory` that issues node and client certificates."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -25,7 +25,7 @@ class Pki:
         return self.directory / "ca.pem"
 
     def node(self, name: str, *, age_days: int = 0) -> tuple[Path, Path]:
-        """Certificate and key; with an age above 365 days an expired one."""
+        """Issue a node certificate, and return it with its key. With an age above 365 days it has expired."""
         with issued_days_ago(age_days):
             issued = authority.make_node(self.directory, name, force=True)
         return issued.cert, issued.key
@@ -36,7 +36,7 @@ class Pki:
         return issued.cert, issued.key
 
     def files(self, name: str, *, client_auth: str = "optional", version_min: str = "1.3") -> ServerFiles:
-        """What a node called `name` is given."""
+        """The TLS files of the node `name`."""
         cert, key = self.node(name)
         return ServerFiles(str(cert), str(key), str(self.ca), "", client_auth, version_min)  # type: ignore[arg-type]
 
@@ -44,7 +44,7 @@ class Pki:
         return CertificateReloader(self.files(name, **settings), name, check_s=0.05, settle_s=0.02)
 
     def tls(self, client: str | None = None) -> Tls:
-        """For the client library."""
+        """TLS settings for the client library, with a certificate for the user `client` if one is given."""
         cert, key = (None, None) if client is None else map(str, self.client(client))
         return Tls(str(self.ca), cert, key)
 
@@ -53,7 +53,7 @@ class Pki:
     ) -> ssl.SSLContext:
         """A standard library client context that trusts this CA and presents `certificate`."""
         context = ssl.create_default_context(cafile=str(self.ca))
-        context.verify_flags |= ssl.VERIFY_X509_STRICT  # as Python 3.13 does by itself
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
         if certificate is not None:
             context.load_cert_chain(*map(str, certificate))
         if version_max == "1.2":
@@ -71,7 +71,7 @@ def with_passphrase(key: Path) -> bytes:
 
 @contextmanager
 def issued_days_ago(days: float) -> Iterator[None]:
-    """Certificates are made as if it were so many days ago."""
+    """Within the block, certificates are issued as if `days` days ago."""
     now = authority._now
     authority._now = lambda: now() - datetime.timedelta(days=days)
     try:

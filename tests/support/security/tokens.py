@@ -1,4 +1,4 @@
-"""Signing keys, JSON Web Tokens and clocks for tests of authentication."""
+"""Signing keys, JSON Web Tokens and a clock for tests of authentication, and the encodings of a leaked secret."""
 
 import base64
 import json
@@ -29,7 +29,7 @@ def make_token(key: Any = SECRET, algorithm: str = "HS256", kid: str | None = "h
 
 
 class FakeClock:
-    """Both clocks, moved by hand."""
+    """A monotonic and a wall clock that advance together when a test changes `s`."""
 
     def __init__(self) -> None:
         self.s = 1_000.0

@@ -16,7 +16,9 @@ SIGNING_KEY = bytes(range(32))
 
 
 class Accounts:
-    """Holds the keys a/1 and b/1. Users: root, `nobody` without a role, and `r-VERB` with that verb on a/."""
+    """A store with auth enabled and the keys a/1 and b/1. Its users are root, `nobody` without a role, and `r-VERB`
+    with that verb on a/.
+    """
 
     def __init__(self) -> None:
         self.store = MemoryStore()

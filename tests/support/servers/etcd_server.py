@@ -35,7 +35,7 @@ class FakeConsensus:
 
 
 class EtcdFixture(HttpFixture):
-    """Responses come from the JSON gateway."""
+    """The etcd server with an in-memory store. `request` and `post` reach its JSON gateway."""
 
     server: EtcdServer
 

@@ -1,4 +1,4 @@
-"""An HTTP server with a store in memory, and raw connections to it."""
+"""The HTTP server on loopback with an in-memory store, and raw connections to it."""
 
 import asyncio
 import json
@@ -69,6 +69,8 @@ class HttpConnection:
 
 
 class HttpFixture:
+    """An HTTP server with its store and metrics. `request` sends one request on a new connection."""
+
     def __init__(self) -> None:
         self.store = MemoryStore()
         self.metrics = Metrics()
@@ -85,7 +87,7 @@ class HttpFixture:
 
 
 def check_golden(name: str, reply: Reply) -> None:
-    """Compares with tests/golden/http/NAME.json; KV_GOLDEN=write writes it instead."""
+    """Compare `reply` with tests/golden/http/NAME.json. With KV_GOLDEN=write, write the file first."""
     headers = {key: value for key, value in reply.headers.items() if key != "Date"}
     seen = {"status": reply.status, "headers": headers, "body": reply.json}
     path = GOLDEN / f"{name}.json"

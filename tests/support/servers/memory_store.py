@@ -1,4 +1,4 @@
-"""A store of one process's memory, for tests of the protocols: the real state machine, no consensus, no disk.
+"""An in-memory store for tests of the protocols: the real state machine without consensus or a disk.
 
 Writes at level ONE stay pending until `commit_pending` is called, as on a node without a leader.
 """
@@ -74,7 +74,9 @@ class MemoryBackup:
 
 
 class MemoryStore:
-    """`fail` is raised by the next calls while it is set; `gate`, when set, holds calls until it opens."""
+    """A NodeStore that records its `calls`. While set, `fail` is raised by each call, and `gate` blocks calls until its
+    event is set.
+    """
 
     name = "n1"
 
@@ -165,7 +167,7 @@ class MemoryStore:
 
     async def view(self, query: Query[Any], *, level: Level = Level.QUORUM, timeout_s: float) -> Any:
         if self.tasks:
-            await asyncio.sleep(0)  # writes that were submitted before go first
+            await asyncio.sleep(0)  # let earlier writes apply first
         await self._record_call(query.name, query.key, level, query.min_revision, query.max_staleness_s, timeout_s)
         return await queries.execute(query, lambda: self._state(level), asyncio.get_running_loop().time() + timeout_s)
 

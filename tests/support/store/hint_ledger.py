@@ -1,7 +1,7 @@
-"""The ledger of writes at level ONE: what was acknowledged with a receipt, and what must have become of it.
+"""A ledger of acknowledged level ONE writes, and a checker of their final outcomes.
 
-Each key has one write in flight at a time, and none whose outcome stays unknown: a writer repeats it under its
-idempotency key until it is acknowledged. Writes at QUORUM on the same keys are noted too. Once all is handed over:
+Each key has one write in flight at a time, and no outcome stays unknown: a writer retries with its idempotency key
+until it is acknowledged. QUORUM writes to the same keys are recorded too. After all hints are handed off:
 
 1. Every receipt says committed; or superseded, if a later write of that key was acknowledged.
 2. The revisions of a key's committed writes rise in the order in which they were made, and no two are the same.
@@ -41,7 +41,7 @@ class HintLedger:
         self._writes: dict[bytes, list[AcknowledgedWrite]] = {}
 
     def record(self, value: bytes | None, result: WriteResult) -> None:
-        """A write was acknowledged."""
+        """Record an acknowledged write."""
         write = AcknowledgedWrite(value, result.receipt, result.revision)
         self._writes.setdefault(result.key, []).append(write)
 
@@ -68,7 +68,7 @@ class HintLedger:
         return self._writes[key]
 
     async def findings(self, cluster: Cluster) -> list[str]:
-        """Everything that is wrong, by every receipt, and by every key read at ONE through every node."""
+        """Check every receipt, and every key as read at level ONE from every node. Return the violations."""
         async with AsyncClient(cluster.topology.endpoints) as client:
             problems = await self.settle(client)
         for node in cluster.topology.nodes:
@@ -86,7 +86,9 @@ class HintLedger:
         return [problem for each in results for problem in each if problem is not None]
 
     async def settle(self, client: AsyncClient, timeout_s: float = 30.0) -> list[str]:
-        """Ask for every receipt not asked for yet, and wait for those pending. Rules 1 and 2: what is wrong."""
+        """Wait for the outcome of every unsettled receipt. Return the writes that were lost, wrongly superseded or
+        committed out of order.
+        """
         waiting = (write for write in self.level_one_writes() if write.revision is None and not write.superseded)
 
         async def settle_some() -> list[str]:
@@ -98,7 +100,7 @@ class HintLedger:
         ]
 
     def check_record(self, key: bytes, record: Record | None, where: str) -> str | None:
-        """Rule 3, once settled: what is wrong with `record` as the state of `key`."""
+        """After `settle`: the violation if `record` is not the last committed write of `key`, otherwise None."""
         committed = [write for write in self._writes[key] if write.revision is not None]
         deletes = [place for place, write in enumerate(committed) if write.value is None]
         since = committed[deletes[-1] + 1 if deletes else 0 :]

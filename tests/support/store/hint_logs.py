@@ -31,7 +31,7 @@ class ManualLoop(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     def turn(self) -> None:
-        """One turn of the loop."""
+        """Run one iteration of the loop."""
         soon, self.soon = self.soon, []
         for callback, args in soon:
             callback(*args)
@@ -40,11 +40,11 @@ class ManualLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Nobody waits for it any more."""
+        """Ignore exceptions of futures that were never awaited."""
 
 
 class ManualClock:
-    """Clocks that the test sets."""
+    """A monotonic and a wall clock that both follow `wall`, in milliseconds."""
 
     def __init__(self, wall: int = 1_000) -> None:
         self.wall = wall
@@ -57,7 +57,7 @@ class ManualClock:
 
 
 class FakeMachine:
-    """What a hint log asks of the applied state: where its node's hints are, and which keys are known."""
+    """The part of the state machine that a hint log reads: its node's mark, and the remembered idempotency keys."""
 
     def __init__(self, epoch: int = 0, mark: int = 0) -> None:
         self.at = epoch, mark
@@ -86,7 +86,9 @@ def node_disk() -> SimDisk:
 
 
 class HintLogFixture:
-    """One start. `failures` are what ended it, `wakes` how often there was something to forward."""
+    """A hint log from one start of a node. `failures` holds its fatal errors, and `wakes` counts its signals that hints
+    are ready to forward.
+    """
 
     def __init__(
         self,
@@ -131,22 +133,22 @@ class HintLogFixture:
         return self.log.enter(kind, key, value or b"", idempotency_key)
 
     def add(self, key: bytes, value: bytes | None = b"v", idempotency_key: bytes | None = None) -> Hint:
-        """The same in a turn of its own, acknowledged."""
+        """Submit a write, run one loop iteration, and return the acknowledged hint."""
         future = self.submit(key, value, idempotency_key)
         self.loop.turn()
         return future.result()
 
     def pending(self) -> list[Hint]:
-        """All that is acknowledged and not settled, in order."""
+        """The acknowledged hints that are not settled, in order."""
         return list(self.log._pending)
 
     def settle_all(self) -> None:
-        """All that is pending was applied."""
+        """Mark all pending hints as applied."""
         last = self.pending()[-1]
         self.settle(last.epoch, last.sequence)
 
     def settle(self, epoch: int, mark: int, *, durable: bool = True) -> None:
-        """The state of this node has come to that mark; `durable`: and a restart would find it there."""
+        """Advance the applied state to this mark. With `durable`, a restart would find it there too."""
         self.machine.at = epoch, mark
         self._index += 1
         self.log.settle(self._index, self._index if durable else 0)
@@ -156,5 +158,5 @@ class HintLogFixture:
 
 
 def key_and_value(op: Op) -> tuple[bytes, bytes | None]:
-    """The key that a hint's operation writes, and the value, None for a delete."""
+    """The key and value that a hint writes. The value is None for a delete."""
     return op[1], op[2] if op[0] == OP_PUT else None

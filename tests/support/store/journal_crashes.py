@@ -58,7 +58,7 @@ def crash_outcomes() -> list[Fate]:
 
 
 class JournalCrashMachine(RuleBasedStateMachine):
-    """Random calls; at any disk operation the power may go, the disk may fill up, an fsync may fail."""
+    """Random journal calls. At any disk operation the power may fail, the disk may fill up, or an fsync may fail."""
 
     @initialize(segment_bytes=st.sampled_from([8192, 8192 + 300, 8192 + 900, 20_000]))
     def begin(self, segment_bytes: int) -> None:
@@ -146,7 +146,7 @@ class JournalCrashMachine(RuleBasedStateMachine):
             with pytest.raises(JournalFailed):
                 self.model.journal.sync()
         self.disk.failing.clear()
-        # The machine goes on and the process starts again: what it reads may be in memory only.
+        # Only the process restarts, so it may read data that is in the page cache but not on disk.
         self.disk.capacity_bytes = 1 << 40
         self.model.journal.close()
         self.model.reopen(self.disk)

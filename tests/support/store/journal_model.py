@@ -21,7 +21,7 @@ DIRECTORY = "data/journal"
 
 
 def node_disk() -> SimDisk:
-    """A disk on which the data directory is durable; that much is up to whoever starts a node."""
+    """A disk on which the data directory is already durable, as a node ensures at startup."""
     disk = SimDisk()
     disk.mkdir("data")
     disk.sync_dir("")
@@ -30,7 +30,7 @@ def node_disk() -> SimDisk:
 
 
 class Log(NamedTuple):
-    """Entries as (command, index, term); the first is the base that a reset left, whose command does not matter."""
+    """Entries as (command, index, term). The first is the base left by a reset; its command is irrelevant."""
 
     entries: tuple[tuple[bytes, int, int], ...]
 
@@ -42,7 +42,7 @@ class Log(NamedTuple):
         return self.entries[index - self.entries[0][1]]
 
     def matches(self, found: list[tuple[bytes, int, int]]) -> bool:
-        """Whether `found` is this log, begun at any entry of it."""
+        """Whether `found` is a suffix of this log."""
         base = found[0][1]
         if not self.entries[0][1] <= base <= self.last:
             return False
@@ -51,12 +51,12 @@ class Log(NamedTuple):
 
 
 class JournalModel:
-    """The calls of Journal, passed on, with a note of what may be found after a crash from now on."""
+    """Forwards calls to a real Journal, and tracks the states that recovery may find after a crash."""
 
     def __init__(self, disk: Disk, segment_bytes: int, vault: Vault = NO_KEYS) -> None:
         self.segment_bytes = segment_bytes
         self.vault = vault
-        self.covered = 1  # the newest snapshot that the journal was told of: the log may begin there or before
+        self.covered = 1  # the index of the newest snapshot; the log may begin there or earlier
         self.logs = [Log(((NOOP, 1, 0),))]
         self.votes: list[tuple[int, str | None]] = [(0, None)]
         self.configurations = [Configuration(0, ())]
@@ -130,14 +130,14 @@ class JournalModel:
         self.commits = [journal.commit_index]
 
     def save_states(self) -> list[list[Any]]:
-        """What may be found from now on, to come back to it with `restore_states` after another try."""
+        """Copy the allowed states, so that `restore_states` can return to them before another crash is tried."""
         return [list(saved) for saved in (self.logs, self.votes, self.configurations, self.commits)]
 
     def restore_states(self, saved: list[list[Any]]) -> None:
         self.logs, self.votes, self.configurations, self.commits = (list(states) for states in saved)
 
     def check_memory(self) -> None:
-        """What can be read now is what the calls said, crash or not."""
+        """Assert that the journal's in-memory state reflects all calls so far."""
         journal = self.journal
         assert self.log.matches(journal.entries)
         assert (journal.term, journal.voted_for) == self.votes[-1]
@@ -159,7 +159,7 @@ RECORDS_AT = 8192
 
 
 def record_starts(data: bytes) -> Iterator[tuple[int, int]]:
-    """Offset and kind of each record of a segment, by the lengths alone; the last is where they end."""
+    """Yield the offset and kind of each record in a segment, and finally the end offset with kind 0."""
     position = RECORDS_AT
     while position + 9 <= len(data):
         length, kind = struct.unpack_from("<IB", data, position + 4)

@@ -1,6 +1,6 @@
-"""A small cluster of members in one process, stepped by hand: virtual time, single messages, disks in memory.
+"""A small in-process Raft cluster that a test steps manually, with virtual time and in-memory disks.
 
-For directed schedules: a test decides which message arrives when, and which disk fails.
+It is for directed schedules: the test decides which message arrives when, and which disk fails.
 """
 
 import random
@@ -28,7 +28,9 @@ class _Timer:
 
 
 class LabNode:
-    """One member with its host, loop, clock and transport, all by hand. `joins`: it begins as a learner."""
+    """One Raft member. This object is also its host, event loop, disk executor and transport. With `joins`, it starts
+    as a learner.
+    """
 
     def __init__(self, lab: "Lab", name: str, disk: SimDisk, *, joins: bool = False) -> None:
         self.lab, self.name, self.disk = lab, name, disk
@@ -37,8 +39,8 @@ class LabNode:
         self.queue: list[tuple[bytes, ProposalDone]] = []
         self.log: list[bytes] = []
         self.error: Exception | None = None
-        self.slow_disk = False  # what is begun beside the loop ends with `finish`
-        self.under_way: tuple[Callable[[], None], Callable[[OSError | None], None]] | None = None
+        self.slow_disk = False  # if set, background disk work completes only on `finish`
+        self.disk_job: tuple[Callable[[], None], Callable[[OSError | None], None]] | None = None
         self.journal = Journal.open(disk, "/journal", segment_bytes=lab.segment_bytes)
         members = tuple(Member(each, "", "", not joins or each != name, "") for each in sorted({*lab.names, name}))
         initial = Configuration(0 if joins else 1, members)
@@ -80,18 +82,18 @@ class LabNode:
         while self.soon:
             self.soon.popleft()()
 
-    # disk beside the loop
+    # disk executor
 
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        assert self.under_way is None
-        self.under_way = (work, done)
+        assert self.disk_job is None
+        self.disk_job = (work, done)
         if not self.slow_disk:
             self.soon.append(self.finish)
 
     def finish(self) -> None:
-        if self.under_way is None:
+        if self.disk_job is None:
             return
-        (work, done), self.under_way = self.under_way, None
+        (work, done), self.disk_job = self.disk_job, None
         try:
             work()
         except OSError as error:
@@ -124,8 +126,8 @@ class LabNode:
         pass
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
-        """What was proposed; while storage is full, only what begins like a delete. At most half a segment a step, as
-        in production.
+        """Take the queued proposals: only deletes while storage is full, and at most half a segment per step, as in
+        production.
         """
         taken: list[tuple[bytes, ProposalDone]] = []
         left: list[tuple[bytes, ProposalDone]] = []
@@ -158,7 +160,7 @@ class LabNode:
         self.error = error
 
     def propose(self, command: bytes) -> list[Any]:
-        """Queue `command`; the list gets its outcome."""
+        """Propose `command`, and return a list to which its outcome will be appended."""
         outcome: list[Any] = []
         self.queue.append((command, lambda result, _index, error: outcome.append(error or result)))
         self.member.kick()
@@ -167,7 +169,7 @@ class LabNode:
 
 
 class Lab:
-    """The cluster. `wires[a, b]` holds what a has sent to b and what has not been delivered yet."""
+    """The cluster. `wires[a, b]` holds the undelivered messages from a to b."""
 
     def __init__(self, *names: str, segment_bytes: int = 1 << 20) -> None:
         self.names = names
@@ -183,7 +185,7 @@ class Lab:
             node.run()
 
     def join(self, name: str) -> LabNode:
-        """Start a node that is no member yet, connected to everybody."""
+        """Start a node that is not a member yet, connected to all other nodes."""
         node = self.nodes[name] = LabNode(self, name, SimDisk(), joins=True)
         node.member.start(node)
         for other in list(self.nodes.values()):
@@ -199,7 +201,7 @@ class Lab:
         return int(self.now * 1000)
 
     def deliver(self, *pairs: tuple[str, str]) -> bool:
-        """Deliver one message on each of these wires (all of them by default); whether there was any."""
+        """Deliver one message on each of these wires (default: all). Return whether any was delivered."""
         found = False
         for source, target in pairs or list(self.wires):
             if self.wires[source, target]:
@@ -209,7 +211,7 @@ class Lab:
         return found
 
     def settle(self, *cut: str) -> None:
-        """Deliver everything, but lose what goes to or comes from the nodes in `cut`."""
+        """Deliver messages until none is left. Messages to or from the nodes in `cut` are dropped."""
         while True:
             for (source, target), wire in self.wires.items():
                 if source in cut or target in cut:
@@ -219,7 +221,7 @@ class Lab:
                 return
 
     def advance(self, seconds: float, *cut: str, step: float = 0.01) -> None:
-        """Let time pass, everything being delivered at once, the nodes in `cut` cut off."""
+        """Advance the clock, delivering messages without delay. The nodes in `cut` are partitioned away."""
         end = self.now + seconds
         while self.now < end:
             self.now += step
@@ -228,13 +230,13 @@ class Lab:
             self.settle(*cut)
 
     def elect(self) -> LabNode:
-        """Wait until there is one leader and everything is quiet."""
+        """Advance the clock until there is exactly one leader, and return it."""
         for _ in range(50):
             self.advance(0.1)
             leaders = self.leaders()
             if len(leaders) == 1:
                 return leaders[0]
-        raise AssertionError("nobody was elected")
+        raise AssertionError("no leader was elected")
 
     def leaders(self) -> list[LabNode]:
         return [node for node in self.nodes.values() if node.member.leads]

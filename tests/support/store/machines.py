@@ -1,4 +1,4 @@
-"""The state machine in tests: with small replicated settings, entries one after the other, snapshots in memory."""
+"""Helpers for the state machine: small replicated settings, applying entries in sequence, and in-memory snapshots."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -28,7 +28,7 @@ _NAMES = dict(enumerate(_SECTIONS.split()))
 
 
 def load(frames: Iterable[bytes]) -> Machine:
-    """The machine that these frames describe. Raises CorruptSnapshot."""
+    """Load a machine from snapshot frames. Raises CorruptSnapshot."""
     loader = Machine.loader()
     for frame in frames:
         loader.add(frame)
@@ -42,7 +42,7 @@ def header_of(frames: list[bytes]) -> dict[str, Any]:
 
 
 def with_header(frames: list[bytes], **changes: Any) -> list[bytes]:
-    """The same frames under a header with other values."""
+    """The frames with these header fields changed."""
     return [msgpack.packb((0, header_of(frames) | changes)), *frames[1:]]
 
 
@@ -58,7 +58,7 @@ def small_machine(**settings: int) -> Machine:
 
 
 def contents_of(frames: Iterable[bytes]) -> dict[str, Any]:
-    """Everything that the frames hold, by the name of its section, in order."""
+    """The decoded rows of a snapshot, by section name."""
     found: dict[str, Any] = {name: [] for name in _NAMES.values()}
     for frame in frames:
         kind, payload = msgpack.unpackb(frame)
@@ -70,15 +70,15 @@ def contents_of(frames: Iterable[bytes]) -> dict[str, Any]:
 
 
 def apply(machine: Machine, *ops: Op, at: int = 0, node: str = "n1", clock_ms: int | None = None) -> list[OpResult]:
-    """An entry of client operations at log time `at`, or right after the last one if that is behind. `clock_ms` is its
-    reading of the expiry clock.
+    """Apply `ops` as the next entry, at log time `at` or just after the previous entry if that is later. `clock_ms` is
+    the entry's reading of the expiry clock.
     """
     data = encode(list(ops), Stamp(at, 0, node, 0), None if clock_ms is None else ClockReading(clock_ms))
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
 
 
 def apply_hints(machine: Machine, origin: Origin, *ops: Op, at: int = 0) -> list[OpResult]:
-    """An entry of one node's level ONE writes. If `origin` does not tell the leader's wall clock, it is at log time."""
+    """Apply one node's level ONE writes as the next entry. The leader's wall clock defaults to log time."""
     origin = origin._replace(wall_ms=origin.wall_ms or max(at, machine.last_stamp.ms))
     data = encode_hints(list(ops), Stamp(at, 0, "n1", 0), origin)
     return machine.apply(machine.applied_index + 1, machine.applied_term or 1, decode(data))
@@ -95,6 +95,6 @@ def hint_delete(key: bytes, ms: int, counter: int = 0, idempotency_key: bytes | 
 
 
 def command(*ops: Any, stamp: Any = None, origin: Any = None, session: Any = None) -> Command:
-    """An envelope that may be malformed: it does not pass through the codec."""
+    """Build a command without the codec, so that it can be malformed."""
     stamp = Stamp(5, 0, "n1", 0) if stamp is None else stamp
     return Command(KIND_OPS if origin is None else KIND_HINTS, list(ops), stamp, session, origin)

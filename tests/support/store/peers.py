@@ -19,7 +19,7 @@ PATIENCE_S = 20.0
 
 
 def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
-    """Runs an async test on both loops; whatever it leaves behind fails it: a task, a socket, a loop error."""
+    """Run an async test on asyncio and on uvloop. A leaked task or socket, or an unhandled loop error, fails it."""
 
     @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
     def run(new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
@@ -29,7 +29,7 @@ def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
             asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
             before = open_sockets()
             await asyncio.wait_for(test(), PATIENCE_S)
-            await asyncio.sleep(0)  # a closed transport lets go of its socket in the turn after its last callback
+            await asyncio.sleep(0)  # a closed transport releases its socket one iteration after its last callback
             assert asyncio.all_tasks() == {asyncio.current_task()}
             assert open_sockets() <= before
 
@@ -51,7 +51,7 @@ def open_sockets() -> set[str]:
 
 
 class EventRecorder:
-    """A TransportEvents that remembers everything in order, and lets a test wait for it."""
+    """Records a transport's events in order, and lets a test wait for them."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[Any, ...]] = []
@@ -83,11 +83,11 @@ class EventRecorder:
         self._changed.set()
 
     def count(self, *event: Any) -> int:
-        """How often an event that begins like `event` was seen."""
+        """The number of recorded events that start with `event`."""
         return sum(one[: len(event)] == event for one in self.seen)
 
     async def until(self, *event: Any, times: int = 1) -> None:
-        """Wait until it was seen `times` times."""
+        """Wait until `times` events that start with `event` are recorded."""
         while self.count(*event) < times:
             self._changed.clear()
             await self._changed.wait()
@@ -130,7 +130,7 @@ async def started(*nodes: Node) -> AsyncIterator[None]:
 
 
 async def pair(a: Node, b: Node) -> None:
-    """Make `a` and `b` peers of each other and wait until both directions stand."""
+    """Make `a` and `b` peers of each other, and wait until both directions are connected."""
     a.transport.add_peer("b", b.address)
     b.transport.add_peer("a", a.address)
     await a.events.until("connected", "b")
@@ -138,7 +138,7 @@ async def pair(a: Node, b: Node) -> None:
 
 
 class RawPeer:
-    """The other end of a connection, written by hand."""
+    """A peer connection whose bytes the test writes and reads itself."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -173,7 +173,7 @@ class RawPeer:
         return payload
 
     async def read_rest(self, size: int = -1) -> bytes:
-        """What else arrives until the other side ends the connection, in either way."""
+        """Read until the other side closes or resets the connection."""
         try:
             return await self.reader.read(size)
         except ConnectionError:

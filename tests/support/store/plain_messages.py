@@ -1,4 +1,4 @@
-"""The peer messages by way of plain msgpack: slower than the codec of the wire, and independent of it."""
+"""A reference codec for peer messages in plain msgpack. It is slower than the wire codec and independent of it."""
 
 from typing import Any
 

@@ -19,7 +19,7 @@ ONE, QUORUM, ALL = Level.ONE, Level.QUORUM, Level.ALL
 
 
 def three_nodes(seed: int = 1) -> SimCluster:
-    """A cluster that has a leader."""
+    """Start a three-node cluster, and run it until it has had time to elect a leader."""
     silence_logs()
     cluster = SimCluster(NODES, seed=seed)
     cluster.start_all()
@@ -49,7 +49,7 @@ def leader_and_followers(cluster: SimCluster) -> tuple[str, str, str]:
 
 
 def running(cluster: SimCluster, name: str) -> Node:
-    """The node `name`, which runs."""
+    """The node `name`, which must be running."""
     node = cluster.node(name)
     assert node is not None
     return node
@@ -61,7 +61,7 @@ def isolate(cluster: SimCluster, name: str) -> None:
 
 
 def heal(cluster: SimCluster, seconds: float = 3.0) -> None:
-    """Everything gets through again, and time to make use of it."""
+    """Heal all partitions, and run the cluster for `seconds`."""
     cluster.network.heal_all()
     cluster.run_for(seconds)
 
@@ -94,7 +94,7 @@ def start_write(
 
 
 def write(cluster: SimCluster, name: str, key: bytes, value: bytes | None, level: Level = QUORUM, **more: Any) -> Any:
-    """The answer to a put or delete."""
+    """Run a put, or a delete if `value` is None, and return its result."""
     answer: WriteAnswer = cluster.run(start_write(cluster, name, key, value, level, **more))
     return answer
 
@@ -102,7 +102,7 @@ def write(cluster: SimCluster, name: str, key: bytes, value: bytes | None, level
 def write_one(
     cluster: SimCluster, name: str, key: bytes, value: bytes | None, idempotency_token: bytes | None = None
 ) -> str:
-    """The receipt of a write at level ONE."""
+    """Write at level ONE, and return the receipt id."""
     answer = write(cluster, name, key, value, ONE, idempotency_token=idempotency_token)
     assert (answer.outcome, answer.acked, answer.revision) == ("pending", 1, None)
     receipt: str = answer.receipt
@@ -110,7 +110,7 @@ def write_one(
 
 
 async def batch_of(node: Node, items: list[BatchItem], *, timeout_s: float) -> list[BatchResult]:
-    """The results of a batch."""
+    """Execute a batch, and return its results."""
     return await execute_batch(Service("http", node, None).anonymous, items, timeout_s=timeout_s)
 
 
@@ -120,25 +120,25 @@ def put_item(key: bytes, value: bytes, level: Level = QUORUM, **options: Any) ->
 
 
 async def new_lease(node: Node, ttl_ms: int, *, timeout_s: float) -> int:
-    """The id of a new lease."""
+    """Grant a lease, and return its id."""
     return (await node.write(commands.grant(ttl_ms), timeout_s=timeout_s)).result.revision
 
 
 def read(cluster: SimCluster, name: str, key: bytes, level: Level = QUORUM, **more: Any) -> ReadAnswer:
-    """The answer to a get."""
+    """Run a get at the node `name`, and return its result."""
     more.setdefault("timeout_s", 2.0)
     answer: ReadAnswer = cluster.run(cluster.call(name, lambda node: node.get(key, level=level, **more)))
     return answer
 
 
 def value(cluster: SimCluster, name: str, key: bytes, level: Level = QUORUM, **more: Any) -> bytes | None:
-    """What a get shows, None if nothing."""
+    """The value of `key` as read at the node `name`, or None if it is absent."""
     record = read(cluster, name, key, level, **more).record
     return None if record is None else record.value
 
 
 def values(cluster: SimCluster, key: bytes, level: Level = ONE) -> list[bytes | None]:
-    """What every node shows."""
+    """The value of `key` as read at each node."""
     return [value(cluster, name, key, level) for name in NODES]
 
 
@@ -160,7 +160,7 @@ def alarms(cluster: SimCluster, name: str) -> set[tuple[str, str]]:
 
 
 def replace_disk(cluster: SimCluster, name: str, disk: SimDisk) -> None:
-    """`name` ends, and starts on another disk: what it had promised since that one was copied is forgotten."""
+    """Restart `name` on another disk. The invariants forget what it had promised before."""
     cluster.kill(name)
     cluster.disks[name] = disk
     cluster.monitors.pop(name, None)

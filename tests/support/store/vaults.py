@@ -1,4 +1,4 @@
-"""Keys for tests: made from their numbers, so that two vaults with the same numbers can read each other's files."""
+"""Encryption keys derived from their numbers, so that vaults with the same numbers can read each other's files."""
 
 import base64
 import hashlib
@@ -12,7 +12,7 @@ def key(number: int) -> bytes:
 
 
 def ring(*numbers: int, active: int | None = None) -> KeyRing:
-    """The first is the active one, unless told otherwise."""
+    """A key ring with these keys. The active key defaults to the first."""
     return KeyRing(numbers[0] if active is None else active, {number: key(number) for number in numbers})
 
 
@@ -21,5 +21,5 @@ def vault(*numbers: int, active: int | None = None) -> Vault:
 
 
 def line(number: int) -> str:
-    """As it stands in a key file."""
+    """The key's line in a key file."""
     return f"{number} {base64.b64encode(key(number)).decode()}\n"

@@ -173,9 +173,10 @@ async def test_aborted_import_exits_with_the_code_of_its_cause(error: KvError | 
 
 
 async def test_full_disk_is_reported_once_and_import_resumes(
-    capsys: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The message appears once, however many writes are blocked; the import resumes when there is space."""
+    monkeypatch.setattr("kvcli.transfer.importer._BACKOFF_S_MAX", 0.025)
     full = StorageFull("a majority of the voters has no room on disk")
     summary, _ = await run(FakeClient(lambda key, number: full if number == 1 else None), *items(20))
     assert (summary.keys, summary.exit_code) == (20, Exit.OK)

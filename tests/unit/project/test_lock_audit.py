@@ -5,16 +5,16 @@ from typing import Any
 import pytest
 
 from tests.tools.lock_audit import (
+    FAILURES_MAX,
     FOUND,
     INCOMPLETE,
     LOCKS,
     OK,
     ROOT,
-    UNANSWERED_MAX,
     NotAudited,
     Pin,
+    advisories,
     audit,
-    known,
     pins,
 )
 
@@ -48,12 +48,12 @@ def fake_index(releases: dict[Pin, Any]) -> Any:
 
 
 def test_advisories_are_reported_unless_withdrawn() -> None:
-    (found,) = known(VULNERABLE)
+    (found,) = advisories(VULNERABLE)
     assert found.startswith("PYSEC-2018-28 CVE-2018-18074: The Requests package before 2.20.0")
     assert found.endswith("(fixed: 2.20.0)")
     assert "\n" not in found
-    assert known(CLEAN) == []
-    assert known({"info": {"yanked": True, "yanked_reason": "broken"}, "vulnerabilities": []}) == [
+    assert advisories(CLEAN) == []
+    assert advisories({"info": {"yanked": True, "yanked_reason": "broken"}, "vulnerabilities": []}) == [
         "withdrawn from the index: broken"
     ]
 
@@ -94,7 +94,7 @@ def test_unresponsive_index_is_not_queried_forever() -> None:
 
     locked = [Pin("a", str(number)) for number in range(50)]
     result = audit(locked, fetch)
-    assert len(requested) == UNANSWERED_MAX
+    assert len(requested) == FAILURES_MAX
     assert len(result.skipped) == 50
     assert result.exit_code == INCOMPLETE
 
