@@ -58,7 +58,8 @@ EVENTS_BYTES_AT_ONCE_MAX: Final = 1 << 20
 STREAM_WAITS_MAX: Final = 8_192
 STREAM_WAIT_MS_MAX: Final = 60_000
 
-# Runs (`kvstore.model.steps`): the steps of one, and its guards; how long popped elements are held for a client.
+# Atomic batches (`kvstore.model.steps`): the steps of one, and its guards; how long popped elements are held for a
+# client.
 ATOMIC_BATCH_STEPS_MAX: Final = 40_000
 # The work of one, apart from its most expensive step (`kvstore.state.work`): 100,000 changed elements. Part of the
 # log's format.

@@ -64,7 +64,7 @@ _CATCH_UP_S: Final = 1.0
 
 class Caller(NamedTuple):
     """An authenticated user. `source`: token, jwt, password or certificate. `since`: the version of the password, if
-    one was used (rule A6 of `kvstore.state.auth`). `generation`: of the key file, for a JWT. `key`: the number of the
+    one was used (rule AU6 of `kvstore.state.auth`). `generation`: of the key file, for a JWT. `key`: the number of the
     signing key, for a token of this cluster.
     """
 

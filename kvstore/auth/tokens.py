@@ -22,7 +22,7 @@ from kvstore.util.text_files import read_by_everybody
 #     PAYLOAD               [number of the signing key, user, since, expiry in seconds since 1970] in JSON
 #     MAC                   HMAC-SHA256 over all that stands before it
 #
-# The signing keys are random and replicated (`kvstore.state.auth`, rules A6 and A7, which also say what `since` is).
+# The signing keys are random and replicated (`kvstore.state.auth`, rules AU6 and AU7, which also say what `since` is).
 
 PREFIX: Final = "kvt1."
 

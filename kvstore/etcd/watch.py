@@ -240,7 +240,7 @@ class _Watched:
                 self._source = _Compacted(begins)
                 return
             # Rule 3.
-            deleted = self._service.node.machine.deleted_last(*self._span)
+            deleted = self._service.node.machine.deleted_at_compaction(*self._span)
             if deleted is None:
                 self._source = _Compacted(begins + 1)
                 return

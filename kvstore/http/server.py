@@ -329,7 +329,7 @@ class HttpServer:
 
     def _withhold_if_auth_enabled(self, route: Route, answer: Answer) -> Answer | AuthChanged:
         """A request without credentials gets no data once auth is enabled: this node may have been behind, and caught
-        up for this very read. A write was applied before that, or refused (rule A3 of `kvstore.state.auth`), so its
+        up for this very read. A write was applied before that, or refused (rule AU3 of `kvstore.state.auth`), so its
         result may be sent.
         """
         streams = isinstance(answer, StreamAnswer)

@@ -58,10 +58,10 @@ from kvstore.model.streams import (
     STREAM_BOUND,
     STREAM_REMOVE,
     BadEventId,
+    ClaimOptions,
     Delivered,
     Event,
     EventId,
-    Given,
     id_after,
     id_before,
     pack_fields,
@@ -564,7 +564,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
     given: Delivered | None = None
     if body.ids:
         ids, size = tuple(await slices.each(event_id_of, body.ids)), limits.EVENTS_BYTES_AT_ONCE_MAX
-        op = commands.consume(CONSUME_CLAIM, name, group, consumer, 0, ids, tuple(Given(force=1)), size)
+        op = commands.consume(CONSUME_CLAIM, name, group, consumer, 0, ids, tuple(ClaimOptions(force=1)), size)
         given = unpack_delivered((await _change(services, op, timeout_s)).detail)
     elif body.idle_seconds is not None:
         idle_ms = round(body.idle_seconds * 1_000)

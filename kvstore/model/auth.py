@@ -40,7 +40,7 @@ ALL_VERBS: Final = sum(VERBS.values())
 
 Permission = tuple[int, bytes, bytes | None]
 
-_NOTHING: Final[tuple[list[bytes], list[bytes | None]]] = ([], [])
+_NO_RANGES: Final[tuple[list[bytes], list[bytes | None]]] = ([], [])
 
 
 def names_of(verbs: int) -> list[str]:
@@ -56,7 +56,7 @@ class Rights:
     def __init__(self, permissions: Iterable[Permission] = (), *, everything: bool = False) -> None:
         self.everything = everything
         granted = list(permissions)
-        self._spans = {verb: _joined(granted, verb) for verb in VERBS.values()}
+        self._spans = {verb: _merged_ranges(granted, verb) for verb in VERBS.values()}
 
     def on_key(self, verb: int, key: bytes) -> bool:
         """Whether `verb` is allowed on `key`."""
@@ -85,7 +85,7 @@ class Rights:
         return self.everything or bool(self._spans[verb][0])
 
 
-def _joined(permissions: list[Permission], verb: int) -> tuple[list[bytes], list[bytes | None]]:
+def _merged_ranges(permissions: list[Permission], verb: int) -> tuple[list[bytes], list[bytes | None]]:
     """Starts and ends of the ranges with `verb`, sorted and merged."""
     starts: list[bytes] = []
     ends: list[bytes | None] = []
@@ -99,7 +99,7 @@ def _joined(permissions: list[Permission], verb: int) -> tuple[list[bytes], list
                 continue
         starts.append(start)
         ends.append(end)
-    return (starts, ends) if starts else _NOTHING
+    return (starts, ends) if starts else _NO_RANGES
 
 
 def _start(permission: Permission) -> bytes:
@@ -127,7 +127,7 @@ def one_key(key: bytes) -> tuple[bytes, bytes | None]:
 #     KEY_ADD        (signing key, 1 to forget all others, 0 to keep the newest of them)
 #
 # No operation holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
-# nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.shown`).
+# nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
 
 AUTH_ENABLE: Final = 0
 AUTH_DISABLE: Final = 1
@@ -148,13 +148,13 @@ NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@+-]{{0,{AUTH_NAME_CHARS_MAX
 
 
 def is_name(text: Any) -> bool:
-    """Whether it can be the name of a user or role."""
+    """Whether `text` is a valid name for a user or role."""
     return type(text) is str and NAME.fullmatch(text) is not None
 
 
-def known_auth(action: Any, arguments: Any) -> bool:
+def is_well_formed_auth(action: Any, arguments: Any) -> bool:
     """Whether this is an action that this build can apply."""
-    fits = _KNOWN.get(action) if type(action) is int else None
+    fits = _VALIDATORS.get(action) if type(action) is int else None
     if fits is None or type(arguments) is not tuple:
         return False
     try:
@@ -182,7 +182,7 @@ def _is_permission(role: Any, verbs: Any, start: Any, end: Any) -> bool:
     )
 
 
-_KNOWN: Final[dict[int, Callable[..., bool]]] = {
+_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     AUTH_ENABLE: lambda secret, record: _is_secret(secret) and _is_record(record),
     AUTH_DISABLE: lambda: True,
     USER_ADD: lambda user, record: is_name(user) and _is_record(record),

@@ -34,9 +34,9 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
 From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.deadlines`).
 
 `lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none. `condition`: None for
-none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. `idempotency_token` identifies a
-retry: an opaque idempotency key (bytes; that of a user is made by `key_of_user`), or (session, sequence, floor), where
-`floor` is the lowest sequence that the session's owner still waits for.
+none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. `token`, the idempotency token,
+identifies a retry: an opaque idempotency key (bytes; that of a user is made by `user_scoped_key`), or (session,
+sequence, floor), where `floor` is the lowest sequence that the session's owner still waits for.
 
 **KIND_HINTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
 `origin` is (node, epoch, previous epoch, sequence of the first, the leader's wall clock in milliseconds).
@@ -120,7 +120,7 @@ MUST_EXIST: Final = -1
 
 Op = tuple[Any, ...]
 IdempotencyToken = bytes | tuple[int, int, int]
-"""An opaque idempotency key, or (session, sequence, floor)."""
+"""Identifies the retries of a write: an opaque idempotency key, or (session, sequence, floor)."""
 
 
 class UnknownCommand(Exception):
@@ -128,10 +128,10 @@ class UnknownCommand(Exception):
 
 
 class Origin(NamedTuple):
-    """The node and position from which an envelope's hints (writes acknowledged at level ONE) come. Epochs are random
-    and never 0; `previous_epoch` is 0 for a node's first.
+    """The source of an envelope's hints: the node, its epoch, and the sequence number of the first hint.
 
-    `wall_ms` is the wall clock of the leader that appended it, by which the stamps of hints are bounded.
+    Epochs are never 0; `previous_epoch` is 0 for a node's first. `wall_ms` is the wall clock of the leader that
+    appended the envelope, which caps the hints' stamps.
     """
 
     node: str
@@ -167,7 +167,7 @@ def put(
     lease: int = NO_LEASE,
     ttl_ms: int = 0,
 ) -> Op:
-    """A put of `value` under `key`; with `lease`, or with a new one of the key's own if it is to last `ttl_ms`."""
+    """A put of `value` under `key`, attached to `lease`; or, with `ttl_ms`, to a new lease of its own."""
     if ttl_ms:
         return with_token((OP_PUT_TTL, key, value, condition, ttl_ms), idempotency_token)
     if lease != NO_LEASE:
@@ -225,7 +225,7 @@ def checkpoint(term: int, leases: Sequence[tuple[int, int]], *, convert: bool = 
 
 
 def compact(revision: int) -> Op:
-    """History up to `revision` may be forgotten."""
+    """A compaction of the history up to `revision`."""
     return (OP_COMPACT, revision)
 
 
@@ -255,7 +255,7 @@ def atomic_batch(guards: Sequence[Any], steps: Sequence[Any], idempotency_token:
 
 
 def checked(op: Op, auth_revision: int) -> Op:
-    """`op`, to be applied only if the auth revision is still `auth_revision`. 0 means that it was not checked."""
+    """Wrap `op` so that it is applied only at `auth_revision`. With 0, for no check, `op` is returned as it is."""
     return (OP_CHECKED, auth_revision, op) if auth_revision and op[0] != OP_CHECKED else op
 
 
@@ -265,19 +265,19 @@ def plain(op: Op) -> Op:
     return inner
 
 
-def shown(op: Any) -> str:
-    """An operation without its secrets, for messages."""
+def redact_op(op: Any) -> str:
+    """`op` as text for a message, without passwords or signing keys."""
     inner = op[2] if type(op) is tuple and len(op) == 3 and op[0] == OP_CHECKED else op
     if type(inner) is tuple and inner and inner[0] == OP_AUTH:
         return f"({OP_AUTH}, {inner[1] if len(inner) > 1 and type(inner[1]) is int else '?'}, ...)"
     return str(inner)[:200]
 
 
-def shown_command(data: bytes) -> str:
-    """An envelope without its secrets, for messages."""
+def redact_command(data: bytes) -> str:
+    """An encoded envelope as text for a message, without passwords or signing keys."""
     try:
         ops = decode(data).ops
-        secret = any(shown(op).startswith(f"({OP_AUTH},") for op in ops)
+        secret = any(redact_op(op).startswith(f"({OP_AUTH},") for op in ops)
     except (UnknownCommand, TypeError):
         secret = False
     if secret:
@@ -286,16 +286,16 @@ def shown_command(data: bytes) -> str:
 
 
 def with_token(op: Op, idempotency_token: IdempotencyToken | None) -> Op:
-    """`op`, which has no `idempotency_token` yet, with this one."""
+    """`op` with `idempotency_token` appended, unless that is None."""
     return op if idempotency_token is None else (*op, idempotency_token)
 
 
-def key_of_user(user: str, key: bytes) -> bytes:
+def user_scoped_key(user: str, key: bytes) -> bytes:
     """An idempotency key scoped to `user`, so that the keys of different users never collide."""
     return b"\0%b\0%b" % (user.encode(), key)
 
 
-def key_of_all(key: bytes) -> bytes:
+def unscoped_key(key: bytes) -> bytes:
     """An idempotency key without its user scope; `key` itself if it has none."""
     return key.split(b"\0", 2)[2] if key[:1] == b"\0" and key.count(b"\0") > 1 else key
 
@@ -304,17 +304,17 @@ def is_idempotency_key(key: Any) -> bool:
     """Whether this is a valid idempotency key, scoped to a user or not."""
     if type(key) is not bytes or not 0 < len(key) <= IDEMPOTENCY_KEY_BYTES_MAX + AUTH_NAME_CHARS_MAX + 2:
         return False
-    return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(key_of_all(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
+    return len(key) <= IDEMPOTENCY_KEY_BYTES_MAX or len(unscoped_key(key)) <= IDEMPOTENCY_KEY_BYTES_MAX
 
 
 def split_token(op: Op) -> tuple[Op, IdempotencyToken | None]:
-    """Split an operation into its body and its `idempotency_token`, which may be None."""
+    """Split an operation into its body and its idempotency token, which may be None."""
     fields = FIELDS[op[0]]
     return (op, None) if len(op) == fields else (op[:fields], op[fields])
 
 
 def has_token(op: Op) -> bool:
-    """Whether `op` carries a `idempotency_token`: it is then applied once, however often it is proposed."""
+    """Whether `op` has an idempotency token, so that it is applied once however often it is proposed."""
     if op[0] == OP_CHECKED:
         op = op[2]
     return len(op) > FIELDS[op[0]]
@@ -327,7 +327,7 @@ def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -
 
 
 def op_digest(op: Op) -> int:
-    """Like `request_digest`, for an operation of any kind without its `idempotency_token`."""
+    """Like `request_digest`, for an operation of any kind without its idempotency token."""
     kind = op[0]
     if kind == OP_PUT:
         return request_digest(OP_PUT, op[1], op[2], op[3])
@@ -366,8 +366,8 @@ def decode(data: bytes) -> Command:
         if more:
             (reading,) = more
             clock = ClockReading(*reading)
-    except (ValueError, TypeError, msgpack.UnpackException) as broken:
-        raise UnknownCommand(f"not a command envelope: {broken}") from broken
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise UnknownCommand(f"not a command envelope: {error}") from error
     if version != ENVELOPE_VERSION or kind not in (KIND_OPS, KIND_HINTS, KIND_CLOCK):
         raise UnknownCommand(f"command version {version!r}, kind {kind!r} is not known to this build")
     return Command(kind, ops, stamp, session, origin, clock)

@@ -1,4 +1,4 @@
-"""Keys of every type as they leave and enter a store, and their JSON, which the HTTP API and export files share.
+"""The exported form of keys of every type, and its JSON, which the HTTP API and export files share.
 
     {"key": "queue", "type": "list", "value": ["a", {"base64": "/w=="}], "ttl_ms": 5000, "part": 1, "more": true}
 
@@ -34,8 +34,10 @@ _DATABASES: Final = {database_prefix(number): number for number in range(1, limi
 
 
 class KeyInfo(NamedTuple):
-    """A key without its contents. `length`: its elements or events; for a string, its bytes. `memory_bytes`: what it
-    counts for in `data_bytes_max`. `ttl_ms`: its remaining time to live. `lease`: the lease that it ends with, or 0.
+    """The metadata of a key.
+
+    `length` counts its elements or events, or a string's bytes. `memory_bytes` is its share of `data_bytes_max`,
+    `ttl_ms` its remaining time to live, and `lease` the id of its lease, or 0.
     """
 
     key: bytes
@@ -186,7 +188,7 @@ def part_from_json(item: dict[str, Any]) -> KeyPart:
         raise ValueError('"more" must be true or false')
     ttl_ms = item.get("ttl_ms")
     part = KeyPart(
-        _key(item),
+        _parse_key(item),
         cast(KeyType, kind),
         [_ELEMENT_PARSERS[kind](element) for element in value],
         None if ttl_ms is None else whole_number("ttl_ms", ttl_ms, 1, limits.KEY_TTL_MS_MAX),
@@ -203,7 +205,7 @@ def part_from_json(item: dict[str, Any]) -> KeyPart:
 
 def info_from_json(item: dict[str, Any]) -> KeyInfo:
     """The inverse of `info_json`. Raises KeyError or ValueError."""
-    return KeyInfo(_key(item), *(item[name] for name in KeyInfo._fields[1:]))
+    return KeyInfo(_parse_key(item), *(item[name] for name in KeyInfo._fields[1:]))
 
 
 def whole_number(name: str, value: Any, least: int = 0, most: int = limits.REVISION_MAX) -> int:
@@ -215,13 +217,13 @@ def whole_number(name: str, value: Any, least: int = 0, most: int = limits.REVIS
     raise ValueError(f'"{name}" must be a whole number from {least} to {most}')
 
 
-def _key(item: dict[str, Any]) -> bytes:
+def _parse_key(item: dict[str, Any]) -> bytes:
     if ("key" in item) == ("key_base64" in item):
-        raise ValueError('give "key" or "key_base64", one of them')
-    return _data(item["key"] if "key" in item else {"base64": item["key_base64"]})
+        raise ValueError('give "key" or "key_base64", but not both')
+    return _parse_bytes(item["key"] if "key" in item else {"base64": item["key_base64"]})
 
 
-def _data(value: Any) -> bytes:
+def _parse_bytes(value: Any) -> bytes:
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, dict) and value.keys() == {"base64"} and isinstance(value["base64"], str):
@@ -232,13 +234,13 @@ def _data(value: Any) -> bytes:
     raise ValueError('expected text or {"base64": text}')
 
 
-def _pair(value: Any, second: Callable[[Any], Any] = _data) -> tuple[bytes, Any]:
+def _parse_pair(value: Any, second: Callable[[Any], Any] = _parse_bytes) -> tuple[bytes, Any]:
     if not isinstance(value, list) or len(value) != 2:
         raise ValueError("expected a pair: [field, value] or [member, score]")
-    return _data(value[0]), second(value[1])
+    return _parse_bytes(value[0]), second(value[1])
 
 
-def _score(value: Any) -> float:
+def _parse_score(value: Any) -> float:
     try:
         score = math.nan if isinstance(value, bool) else float(value)
     except (TypeError, ValueError, OverflowError):
@@ -248,26 +250,28 @@ def _score(value: Any) -> float:
     return score
 
 
-def _event_id(value: Any) -> str:
+def _parse_event_id(value: Any) -> str:
     match = _EVENT_ID.fullmatch(value) if isinstance(value, str) else None
     if match is None or max(map(int, match.groups())) >= 1 << 64:
         raise ValueError("the id of an event must be MILLISECONDS-SEQUENCE")
     return match[0]
 
 
-def _stream_element(value: Any) -> Any:
+def _parse_stream_element(value: Any) -> Any:
     match value:
         case {"id": event, "fields": [_, *_] as fields}:
-            return StreamEvent(_event_id(event), tuple(map(_pair, fields)))
+            return StreamEvent(_parse_event_id(event), tuple(map(_parse_pair, fields)))
         case {"last_id": event}:
-            return StreamLastId(_event_id(event))
+            return StreamLastId(_parse_event_id(event))
         case {"group": group, "after": after}:
-            return StreamGroup(_data(group), _event_id(after), whole_number("read", value.get("read", -1), -1))
+            return StreamGroup(
+                _parse_bytes(group), _parse_event_id(after), whole_number("read", value.get("read", -1), -1)
+            )
         case {"group": group, "consumer": consumer, "pending": event}:
             numbers = (whole_number(name, value.get(name)) for name in ("delivered_ms", "deliveries"))
-            return StreamPending(_data(group), _data(consumer), _event_id(event), *numbers)
+            return StreamPending(_parse_bytes(group), _parse_bytes(consumer), _parse_event_id(event), *numbers)
         case {"group": group, "consumer": consumer}:
-            return StreamConsumer(_data(group), _data(consumer))
+            return StreamConsumer(_parse_bytes(group), _parse_bytes(consumer))
         case {"bounds": [events, size, ms, discard]}:
             most_events, most_bytes, most_ms = (whole_number("bounds", each) for each in (events, size, ms))
             return StreamBounds((most_events, most_bytes, most_ms, whole_number("bounds", discard, 0, 1)))
@@ -275,12 +279,12 @@ def _stream_element(value: Any) -> Any:
 
 
 _ELEMENT_PARSERS: Final[dict[str, Callable[[Any], Any]]] = {
-    "string": _data,
-    "list": _data,
-    "hash": _pair,
-    "set": _data,
-    "zset": lambda value: _pair(value, _score),
-    "stream": _stream_element,
+    "string": _parse_bytes,
+    "list": _parse_bytes,
+    "hash": _parse_pair,
+    "set": _parse_bytes,
+    "zset": lambda value: _parse_pair(value, _parse_score),
+    "stream": _parse_stream_element,
 }
 
 
@@ -290,12 +294,12 @@ def size_problem(part: KeyPart) -> str | None:
         if isinstance(element, (StreamGroup, StreamConsumer, StreamPending)):
             if max(len(name) for name in element if type(name) is bytes) > limits.GROUP_NAME_BYTES_MAX:
                 return f"a group or consumer name above the limit of {limits.GROUP_NAME_BYTES_MAX} bytes"
-        elif _largest(element) > limits.VALUE_BYTES_MAX:
+        elif _largest_value_bytes(element) > limits.VALUE_BYTES_MAX:
             return f"a value above the limit of {limits.VALUE_BYTES_MAX:,} bytes"
     return None
 
 
-def _largest(element: Any) -> int:
+def _largest_value_bytes(element: Any) -> int:
     if isinstance(element, StreamEvent):
         return _packed_bytes(element)
     if type(element) is tuple:

@@ -9,7 +9,7 @@ member.
     2   OP_SET: replicated settings that can be changed
     3   OP_AUTH, OP_CHECKED: users, roles, permissions
     4   OP_PUT_TTL: a put with a lease of its own; comparisons with TARGET_CHANGE
-    5   OP_OPEN_SESSION_OF, and idempotency keys of one user (`key_of_user`)
+    5   OP_OPEN_SESSION_OF, and idempotency keys of one user (`user_scoped_key`)
     6   OP_STREAM, OP_CONSUME, also in transactions: streams of events, and the settings that bound them
     7   OP_ATOMIC_BATCH: lists, hashes, sets and sorted sets; higher bounds on leases and streams; OP_LARGE_TXN;
         KIND_CLOCK
@@ -29,8 +29,8 @@ FEATURE_LEVEL: Final = "feature_level"
 SETTINGS: Final = 2
 AUTH: Final = 3
 KEY_TTL: Final = 4
-OF_USERS: Final = 5
-"""From here on sessions and idempotency keys belong to their users."""
+USER_SCOPES: Final = 5
+"""From this level on, sessions and idempotency keys belong to their users."""
 STREAMS: Final = 6
 CLOCK_STEPS: Final = 7
 LARGE_TRANSACTIONS: Final = 7
@@ -40,6 +40,6 @@ COUNTERS: Final = 8
 SESSION_EVICTION: Final = 8
 
 
-def is_of_user(idempotency_token: IdempotencyToken | None) -> bool:
-    """Whether it is an idempotency key that belongs to a user."""
+def is_user_scoped(idempotency_token: IdempotencyToken | None) -> bool:
+    """Whether the token is an idempotency key that belongs to a user."""
     return type(idempotency_token) is bytes and idempotency_token[:1] == b"\0"

@@ -1,7 +1,7 @@
 """The membership of the cluster: a whole set, as Raft's single-server changes store it (dissertation 4.1).
 
-A configuration is effective when it is appended and is refolded from snapshot and log after a truncation. It travels in
-log entries, segment headers and snapshots in one form, `as_wire`.
+A configuration is effective when it is appended and is recomputed from snapshot and log after a truncation. It travels
+in log entries, segment headers and snapshots in one form, `as_wire`.
 """
 
 from dataclasses import dataclass, field
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 
 class Member(NamedTuple):
-    """`peer` and `http` are HOST:PORT and URL; `identity` the random id of its data directory, '' until bound."""
+    """A member. `peer` is its HOST:PORT, `http` its URL, `identity` its data directory's random id ("" until bound)."""
 
     name: str
     peer: str
@@ -54,8 +54,8 @@ class Configuration:
                 ):
                     raise ValueError("member")
                 parsed.append(Member(name, peer, http, voter, identity))
-        except (TypeError, ValueError) as broken:
-            raise ValueError(f"not a configuration: {broken}") from broken
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"not a configuration: {error}") from error
         return cls(index, tuple(sorted(parsed)))
 
 

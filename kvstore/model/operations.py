@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore import limits
 from kvstore.model import features, permissions, steps, streams, transactions
-from kvstore.model.auth import DELETE, READ, USER_PASSWORD, WRITE, is_name, known_auth
+from kvstore.model.auth import DELETE, READ, USER_PASSWORD, WRITE, is_name, is_well_formed_auth
 from kvstore.model.commands import (
     FIELDS,
     KEEP_LEASE,
@@ -44,7 +44,7 @@ from kvstore.model.commands import (
     Op,
     UnknownCommand,
     is_idempotency_key,
-    shown,
+    redact_op,
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.permissions import Need, Subject, both, on_key, on_range
@@ -67,7 +67,10 @@ def _always(_op: Op) -> bool:
 
 
 class Operation(NamedTuple):
-    """One row. `well_formed` is called with the fields of an operation, every other function with the operation."""
+    """The properties of one kind of operation.
+
+    `well_formed` is called with the fields of an operation, every other function with the whole operation.
+    """
 
     name: str
 
@@ -90,7 +93,7 @@ class Operation(NamedTuple):
     """The level that every member must know before it enters the log (`kvstore.model.features`)."""
 
     result_bytes: Callable[[Op], int] = lambda _op: 0
-    """The size that its result can reach, if that is large: it counts against the bounds of entries and queues."""
+    """The size that its result can reach, if that is large. It counts against the bounds of entries and queues."""
 
     permission_reads_state: bool = False
     """Whether `permission` depends on leases or sessions, so that the node has to catch up before the check."""
@@ -188,7 +191,9 @@ def _stream_permission(op: Op, _subject: Subject) -> Need:
 
 
 def _step_permission(step: steps.Step, subject: Subject) -> Need:
-    """The steps of a restore or a delete. The Redis server authorizes the commands that its runs are made of."""
+    """The permission for a step of a restore or a delete. The Redis server authorizes the commands that its atomic
+    batches are made of.
+    """
     action, names, *arguments = step
     if action == steps.STREAM:
         return _stream_permission((OP_STREAM, arguments[0], names[0], arguments[1]), subject)
@@ -343,7 +348,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
         "new session of a user",
         well_formed=is_name,
         permission=lambda op, subject: permissions.known if op[1] == subject.user else permissions.never,
-        feature_level=lambda _: features.OF_USERS,
+        feature_level=lambda _: features.USER_SCOPES,
     ),
     OP_CLOSE_SESSION: Operation(
         "session close",
@@ -362,29 +367,29 @@ OPERATIONS: Final[dict[int, Operation]] = {
     ),
     OP_AUTH: Operation(
         "change of users or roles",
-        well_formed=known_auth,
+        well_formed=is_well_formed_auth,
         permission=_auth_permission,
         feature_level=lambda _: features.AUTH,
     ),
     OP_STREAM: Operation(
         "change of a stream",
-        well_formed=streams.known_stream,
+        well_formed=streams.is_well_formed_stream,
         permission=_stream_permission,
         within_limits=lambda op: streams.within_bounds(*op[1:4], consumes=False),
         idempotent=True,
-        frees_room=lambda op: op[1] in streams.FREEING,
+        frees_room=lambda op: op[1] in streams.FREEING_ACTIONS,
         feature_level=lambda _: features.STREAMS,
     ),
     OP_CONSUME: Operation(
         "delivery to a consumer",
-        well_formed=streams.known_consume,
+        well_formed=streams.is_well_formed_consume,
         permission=lambda op, _: permissions.consumer(op[2]),
         within_limits=lambda op: streams.within_bounds(*op[1:4], consumes=True),
         feature_level=lambda _: features.STREAMS,
         result_bytes=lambda op: streams.answer_bytes(op[1], op[3]),
     ),
     OP_ATOMIC_BATCH: Operation(
-        "run of steps",
+        "atomic batch",
         well_formed=steps.is_well_formed,
         permission=lambda op, subject: both(*(_step_permission(step, subject) for step in op[2])),
         within_limits=lambda op: steps.within_limits(op[1], op[2]),
@@ -443,7 +448,7 @@ def frees_room(op: Op) -> bool:
 def required_level(op: Op) -> int:
     """The feature level that `op` needs."""
     level = OPERATIONS[op[0]].feature_level(op)
-    return max(level, features.OF_USERS) if len(op) > FIELDS[op[0]] and features.is_of_user(op[-1]) else level
+    return max(level, features.USER_SCOPES) if len(op) > FIELDS[op[0]] and features.is_user_scoped(op[-1]) else level
 
 
 def op_bytes(op: Op) -> int:
@@ -508,7 +513,7 @@ def check_command(command: Command) -> None:
     well_formed = is_well_formed if origin is None else is_well_formed_hint
     for op in ops:
         if not well_formed(op):
-            raise UnknownCommand(f"malformed or unknown operation {shown(op)}")
+            raise UnknownCommand(f"malformed or unknown operation {redact_op(op)}")
 
 
 def is_well_formed_hint(op: Any) -> bool:

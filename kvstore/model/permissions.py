@@ -11,7 +11,7 @@ from kvstore.model.auth import ADMIN, DELETE, LEASE, NAMES, READ, WATCH, WRITE, 
 from kvstore.model.primitives import prefix_end
 
 Need = Callable[[Rights], None]
-"""Raises Forbidden."""
+"""A permission check: raises Forbidden unless the given rights suffice."""
 
 _SHOWN_BYTES_MAX: Final = 200
 
@@ -34,7 +34,7 @@ class Subject(Protocol):
 
 
 def on_key(verb: int, key: bytes) -> Need:
-    """`verb` on one key."""
+    """Require `verb` on one key."""
 
     def need(rights: Rights) -> None:
         if not rights.on_key(verb, key):
@@ -44,7 +44,7 @@ def on_key(verb: int, key: bytes) -> Need:
 
 
 def on_range(verb: int, start: bytes, end: bytes | None) -> Need:
-    """`verb` on all keys of a range."""
+    """Require `verb` on all keys of a range."""
 
     def need(rights: Rights) -> None:
         if not rights.on_range(verb, start, end):
@@ -55,12 +55,12 @@ def on_range(verb: int, start: bytes, end: bytes | None) -> Need:
 
 
 def on_prefix(verb: int, prefix: bytes) -> Need:
-    """`verb` on all keys that begin with `prefix`."""
+    """Require `verb` on all keys that begin with `prefix`."""
     return on_range(verb, prefix, prefix_end(prefix))
 
 
 def anywhere(verb: int) -> Need:
-    """A verb that applies to no particular key."""
+    """Require `verb` on at least one range; for operations that name no key."""
 
     def need(rights: Rights) -> None:
         if not rights.anywhere(verb):
@@ -70,7 +70,7 @@ def anywhere(verb: int) -> Need:
 
 
 def both(*needs: Need) -> Need:
-    """All of `needs`."""
+    """Require all of `needs`."""
 
     def need(rights: Rights) -> None:
         for each in needs:
@@ -93,22 +93,22 @@ lease: Final = anywhere(LEASE)
 
 
 def put(key: bytes, lease_id: int) -> Need:
-    """A put. Attaching the key to a lease also needs the verb `lease`."""
+    """Require the permissions for a put. Attaching the key to a lease also needs the verb `lease`."""
     return both(on_key(WRITE, key), lease) if lease_id > 0 else on_key(WRITE, key)
 
 
 def consumer(stream: bytes) -> Need:
-    """Use of a consumer group. Unlike a plain reader, a consumer changes what others receive, so it needs `watch`."""
+    """Require `read` and `watch` on `stream`: unlike a plain reader, a consumer changes what others receive."""
     return both(on_key(READ, stream), on_key(WATCH, stream))
 
 
 def watched(key: bytes, *, prefix: bool) -> Need:
-    """A watch of a key or a prefix."""
+    """Require `watch` on a key or a prefix."""
     return on_prefix(WATCH, key) if prefix else on_key(WATCH, key)
 
 
 def revoke(subject: Subject, lease_id: int) -> Need:
-    """Revoking a lease deletes its keys. The refusal names none of them."""
+    """Require `lease`, and `delete` on all keys of the lease. The refusal names none of them."""
 
     def need(rights: Rights) -> None:
         lease(rights)
@@ -119,7 +119,7 @@ def revoke(subject: Subject, lease_id: int) -> Need:
 
 
 def use_session(subject: Subject, session: int) -> Need:
-    """A session may be used by its owner only; a shared one by every user."""
+    """Require that the session is the user's own, or is shared."""
 
     def need(_rights: Rights) -> None:
         if subject.session_owner(session) not in (None, "", subject.user):
@@ -129,7 +129,7 @@ def use_session(subject: Subject, session: int) -> Need:
 
 
 def close_session(subject: Subject, session: int) -> Need:
-    """An administrator may close any session."""
+    """Like `use_session`, except that an administrator may close any session."""
 
     def need(rights: Rights) -> None:
         if not rights.anywhere(ADMIN):

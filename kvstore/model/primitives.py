@@ -1,4 +1,4 @@
-"""Levels, stamps and the clock that gives them, and the order of keys."""
+"""Consistency levels, stamps and their hybrid logical clock, and the order of keys."""
 
 from collections.abc import Callable
 from enum import StrEnum
@@ -99,7 +99,7 @@ class HybridClock:
 
 
 def database_prefix(database: int) -> bytes:
-    """All Redis databases share the store's keyspace: the keys of each but the first have a prefix."""
+    """The key prefix of a Redis database; empty for database 0. All databases share the store's keyspace."""
     return b"__db%d__:" % database if database else b""
 
 

@@ -15,7 +15,7 @@ from kvstore.model.dumps import (
 )
 from kvstore.model.results import APPLIED, EVENT_ID_LOW, GROUP_EXISTS, STREAM_FULL, STREAM_NOT_FOUND, WRONG_TYPE
 from kvstore.model.steps import Step, StepResult
-from kvstore.model.streams import Given, pack_fields, parse_id
+from kvstore.model.streams import ClaimOptions, pack_fields, parse_id
 
 _OTHER_TYPE: Final = "the key holds another type than its earlier parts"
 _STEP_ERRORS: Final = {steps.WRONG_KIND: _OTHER_TYPE, steps.COLLECTION_FULL: "it has too many elements"}
@@ -29,8 +29,9 @@ _STREAM_ERRORS: Final = {
 
 
 def steps_of(part: KeyPart) -> list[Step]:
-    """Part 0 replaces what the key holds; later parts append. Every part sets the time to live, so that a key whose
-    last part never arrives still expires.
+    """The steps that write `part`. Part 0 replaces the key, and later parts append.
+
+    Every part sets the time to live, so that a key whose last part never arrives still expires.
     """
     names = (part.key,)
     if part.type == "string":
@@ -73,7 +74,7 @@ def _stream_writes(names: tuple[bytes], element: Any) -> Iterator[Step]:
     elif isinstance(element, StreamConsumer):
         yield steps.STREAM, names, streams.CONSUMER_CREATE, tuple(element)
     elif isinstance(element, StreamPending):
-        given = Given(delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_alone=1)
+        given = ClaimOptions(delivered_ms=element.delivered_ms, times=element.deliveries, force=1, ids_only=1)
         claim = (element.group, element.consumer, 0, (parse_id(element.pending),), tuple(given), 0)
         yield steps.CONSUME, names, streams.CONSUME_CLAIM, claim
     else:

@@ -69,11 +69,11 @@ class OpResult(NamedTuple):
 
 
 STREAM_BOUNDS: Final = "bounds"
-"""In place of a setting: the stream is at its own bounds, and a group still needs its oldest event."""
+"""The detail of STREAM_FULL when a stream is at its own bounds and a group still needs its oldest event."""
 
 
 def bound_reached(setting: str, status: int = FULL) -> OpResult:
-    """FULL or STREAM_FULL because of `setting`. Members before 0.11 name none, so the name must never be stored."""
+    """The result FULL or STREAM_FULL, naming `setting`. Members before 0.11 name none, so it must not be stored."""
     return OpResult(status, 0, 0, setting.encode())
 
 
@@ -179,10 +179,11 @@ class Change(NamedTuple):
 
 
 class MemberView(NamedTuple):
-    """One member as the answering node sees it; indices are None where it cannot know them. `refusal`: why one side
-    refuses the connection, if that makes it unreachable. `catch_up`, while it is far behind: the size of the snapshot
-    that it gets (`snapshot_bytes`, 0 without one), `snapshot_received_bytes`, the `log_bytes` that it needs after that,
-    and `snapshots_installed` since it was last up to date. `priority`: its `leader_priority`, while it is connected.
+    """One member as the responding node sees it; indices are None where it cannot know them.
+
+    `refusal` says why a handshake with it was rejected. `priority` is its `leader_priority`, while it is connected.
+    `catch_up` is set while it lags far behind, with `snapshot_bytes` (0 without a snapshot), `snapshot_received_bytes`,
+    the `log_bytes` that it needs after that, and `snapshots_installed` since it was last up to date.
     """
 
     name: str

@@ -160,6 +160,6 @@ DATABASE_SETTINGS: Final = {
         (database_evicts(database), Bounds(0, 1, "flag")),
     )
 }
-"""These are absent from the state until they are set. 0 turns one off."""
+"""The settings of the Redis databases. They are absent from the state until set; 0 turns one off."""
 
 SETTABLE: Final = CHANGEABLE | DATABASE_SETTINGS

@@ -1,12 +1,13 @@
-"""Runs: the log operation that changes lists, hashes, sets and sorted sets, together with strings and streams.
+"""Atomic batches: the log operation that changes lists, hashes, sets and sorted sets, together with strings and
+streams.
 
     (OP_ATOMIC_BATCH, guards, steps [, token])
 
-R1. If a guard does not hold, nothing is applied, and the result's version is 0. Otherwise it is 1.
-R2. Steps are applied in order, and each sees the earlier ones. A step that fails changes nothing and reports its error;
-    the others are still applied, as between MULTI and EXEC.
-R3. A name holds a string, a collection or a stream. Where a string and a stream share one, steps mean the string.
-R4. All changes of strings take one revision. Collections take none and have no history.
+AB1. If a guard does not hold, nothing is applied, and the result's version is 0. Otherwise it is 1.
+AB2. Steps are applied in order, and each sees the earlier ones. A step that fails changes nothing and reports its
+     error; the others are still applied, as between MULTI and EXEC.
+AB3. A name holds a string, a collection or a stream. Where a string and a stream share one, steps mean the string.
+AB4. All changes of strings take one revision. Collections take none and have no history.
 
 Steps only write. Reads are evaluated by the node that received the command, and become guards.
 
@@ -41,11 +42,11 @@ Steps only write. Reads are evaluated by the node that received the command, and
 
 The result's detail has (error, value) for each step. The elements of a sorted set are (member, score, ...).
 
-R5. POP with `hold_ms` moves the elements into a hand-out, whose id is that of a lease of `hold_ms`. RELEASE forgets the
-    hand-out: the client has received it. RETURN, or the end of the lease, puts the elements back where they came from.
-    Deleting the name discards its hand-outs.
-R6. A run that would take too much work (`kvstore.state.work`) is refused with TOO_LARGE, and nothing is applied.
-R7. `ttl_ms` becomes a deadline (`kvstore.state.deadlines`); before feature level 8, a lease.
+AB5. POP with `hold_ms` moves the elements into a hand-out, whose id is that of a lease of `hold_ms`. RELEASE forgets
+     the hand-out: the client has received it. RETURN, or the end of the lease, puts the elements back where they came
+     from. Deleting the name discards its hand-outs.
+AB6. A batch that would take too much work (`kvstore.state.work`) is refused with TOO_LARGE, and nothing is applied.
+AB7. `ttl_ms` becomes a deadline (`kvstore.state.deadlines`); before feature level 8, a lease.
 """
 
 import math
@@ -122,7 +123,9 @@ Guard = tuple[bytes, int, int, bytes]
 StepResult = tuple[int, Any]
 """(error, value)"""
 
-_FREEING: Final = frozenset({DELETE, POP, LIST_REMOVE, LIST_TRIM, REMOVE, REMOVE_RANKS, REMOVE_SCORES, RELEASE, RETURN})
+_FREEING_ACTIONS: Final = frozenset(
+    {DELETE, POP, LIST_REMOVE, LIST_TRIM, REMOVE, REMOVE_RANKS, REMOVE_SCORES, RELEASE, RETURN}
+)
 _RESULT_SHARE_BYTES: Final = 65 << 10
 _INTEGERS: Final = range(-(1 << 63), 1 << 63)
 
@@ -153,13 +156,15 @@ def with_ttl_at_least(step: Step, ttl_ms: int) -> Step:
 
 
 def feature_level(steps: Sequence[Step]) -> int:
-    """The feature level that a run of these steps needs."""
+    """The feature level that a batch of these steps needs."""
     return features.COUNTERS if any(step[0] == STRING_INCREMENT for step in steps) else features.COLLECTIONS
 
 
 def frees_room(steps: Sequence[Step]) -> bool:
     """Whether the steps may be applied while the store is full."""
-    return all(step[0] in _FREEING or (step[0] == STREAM and step[2] in streams.FREEING) for step in steps)
+    return all(
+        step[0] in _FREEING_ACTIONS or (step[0] == STREAM and step[2] in streams.FREEING_ACTIONS) for step in steps
+    )
 
 
 def result_bytes(steps: Sequence[Step]) -> int:
@@ -168,12 +173,12 @@ def result_bytes(steps: Sequence[Step]) -> int:
 
 
 def is_well_formed(guards: Any, steps: Any) -> bool:
-    """Whether this build can apply the run. Applying a run that passes never raises."""
+    """Whether this build can apply the batch. Applying a batch that passes never raises."""
     return type(guards) is type(steps) is tuple and all(map(_is_guard, guards)) and all(map(_is_step, steps))
 
 
 def within_limits(guards: Sequence[Guard], steps: Sequence[Step]) -> bool:
-    """Whether a well-formed run is within the limits that nodes enforce before they propose it."""
+    """Whether a well-formed batch is within the limits that nodes enforce before they propose it."""
     return max(len(guards), len(steps)) <= ATOMIC_BATCH_STEPS_MAX and all(map(_step_within_limits, steps))
 
 
@@ -198,16 +203,16 @@ def _is_guard(guard: Any) -> bool:
 
 
 def _is_step(step: Any) -> bool:
-    if type(step) is not tuple or len(step) < 2 or type(step[0]) is not int or step[0] not in _SHAPES:
+    if type(step) is not tuple or len(step) < 2 or type(step[0]) is not int or step[0] not in _SIGNATURES:
         return False
     action, names, arguments = step[0], step[1], step[2:]
-    count, checks = _SHAPES[action][0], _SHAPES[action][1:]
+    count, checks = _SIGNATURES[action][0], _SIGNATURES[action][1:]
     if not _are_bytes(names) or not all(names) or not (len(names) == count if count >= 0 else names):
         return False
     if action == STREAM:
-        return len(arguments) == 2 and streams.known_stream(arguments[0], names[0], arguments[1])
+        return len(arguments) == 2 and streams.is_well_formed_stream(arguments[0], names[0], arguments[1])
     if action == CONSUME:
-        return len(arguments) == 2 and streams.known_consume(arguments[0], names[0], arguments[1])
+        return len(arguments) == 2 and streams.is_well_formed_consume(arguments[0], names[0], arguments[1])
     return len(arguments) == len(checks) and all(map(call, checks, arguments))
 
 
@@ -245,7 +250,7 @@ _is_flag: Final = _one_of((0, 1))
 _is_integer: Final = _one_of(_INTEGERS)
 _is_count: Final = _one_of(range(1 << 63))
 
-_SHAPES: Final[dict[int, tuple[Any, ...]]] = {
+_SIGNATURES: Final[dict[int, tuple[Any, ...]]] = {
     PUT: (1, _is_bytes, _one_of(range(KEEP_TTL, 1 << 63))),
     DELETE: (1,),
     EXPIRE: (1, _is_count, _one_of((ALWAYS, IF_PERSISTENT, IF_VOLATILE))),

@@ -9,7 +9,7 @@ that bytes compare as ids do. An event's field-value pairs are packed once, by t
     STREAM_TRIM      (trim,)                                                 its version: events removed
     STREAM_DELETE    (ids,)                                                  likewise
     STREAM_REMOVE    ()                                                      the whole stream with its groups
-    STREAM_BOUND     (events, bytes, ms, 1 to discard what groups need)      0 for no bound; see E4 of `kvstore.state`
+    STREAM_BOUND     (events, bytes, ms, 1 to discard what groups need)      0 for no bound; see E4 of `state.streams`
     GROUP_CREATE     (group, id, read, 1 to make the stream)                 it begins after `id`; b"": at the end
     GROUP_SET_ID     (group, id, read)
     GROUP_DESTROY    (group,)
@@ -26,8 +26,8 @@ no idempotency key: the events of a lost response are pending, and can be reques
 
     CONSUME_NEW      (group, consumer, count, bytes, 1 for no acknowledgement)
     CONSUME_OWN      (group, consumer, count, bytes, after id)               what it has pending
-    CONSUME_CLAIM    (group, consumer, idle ms, ids, given, bytes)           see `Given`
-    CONSUME_IDLE     (group, consumer, idle ms, from id, count, ids alone, bytes)     whatever is pending for that long
+    CONSUME_CLAIM    (group, consumer, idle ms, ids, options, bytes)see `ClaimOptions`
+    CONSUME_IDLE     (group, consumer, idle ms, from id, count, ids only, bytes)     whatever is pending for that long
 
 Their results' detail is made by `pack_delivered`.
 """
@@ -66,7 +66,7 @@ TRIM_EVENTS: Final = 0
 TRIM_BELOW: Final = 1
 
 EventId = bytes
-"""16 bytes."""
+"""An event's id: milliseconds and sequence number, in 16 bytes."""
 
 Trim = tuple[int, Any, int]
 
@@ -75,16 +75,16 @@ LAST_ID: Final = b"\xff" * 16
 _PART_MAX: Final = (1 << 64) - 1
 
 
-FREEING: Final = frozenset({STREAM_TRIM, STREAM_DELETE, STREAM_REMOVE, STREAM_BOUND, GROUP_DESTROY, GROUP_ACK})
+FREEING_ACTIONS: Final = frozenset({STREAM_TRIM, STREAM_DELETE, STREAM_REMOVE, STREAM_BOUND, GROUP_DESTROY, GROUP_ACK})
 """The actions of OP_STREAM that are accepted while the disk is full."""
 
-_BYTES_AT: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5, CONSUME_IDLE: 6}
+_BYTES_ARGUMENT: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5, CONSUME_IDLE: 6}
 """For each action of OP_CONSUME, the position of the argument that limits the response's bytes."""
 
 
 def answer_bytes(action: int, arguments: Sequence[Any]) -> int:
     """The largest response that a consume operation can have."""
-    size: int = arguments[_BYTES_AT[action]]
+    size: int = arguments[_BYTES_ARGUMENT[action]]
     return size
 
 
@@ -101,11 +101,11 @@ class Event(NamedTuple):
     """Field, value, field, value, ..."""
 
 
-class Given(NamedTuple):
+class ClaimOptions(NamedTuple):
     """The options of a claim.
 
     The events count as delivered at `delivered_ms` or, if that is -1, `idle_ms` ago. `times` is their new delivery
-    count; -1 increments it. `force`: also claim events that are not pending. `ids_alone`: return only ids, and do not
+    count; -1 increments it. `force`: also claim events that are not pending. `ids_only`: return only ids, and do not
     count a delivery. `last_id`: advance the group's cursor to at least this id.
     """
 
@@ -113,22 +113,22 @@ class Given(NamedTuple):
     delivered_ms: int = -1
     times: int = -1
     force: int = 0
-    ids_alone: int = 0
+    ids_only: int = 0
     last_id: EventId = FIRST_ID
 
 
 def event_id(ms: int, sequence: int) -> EventId:
-    """The id as bytes."""
+    """The id with these milliseconds and this sequence number."""
     return (ms << 64 | sequence).to_bytes(16, "big")
 
 
 def id_parts(event: EventId) -> tuple[int, int]:
-    """(milliseconds, sequence)."""
+    """The (milliseconds, sequence) of an id."""
     return int.from_bytes(event[:8], "big"), int.from_bytes(event[8:], "big")
 
 
 def show_id(event: EventId) -> str:
-    """The id as people and clients see it."""
+    """The id as text: MILLISECONDS-SEQUENCE."""
     ms, sequence = id_parts(event)
     return f"{ms}-{sequence}"
 
@@ -139,15 +139,15 @@ def parse_id(text: str | bytes, sequence: int = 0) -> EventId:
         text = text.decode("ascii", "replace")
     ms, dash, rest = text.partition("-")
     # int() also takes signs, spaces, underscores and other alphabets.
-    if not (_digits(ms) and (_digits(rest) or not dash)):
-        raise BadEventId(f"{text[:64]!r} is no event's id: it is MILLISECONDS-SEQUENCE, or MILLISECONDS")
+    if not (_is_decimal(ms) and (_is_decimal(rest) or not dash)):
+        raise BadEventId(f"{text[:64]!r} is not an event id: expected MILLISECONDS-SEQUENCE or MILLISECONDS")
     parts = int(ms), int(rest) if dash else sequence
     if max(parts) > _PART_MAX:
-        raise BadEventId(f"{text[:64]!r} is no event's id: a part of it has more than 64 bits")
+        raise BadEventId(f"{text[:64]!r} is not an event id: each part must fit into 64 bits")
     return event_id(*parts)
 
 
-def _digits(text: str) -> bool:
+def _is_decimal(text: str) -> bool:
     return 0 < len(text) <= 20 and text.isascii() and text.isdigit()
 
 
@@ -189,7 +189,7 @@ class Delivered(NamedTuple):
 def pack_delivered(
     events: Sequence[Any], next_id: EventId = FIRST_ID, gone: Sequence[EventId] = (), times: Sequence[int] = ()
 ) -> bytes:
-    """A `Delivered`; each of `events` is an id, or (id, revision, packed fields)."""
+    """Encode a `Delivered`. Each of `events` is an id, or (id, revision, packed fields)."""
     packed: bytes = msgpack.packb((events, next_id, gone, times))
     return packed
 
@@ -208,19 +208,19 @@ def unpack_delivered(detail: bytes) -> Delivered:
 # Validation: first the shapes, which are part of the log format, then the bounds on requests.
 
 
-def known_stream(action: Any, stream: Any, arguments: Any) -> bool:
-    """Whether this is an operation that this build can apply."""
-    return _known(_STREAM, action, stream, arguments)
+def is_well_formed_stream(action: Any, stream: Any, arguments: Any) -> bool:
+    """Whether these are the fields of an OP_STREAM that this build can apply."""
+    return _matches_signature(_STREAM_VALIDATORS, action, stream, arguments)
 
 
-def known_consume(action: Any, stream: Any, arguments: Any) -> bool:
-    """Whether this is a consume operation that this build can apply."""
-    return _known(_CONSUME, action, stream, arguments)
+def is_well_formed_consume(action: Any, stream: Any, arguments: Any) -> bool:
+    """Whether these are the fields of an OP_CONSUME that this build can apply."""
+    return _matches_signature(_CONSUME_VALIDATORS, action, stream, arguments)
 
 
 def in_transaction(action: Any, stream: Any, arguments: Any) -> bool:
-    """Whether it can be a step of a transaction: a new event that is given its id, or an acknowledgement."""
-    if action not in (STREAM_ADD, GROUP_ACK) or not known_stream(action, stream, arguments):
+    """Whether a stream operation is allowed in a transaction: an append with a generated id, or an acknowledgement."""
+    if action not in (STREAM_ADD, GROUP_ACK) or not is_well_formed_stream(action, stream, arguments):
         return False
     return action == GROUP_ACK or (arguments[0] == b"" and not arguments[3])
 
@@ -248,7 +248,7 @@ def within_bounds(action: int, stream: bytes, arguments: tuple[Any, ...], *, con
     return True
 
 
-def _known(table: dict[int, Callable[..., bool]], action: Any, stream: Any, arguments: Any) -> bool:
+def _matches_signature(table: dict[int, Callable[..., bool]], action: Any, stream: Any, arguments: Any) -> bool:
     fits = table.get(action) if type(action) is int else None
     if fits is None or type(stream) is not bytes or type(arguments) is not tuple:
         return False
@@ -266,18 +266,18 @@ def _are_ids(events: Any) -> bool:
     return type(events) is tuple and all(map(_is_id, events))
 
 
-def _names(*names: Any) -> bool:
+def _are_names(*names: Any) -> bool:
     return all(type(name) is bytes for name in names)
 
 
-def _counts(*numbers: Any) -> bool:
+def _are_counts(*numbers: Any) -> bool:
     return all(type(number) is int and 0 <= number < 1 << 63 for number in numbers)
 
 
 def _is_trim(trim: Any) -> bool:
-    if type(trim) is not tuple or len(trim) != 3 or not _counts(trim[2]):
+    if type(trim) is not tuple or len(trim) != 3 or not _are_counts(trim[2]):
         return False
-    return (trim[0] == TRIM_EVENTS and _counts(trim[1])) or (trim[0] == TRIM_BELOW and _is_id(trim[1]))
+    return (trim[0] == TRIM_EVENTS and _are_counts(trim[1])) or (trim[0] == TRIM_BELOW and _is_id(trim[1]))
 
 
 def _is_start(event: Any, read: Any) -> bool:
@@ -288,47 +288,50 @@ def _is_flag(flag: Any) -> bool:
     return type(flag) is int and flag in (0, 1)
 
 
-def _is_given(given: Any) -> bool:
-    if type(given) is not tuple or len(given) != 6:
+def _is_claim_options(options: Any) -> bool:
+    if type(options) is not tuple or len(options) != 6:
         return False
-    idle_ms, delivered_ms, times, force, ids_alone, last_id = given
+    idle_ms, delivered_ms, times, force, ids_only, last_id = options
     return (
-        _counts(idle_ms)
+        _are_counts(idle_ms)
         and type(delivered_ms) is type(times) is int
         and min(delivered_ms, times) >= -1
         and max(delivered_ms, times) < 1 << 63
         and _is_flag(force)
-        and _is_flag(ids_alone)
+        and _is_flag(ids_only)
         and _is_id(last_id)
     )
 
 
-_STREAM: Final[dict[int, Callable[..., bool]]] = {
+_STREAM_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     STREAM_ADD: lambda event, packed, trim, must_exist: (
-        _names(event, packed) and len(event) in (0, 8, 16) and (trim is None or _is_trim(trim)) and _is_flag(must_exist)
+        _are_names(event, packed)
+        and len(event) in (0, 8, 16)
+        and (trim is None or _is_trim(trim))
+        and _is_flag(must_exist)
     ),
     STREAM_TRIM: lambda trim: _is_trim(trim),
     STREAM_DELETE: lambda events: _are_ids(events),
     STREAM_REMOVE: lambda: True,
-    STREAM_BOUND: lambda events, size, ms, discard: _counts(events, size, ms) and _is_flag(discard),
-    GROUP_CREATE: lambda group, event, read, make: _names(group) and _is_start(event, read) and _is_flag(make),
-    GROUP_SET_ID: lambda group, event, read: _names(group) and _is_start(event, read),
-    GROUP_DESTROY: lambda group: _names(group),
-    GROUP_ACK: lambda group, events: _names(group) and _are_ids(events),
-    CONSUMER_CREATE: lambda group, consumer: _names(group, consumer),
-    CONSUMER_DELETE: lambda group, consumer: _names(group, consumer),
+    STREAM_BOUND: lambda events, size, ms, discard: _are_counts(events, size, ms) and _is_flag(discard),
+    GROUP_CREATE: lambda group, event, read, make: _are_names(group) and _is_start(event, read) and _is_flag(make),
+    GROUP_SET_ID: lambda group, event, read: _are_names(group) and _is_start(event, read),
+    GROUP_DESTROY: lambda group: _are_names(group),
+    GROUP_ACK: lambda group, events: _are_names(group) and _are_ids(events),
+    CONSUMER_CREATE: lambda group, consumer: _are_names(group, consumer),
+    CONSUMER_DELETE: lambda group, consumer: _are_names(group, consumer),
 }
-_CONSUME: Final[dict[int, Callable[..., bool]]] = {
+_CONSUME_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     CONSUME_NEW: lambda group, consumer, count, size, no_ack: (
-        _names(group, consumer) and _counts(count, size) and _is_flag(no_ack)
+        _are_names(group, consumer) and _are_counts(count, size) and _is_flag(no_ack)
     ),
     CONSUME_OWN: lambda group, consumer, count, size, after: (
-        _names(group, consumer) and _counts(count, size) and _is_id(after)
+        _are_names(group, consumer) and _are_counts(count, size) and _is_id(after)
     ),
-    CONSUME_CLAIM: lambda group, consumer, idle_ms, events, given, size: (
-        _names(group, consumer) and _counts(idle_ms, size) and _are_ids(events) and _is_given(given)
+    CONSUME_CLAIM: lambda group, consumer, idle_ms, events, options, size: (
+        _are_names(group, consumer) and _are_counts(idle_ms, size) and _are_ids(events) and _is_claim_options(options)
     ),
-    CONSUME_IDLE: lambda group, consumer, idle_ms, start, count, ids_alone, size: (
-        _names(group, consumer) and _counts(idle_ms, count, size) and _is_id(start) and _is_flag(ids_alone)
+    CONSUME_IDLE: lambda group, consumer, idle_ms, start, count, ids_only, size: (
+        _are_names(group, consumer) and _are_counts(idle_ms, count, size) and _is_id(start) and _is_flag(ids_only)
     ),
 }

@@ -85,7 +85,7 @@ class _Span(NamedTuple):
     end: bytes | None
     writes: bool
 
-    def meets(self, earlier: "_Span") -> bool:
+    def conflicts_with(self, earlier: "_Span") -> bool:
         """Whether the two spans overlap and the earlier one writes."""
         if not earlier.writes:
             return False
@@ -108,14 +108,14 @@ def large_transaction(comparisons: Sequence[Comparison], then: Sequence[Step], o
     return OP_LARGE_TXN, tuple(comparisons), tuple(then), tuple(otherwise)
 
 
-def packed(chosen: list[Any]) -> bytes:
-    """The answers `[succeeded, [answer, ...]]` as `OpResult.detail`."""
+def pack_results(chosen: list[Any]) -> bytes:
+    """Encode a transaction's results, `[succeeded, [answer, ...]]`, as `OpResult.detail`."""
     detail: bytes = msgpack.packb(chosen)
     return detail
 
 
-def unpacked(detail: bytes) -> tuple[bool, tuple[Any, ...]]:
-    """The inverse of `packed`."""
+def unpack_results(detail: bytes) -> tuple[bool, tuple[Any, ...]]:
+    """The inverse of `pack_results`."""
     succeeded, answers = msgpack.unpackb(detail, use_list=False)
     return succeeded, answers
 
@@ -134,14 +134,14 @@ def check(comparisons: Any, then: Any, otherwise: Any, *, large: bool = False) -
 def _check_lists(comparisons: Any, then: Any, otherwise: Any, value_bytes_max: int, *, nested: bool) -> int:
     """Check each comparison and each step by itself. Returns their number."""
     if not type(comparisons) is type(then) is type(otherwise) is tuple:
-        raise BadTransaction("comparisons and operations are lists")
+        raise BadTransaction("comparisons and operations must be lists")
     count = len(comparisons) + len(then) + len(otherwise)
     for comparison in comparisons:
         _check_comparison(comparison, value_bytes_max)
     for step in then + otherwise:
         if type(step) is tuple and len(step) == 4 and step[0] == OP_TXN:
             if nested:
-                raise BadTransaction("a transaction within a transaction holds no other")
+                raise BadTransaction("transactions can be nested only one level deep")
             count += _check_lists(step[1], step[2], step[3], value_bytes_max, nested=True)
         else:
             _check_step(step, value_bytes_max)
@@ -164,7 +164,7 @@ def _check_comparison(comparison: Any, value_bytes_max: int) -> None:
 def _check_step(step: Any, value_bytes_max: int) -> None:
     if type(step) is tuple and len(step) == 4 and step[0] == OP_STREAM:
         if not in_transaction(*step[1:]) or not within_bounds(*step[1:], consumes=False):
-            raise BadTransaction("an operation on a stream is malformed, out of bounds, or none for a transaction")
+            raise BadTransaction("a stream operation is malformed, out of bounds, or not allowed in a transaction")
         return
     match step:
         case (kind, bytes(key), bytes(value), int(lease)) if kind == OP_PUT:
@@ -206,10 +206,10 @@ def _spans(steps: Sequence[Step]) -> list[_Span]:
     for place, added in enumerate(together):
         for span in added:
             for other in chain.from_iterable(together[:place]):
-                if span.meets(other):
+                if span.conflicts_with(other):
                     raise BadTransaction(
-                        f"two operations of one list meet at the key {max(span.start, other.start)!r}: each key is "
-                        "changed once at most, and read only in front of that"
+                        f"two operations of one branch conflict at the key {max(span.start, other.start)!r}: "
+                        "a key can be changed only once, and not read after its change"
                     )
     return spans
 

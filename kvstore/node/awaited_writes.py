@@ -16,7 +16,7 @@ from kvstore.model.results import (
     TxnAnswer,
     WriteAnswer,
 )
-from kvstore.model.transactions import unpacked
+from kvstore.model.transactions import unpack_results
 from kvstore.node.refusals import refusal
 from kvstore.node.store import DataStore, Entry, Pending, Result, Writer, Written
 from kvstore.util.request_context import REQUEST, RequestContext, context_of
@@ -77,7 +77,7 @@ def write_answer(op: Op, level: Level, result: Result, entry: Entry) -> WriteAns
 async def transact(store: DataStore, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> TxnAnswer:
     """Writes a transaction (`kvstore.model.transactions`) and unpacks its result."""
     result, required, acked = await store.write(op, level=level, timeout_s=timeout_s)
-    succeeded, answers = unpacked(result.detail)
+    succeeded, answers = unpack_results(result.detail)
     return TxnAnswer(succeeded, result.revision, level, required, acked, answers)
 
 

@@ -522,7 +522,7 @@ class Node(AppliedState):
             decoded = commands.decode(command)
             results = self.machine.apply(index, term, decoded)
         except Exception as error:
-            shown = commands.shown_command(command)
+            shown = commands.redact_command(command)
             raise ApplyFailed(f"log index {index}, term {term}: {error!r}; the command is {shown}") from error
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, command)

@@ -21,7 +21,7 @@ from kvstore.node.hinted.overlay import Overlay
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Compacted as NotKept
 from kvstore.state.machine import Machine
-from kvstore.state.past import NOTHING_SHOWN
+from kvstore.state.past import NO_OVERRIDES
 from kvstore.state.stream import Stream
 from kvstore.util import slices
 
@@ -121,17 +121,17 @@ def key_range(
     """
 
     def run(state: State) -> RangeAnswer:
-        machine, shown = state.machine, NOTHING_SHOWN
+        machine, overrides = state.machine, NO_OVERRIDES
         if revision is not None:
             try:
-                shown = machine.shown_at(revision, further=after is not None)
+                overrides = machine.overrides_at(revision, continued=after is not None)
             except NotKept as not_kept:
                 raise _compacted_error(not_kept) from None
         elif state.overlay:
-            shown = state.overlay.shown(machine, start, end)
+            overrides = state.overlay.overrides(machine, start, end)
         size = bytes_max or limits.RANGE_PAGE_BYTES_MAX
         records, total, next_key = machine.range(
-            start, end, limit=limit, after=after, bytes_max=size, reverse=reverse, shown=shown, count=count
+            start, end, limit=limit, after=after, bytes_max=size, reverse=reverse, overrides=overrides, count=count
         )
         read_at = machine.revision if revision is None else revision
         return RangeAnswer(read_at, total, records, next_key, machine.applied_index, state.leader, state.stamp)

@@ -1,4 +1,4 @@
-"""Times to live in a cluster below feature level 7, which has neither runs nor deadlines.
+"""Times to live in a cluster below feature level 7, which has neither atomic batches nor deadlines.
 
 Each key gets a lease, which is granted before the transaction that puts the key. A lease whose key has left it ends in
 its own time. So that a key which is written again and again does not pile them up, its previous lease is revoked.

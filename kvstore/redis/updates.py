@@ -1,8 +1,8 @@
 """Commands whose writes depend on what they read, written with conditions.
 
 1. The commands are computed on this node's applied state. It may be behind; the conditions will detect that.
-2. If they change something, all of it is written in one run, or in a transaction before the upgrade, that holds
-   only if every key that they read is unchanged. Otherwise they are computed again on a fresh state, a bounded
+2. If they change something, all of it is written in one atomic batch, or in a transaction before the upgrade, that
+   holds only if every key that they read is unchanged. Otherwise they are computed again on a fresh state, a bounded
    number of times. A write whose outcome is unknown is never computed again.
 3. If they change nothing, the reply must be of a state as fresh as the level requires: it is computed once more on
    such a state.
@@ -366,8 +366,8 @@ class Changes:
         return not view.suspended or all(map(self._store.machine.holds, view.guards()))
 
     async def write_atomic_batch(self, view: View, level: Level, auth_revision: int) -> Sequence[StepResult] | None:
-        """Write the changes of `view` as a run. Returns the results of its steps; None if something that it has read
-        has changed. Raises KvError, CommandError.
+        """Write the changes of `view` as an atomic batch. Returns the results of its steps; None if something that it
+        has read has changed. Raises KvError, CommandError.
         """
         guards = tuple(view.guards())
         await slices.pause(len(guards) + len(view.writes) + len(view.steps))
@@ -407,7 +407,7 @@ class Changes:
             if isinstance(error, CommandError) or error.outcome == "not_applied":
                 self._leases.discard(leases.values())
             raise
-        succeeded, answers = (True, ()) if op[0] == OP_PUT else transactions.unpacked(result.detail)
+        succeeded, answers = (True, ()) if op[0] == OP_PUT else transactions.unpack_results(result.detail)
         if not succeeded:
             self._leases.discard(leases.values())
             return None
@@ -429,7 +429,7 @@ def contended() -> CommandError:
 
 
 def _needs_atomic_batch(view: View) -> bool:
-    """Until the cluster has reached the feature level of runs, only what needs them raises it."""
+    """Until the cluster has reached the feature level of atomic batches, only what needs them raises it."""
     if view.upgraded:
         return True
     if len(view.writes) + len(view.reads) + len(view.steps) + len(view.acknowledged) > limits.TXN_OPS_MAX:

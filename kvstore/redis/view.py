@@ -156,7 +156,7 @@ class View:
         self._checked_index = machine.applied_index
         self._merged = MergedSteps()
         self.upgraded = machine.feature_level >= COLLECTIONS
-        """Whether the cluster is known to accept runs."""
+        """Whether the cluster is known to accept atomic batches."""
         self.has_counters = machine.feature_level >= COUNTERS
         """Whether it accepts the step STRING_INCREMENT."""
         self.context = Context()

@@ -6,7 +6,7 @@
     batch.py            many independent reads and writes in one call
 
 A request is checked against the users and roles that this node has applied. A write carries the auth revision of that
-check, and the state machine applies it only if the revision is still current (rule A2 of `kvstore.state.auth`): that
+check, and the state machine applies it only if the revision is still current (rule AU2 of `kvstore.state.auth`): that
 is the check that decides. A read is checked again before its result is returned, if users or roles have changed.
 
 May import `auth`, `node` and the layers below them.

@@ -14,7 +14,7 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.errors import AuthChanged, KvError, UpgradeIncomplete
 from kvstore.model import permissions
 from kvstore.model.auth import Rights
-from kvstore.model.commands import FIELDS, OP_CHECKED, OP_OPEN_SESSION, Op, key_of_user, open_session, plain
+from kvstore.model.commands import FIELDS, OP_CHECKED, OP_OPEN_SESSION, Op, open_session, plain, user_scoped_key
 from kvstore.model.operations import OPERATIONS
 from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
@@ -92,7 +92,7 @@ class Authorizer:
             if type(op[-1]) is tuple:
                 self.check_session(op[-1][0], caught_up=caught_up)
             elif scoped:
-                op = (*op[:-1], key_of_user(self.user, op[-1]))
+                op = (*op[:-1], user_scoped_key(self.user, op[-1]))
         elif op[0] == OP_OPEN_SESSION and scoped:
             op = open_session(self.user)
         return OP_CHECKED, revision, op

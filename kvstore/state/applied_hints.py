@@ -25,8 +25,8 @@ from kvstore.model.settings import ORIGINS_MAX, RECEIPT_RUNS_MAX
 _STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOUND})
 
 
-class _Runs:
-    """The results of one node's hints in one epoch. `starts` are the first sequences of the runs, rising."""
+class _ResultRuns:
+    """The run-length encoded results of one node's hints in one epoch. `starts` has each run's first sequence."""
 
     __slots__ = ("counts", "revisions", "starts", "statuses")
 
@@ -60,14 +60,14 @@ class _Runs:
         for column in (self.starts, self.counts, self.statuses, self.revisions):
             del column[:count]
 
-    def copy(self) -> "_Runs":
-        copied = _Runs()
+    def copy(self) -> "_ResultRuns":
+        copied = _ResultRuns()
         copied.starts, copied.counts = self.starts.copy(), self.counts.copy()
         copied.statuses, copied.revisions = self.statuses.copy(), self.revisions.copy()
         return copied
 
 
-class _Node:
+class _OriginState:
     """The state of one origin node. `runs` holds the results by epoch, oldest first; `count` is the number of runs."""
 
     __slots__ = ("count", "epoch", "mark", "runs")
@@ -75,24 +75,24 @@ class _Node:
     def __init__(self, epoch: int, mark: int) -> None:
         self.epoch = epoch
         self.mark = mark
-        self.runs: OrderedDict[int, _Runs] = OrderedDict()
+        self.runs: OrderedDict[int, _ResultRuns] = OrderedDict()
         self.count = 0
 
-    def note(self, result: OpResult, runs_max: int) -> None:
-        """The next hint of the current epoch had this result."""
+    def record(self, result: OpResult, runs_max: int) -> None:
+        """Record the result of the next hint in the current epoch."""
         self.mark += 1
         runs = self.runs[self.epoch]
         before = len(runs.starts)
         runs.add(self.mark, result.status, result.revision)
         self.count += len(runs.starts) - before
-        self._bound(runs_max)
+        self._trim(runs_max)
 
     def drop(self, epoch: int) -> None:
         """Forget an epoch, if it is known."""
         runs = self.runs.pop(epoch, None)
         self.count -= 0 if runs is None else len(runs.starts)
 
-    def _bound(self, runs_max: int) -> None:
+    def _trim(self, runs_max: int) -> None:
         """Drop the oldest runs beyond `runs_max` (O4). A slack of one fifth amortizes the cost."""
         excess = self.count - runs_max
         if excess <= runs_max // 5:
@@ -118,7 +118,7 @@ class AppliedHints:
     __slots__ = ("_nodes",)
 
     def __init__(self) -> None:
-        self._nodes: OrderedDict[str, _Node] = OrderedDict()
+        self._nodes: OrderedDict[str, _OriginState] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -141,32 +141,32 @@ class AppliedHints:
                 return OpResult(WRONG_EPOCH, 0, 0)
             if origin.first_sequence > 1:
                 return OpResult(GAP, 0, 0)
-            known = self._begin(origin, settings)
+            known = self._begin_epoch(origin, settings)
         self._nodes.move_to_end(origin.node)
         if origin.first_sequence > known.mark + 1:
             return OpResult(GAP, known.mark, 0)
         return known.mark + 1 - origin.first_sequence
 
-    def _begin(self, origin: Origin, settings: Mapping[str, int]) -> _Node:
+    def _begin_epoch(self, origin: Origin, settings: Mapping[str, int]) -> _OriginState:
         known = self._nodes.get(origin.node)
         if known is None:
             while len(self._nodes) >= settings[ORIGINS_MAX]:
                 self._nodes.popitem(last=False)
-            known = self._nodes[origin.node] = _Node(origin.epoch, 0)
+            known = self._nodes[origin.node] = _OriginState(origin.epoch, 0)
         elif not known.runs[known.epoch].starts:
             # A snapshot does not show an epoch without results, so it must not push out another one here either.
             known.drop(known.epoch)
         # An epoch that reappears becomes the newest.
         known.drop(origin.epoch)
         known.epoch, known.mark = origin.epoch, 0
-        known.runs[origin.epoch] = _Runs()
+        known.runs[origin.epoch] = _ResultRuns()
         while len(known.runs) > _EPOCHS_KEPT:
             known.drop(next(iter(known.runs)))
         return known
 
-    def note(self, node: str, result: OpResult, settings: Mapping[str, int]) -> None:
-        """The next hint of `node` had this result."""
-        self._nodes[node].note(result, settings[RECEIPT_RUNS_MAX])
+    def record(self, node: str, result: OpResult, settings: Mapping[str, int]) -> None:
+        """Record the result of the next hint of `node`."""
+        self._nodes[node].record(result, settings[RECEIPT_RUNS_MAX])
 
     def last(self, node: str, epoch: int) -> int | None:
         """The sequence of the last hint that was applied in `epoch`; None where that is not kept."""
@@ -198,10 +198,10 @@ class AppliedHints:
         """An independent copy."""
         copied = AppliedHints()
         for name, node in self._nodes.items():
-            twin = copied._nodes[name] = _Node(node.epoch, node.mark)
-            twin.count = node.count
+            node_copy = copied._nodes[name] = _OriginState(node.epoch, node.mark)
+            node_copy.count = node.count
             for epoch, runs in node.runs.items():
-                twin.runs[epoch] = runs.copy()
+                node_copy.runs[epoch] = runs.copy()
         return copied
 
     def rows(self) -> list[tuple[str, int, int]]:
@@ -222,8 +222,8 @@ class AppliedHints:
         name, epoch, mark = row
         _check(type(name) is str and 0 < len(name) <= NAME_CHARS_MAX and name not in self._nodes)
         _check(type(epoch) is type(mark) is int and epoch > 0 and mark >= 0)
-        node = self._nodes[name] = _Node(epoch, mark)
-        node.runs[epoch] = _Runs()
+        node = self._nodes[name] = _OriginState(epoch, mark)
+        node.runs[epoch] = _ResultRuns()
 
     def add_run(self, row: Any) -> None:
         """Load one of `runs`, after all rows. Raises ValueError or TypeError for anything else."""
@@ -232,7 +232,7 @@ class AppliedHints:
         _check(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))
         _check(start > 0 and count > 0 and revision >= 0 and status in _STATUSES)
         node = self._nodes[name]
-        runs = node.runs.setdefault(epoch, _Runs())
+        runs = node.runs.setdefault(epoch, _ResultRuns())
         node.runs.move_to_end(epoch)
         node.runs.move_to_end(node.epoch)
         _check(not runs.starts or runs.starts[-1] + runs.counts[-1] <= start)
@@ -243,4 +243,4 @@ class AppliedHints:
 
 def _check(holds: bool) -> None:
     if not holds:
-        raise ValueError("a row of level ONE writes that cannot be one")
+        raise ValueError("a row of level ONE results is malformed")

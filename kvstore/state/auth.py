@@ -1,17 +1,17 @@
 """Users, roles and signing keys, replicated with everything else.
 
-A1. The auth revision rises by one with every change of users, roles or keys, and never otherwise. It is not a store
-    revision.
-A2. An operation that a node checked for a user names the auth revision that it was checked at. It is applied only at
-    that revision; after any change, the node checks again. So once a revocation is committed, it holds for all later
-    entries, whichever node checked them and however far that node lagged.
-A3. While auth is enabled, an operation of a client that names no auth revision is refused.
-A4. A retry of an applied write (same session sequence or idempotency key) still gets its stored result: it was
-    authorized then, and its caller must learn that it took effect.
-A5. `root` may do everything. It cannot be deleted, nor lose its password, while auth is enabled.
-A6. A user's `since` is the auth revision of its last password, or of its creation. A token names it: a new password, or
-    another user of the same name, invalidates older tokens.
-A7. The newest signing key signs, and the previous one still verifies its tokens.
+AU1. The auth revision rises by one with every change of users, roles or keys, and never otherwise. It is not a store
+     revision.
+AU2. An operation that a node checked for a user names the auth revision that it was checked at. It is applied only at
+     that revision; after any change, the node checks again. So once a revocation is committed, it holds for all later
+     entries, whichever node checked them and however far that node lagged.
+AU3. While auth is enabled, an operation of a client that names no auth revision is refused.
+AU4. A retry of an applied write (same session sequence or idempotency key) still gets its stored result: it was
+     authorized then, and its caller must learn that it took effect.
+AU5. `root` may do everything. It cannot be deleted, nor lose its password, while auth is enabled.
+AU6. A user's `since` is the auth revision of its last password, or of its creation. A token names it: a new password,
+     or another user of the same name, invalidates older tokens.
+AU7. The newest signing key signs, and the previous one still verifies its tokens.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -36,7 +36,7 @@ from kvstore.model.auth import (
     USER_REVOKE,
     Permission,
     Rights,
-    known_auth,
+    is_well_formed_auth,
 )
 from kvstore.model.results import APPLIED, AUTH_NOT_FOUND, AUTH_REFUSED, OpResult
 from kvstore.model.settings import auth_bound
@@ -45,16 +45,17 @@ _USER: Final = 0
 _ROLE: Final = 1
 _KEY: Final = 2
 
-NOBODY: Final = Rights()
-_EVERYTHING: Final = Rights(everything=True)
+NO_RIGHTS: Final = Rights()
+_ALL_RIGHTS: Final = Rights(everything=True)
 _KEYS_KEPT: Final = 2
 
 Span = tuple[bytes, bytes | None]
 
 
 class User(NamedTuple):
-    """`password`: a record of `kvstore.auth.passwords`, empty for none. `since`: the auth revision of its creation or
-    last password change; tokens that name another are invalid (A6).
+    """A user. `password` is a record of `kvstore.auth.passwords`, empty for none.
+
+    `since` is the auth revision of its creation or last password change. Tokens that name another one are invalid.
     """
 
     password: bytes
@@ -89,9 +90,9 @@ class Auth:
         """What `user` may do now; nothing if there is no such user."""
         known = self.users.get(user)
         if known is None:
-            return NOBODY
+            return NO_RIGHTS
         if user == ROOT:
-            return _EVERYTHING
+            return _ALL_RIGHTS
         rights = self._rights.get(user)
         if rights is None:
             permissions = (each for role in known.roles for each in self.permissions(role))
@@ -110,15 +111,15 @@ class Auth:
     def apply(self, action: int, arguments: tuple[Any, ...], settings: Mapping[str, int]) -> OpResult:
         """Apply an operation of `kvstore.model.auth`. The result's revision is the auth revision."""
         try:
-            changed = _DO[action](self, settings, *arguments)
+            changed = _ACTIONS[action](self, settings, *arguments)
         except _Refused as refused:
             return refused.result._replace(revision=self.revision)
         if changed:
             self.revision += 1
-            self._settle()
+            self._refresh()
         return OpResult(APPLIED, self.revision, int(changed))
 
-    def _settle(self) -> None:
+    def _refresh(self) -> None:
         self._rights = {}
         state = blake2b(digest_size=8)
         state.update(msgpack.packb((self.enabled, self.revision, [*self.rows()])))
@@ -142,20 +143,20 @@ class Auth:
     def _add_user(self, settings: Mapping[str, int], user: str, record: bytes) -> bool:
         if user in self.users:
             raise _Refused(AUTH_REFUSED, f"there is a user {user} already")
-        _bounded(settings, "auth_users_max", len(self.users), "users")
+        _check_bound(settings, "auth_users_max", len(self.users), "users")
         self.users[user] = User(record, self.revision + 1, ())
         return True
 
     def _delete_user(self, _: Mapping[str, int], user: str) -> bool:
         self._user(user)
-        self._not_root(user, "be deleted")
+        self._check_not_root(user, "be deleted")
         del self.users[user]
         return True
 
     def _set_password(self, _: Mapping[str, int], user: str, record: bytes) -> bool:
         known = self._user(user)
         if not record:
-            self._not_root(user, "lose its password")
+            self._check_not_root(user, "lose its password")
         self.users[user] = User(record, self.revision + 1, known.roles)
         return True
 
@@ -164,7 +165,7 @@ class Auth:
         self._role(role)
         if role in known.roles:
             return False
-        _bounded(settings, "auth_user_roles_max", len(known.roles), "roles of one user")
+        _check_bound(settings, "auth_user_roles_max", len(known.roles), "roles of one user")
         self.users[user] = known._replace(roles=tuple(sorted((*known.roles, role))))
         return True
 
@@ -178,7 +179,7 @@ class Auth:
     def _add_role(self, settings: Mapping[str, int], role: str) -> bool:
         if role in self.roles:
             raise _Refused(AUTH_REFUSED, f"there is a role {role} already")
-        _bounded(settings, "auth_roles_max", len(self.roles), "roles")
+        _check_bound(settings, "auth_roles_max", len(self.roles), "roles")
         self.roles[role] = {}
         return True
 
@@ -191,22 +192,22 @@ class Auth:
         return True
 
     def _grant_role(self, settings: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
-        held = self._role(role)
-        had = held.get((start, end), 0)
+        ranges = self._role(role)
+        had = ranges.get((start, end), 0)
         if not had:
-            _bounded(settings, "auth_role_ranges_max", len(held), "ranges of one role")
-        held[start, end] = had | verbs
+            _check_bound(settings, "auth_role_ranges_max", len(ranges), "ranges of one role")
+        ranges[start, end] = had | verbs
         return had | verbs != had
 
     def _revoke_role(self, _: Mapping[str, int], role: str, verbs: int, start: bytes, end: bytes | None) -> bool:
-        held = self._role(role)
-        had = held.get((start, end), 0)
+        ranges = self._role(role)
+        had = ranges.get((start, end), 0)
         if not had & verbs:
             raise _Refused(AUTH_NOT_FOUND, f"{role} has no such permission on exactly this range")
         if left := had & ~verbs:
-            held[start, end] = left
+            ranges[start, end] = left
         else:
-            del held[start, end]
+            del ranges[start, end]
         return True
 
     def _add_key(self, _: Mapping[str, int], secret: bytes, alone: int) -> bool:
@@ -222,26 +223,26 @@ class Auth:
         return known
 
     def _role(self, role: str) -> dict[Span, int]:
-        held = self.roles.get(role)
-        if held is None:
+        ranges = self.roles.get(role)
+        if ranges is None:
             raise _Refused(AUTH_NOT_FOUND, f"there is no role {role}")
-        return held
+        return ranges
 
-    def _not_root(self, user: str, what: str) -> None:
+    def _check_not_root(self, user: str, what: str) -> None:
         if user == ROOT and self.enabled:
             raise _Refused(AUTH_REFUSED, f"{ROOT} cannot {what} while auth is enabled")
 
     # -- another cluster, snapshots
 
-    def reset_for_new_cluster(self, *, opened: bool) -> None:
-        """Drop the signing keys, and disable auth if `opened` (rule N4 of `contents`)."""
+    def reset_for_new_cluster(self, *, without_auth: bool) -> None:
+        """Drop the signing keys, so that the old cluster's tokens are invalid. `without_auth` also disables auth."""
         if not self.revision:
             return
         self.keys = []
-        if opened:
+        if without_auth:
             self.enabled = False
         self.revision += 1
-        self._settle()
+        self._refresh()
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Snapshot rows, in an order that depends only on the content."""
@@ -257,7 +258,7 @@ class Auth:
         copied = Auth()
         copied.enabled, copied.revision, copied.digest = self.enabled, self.revision, self.digest
         copied.users, copied.keys = dict(self.users), list(self.keys)
-        copied.roles = {role: dict(held) for role, held in self.roles.items()}
+        copied.roles = {role: dict(ranges) for role, ranges in self.roles.items()}
         return copied
 
     def add_row(self, row: Any) -> None:
@@ -265,41 +266,41 @@ class Auth:
         kind, *rest = row
         if kind == _USER:
             name, password, since, roles = rest
-            _check(known_auth(USER_ADD, (name, password)) and name not in self.users)
+            _check(is_well_formed_auth(USER_ADD, (name, password)) and name not in self.users)
             _check(type(since) is int and since > 0 and type(roles) is tuple)
             self.users[name] = User(password, since, roles)
         elif kind == _ROLE:
             role, permissions = rest
-            _check(known_auth(ROLE_ADD, (role,)) and role not in self.roles)
+            _check(is_well_formed_auth(ROLE_ADD, (role,)) and role not in self.roles)
             for verbs, start, end in permissions:
-                _check(known_auth(ROLE_GRANT, (role, verbs, start, end)))
+                _check(is_well_formed_auth(ROLE_GRANT, (role, verbs, start, end)))
             self.roles[role] = {(start, end): verbs for verbs, start, end in permissions}
         else:
             number, secret = rest
-            _check(kind == _KEY and type(number) is int and number > 0 and known_auth(KEY_ADD, (secret, 0)))
+            _check(kind == _KEY and type(number) is int and number > 0 and is_well_formed_auth(KEY_ADD, (secret, 0)))
             self.keys.append((number, secret))
 
-    def loaded(self, *, enabled: bool, revision: int) -> None:
-        """All rows were added. Raises ValueError if they do not fit together."""
+    def finish_loading(self, *, enabled: bool, revision: int) -> None:
+        """Complete the state after the last `add_row`. Raises ValueError if the rows are inconsistent."""
         self.enabled, self.revision = enabled, revision
         _check(all(role in self.roles for user in self.users.values() for role in user.roles))
         _check(all(user.since <= revision for user in self.users.values()))
         _check(all(number <= revision for number, _ in self.keys) and len(self.keys) <= _KEYS_KEPT)
         _check(not enabled or ROOT in self.users)
-        self._settle()
+        self._refresh()
 
 
-def _bounded(settings: Mapping[str, int], name: str, count: int, what: str) -> None:
+def _check_bound(settings: Mapping[str, int], name: str, count: int, what: str) -> None:
     if count >= auth_bound(settings, name):
         raise _Refused(AUTH_REFUSED, f"there are {count} {what} already")
 
 
 def _check(holds: bool) -> None:
     if not holds:
-        raise ValueError("users, roles or keys that cannot be")
+        raise ValueError("malformed or inconsistent users, roles or signing keys")
 
 
-_DO: Final[dict[int, Callable[..., bool]]] = {
+_ACTIONS: Final[dict[int, Callable[..., bool]]] = {
     AUTH_ENABLE: Auth._enable,
     AUTH_DISABLE: Auth._disable,
     USER_ADD: Auth._add_user,

@@ -30,18 +30,19 @@ if TYPE_CHECKING:
     from kvstore.state.contents import Contents
 
 RawChange = tuple[int, bytes, PackedRecord | None, PackedRecord | None, int]
-"""(revision, key, record after, record before, revision of the change of this key before it, or 0)
+"""(revision, key, new record, old record, revision of the key's previous change or 0)
 
-No record after: it was deleted. `before` is the last record only where nothing was deleted in between.
+The new record is None for a delete. The old one is None if the key was absent.
 """
 
 _OVERHEAD_BYTES: Final = 256
-_FORGOTTEN: Final[RawChange] = (0, b"", None, None, 0)
+_COMPACTED_CHANGE: Final[RawChange] = (0, b"", None, None, 0)
 
 
 class History:
-    """The changes, oldest first, in a list whose head is trimmed in batches: popping a list's head is slow, and so is
-    bisecting a deque.
+    """The retained changes, oldest first.
+
+    They are in a list whose head is trimmed in batches: popping a list's head is slow, and so is bisecting a deque.
     """
 
     __slots__ = ("_bytes", "_changes", "_first", "compacted")
@@ -57,19 +58,19 @@ class History:
 
     @property
     def size_bytes(self) -> int:
-        """What counts against `history_bytes_max`."""
+        """The size of the changes, which counts against `history_bytes_max`."""
         return self._bytes
 
-    def note(
+    def append(
         self, revision: int, key: bytes, after: PackedRecord | None, before: PackedRecord | None, prior: int
     ) -> None:
         """Append a change at the latest revision or the next one; see RawChange."""
         if revision <= self.compacted:
             return  # a tombstone of this revision has already been dropped
         self._changes.append((revision, key, after, before, prior))
-        self._bytes += _cost(key, before)
+        self._bytes += _change_bytes(key, before)
 
-    def bound(self, settings: Mapping[str, int]) -> None:
+    def enforce_bounds(self, settings: Mapping[str, int]) -> None:
         """Compact the oldest revisions until the history is within its limits on changes and bytes (H1)."""
         excess = len(self._changes) - self._first - settings[HISTORY_REVISIONS_MAX]
         bytes_max = settings[HISTORY_BYTES_MAX]
@@ -79,14 +80,14 @@ class History:
             left = self._bytes - self._size(first, place + 1)
             while left > bytes_max and place + 1 < len(changes):
                 place += 1
-                left -= _cost(changes[place][1], changes[place][3])
+                left -= _change_bytes(changes[place][1], changes[place][3])
             self.compact(changes[min(place, len(changes) - 1)][0])
 
     def compact(self, revision: int) -> None:
         """Forget everything up to `revision`."""
         end = bisect_right(self._changes, revision, lo=self._first, key=_revision)
         self._bytes -= self._size(self._first, end)
-        self._changes[self._first : end] = [_FORGOTTEN] * (end - self._first)  # release their values at once
+        self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
         self._first = end
         # Trim in batches, because each trim moves all remaining changes.
         if end > 1024 and 8 * end > len(self._changes):
@@ -95,9 +96,9 @@ class History:
         self.compacted = max(self.compacted, revision)
 
     def _size(self, begin: int, end: int) -> int:
-        """What the changes from `begin` up to `end` count for, in bytes."""
+        """The size in bytes of the changes from position `begin` up to `end`."""
         changes = self._changes
-        return sum(_cost(changes[place][1], changes[place][3]) for place in range(begin, end))
+        return sum(_change_bytes(changes[place][1], changes[place][3]) for place in range(begin, end))
 
     def after(self, revision: int, limit: int) -> list[RawChange]:
         """The first `limit` changes above `revision`, and the rest of the revision that the last of them belongs to."""
@@ -112,7 +113,7 @@ class History:
         """The number of changes above `revision`."""
         return len(self._changes) - bisect_right(self._changes, revision, lo=self._first, key=_revision)
 
-    def until(self, ms: int, stamp_of_change: Callable[[RawChange], RawStamp | None]) -> int | None:
+    def revision_at(self, ms: int, stamp_of_change: Callable[[RawChange], RawStamp | None]) -> int | None:
         """The last revision up to which no change was made later than `ms`; None if nothing that old is kept.
 
         A change whose stamp is not known any more (None) counts as made with the next one. A write at level ONE (its
@@ -136,7 +137,7 @@ class History:
         return None if low == self._first else changes[low - 1][0]
 
     def at(self, key: bytes, revision: int) -> RawChange:
-        """The change of `key` at `revision`. There has to be one."""
+        """The change of `key` at `revision`, which must exist."""
         place = bisect_left(self._changes, (revision, key), lo=self._first)
         change = self._changes[place]
         assert change[:2] == (revision, key)
@@ -145,7 +146,7 @@ class History:
     # -- snapshots
 
     def rows(self) -> list[RawChange]:
-        """The changes as they are at this call."""
+        """A copy of the changes, for a snapshot."""
         return self._changes[self._first :]
 
 
@@ -153,7 +154,7 @@ def _revision(change: RawChange) -> int:
     return change[0]
 
 
-def _cost(key: bytes, before: PackedRecord | None) -> int:
+def _change_bytes(key: bytes, before: PackedRecord | None) -> int:
     """The bytes of a change. Only the old record counts: the new one is live data until it is replaced."""
     return _OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
 
@@ -170,50 +171,50 @@ def write(
     pack: RecordPacker,
     lease: int = NO_LEASE,
 ) -> int:
-    """Put `value` under `key`, whose record is `old` now, at `revision`. Returns the version that the key has then.
+    """Store `value` under `key` at `revision`, replacing the record `old`. Returns the key's new version.
 
     The key's deadline is removed, unless `lease` is KEEP_LEASE.
     """
     if old is None:
-        create, version, replaced, prior, had = revision, 1, 0, 0, NO_LEASE
+        create, version, replaced, prior, old_lease = revision, 1, 0, 0, NO_LEASE
         contents.records_bytes += contents.databases.add(key, KEY_OVERHEAD_BYTES + len(key) + len(value))
         tombstone = contents.tombstones.get(key)
         if tombstone is not None:
             _, prior, replaced = contents.tombstones.remove(key)
     else:
-        create, prior, version, had, replaced = metadata(old)
+        create, prior, version, old_lease, replaced = metadata(old)
         version += 1
         contents.records_bytes += contents.databases.add(key, len(value) - value_bytes(old))
         if lease != KEEP_LEASE:
             contents.deadlines.strings.pop(key)
-    if lease != had:
+    if lease != old_lease:
         if lease == KEEP_LEASE:
-            lease = had
+            lease = old_lease
         else:
-            _move(contents, key, had, lease)
+            _move_to_lease(contents, key, old_lease, lease)
     record, added = pack(key, value, create, revision, version, lease)
     contents.records.put(key, record)
-    contents.history.note(revision, key, record, old, prior)
+    contents.history.append(revision, key, record, old, prior)
     contents.revision = revision
     contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
     return version
 
 
-def bury(contents: "Contents", revision: int, key: bytes, old: PackedRecord | None, stamp: RawStamp) -> None:
+def write_tombstone(contents: "Contents", revision: int, key: bytes, old: PackedRecord | None, stamp: RawStamp) -> None:
     """Write a tombstone for `key` at `revision`, replacing its record or older tombstone, if any."""
     replaced = prior = 0
     if old is not None:
         contents.records.remove(key)
         contents.records_bytes += contents.databases.add(key, -stored_bytes(key, old))
-        _, prior, _, had, replaced = metadata(old)
-        if had:
-            contents.leases.detach(had, key)
+        _, prior, _, old_lease, replaced = metadata(old)
+        if old_lease:
+            contents.leases.detach(old_lease, key)
         contents.deadlines.strings.pop(key)
     elif contents.tombstones.get(key) is not None:
         _, prior, replaced = contents.tombstones.remove(key)
     added = tombstone_hasher(stamp)(key, revision)
     contents.tombstones.put(key, (stamp, revision, added))
-    contents.history.note(revision, key, None, old, prior)
+    contents.history.append(revision, key, None, old, prior)
     contents.revision = revision
     contents.digest = (contents.digest + added - replaced) & DIGEST_MASK
     while len(contents.tombstones) > contents.settings[TOMBSTONES_MAX]:
@@ -225,13 +226,13 @@ def end_lease(contents: "Contents", lease: int, stamp: RawStamp) -> int:
     keys = contents.leases.keys(lease)
     revision = contents.revision + 1
     for key in keys:
-        bury(contents, revision, key, contents.records.get(key), stamp)
+        write_tombstone(contents, revision, key, contents.records.get(key), stamp)
     contents.leases.end(lease)
     return len(keys)
 
 
 def stamp_of(contents: "Contents", key: bytes, record: PackedRecord | None) -> RawStamp:
-    """The stamp that a hint for `key`, whose record is given, must not be below."""
+    """The stamp of the last change of `key`, given its current `record`. A hint with a lower stamp is superseded."""
     if record is not None:
         return contents.clock_steps.effective(record_stamp(record), metadata(record)[1])
     tombstone = contents.tombstones.get(key)
@@ -239,7 +240,7 @@ def stamp_of(contents: "Contents", key: bytes, record: PackedRecord | None) -> R
 
 
 def changed_at(contents: "Contents", key: bytes, record: PackedRecord | None) -> int:
-    """The revision at which `key`, whose record is given, changed last, its deletion too; 0 if that is not known."""
+    """The revision of the last put or delete of `key`, given its current `record`; 0 if unknown."""
     if record is not None:
         return metadata(record)[1]
     tombstone = contents.tombstones.get(key)
@@ -247,7 +248,7 @@ def changed_at(contents: "Contents", key: bytes, record: PackedRecord | None) ->
 
 
 def record_at(contents: "Contents", key: bytes, revision: int) -> PackedRecord | None:
-    """The record that `key` had at `revision`, which is not below what is compacted (rules H2, H3 above)."""
+    """The record that `key` had at `revision`, which must not be below the compacted revision."""
     record = contents.records.get(key)
     changed = changed_at(contents, key, record)
     while changed > revision:
@@ -255,7 +256,7 @@ def record_at(contents: "Contents", key: bytes, revision: int) -> PackedRecord |
     return record
 
 
-def deleted_last(contents: "Contents", start: bytes, end: bytes | None) -> list[bytes] | None:
+def deleted_at_compaction(contents: "Contents", start: bytes, end: bytes | None) -> list[bytes] | None:
     """The keys in [start, end) deleted at the compacted revision, ascending; None if some may be forgotten."""
     history, tombstones = contents.history, contents.tombstones
     revision = history.compacted
@@ -274,9 +275,9 @@ def deleted_last(contents: "Contents", start: bytes, end: bytes | None) -> list[
     return sorted(deleted)
 
 
-def _move(contents: "Contents", key: bytes, had: int, lease: int) -> None:
-    if had:
-        contents.leases.detach(had, key)
+def _move_to_lease(contents: "Contents", key: bytes, old_lease: int, lease: int) -> None:
+    if old_lease:
+        contents.leases.detach(old_lease, key)
     if lease:
         contents.leases.attach(lease, key)
 

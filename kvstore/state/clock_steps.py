@@ -3,11 +3,11 @@
 A leader advances log time by its monotonic clock. When the voters' wall clocks differ from it, because they were set or
 the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvstore.node.clocks.log_clock`).
 
-C1. Log time is that entry's stamp from then on, also if it lies before the last one. The feature level rises to 7.
-C2. Idempotency keys and sessions keep their age.
-C3. For `AGES_PAUSED_MS` no event is dropped for its age: clocks that were set wrongly can be corrected meanwhile.
-C4. After a step back, what was written before counts as written no later than the new time: against writes at level
-    ONE, for reads of the past, and for the idle time of pending events. Records keep the stamps that they have.
+CS1. Log time is that entry's stamp from then on, also if it lies before the last one. The feature level rises to 7.
+CS2. Idempotency keys and sessions keep their age.
+CS3. For `AGES_PAUSED_MS` no event is dropped for its age: clocks that were set wrongly can be corrected meanwhile.
+CS4. After a step back, earlier writes count as made no later than the new time: in comparisons with writes at level
+     ONE, for reads of the past, and for the idle time of pending events. Records keep the stamps that they have.
 """
 
 from collections.abc import Sequence
@@ -21,7 +21,7 @@ _STEPS_BACK_KEPT: Final = 64
 
 
 class ClockSteps:
-    """What the state remembers of steps. `back` holds (revision, new log time) of steps back, both rising."""
+    """The recorded steps of log time. `back` holds (revision, new log time) of each backward step, ascending."""
 
     __slots__ = ("ages_from_ms", "back")
 
@@ -37,14 +37,14 @@ class ClockSteps:
             self.back = [*earlier, (revision, to_ms)][-_STEPS_BACK_KEPT:]
 
     def effective(self, stamp: RawStamp, revision: int) -> RawStamp:
-        """The stamp of a change made at `revision`, capped by any later step back (C4)."""
+        """The stamp of a change made at `revision`, capped by any later step back (CS4)."""
         for until_revision, ms in self.back:
             if revision <= until_revision:
                 return min(stamp, (ms, 0, "", 0))
         return stamp
 
     def row(self) -> list[Any]:
-        """The form in a snapshot."""
+        """Encode the steps for a snapshot."""
         return [self.ages_from_ms, self.back]
 
     @classmethod

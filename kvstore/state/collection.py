@@ -24,7 +24,7 @@ from kvstore.state.scan_index import UNINDEXED_MAX, ScanIndex
 
 _pack_score: Final = Struct("<d").pack
 _new_hash: Final = blake2b(digest_size=8).copy  # faster than the constructor
-_LINKED_BYTES: Final = 512
+_HASHED_PREFIX_BYTES: Final = 512
 
 
 def _hash(first: bytes, second: bytes) -> int:
@@ -43,29 +43,29 @@ def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
     return sum(unpack(f"<{len(digests)}Q", b"".join(digests)))
 
 
-def _link(left: bytes, right: bytes) -> int:
-    """The hash of two neighbours in a list. Their beginnings suffice: a push must not cost more next to a large
-    element.
+def _neighbour_hash(left: bytes, right: bytes) -> int:
+    """The hash of two adjacent list elements. Only their prefixes count, so a push costs the same next to
+    any element.
     """
-    return _hash(left[:_LINKED_BYTES], right[:_LINKED_BYTES])
+    return _hash(left[:_HASHED_PREFIX_BYTES], right[:_HASHED_PREFIX_BYTES])
 
 
-def _share(left: bytes | None, element: bytes, right: bytes | None) -> int:
-    """What `element` adds to a list's checksum between these neighbours."""
-    share = _hash(b"", element) if len(element) > _LINKED_BYTES else 0
+def _checksum_share(left: bytes | None, element: bytes, right: bytes | None) -> int:
+    """The amount that `element` adds to a list's checksum between these neighbours."""
+    share = _hash(b"", element) if len(element) > _HASHED_PREFIX_BYTES else 0
     if left is not None:
-        share += _link(left, element)
+        share += _neighbour_hash(left, element)
     if right is not None:
-        share += _link(element, right) - (0 if left is None else _link(left, right))
+        share += _neighbour_hash(element, right) - (0 if left is None else _neighbour_hash(left, right))
     return share
 
 
-def _end_share(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
-    """What `elements` add to a list's checksum at one of its ends, next to `neighbour`. They are in list order."""
-    long = [element for element in elements if len(element) > _LINKED_BYTES]
-    beginnings = [element[:_LINKED_BYTES] for element in elements] if long else list(elements)
+def _end_checksum_share(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
+    """The amount that `elements`, in list order, add to a list's checksum at one end, next to `neighbour`."""
+    long = [element for element in elements if len(element) > _HASHED_PREFIX_BYTES]
+    beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long else list(elements)
     if neighbour is not None:
-        beginnings.insert(len(beginnings) if left else 0, neighbour[:_LINKED_BYTES])
+        beginnings.insert(len(beginnings) if left else 0, neighbour[:_HASHED_PREFIX_BYTES])
     return _hash_sum(beginnings, islice(beginnings, 1, None)) + sum([_hash(b"", element) for element in long])
 
 
@@ -77,10 +77,11 @@ def index_range(start: int, stop: int, length: int) -> range:
 
 
 class Collection:
-    """What all types share. `size` is an estimate of the elements' memory in bytes, `checksum` the sum of their hashes.
+    """The base class of lists, hashes, sets and sorted sets.
 
-    The other attributes belong to `Collections`: the lease of the time to live, the version of the last change, the
-    snapshot generation in which the object was made, and its present share of the total digest and size.
+    `size` estimates the elements' memory in bytes, and `checksum` is the sum of their hashes. The other attributes
+    belong to `Collections`: the lease of the time to live, the version of the last change, the snapshot generation in
+    which the object was made, and its current share of the total digest and size.
     """
 
     __slots__ = ("changed", "checksum", "counted_digest", "counted_size", "generation", "lease", "size")
@@ -110,12 +111,14 @@ class Collection:
         return copied
 
     def content_digest(self) -> int:
-        """Equal for equal content."""
+        """A hash of the elements; equal for equal contents."""
         return self.checksum
 
 
 class List(Collection):
-    """The checksum covers each pair of neighbours, so that order counts and a change in the middle is cheap."""
+    """A Redis list. Its checksum covers each pair of neighbours, so order counts and a change in the middle
+    is cheap.
+    """
 
     __slots__ = ("elements",)
 
@@ -141,7 +144,7 @@ class List(Collection):
         return copied
 
     def content_digest(self) -> int:
-        return self.checksum + crc32(self.elements[0][:_LINKED_BYTES])
+        return self.checksum + crc32(self.elements[0][:_HASHED_PREFIX_BYTES])
 
     def slice(self, positions: range) -> list[bytes]:
         """The elements at `positions`, reached from the nearer end."""
@@ -166,9 +169,9 @@ class List(Collection):
         return removed if left else removed[::-1]
 
     def _count_end(self, elements: Sequence[bytes], sign: int, *, left: bool) -> None:
-        """Count elements that are not in the list, but next to one of its ends."""
+        """Add (`sign` 1) or subtract (-1) the checksum and size of `elements`, which lie just beyond one end."""
         neighbour = self.elements[0 if left else -1] if self.elements else None
-        self.checksum += sign * _end_share(neighbour, elements, left=left)
+        self.checksum += sign * _end_checksum_share(neighbour, elements, left=left)
         self.size += sign * (sum(map(len, elements)) + self._OVERHEAD_BYTES * len(elements))
 
     def insert(self, position: int, element: bytes) -> None:
@@ -197,7 +200,7 @@ class List(Collection):
         self.pop(kept.start, left=True)
 
     def positions(self, element: bytes, *, reverse: bool) -> Iterator[int]:
-        """Where `element` occurs, from the left or from the right."""
+        """The positions of `element`, searched from the left or, with `reverse`, from the right."""
         rest, offset = reversed(self.elements) if reverse else iter(self.elements), -1
         with suppress(ValueError):  # there is no further one
             while True:
@@ -214,7 +217,9 @@ class List(Collection):
         for position in positions:
             kept.extend(old[start:position])
             start = position + 1
-            self.checksum -= _share(kept[-1] if kept else None, old[position], old[start] if start < len(old) else None)
+            self.checksum -= _checksum_share(
+                kept[-1] if kept else None, old[position], old[start] if start < len(old) else None
+            )
             self.size -= len(old[position]) + self._OVERHEAD_BYTES
         kept.extend(old[start:])
         self.elements = kept
@@ -222,7 +227,9 @@ class List(Collection):
     def _share_at(self, position: int) -> int:
         elements = self.elements
         left = elements[position - 1] if position else None
-        return _share(left, elements[position], elements[position + 1] if position + 1 < len(elements) else None)
+        return _checksum_share(
+            left, elements[position], elements[position + 1] if position + 1 < len(elements) else None
+        )
 
 
 # Deleting in the middle of a deque takes linear time: beyond this many, rebuilding it is faster.
@@ -266,7 +273,7 @@ class Scannable(Collection):
 
 
 class Hash(Scannable):
-    """Fields and their values."""
+    """A Redis hash: fields and their values."""
 
     __slots__ = ("fields",)
 
@@ -319,7 +326,7 @@ class Hash(Scannable):
 
 
 class Set(Hash):
-    """Its members are fields with empty values."""
+    """A Redis set, stored as a hash with empty values."""
 
     __slots__ = ()
 
@@ -365,7 +372,7 @@ class SortedSet(Scannable):
         replaced = {member: own[member] for member in scores if member in own}
         own.update(scores)
         if replaced:
-            self._unrank(replaced)
+            self._remove_from_order(replaced)
         for member, score in scores.items():
             self.order.add((score, member))
         self._count(list(scores), scores.values(), 1)
@@ -375,11 +382,11 @@ class SortedSet(Scannable):
         """Remove members. Returns how many of them existed."""
         own = self.scores
         removed = {member: own.pop(member) for member in members if member in own}
-        self._unrank(removed)
+        self._remove_from_order(removed)
         self._on_removed(list(removed))
         return len(removed)
 
-    def _unrank(self, scores: Mapping[bytes, float]) -> None:
+    def _remove_from_order(self, scores: Mapping[bytes, float]) -> None:
         for member, score in scores.items():
             self.order.remove((score, member))
         self._count(list(scores), scores.values(), -1)

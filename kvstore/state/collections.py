@@ -26,12 +26,12 @@ from kvstore.state.keyspace import Keyspace, Walk
 from kvstore.state.leases import Leases
 
 # Part of the format: it decides whether a guard holds.
-_DELETED_MAX: Final = 16_384
+_DELETED_NAMES_MAX: Final = 16_384
 
 _NAME_OVERHEAD_BYTES: Final = 600
 _ROW_PARTS_MAX: Final = 100
 _ROW_BYTES: Final = 256 << 10
-_WALKED_AT_ONCE: Final = 100
+_WALK_CHUNK_NAMES: Final = 100
 
 # Kinds of snapshot rows.
 _COLLECTION: Final = 0
@@ -60,7 +60,7 @@ def _digest(*parts: Any) -> int:
 
 
 class Collections:
-    """`bytes` estimates the memory of all of it.
+    """The collections by name, and their hand-outs. `bytes` estimates their memory.
 
     `filled` (names that received elements) and `published` (channel, message) are not replicated state: the node calls
     `notify` after each entry.
@@ -90,7 +90,7 @@ class Collections:
         return len(self._table)
 
     def changed_at(self, name: bytes) -> int:
-        """The version at which `name` changed last, or a later one (C2)."""
+        """The version of the last change of `name`, or an upper bound if that is forgotten."""
         collection = self.get(name)
         return self._deleted.get(name, self.floor) if collection is None else collection.changed
 
@@ -104,7 +104,7 @@ class Collections:
     # -- changes
 
     def writable(self, collection: Collection, name: bytes) -> Collection:
-        """`collection`, or a copy in its place (C4). Call `store` after changing it."""
+        """`collection`, or its replacement by a copy while a snapshot is reading it. Call `store` after changing it."""
         if self._table.walked and collection.generation != self._generation:
             collection = collection.copy()
             collection.generation = self._generation
@@ -161,7 +161,7 @@ class Collections:
         self.version += 1
         self._deleted.pop(name, None)
         self._deleted[name] = self.version
-        if len(self._deleted) > _DELETED_MAX:
+        if len(self._deleted) > _DELETED_NAMES_MAX:
             self.floor = self._deleted.popitem(last=False)[1]
 
     # -- times to live
@@ -245,7 +245,7 @@ class Collections:
     # -- snapshots
 
     def header(self) -> list[int]:
-        """What a snapshot's header says of the collections."""
+        """The versions and counts for a snapshot's header."""
         counts = [len(self), len(self._deleted), len(self.handouts), len(self._stream_leases)]
         return [self.version, self.floor, *counts]
 
@@ -270,7 +270,7 @@ def _rows(
     stream_leases: dict[bytes, int],
 ) -> Iterator[tuple[Any, ...]]:
     while not walk.done:
-        for name, collection in walk.chunk(_WALKED_AT_ONCE, _WALKED_AT_ONCE, lambda _name, _collection: 1):
+        for name, collection in walk.chunk(_WALK_CHUNK_NAMES, _WALK_CHUNK_NAMES, lambda _name, _collection: 1):
             yield (_COLLECTION, name, collection.kind, collection.changed, collection.lease)
             yield from _element_rows(collection)
     walk.close()

@@ -100,7 +100,7 @@ class Contents:
         )
 
     def step_clock(self, stamp: RawStamp) -> None:
-        """Log time steps to `stamp` (rules C of `clock_steps`)."""
+        """Step log time to `stamp`, without ageing sessions, idempotency keys or events (`clock_steps`)."""
         from_ms, to_ms = self.last_stamp[0], stamp[0]
         self.clock_steps.add(self.revision, from_ms, to_ms)
         self.sessions.shift(to_ms - from_ms)
@@ -112,7 +112,7 @@ class Contents:
         self.last_stamp, self.expires_ms = stamp, 0
 
     def advance_expiry_clock(self, reading: ClockReading, term: int) -> None:
-        """Take the reading of the entry that is being applied (rules D of `deadlines`)."""
+        """Advance the expiry clock to the reading of the entry that is being applied."""
         if not self.deadlines.running:
             raise_feature_level(self.settings, DEADLINES)
             self.deadlines.first_lease = self.leases.next_id
@@ -154,6 +154,6 @@ class Contents:
         """The part of `data_bytes` that one of the Redis databases 1 to 15 takes."""
         return self.databases.bytes[database] + DEADLINE_BYTES * self.deadlines.keys_in(database)
 
-    def whole_digest(self) -> int:
-        """`digest` with the streams, collections and deadlines, which keep their own."""
+    def total_digest(self) -> int:
+        """`digest` plus the separate digests of the streams, collections and deadlines."""
         return (self.digest + self.streams.digest + self.collections.digest + self.deadlines.digest) & DIGEST_MASK

@@ -15,15 +15,17 @@ from kvstore.state.digest import DIGEST_MASK
 N = TypeVar("N", bytes, int)
 
 DEADLINE_BITS: Final = 60
-"""Larger integers take 16 bytes more."""
+"""The width of a stored deadline. Python would take 16 more bytes for a larger integer."""
 COUNTED_SHIFT: Final = 56
 
 _CHUNK_ENTRIES_MAX: Final = 1_024
 
 
 class DeadlineIndex(Generic[N]):
-    """Ordered by (deadline, name), so the order does not depend on the history. `digest` is a sum of hashes, for which
-    `tag` distinguishes this index from others. `counts` has the number of deadlines for each value of their top bits.
+    """Deadlines by name, also sorted by (deadline, name), so that the order is the same on every replica.
+
+    `digest` is a sum of hashes, salted with `tag`. `counts` has the number of deadlines for each value of their top
+    bits.
     """
 
     __slots__ = ("_chunks", "_deadlines", "_last", "_tag", "counts", "digest", "get")
@@ -90,7 +92,7 @@ class DeadlineIndex(Generic[N]):
             yield first[0] >> shift
             start = ((first[0] >> shift) + 1) << shift
 
-    def frozen(self) -> Iterator[tuple[int, N]]:
+    def copy_entries(self) -> Iterator[tuple[int, N]]:
         """All entries as they are at this call, ascending. Copies 16 bytes for each."""
         chunks = [(deadlines[:], names[:]) for deadlines, names in self._chunks]
         return (entry for chunk in chunks for entry in zip(*chunk, strict=True))

@@ -4,7 +4,7 @@ D1. The expiry clock counts milliseconds of the leaders' monotonic clocks (`kvst
     feature level 8 on, every entry of operations carries a reading. Until the first one, times to live are leases.
 D2. A deadline is the reading of the entry that sets it plus the time to live. It is due once the clock is beyond it.
 D3. A due key stays until OP_EXPIRE_KEYS deletes it (`kvstore.state.expiry`).
-D4. A leader that has not heard the clock since its own start cannot know how long the cluster was down. It continues
+D4. A leader that has received no reading since its own start cannot know how long the cluster was down. It continues
     from the last reading, and marks its entries as `resumed`. The first of them ends the current epoch.
 D5. `DOWNTIME_CREDIT_DELAY_MS` later, the deadlines of earlier epochs move forward by the downtime: by how much further
     log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then. Deadlines that were set
@@ -33,13 +33,13 @@ _MS_MAX: Final = (1 << _MS_BITS) - 1
 _EPOCH_MAX: Final = (1 << 13) - 1
 _PINNED: Final = 1 << 55
 _DATABASE_SHIFT: Final = COUNTED_SHIFT
-_END: Final = 1 << DEADLINE_BITS
+_DEADLINE_END: Final = 1 << DEADLINE_BITS
 
 DEADLINE_BYTES: Final = 96
 """The memory that a key's deadline takes, in bytes."""
 NEVER: Final = 1 << 63
 
-Expiring = tuple[int, bytes, bool]
+ExpiringKey = tuple[int, bytes, bool]
 """(reading after which a key is due, its name, whether it is a string)"""
 
 
@@ -48,14 +48,15 @@ def is_pinned(deadline: int | None) -> bool:
     return deadline is not None and bool(deadline & _PINNED)
 
 
-def renamed(deadline: int | None, name: bytes) -> int | None:
+def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
     """A stored deadline for the key's new name."""
     return None if deadline is None else database_of(name) << _DATABASE_SHIFT | deadline % (1 << _DATABASE_SHIFT)
 
 
-class _Epoch(NamedTuple):
-    """An epoch that has ended. Its deadlines are `credit_ms` earlier than stored. While a downtime is pending,
-    `base_ms` is the offset of log time from the clock at which the credit would be zero.
+class _EndedEpoch(NamedTuple):
+    """An epoch that has ended. Its deadlines are due `credit_ms` earlier than stored.
+
+    While a downtime is pending, `base_ms` is the offset of log time from the clock at which the credit would be zero.
     """
 
     credit_ms: int
@@ -63,12 +64,14 @@ class _Epoch(NamedTuple):
 
 
 class Deadlines:
-    """`strings` and `others` (collections and streams) are separate, because a string and a stream can share a name.
+    """The deadlines of keys and leases, and the replicated expiry clock.
 
+    `strings` and `others` (collections and streams) are separate, because a string and a stream can share a name.
     `first_lease` is the id of the first lease that was granted while the clock ran.
 
     Some attributes are for the node and not in snapshots: `clock_term` is the term of the last reading, no key is due
-    before `earliest_ms`, `credits` counts applications of D5, and `expired_total` and `evicted_total` count keys.
+    before `earliest_ms`, `credits` counts the downtimes that were credited, and `expired_total` and `evicted_total`
+    count keys.
     """
 
     __slots__ = (
@@ -97,7 +100,7 @@ class Deadlines:
         self._offset_ms = 0  # log time minus the clock, at the last reading
         self._credit_at_ms = 0  # 0: no downtime is pending
         self._epoch = 0
-        self._ended: dict[int, _Epoch] = {}
+        self._ended: dict[int, _EndedEpoch] = {}
         self.strings: DeadlineIndex[bytes] = DeadlineIndex(b"string")
         self.others: DeadlineIndex[bytes] = DeadlineIndex(b"other")
         self.leases: DeadlineIndex[int] = DeadlineIndex(b"lease")
@@ -123,14 +126,14 @@ class Deadlines:
 
     @property
     def digest(self) -> int:
-        """Equal for equal deadlines."""
+        """A hash of all deadlines; equal on replicas with equal deadlines."""
         credit = sum((epoch + 1) * ended.credit_ms for epoch, ended in self._ended.items()) if self._ended else 0
         return self.strings.digest + self.others.digest + self.leases.digest + credit
 
     # -- the clock
 
     def advance(self, reading: ClockReading, term: int, log_ms: int, drift_ms_max: int) -> None:
-        """Take the reading of an entry of `term`, whose log time is `log_ms`."""
+        """Advance the clock to the reading of an entry of `term`, whose log time is `log_ms`."""
         self.running, self.clock_term = True, term
         self.clock_ms = max(self.clock_ms, min(reading.ms, _MS_MAX))
         if reading.resumed and term != self.resumed_term:
@@ -143,12 +146,12 @@ class Deadlines:
 
     def _end_epoch(self) -> None:
         indexes = (self.strings, self.others, self.leases)
-        in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _END, _MS_BITS)}
+        in_use = {group & _EPOCH_MAX for index in indexes for group in index.groups(0, _DEADLINE_END, _MS_BITS)}
         if len(in_use) > _EPOCH_MAX:
             return
-        epochs = {**self._ended, self._epoch: _Epoch(0, None)}
+        epochs = {**self._ended, self._epoch: _EndedEpoch(0, None)}
         self._ended = {
-            epoch: _Epoch(credit_ms, self._offset_ms - credit_ms if base_ms is None else base_ms)
+            epoch: _EndedEpoch(credit_ms, self._offset_ms - credit_ms if base_ms is None else base_ms)
             for epoch, (credit_ms, base_ms) in epochs.items()
             if epoch in in_use
         }
@@ -157,14 +160,16 @@ class Deadlines:
 
     def _credit(self, offset_ms: int) -> None:
         for epoch, (credit_ms, base_ms) in self._ended.items():
-            self._ended[epoch] = _Epoch(credit_ms if base_ms is None else max(credit_ms, offset_ms - base_ms), None)
+            self._ended[epoch] = _EndedEpoch(
+                credit_ms if base_ms is None else max(credit_ms, offset_ms - base_ms), None
+            )
         self._credit_at_ms = self.earliest_ms = 0
         self.credits += 1
 
     # -- deadlines
 
     def after(self, ttl_ms: int, name: bytes = b"", *, pinned: bool = False) -> int:
-        """The deadline, as it is stored, of a time to live that begins now. `name` is that of the key."""
+        """The stored form of a deadline `ttl_ms` from now, for the key `name`."""
         ms = min(self.clock_ms + ttl_ms, _MS_MAX)
         self.earliest_ms = min(self.earliest_ms, ms)
         return database_of(name) << _DATABASE_SHIFT | pinned * _PINNED | self._epoch << _MS_BITS | ms
@@ -177,19 +182,19 @@ class Deadlines:
         ended = self._ended.get(deadline >> _MS_BITS & _EPOCH_MAX)
         return (deadline & _MS_MAX) - (0 if ended is None else ended.credit_ms)
 
-    def ascending(self) -> Iterator[Expiring]:
+    def ascending(self) -> Iterator[ExpiringKey]:
         """All keys with a deadline, nearest first. Not to be held across a change."""
-        return self._ascending(0, _END)
+        return self._ascending(0, _DEADLINE_END)
 
-    def evictable(self, database: int) -> Iterator[Expiring]:
+    def evictable(self, database: int) -> Iterator[ExpiringKey]:
         """Like `ascending`, for the unpinned keys of one database."""
         return self._ascending(database << _DATABASE_SHIFT, database << _DATABASE_SHIFT | _PINNED)
 
-    def _ascending(self, start: int, end: int) -> Iterator[Expiring]:
+    def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
         indexes = (self.strings, self.others)
         return merge(*(self._group(each, group) for each in indexes for group in each.groups(start, end, _MS_BITS)))
 
-    def _group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[Expiring]:
+    def _group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[ExpiringKey]:
         for deadline, name in index.between(group << _MS_BITS, (group + 1) << _MS_BITS):
             yield self._ms(deadline), name, index is self.strings
 
@@ -210,7 +215,7 @@ class Deadlines:
         """The inverse of `header`. Raises ValueError or TypeError for anything else."""
         self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms = header[:4]
         self._epoch, ended, self.first_lease, _ = header[4:]
-        self._ended = {epoch: _Epoch(credit_ms, base_ms) for epoch, credit_ms, base_ms in ended}
+        self._ended = {epoch: _EndedEpoch(credit_ms, base_ms) for epoch, credit_ms, base_ms in ended}
         counts = (self.clock_ms, self.resumed_term, self._credit_at_ms, self._epoch, *(n for e in ended for n in e[:2]))
         offsets = (self._offset_ms, self.first_lease, *(each.base_ms or 0 for each in self._ended.values()))
         if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:
@@ -222,12 +227,14 @@ class Deadlines:
     def rows(self) -> Iterator[tuple[int, int, bytes | int]]:
         """(0 for a string, 1 for another key, 2 for a lease; deadline; name or id), as they are at this call."""
         indexes: list[Iterator[tuple[int, bytes | int]]]
-        indexes = [self.strings.frozen(), self.others.frozen(), self.leases.frozen()]
+        indexes = [self.strings.copy_entries(), self.others.copy_entries(), self.leases.copy_entries()]
         return ((kind, *entry) for kind, entries in enumerate(indexes) for entry in entries)
 
     def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:
         """Load one of `rows`. Raises ValueError for anything else."""
-        is_valid = type(deadline) is int and renamed(deadline, name if isinstance(name, bytes) else b"") == deadline
+        is_valid = (
+            type(deadline) is int and for_renamed_key(deadline, name if isinstance(name, bytes) else b"") == deadline
+        )
         epoch = deadline >> _MS_BITS & _EPOCH_MAX if is_valid else None
         if not self.running or (epoch != self._epoch and epoch not in self._ended) or index.get(name) is not None:
             raise ValueError("a malformed deadline")

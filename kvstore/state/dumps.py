@@ -29,7 +29,7 @@ from kvstore.state.machine import Machine
 from kvstore.state.stream import UNKNOWN, Bounds, Group, Stream
 
 _SKIPPED: Final = None
-"""In place of a pending event that no longer exists, which cannot be restored."""
+"""The placeholder for a pending event that no longer exists, and so cannot be restored."""
 
 
 class KeyChanged(Exception):
@@ -66,17 +66,18 @@ class Copy(NamedTuple):
 
 
 Copies = MutableMapping[tuple[Position, int], Copy]
-"""By position and version. The caller decides how long they are kept."""
+"""Copies of large keys, by position and version. The caller decides how long they are kept."""
 
 
 def page(
     machine: Machine, cursor: Cursor, end: bytes | None, limit: int, copies: Copies, now_ms: int | None = None
 ) -> tuple[list[KeyPart], Cursor | None]:
-    """At most `limit` elements and DUMP_BYTES_MAX bytes, but at least one element, and the start of the next page.
-    Raises KeyChanged.
+    """The next page and the cursor after it. Raises KeyChanged.
+
+    A page has at most `limit` elements and DUMP_BYTES_MAX bytes, but at least one element.
     """
     if cursor.part:
-        return _large_key(_kept_copy(machine, cursor, copies, now_ms), cursor, limit)
+        return _continue_large_key(_cached_copy(machine, cursor, copies, now_ms), cursor, limit)
     parts: list[KeyPart] = []
     room_elements, room_bytes = limit, limits.DUMP_BYTES_MAX
     for position in positions(machine, cursor.position, end):
@@ -98,7 +99,7 @@ def page(
     return parts, None
 
 
-def _kept_copy(machine: Machine, cursor: Cursor, copies: Copies, now_ms: int | None) -> Copy:
+def _cached_copy(machine: Machine, cursor: Cursor, copies: Copies, now_ms: int | None) -> Copy:
     position, version = cursor[:2]
     copy = copies.get((position, version))
     if copy is None:
@@ -110,7 +111,7 @@ def _kept_copy(machine: Machine, cursor: Cursor, copies: Copies, now_ms: int | N
     return copy
 
 
-def _large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[KeyPart], Cursor]:
+def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[KeyPart], Cursor]:
     part, count, _ = _part(copy, cursor, limit, limits.DUMP_BYTES_MAX)
     if not count:
         raise KeyChanged  # the cursor is beyond its end
@@ -136,7 +137,7 @@ def _part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyP
 
 
 def _version(machine: Machine, position: Position) -> int:
-    """Equal on all nodes while a collection or stream is unchanged."""
+    """A version of a collection or stream that is equal on all nodes until it changes."""
     if position.table == COLLECTION:
         return machine.collections.changed_at(position.name)
     stream = machine.streams.get(position.name)
@@ -153,7 +154,7 @@ def _copy(machine: Machine, position: Position, info: KeyInfo) -> Copy:
     if position.table == STRING:
         record = machine.get(position.name)
         assert record is not None
-        return Copy(info, [_listed([record.value])])
+        return Copy(info, [_section_of([record.value])])
     if position.table == COLLECTION:
         collection = machine.collections.get(position.name)
         assert collection is not None
@@ -163,20 +164,20 @@ def _copy(machine: Machine, position: Position, info: KeyInfo) -> Copy:
     return Copy(info, _stream_sections(stream))
 
 
-def _listed(elements: Sequence[Any]) -> _Section:
+def _section_of(elements: Sequence[Any]) -> _Section:
     return _Section(len(elements), elements.__getitem__)
 
 
 def _collection_section(collection: Collection) -> _Section:
     if isinstance(collection, List):
-        return _listed(list(collection.elements))
+        return _section_of(list(collection.elements))
     if isinstance(collection, SortedSet):
         order = list(collection.order)
         return _Section(len(order), lambda index: order[index][::-1])
     assert isinstance(collection, Hash)
     fields = list(collection.fields)
     if isinstance(collection, Set):
-        return _listed(fields)
+        return _section_of(fields)
     values = list(collection.fields.values())
     return _Section(len(fields), lambda index: (fields[index], values[index]))
 
@@ -185,12 +186,12 @@ def _stream_sections(live: Stream) -> list[_Section]:
     stream = live.without_groups()
     sections = [_Section(len(stream), partial(_event, stream))]
     if stream.last_id > stream.newest_id:
-        sections.append(_listed([StreamLastId(show_id(stream.last_id))]))
+        sections.append(_section_of([StreamLastId(show_id(stream.last_id))]))
     for name in sorted(live.groups):
         sections += _group_sections(stream, name, live.groups[name])
     if stream.bounds != Bounds():
         events, size, ms, discard = stream.bounds
-        sections.append(_listed([StreamBounds((events, size, ms, discard))]))
+        sections.append(_section_of([StreamBounds((events, size, ms, discard))]))
     return sections
 
 
@@ -209,7 +210,7 @@ def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_Section]
         return StreamPending(name, consumer, show_id(events[index]), ms, times) if events[index] in stream else _SKIPPED
 
     return [
-        _listed([StreamGroup(name, show_id(group.last_id), read)]),
+        _section_of([StreamGroup(name, show_id(group.last_id), read)]),
         _Section(len(consumers), lambda index: StreamConsumer(name, consumers[index])),
         _Section(len(events), pending),
     ]

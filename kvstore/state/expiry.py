@@ -1,4 +1,4 @@
-"""The operations on deadlines (rules D of `deadlines`): expiry and eviction of keys, and checkpoints of leases."""
+"""The operations on deadlines (`deadlines`): expiry and eviction of keys, and checkpoints of leases."""
 
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, takewhile
@@ -8,7 +8,7 @@ from kvstore import limits
 from kvstore.model.primitives import DATABASE_PREFIXES
 from kvstore.state import changes, steps
 from kvstore.state.contents import Contents
-from kvstore.state.deadlines import DEADLINE_BYTES, Expiring
+from kvstore.state.deadlines import DEADLINE_BYTES, ExpiringKey
 from kvstore.state.digest import DIGEST_MASK, RawStamp
 from kvstore.state.records import metadata, record_of, record_packer, record_stamp, stored_bytes
 
@@ -27,24 +27,24 @@ def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
 
 
 def evict(contents: Contents, stamp: RawStamp) -> None:
-    """Bring the databases that evict below their bounds, as far as one entry may."""
+    """Evict keys from the databases that are above their bounds, a limited number for each entry."""
     keys = chain.from_iterable(victims(contents, *bound) for bound in contents.database_bounds())
     contents.deadlines.evicted_total += _delete(contents, list(islice(keys, _KEYS_EVICTED_AT_ONCE_MAX)), stamp)
 
 
-def victims(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[Expiring]:
+def victims(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[ExpiringKey]:
     """The keys that a database has to evict to get below its bound, nearest deadline first."""
     excess = contents.database_bytes(database) - bytes_max
     for key in contents.deadlines.evictable(database) if evicts and excess >= 0 else ():
         yield key
         _, name, is_string = key
-        size = stored_bytes(name, contents.records.get(name)) if is_string else _other_size(contents, name)[1]
+        size = stored_bytes(name, contents.records.get(name)) if is_string else _non_string_size(contents, name)[1]
         excess -= size + DEADLINE_BYTES
         if excess < 0:
             return
 
 
-def _other_size(contents: Contents, name: bytes) -> tuple[int, int]:
+def _non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
     """The elements and bytes of a collection or stream."""
     collection, stream = contents.collections.get(name), contents.streams.get(name)
     if collection is not None:
@@ -52,17 +52,17 @@ def _other_size(contents: Contents, name: bytes) -> tuple[int, int]:
     return (0, 0) if stream is None else (len(stream), stream.bytes)
 
 
-def _delete(contents: Contents, keys: Sequence[Expiring], stamp: RawStamp) -> int:
-    """Delete `keys`, the strings at one revision; of large collections only the first. Returns their number."""
+def _delete(contents: Contents, keys: Sequence[ExpiringKey], stamp: RawStamp) -> int:
+    """Delete `keys`, all strings at one revision, and return their number. Collections beyond a work limit are left."""
     others = elements = 0
     for _, name, is_string in keys:
         if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
-            elements += _other_size(contents, name)[0]
-            steps.delete_other(contents, name, stamp[0])
+            elements += _non_string_size(contents, name)[0]
+            steps.delete_non_string(contents, name, stamp[0])
             others += 1
     strings, revision = sorted(name for _, name, is_string in keys if is_string), contents.revision + 1
     for key in strings:
-        changes.bury(contents, revision, key, contents.records.get(key), stamp)
+        changes.write_tombstone(contents, revision, key, contents.records.get(key), stamp)
     return len(strings) + others
 
 
@@ -76,13 +76,13 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
     for lease, remaining_ms in leases:
         name = _redis_key_of(contents, lease) if convert else None
         if name is not None:
-            _convert(contents, lease, name, deadlines.after(remaining_ms, name))
+            _convert_lease_to_deadline(contents, lease, name, deadlines.after(remaining_ms, name))
         elif (contents.leases.ttl_ms(lease) or 0) > limits.LONG_LEASE_MS:
             deadlines.leases.put(lease, deadlines.after(remaining_ms))
 
 
 def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
-    """The key whose time to live `lease` is, if a Redis client has set that before feature level 8.
+    """The key whose time to live is `lease`, if a Redis client set that before feature level 8; else None.
 
     A string in database 0 does not count: its lease cannot be distinguished from one that a client of the HTTP or etcd
     API has granted, and may renew. Nor does a lease that is shared, or has a checkpoint.
@@ -99,7 +99,7 @@ def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
     return key if key.startswith(DATABASE_PREFIXES) else None
 
 
-def _convert(contents: Contents, lease: int, name: bytes, deadline: int) -> None:
+def _convert_lease_to_deadline(contents: Contents, lease: int, name: bytes, deadline: int) -> None:
     if contents.collections.name_of(lease) is not None:
         contents.collections.expire(name, deadline=deadline)
         return

@@ -3,7 +3,7 @@
 I1. A key is stored, with the result of its write, for at least `idempotency_window_ms` of log time.
 I2. While it is stored, the same request gets the same result; another request with it is a conflict.
 I3. When the table is full, in keys or in bytes of results, a new key is refused. Nothing is dropped early. Keys are
-    scoped by user (`kvstore.model.commands.key_of_user`). An unscoped key, from before auth was enabled or from an
+    scoped by user (`kvstore.model.commands.user_scoped_key`). An unscoped key, from before auth was enabled or from an
     older version, matches every user's requests; and an unscoped request matches any user's key.
 I4. A write that was acknowledged at level ONE can no longer be refused: it is always applied and its key stored. Such
     keys are counted separately, so that they take no room from others; while they are at the bound, nodes accept no
@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from kvstore.model.commands import is_idempotency_key, key_of_all
+from kvstore.model.commands import is_idempotency_key, unscoped_key
 from kvstore.model.results import IDEMPOTENCY_CONFLICT, OpResult, bound_reached
 from kvstore.model.settings import (
     IDEMPOTENCY_KEYS_MAX,
@@ -24,82 +24,82 @@ from kvstore.model.settings import (
 
 _CONFLICT: Final = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
 
-RawKept = tuple[int, int, int, int, int, bytes, int]
+StoredResult = tuple[int, int, int, int, int, bytes, int]
 """(ms, request digest, status, revision, version, detail, 1 for a write at level ONE)"""
 
 
 class IdempotencyKeys:
     """Key -> stored result, in order of arrival."""
 
-    __slots__ = ("_bytes", "_first", "_kept", "_of_users", "_order", "of_hints")
+    __slots__ = ("_bytes", "_first", "_order", "_results", "_scoped_keys", "hint_count")
 
     def __init__(self) -> None:
-        self._kept: dict[bytes, RawKept] = {}
-        self._of_users: dict[bytes, bytes] = {}  # unscoped key -> the newest user-scoped key with that name
+        self._results: dict[bytes, StoredResult] = {}
+        self._scoped_keys: dict[bytes, bytes] = {}  # unscoped key -> the newest user-scoped key with that name
         # A list with a head offset, because repeatedly taking a dict's first key is slow, and so is copying an
         # OrderedDict.
         self._order: list[bytes] = []
         self._first = 0
         self._bytes = 0  # of details
-        self.of_hints = 0
+        self.hint_count = 0
 
     def __contains__(self, key: bytes) -> bool:
         return self._find(key) is not None
 
     def __len__(self) -> int:
-        return len(self._kept)
+        return len(self._results)
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
         """Drop the keys that have expired at log time `now_ms` (I1). Returns the earliest next expiry."""
         window_ms = settings[IDEMPOTENCY_WINDOW_MS]
         due = now_ms - window_ms
         order, first = self._order, self._first
-        while first < len(order) and self._kept[order[first]][0] <= due:
+        while first < len(order) and self._results[order[first]][0] <= due:
             key = order[first]
-            *_, detail, hint = self._kept.pop(key)
-            if key[:1] == b"\0" and self._of_users.get(bare := key_of_all(key)) == key:
-                del self._of_users[bare]
-            self.of_hints -= hint
+            *_, detail, hint = self._results.pop(key)
+            if key[:1] == b"\0" and self._scoped_keys.get(bare := unscoped_key(key)) == key:
+                del self._scoped_keys[bare]
+            self.hint_count -= hint
             self._bytes -= len(detail)
             first += 1
         if first > 1024 and 2 * first > len(order):
             del order[:first]
             first = 0
         self._first = first
-        return (self._kept[order[first]][0] if first < len(order) else now_ms) + window_ms
+        return (self._results[order[first]][0] if first < len(order) else now_ms) + window_ms
 
     def shift(self, by_ms: int) -> None:
-        """Log time steps by `by_ms`: every key keeps its age."""
-        self._kept = {key: (max(kept[0] + by_ms, 0), *kept[1:]) for key, kept in self._kept.items()}
+        """Move all timestamps by `by_ms` after a step of log time, so that every key keeps its age."""
+        self._results = {key: (max(kept[0] + by_ms, 0), *kept[1:]) for key, kept in self._results.items()}
 
     def answer(self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True) -> OpResult | None:
         """The stored result or the rejection of a write; None if the caller must execute it and then call `keep`."""
         kept = self._find(key)
         if kept is not None:
             return OpResult(*kept[2:6]) if kept[1] == digest else _CONFLICT
-        if bounded and len(self._kept) - self.of_hints >= settings[IDEMPOTENCY_KEYS_MAX]:
+        if bounded and len(self._results) - self.hint_count >= settings[IDEMPOTENCY_KEYS_MAX]:
             return bound_reached(IDEMPOTENCY_KEYS_MAX)
         if bounded and self._bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
             return bound_reached(KEPT_ANSWERS_BYTES_MAX)
         return None
 
-    def _find(self, key: bytes) -> RawKept | None:
-        kept = self._kept.get(key)
+    def _find(self, key: bytes) -> StoredResult | None:
+        kept = self._results.get(key)
         if kept is None:
-            other = key_of_all(key) if key[:1] == b"\0" else self._of_users.get(key)
-            kept = None if other is None else self._kept.get(other)
+            other = unscoped_key(key) if key[:1] == b"\0" else self._scoped_keys.get(key)
+            kept = None if other is None else self._results.get(other)
         return kept
 
-    def _add(self, key: bytes, kept: RawKept) -> None:
-        self._kept[key] = kept
+    def _add(self, key: bytes, kept: StoredResult) -> None:
+        self._results[key] = kept
         self._order.append(key)
         self._bytes += len(kept[5])
-        self.of_hints += kept[6]
+        self.hint_count += kept[6]
         if key[:1] == b"\0":
-            self._of_users[key_of_all(key)] = key
+            self._scoped_keys[unscoped_key(key)] = key
 
     def keep(self, key: bytes, digest: int, result: OpResult, now_ms: int, *, hint: bool = False) -> None:
-        """Remember the answer of a write that was executed; `hint`: of one at level ONE."""
+        """Store the result of an executed write under `key`. `hint` marks a write at level ONE."""
         self._add(key, (now_ms, digest, *result, int(hint)))
 
     # -- snapshots
@@ -107,26 +107,26 @@ class IdempotencyKeys:
     def copy(self) -> "IdempotencyKeys":
         """A copy for a snapshot."""
         copied = IdempotencyKeys()
-        copied._kept = self._kept.copy()
+        copied._results = self._results.copy()
         copied._order = self._order[self._first :]
-        copied.of_hints = self.of_hints
+        copied.hint_count = self.hint_count
         copied._bytes = self._bytes
         return copied
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
-        """(key, ms, digest, status, revision, version, detail, of a hint) of each, oldest first."""
+        """Snapshot rows, oldest first: (key, ms, digest, status, revision, version, detail, 1 for a hint)."""
         for key in islice(self._order, self._first, None):
-            yield (key, *self._kept[key])
+            yield (key, *self._results[key])
 
     def add_row(self, row: Any) -> None:
         """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         key, *kept = row
-        if not is_idempotency_key(key) or key in self._kept:
-            raise ValueError("an idempotency key that cannot be one")
+        if not is_idempotency_key(key) or key in self._results:
+            raise ValueError("an idempotency key is malformed or occurs twice")
         ms, digest, status, revision, version, detail, hint = kept
         numbers = (ms, digest, status, revision, version, hint)
         if any(type(number) is not int or number < 0 for number in numbers) or hint > 1 or type(detail) is not bytes:
-            raise ValueError("the answer of an idempotency key")
-        if self._order and ms < self._kept[self._order[-1]][0]:
-            raise ValueError("idempotency keys that are not in the order of their age")
+            raise ValueError("the stored result of an idempotency key is malformed")
+        if self._order and ms < self._results[self._order[-1]][0]:
+            raise ValueError("the idempotency keys are not sorted by age")
         self._add(key, (ms, digest, status, revision, version, detail, hint))

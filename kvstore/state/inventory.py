@@ -29,7 +29,7 @@ _SEGMENT: Final = re.compile(rb"[/:]*[^/:]+[/:]")
 
 
 class Position(NamedTuple):
-    """A key in the list: its name, and the table that holds it."""
+    """A key's position in the listing of all types: its name, and the table that holds it."""
 
     name: bytes
     table: int = STREAM
@@ -87,13 +87,13 @@ def page(
 
 
 def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
-    """The keys from `start` up to `end`, in logarithmic time."""
+    """The number of keys of each table from `start` up to `end`, in logarithmic time."""
     strings = machine.range(start, end, limit=0, bytes_max=0)[1]
     return Counts(strings, machine.collections.count(start, end), machine.streams.count(start, end))
 
 
 def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, list[int]]:
-    """[keys, bytes] by the `depth` segments after `prefix`, which all `keys` have. It may end within a segment."""
+    """[keys, bytes] for each group of `keys`, grouped by the `depth` segments that follow their common `prefix`."""
     start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
     prefixes: dict[bytes, list[int]] = {}
     for info in keys:
@@ -104,7 +104,7 @@ def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, lis
 
 
 def _group_of(key: bytes, start: int, depth: int) -> bytes:
-    """The prefix of a database is no segment, and no group spans two databases."""
+    """`key` up to `depth` segments after offset `start`. A database's prefix does not count as a segment."""
     start = max(start, len(database_prefix(database_of(key))))
     for _ in range(depth):
         segment = _SEGMENT.match(key, start)

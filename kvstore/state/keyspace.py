@@ -1,6 +1,6 @@
 """A sorted map from keys to values, and a copy-on-write iteration over it.
 
-A walk over a sorted map as it was at one moment, a chunk at a time, while the map goes on changing.
+A walk reads the map as it was at one moment, a chunk at a time, while the map keeps changing.
 
 Copy on write, key by key. The walk has a cursor: keys below it have been visited, and may change freely. The first
 change of a key at or above the cursor saves its old value (or that it was absent). A chunk is made of the present
@@ -21,14 +21,14 @@ V = TypeVar("V")
 
 
 class _Absent:
-    """The type of the mark for keys that did not exist when the walk began."""
+    """The type of the marker for keys that did not exist when the walk began."""
 
 
 _ABSENT: Final = _Absent()
 
 
 class Walk(Generic[V]):
-    """One walk; made by `Keyspace.walk`. `done` turns true once every key has been delivered."""
+    """A copy-on-write iteration over a `Keyspace`. `done` turns true once every key has been delivered."""
 
     __slots__ = ("_cursor", "_ended", "_keys", "_removed", "_saved", "_values", "done")
 
@@ -82,18 +82,18 @@ class Walk(Generic[V]):
                 entries.append((key, value))
             passed += 1
         self.done = passed == len(candidates) and max(len(present), len(removed)) < count_max
-        self._pass(candidates[:passed])
+        self._advance_past(candidates[:passed])
         return entries
 
     def close(self) -> None:
         """Release all saved values. Idempotent."""
-        if self._ended is not _nothing:
-            ended, self._ended = self._ended, _nothing
+        if self._ended is not _no_op:
+            ended, self._ended = self._ended, _no_op
             self._saved.clear()
             self._removed.clear()
             ended()
 
-    def _pass(self, keys: list[bytes]) -> None:
+    def _advance_past(self, keys: list[bytes]) -> None:
         if keys:
             self._cursor = successor(keys[-1])
         if self._saved:
@@ -102,7 +102,7 @@ class Walk(Generic[V]):
                     self._removed.discard(key)
 
 
-def _nothing() -> None:
+def _no_op() -> None:
     pass
 
 
@@ -113,7 +113,7 @@ def _nothing() -> None:
 
 
 class Keyspace(Generic[V]):
-    """`by_age=True` makes `oldest` cheap, for a little more memory: keys are then also kept in order of insertion."""
+    """A sorted map from keys to values. With `by_age` it also keeps the order of insertion, for `oldest`."""
 
     __slots__ = ("_keys", "_values", "_walk", "get")
 
@@ -180,7 +180,7 @@ class Keyspace(Generic[V]):
     def walk(self) -> Walk[V]:
         """A walk over the map as it is now. Close it: until then every first change of a key keeps the old value."""
         if self._walk is not None:
-            raise RuntimeError("a walk over this map is under way")
+            raise RuntimeError("a walk over this map is already open")
         self._walk = Walk(self._keys, self._values, self._walk_ended)
         return self._walk
 
@@ -194,7 +194,7 @@ class Keyspace(Generic[V]):
 
 
 def span(start: bytes, end: bytes | None, *, after: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:
-    """What is left of a range beyond `after`, in the direction of travel."""
+    """The part of the range from `start` to `end` that lies beyond `after`, in the direction of the scan."""
     if after is not None:
         if reverse:
             end = after if end is None else min(after, end)

@@ -19,12 +19,14 @@ from kvstore import limits
 from kvstore.state.deadlines import Deadlines
 
 LEASE_BYTES: Final = 600
-"""What a lease with one key takes in memory, with its checkpoint and the leader's timer."""
+"""The memory that a lease with one key takes, including its checkpoint and the leader's timer."""
 
 
 class Leases:
-    """Id -> time to live, and the keys of each. `size_bytes` estimates the memory of those that were granted from
-    feature level 8 on; counting older ones would let an upgrade fill the store.
+    """The time to live and the attached keys of each lease, by id.
+
+    `size_bytes` estimates the memory of the leases granted from feature level 8 on; counting older ones would let an
+    upgrade fill the store.
     """
 
     __slots__ = ("_deadlines", "_keys", "_own", "_ttls", "next_id", "size_bytes")
@@ -44,31 +46,31 @@ class Leases:
         return lease in self._ttls
 
     def __iter__(self) -> Iterator[int]:
-        """The ids, rising."""
+        """The ids, ascending."""
         return iter(self._ttls)
 
     def ttl_ms(self, lease: int) -> int | None:
-        """How long it lasts without being kept alive; None if there is no such lease."""
+        """The time to live of `lease`; None if there is no such lease."""
         return self._ttls.get(lease)
 
     def keys(self, lease: int) -> list[bytes]:
-        """The keys attached to it, rising."""
+        """The keys attached to `lease`, ascending."""
         return sorted(self._keys.get(lease, ()))
 
     def count(self, lease: int) -> int:
-        """How many keys are attached to it."""
+        """The number of keys attached to `lease`."""
         return len(self._keys.get(lease, ()))
 
     def is_own(self, lease: int) -> bool:
-        """Whether a put has granted it to its key (L4)."""
+        """Whether `lease` was created by a put with a time to live, and so ends with its last key (L4)."""
         return lease in self._own
 
-    def ends_without(self, lease: int) -> bool:
-        """Whether `lease` ends when one key more is detached from it (L4)."""
+    def ends_with_next_detach(self, lease: int) -> bool:
+        """Whether `lease` is a key's own and has one key left, so that detaching that key ends it."""
         return lease in self._own and len(self._keys[lease]) == 1
 
     def grant(self, ttl_ms: int, *, own: bool = False) -> int:
-        """The id of a new lease. `own`: of a key that is about to be attached to it."""
+        """Create a lease and return its id. With `own`, it ends when its last key is detached."""
         lease = self.next_id
         self.next_id += 1
         self.size_bytes += self.bytes_of(lease)
@@ -117,9 +119,9 @@ class Leases:
         """Load one of `rows`. Raises ValueError or TypeError for anything else."""
         lease, ttl_ms, *own = row
         if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or own not in ([], [1]):
-            raise ValueError("a lease that cannot be one")
+            raise ValueError("a lease is malformed")
         if not next(reversed(self._ttls), 0) < lease < self.next_id:
-            raise ValueError("leases that are not in order, or were never given out")
+            raise ValueError("a lease is out of order, or its id was never issued")
         self.size_bytes += self.bytes_of(lease)
         self._ttls[lease] = ttl_ms
         if own:

@@ -1,35 +1,36 @@
 """The state machine: what a committed command does. The rules of the data model; `operations`, `transactions` and
 `changes` implement them.
 
-1. Entries are applied in the order of the log, each index once.
-2. An envelope whose kind or shape is not known changes nothing and raises UnknownCommand: skipping it would let
-   replicas differ. All of it is checked before any of it is applied.
-3. The operations of an envelope are independent and applied in their order; each one that changes something takes the
-   next revision, a put of the same value too. Opening or closing a session takes none.
-4. A condition is evaluated on the state left by the previous operation. One that fails changes nothing, and uses no
-   revision.
-5. An entry has a stamp above every stamp before it: the envelope's own where it is ahead, else the last one with its
-   counter plus one. The operations of clients carry it, so they are above every stored stamp. Only a step of log time
-   can go back (rules C of `clock_steps`).
-6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
-7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its stamp.
-8. A hint (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
-   ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped hints of one node keep their
-   order, and are above everything applied before. A hint is superseded, and changes nothing, if it is below the
-   stamp of the key, of its tombstone or, for a key without either, `stamp_floor`. Otherwise it is applied, and a delete
-   leaves a tombstone even for an absent key.
-9. A lease ends with its keys, a range is deleted, and a transaction is applied, at one revision each (`leases`,
-   `transactions`). What one operation changes is bounded, and so is what it reads.
-10. What each revision changed is kept as far back as `history` says. Nothing but reads depends on it.
-11. Retries are recognized by session, idempotency key or hint sequence, and are not applied again: rules S and I of
-    `sessions`, O of `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
-12. Replicated settings, users, roles and signing keys are changed without a revision. The feature level only rises.
-    Rules A of `auth` say what else is refused because of users and roles.
-13. Events are not keys: rules E of `streams`. They take no revision.
-14. Nor are lists, hashes, sets and sorted sets (`collections`). Only a run (`steps`) can replace one by a string: any
-    other put of its name is refused, and a hint is superseded.
-15. A key of any type can have a deadline on the expiry clock: rules D of `deadlines`. A put removes it, unless it keeps
-    the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
+SM1. Entries are applied in the order of the log, each index once.
+SM2. An envelope whose kind or shape is not known changes nothing and raises UnknownCommand: skipping it would let
+     replicas differ. All of it is checked before any of it is applied.
+SM3. The operations of an envelope are independent and applied in their order; each one that changes something takes the
+     next revision, a put of the same value too. Opening or closing a session takes none.
+SM4. A condition is evaluated on the state left by the previous operation. One that fails changes nothing, and uses no
+     revision.
+SM5. An entry has a stamp above every stamp before it: the envelope's own where it is ahead, else the last one with its
+     counter plus one. The operations of clients carry it, so they are above every stored stamp. Only a step of log time
+     can go back (`clock_steps`).
+SM6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
+SM7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its
+     stamp.
+SM8. A hint (a write acknowledged at level ONE) carries the stamp that its node gave it, capped at `clock_drift_ms_max`
+     ahead of the leader's wall clock, or at its entry's stamp if that is later. Capped hints of one node keep their
+     order, and are above everything applied before. A hint is superseded, and changes nothing, if it is below the
+     stamp of the key, of its tombstone or, for a key without either, `stamp_floor`. Otherwise it is applied, and a
+     delete leaves a tombstone even for an absent key.
+SM9. A lease ends with its keys, a range is deleted, and a transaction is applied, at one revision each (`leases`,
+     `transactions`). What one operation changes is bounded, and so is what it reads.
+SM10. What each revision changed is kept as far back as `history` says. Nothing but reads depends on it.
+SM11. Retries are recognized by session, idempotency key or hint sequence, and are not applied again: see `sessions`,
+      `idempotency_keys` and `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
+SM12. Replicated settings, users, roles and signing keys are changed without a revision. The feature level only rises.
+      `auth` says what else is refused because of users and roles.
+SM13. Events are not keys (`streams`). They take no revision.
+SM14. Nor are lists, hashes, sets and sorted sets (`collections`). Only an atomic batch (`steps`) can replace one by a
+      string: any other put of its name is refused, and a hint is superseded.
+SM15. A key of any type can have a deadline on the expiry clock (`deadlines`). A put removes it, unless it
+      keeps the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
 """
 
 from collections.abc import Generator, Iterator, Mapping
@@ -57,14 +58,14 @@ from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
 from kvstore.state.new_cluster import reset_for_new_cluster
 from kvstore.state.operations import apply_hints, apply_operations
-from kvstore.state.past import NOTHING_SHOWN, Past, Shown
+from kvstore.state.past import NO_OVERRIDES, Overrides, PastRevisions
 from kvstore.state.records import record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
 from kvstore.state.streams import Streams
 
 
 class OutOfOrder(Exception):
-    """An entry was handed over that is not the next one, or its term is below the last one's."""
+    """The entry does not directly follow the last applied one, or has a lower term."""
 
 
 class Compacted(Exception):
@@ -85,7 +86,7 @@ class Machine:
 
     def __init__(self, contents: Contents | None = None) -> None:
         self._contents = Contents() if contents is None else contents
-        self._past = Past()
+        self._past = PastRevisions()
 
     @property
     def applied_index(self) -> int:
@@ -94,7 +95,7 @@ class Machine:
 
     @property
     def applied_term(self) -> int:
-        """The term of that entry."""
+        """The term of the last entry that was applied or skipped."""
         return self._contents.term
 
     @property
@@ -104,12 +105,12 @@ class Machine:
 
     @property
     def last_stamp(self) -> Stamp:
-        """The stamp of the last envelope."""
+        """The stamp of the last applied command."""
         return Stamp._make(self._contents.last_stamp)
 
     @property
     def last_time(self) -> tuple[int, int]:
-        """Milliseconds and counter of that stamp."""
+        """The milliseconds and the counter of `last_stamp`."""
         return self._contents.last_stamp[:2]
 
     @property
@@ -129,8 +130,8 @@ class Machine:
 
     @property
     def digest(self) -> int:
-        """64 bits of records, tombstones, users, roles and streams: equal for equal content, whatever its history."""
-        return self._contents.whole_digest()
+        """A 64-bit hash of the stored data; equal on replicas with equal contents."""
+        return self._contents.total_digest()
 
     @property
     def clock_drift_ms_max(self) -> int:
@@ -144,7 +145,7 @@ class Machine:
 
     @property
     def sessions_crowded(self) -> bool:
-        """See `Sessions.crowded`."""
+        """Whether sessions use so much of their bounds that idle ones may soon have to be evicted."""
         return self._contents.sessions.crowded(self._contents.settings)
 
     def session_user(self, number: int) -> str | None:
@@ -153,7 +154,7 @@ class Machine:
 
     @property
     def answers_kept(self) -> int:
-        """How many answers are remembered, of sessions and of idempotency keys."""
+        """The number of results that are stored for retries, in sessions and under idempotency keys."""
         return self._contents.sessions.answers + len(self._contents.idempotency_keys)
 
     @property
@@ -162,14 +163,14 @@ class Machine:
         return bool(self._contents.idempotency_keys) or self._contents.streams.any_bounded_by_age
 
     def remembers(self, key: bytes) -> bool:
-        """Whether a write under this idempotency key was applied, or superseded, and is remembered."""
+        """Whether a result is stored under the idempotency key `key`."""
         return key in self._contents.idempotency_keys
 
     @property
     def hint_idempotency_keys_full(self) -> bool:
-        """Whether as many idempotency keys of level ONE writes are remembered as may be (rule I4)."""
+        """Whether the idempotency keys of level ONE writes have reached their bound (I4)."""
         contents = self._contents
-        return contents.idempotency_keys.of_hints >= contents.settings[IDEMPOTENCY_KEYS_MAX]
+        return contents.idempotency_keys.hint_count >= contents.settings[IDEMPOTENCY_KEYS_MAX]
 
     def last_hint(self, node: str, epoch: int) -> int | None:
         """The sequence of the last hint of `node` that was applied in `epoch`; None where that is not kept."""
@@ -188,7 +189,7 @@ class Machine:
         return self._contents.origins.result(node, epoch, sequence)
 
     def stamp_of(self, key: bytes) -> Stamp:
-        """The stamp that a hint for `key` must not be below (rule 8)."""
+        """The stamp of the last change of `key`. A hint with a lower stamp is superseded (SM8)."""
         return Stamp._make(changes.stamp_of(self._contents, key, self._contents.records.get(key)))
 
     def inspect(self, key: bytes) -> tuple[int, int]:
@@ -211,7 +212,7 @@ class Machine:
 
     @property
     def data_bytes(self) -> int:
-        """What counts against `data_bytes_max`; see `Contents.data_bytes`."""
+        """The estimated memory of the stored data, which counts against `data_bytes_max`."""
         return self._contents.data_bytes()
 
     @property
@@ -221,7 +222,7 @@ class Machine:
 
     @property
     def history_bytes(self) -> int:
-        """What counts against `history_bytes_max`."""
+        """The size of the history, which counts against `history_bytes_max`."""
         return self._contents.history.size_bytes
 
     @property
@@ -256,13 +257,13 @@ class Machine:
             results = apply_operations(contents, command.ops, stamp, term)
         if contents.database_bounds():
             expiry.evict(contents, stamp)
-        contents.history.bound(contents.settings)
+        contents.history.enforce_bounds(contents.settings)
         contents.index = index
         contents.term = term
         return results
 
     def skip(self, index: int, term: int) -> None:
-        """Note an entry that changes nothing here (no-op, configuration). Raises OutOfOrder."""
+        """Advance past an entry that changes nothing here, such as a no-op or a configuration. Raises OutOfOrder."""
         self._check_next(index, term)
         self._contents.index = index
         self._contents.term = term
@@ -281,7 +282,7 @@ class Machine:
         after: bytes | None = None,
         bytes_max: int,
         reverse: bool = False,
-        shown: Shown = NOTHING_SHOWN,
+        overrides: Overrides = NO_OVERRIDES,
         count: int | None = None,
     ) -> tuple[list[tuple[bytes, Record]], int, bytes | None]:
         """One page of the keys from `start` up to `end` (exclusive; None: no upper bound), descending if `reverse`.
@@ -290,30 +291,30 @@ class Machine:
         `after` gives the next page. A page holds at most `limit` records and `bytes_max` bytes of keys and values, but
         never fewer than one record. `limit` 0 only counts. Raises ValueError for a negative `limit`.
 
-        `shown`: records that override the stored ones; None hides a key. `count`: the number of keys in the whole
-        range, if it is known already; else those that are shown differently are counted one by one.
+        `overrides`: records that override the stored ones; None hides a key. `count`: the number of keys in the whole
+        range, if it is known already; otherwise the overridden keys are counted one by one.
         """
         if limit < 0:
             raise ValueError(f"limit {limit} is negative")
         records = self._contents.records
         if count is None:
             count = records.count(start, end)
-            if shown:  # it may hold half a million keys, so no loop over it runs in Python
-                changed = list(shown.irange(start, end, inclusive=(True, False)))
-                count += countOf(map(records.get, changed), None) - countOf(map(shown.get, changed), None)
+            if overrides:  # it may hold half a million keys, so no loop over it runs in Python
+                changed = list(overrides.irange(start, end, inclusive=(True, False)))
+                count += countOf(map(records.get, changed), None) - countOf(map(overrides.get, changed), None)
         page: list[tuple[bytes, Record]] = []
         if not limit:
             return page, count, None
         keys = records.keys(start, end, after=after, reverse=reverse)
-        if shown:
+        if overrides:
             first, last = span(start, end, after=after, reverse=reverse)
-            others = filterfalse(shown.__contains__, keys)
-            added = filter(shown.get, shown.irange(first, last, inclusive=(True, False), reverse=reverse))
+            others = filterfalse(overrides.__contains__, keys)
+            added = filter(overrides.get, overrides.irange(first, last, inclusive=(True, False), reverse=reverse))
             keys = merge(others, added, reverse=reverse)
         room = bytes_max
         for key in keys:
-            if key in shown:
-                record = shown[key]
+            if key in overrides:
+                record = overrides[key]
             else:
                 raw = records.get(key)
                 record = None if raw is None else record_of(raw)
@@ -329,18 +330,19 @@ class Machine:
 
     @property
     def compacted(self) -> int:
-        """The compacted revision. States are known from it on, and changes after it."""
+        """The compacted revision: the oldest one that can be read. Changes are kept for all later ones."""
         return self._contents.history.compacted
 
     def get_at(self, key: bytes, revision: int) -> Record | None:
         """The record that `key` had at `revision`. Raises Compacted below `compacted`."""
-        self._check_kept(revision)
+        self._check_not_compacted(revision)
         raw = changes.record_at(self._contents, key, revision)
         return None if raw is None else record_of(raw)
 
     def revision_at(self, ms: int) -> int:
-        """The store's revision at `ms` of log time, which is wall clock time in milliseconds. Raises Compacted where no
-        change from before that is kept. When a key was deleted is known until it is written again.
+        """The store's revision at log time `ms`. Raises Compacted if the history does not reach back that far.
+
+        The time of a deletion is known only until the key is written again.
         """
         contents, effective = self._contents, self._contents.clock_steps.effective
 
@@ -353,38 +355,38 @@ class Machine:
 
         if ms >= contents.last_stamp[0]:
             return contents.revision
-        revision = contents.history.until(ms, stamp_of_change)
+        revision = contents.history.revision_at(ms, stamp_of_change)
         if revision is None:
-            self._check_kept(0)  # nothing was forgotten: the store was empty then
+            self._check_not_compacted(0)  # nothing was forgotten: the store was empty then
             return 0
         return revision
 
-    def deleted_last(self, start: bytes, end: bytes | None) -> list[bytes] | None:
-        """The keys of a range deleted at the revision `compacted`, ascending; None if some may be forgotten."""
-        return changes.deleted_last(self._contents, start, end)
+    def deleted_at_compaction(self, start: bytes, end: bytes | None) -> list[bytes] | None:
+        """The keys of a range that the revision `compacted` deleted, ascending; None if some may be forgotten."""
+        return changes.deleted_at_compaction(self._contents, start, end)
 
-    def shown_at(self, revision: int, *, further: bool = False) -> Shown:
-        """The overlay, for `range`, that shows the state at `revision`. It is valid only until the next entry.
+    def overrides_at(self, revision: int, *, continued: bool = False) -> Overrides:
+        """The `overrides` with which `range` reads the state at `revision`; valid only until the next entry.
 
-        Raises Compacted; for a `further` page only if that overlay is no longer cached.
+        Raises Compacted. For a `continued` read, a later page, it does so only if the overrides are no longer cached.
         """
-        if not further:
-            self._check_kept(revision)
-        shown = self._past.at(self._contents, revision)
-        if shown is None:
+        if not continued:
+            self._check_not_compacted(revision)
+        overrides = self._past.at(self._contents, revision)
+        if overrides is None:
             raise Compacted(self._contents.history.compacted)
-        return shown
+        return overrides
 
     def prepare_past(self, revision: int, limit: int) -> bool:
-        """Do a step of about `limit` changes of the work of `shown_at`. Returns True once little of it is left."""
+        """Process about `limit` changes in advance for `overrides_at`. True once few are left."""
         return self._past.prepare(self._contents, revision, limit)
 
     def changes(self, revision: int, limit: int) -> list[RawChange]:
         """The first `limit` changes above `revision`, and the rest of the last one's revision. Raises Compacted."""
-        self._check_kept(revision)
+        self._check_not_compacted(revision)
         return self._contents.history.after(revision, limit)
 
-    def _check_kept(self, revision: int) -> None:
+    def _check_not_compacted(self, revision: int) -> None:
         if revision < self._contents.history.compacted:
             raise Compacted(self._contents.history.compacted)
 
@@ -430,10 +432,10 @@ class Machine:
         return any(any(expiry.victims(self._contents, *bound)) for bound in self._contents.database_bounds())
 
     def remaining_ms(self, name: bytes, now_ms: int | None = None, *, stream: bool = False) -> int | None:
-        """The time until the deadline of a key of any type; None if it has none. It may have a lease instead.
+        """The time until the deadline of a key of any type; None if it has none, though it may have a lease.
 
-        `now_ms` is a reading of the expiry clock, by default that of the last entry. `stream`: of the stream, where a
-        string has the same name.
+        `now_ms` is a reading of the expiry clock, by default the last entry's. `stream` selects the stream if a string
+        has the same name.
         """
         deadlines = self._contents.deadlines
         index = deadlines.others if stream or self._contents.records.get(name) is None else deadlines.strings
@@ -466,7 +468,7 @@ class Machine:
         return merge(*(names(start, end) for names in tables))
 
     def string_names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """Those of `names` that hold a string."""
+        """Like `names`, but only the names that hold a string."""
         return self._contents.records.keys(start, end)
 
     def guard_of(self, name: bytes) -> Guard:
@@ -483,9 +485,9 @@ class Machine:
         return keys if name is None else sorted({*keys, name})
 
     def snapshot(self) -> Generator[bytes, None, None]:
-        """Frames of the state at this call, to be drained while `apply` continues; no step takes longer than one frame.
+        """The frames of a snapshot of the current state. `apply` may continue while they are consumed.
 
-        One at a time: raises SnapshotActive while another is neither drained nor closed. `close()` abandons it.
+        Raises SnapshotActive while an earlier snapshot is neither exhausted nor closed.
         """
         return snapshot(self._contents)
 
@@ -496,10 +498,10 @@ class Machine:
         """Users, roles and signing keys; read-only."""
         return self._contents.auth
 
-    def reset_for_new_cluster(self, *, opened: bool = False) -> None:
-        """Become the state that a new cluster begins with (rules N of `contents`); `opened`: without auth."""
-        reset_for_new_cluster(self._contents, opened=opened)
-        self._past = Past()
+    def reset_for_new_cluster(self, *, without_auth: bool = False) -> None:
+        """Turn this state into the initial state of a new cluster (`kvstore.state.new_cluster`)."""
+        reset_for_new_cluster(self._contents, without_auth=without_auth)
+        self._past = PastRevisions()
 
     @classmethod
     def loader(cls) -> "MachineLoader":

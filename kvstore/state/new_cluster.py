@@ -8,8 +8,8 @@ N3. Everything else stays: records, tombstones, stamps, leases, deadlines, sessi
     and results of level ONE writes. Retries get the same results. The receipt of a missing write says "lost": its
     sequence is above the mark, or its epoch is neither kept nor older than those that are. The time since the backup
     counts as downtime (rule D5 of `deadlines`).
-N4. Users and roles stay, but signing keys do not, so tokens of one cluster are invalid in the other. With `opened`,
-    auth is disabled in the new cluster; this restores access after root's password is lost.
+N4. Users and roles stay, but signing keys do not, so tokens of one cluster are invalid in the other. With
+    `without_auth`, auth is disabled in the new cluster; this restores access after root's password is lost.
 """
 
 from typing import Final
@@ -21,8 +21,8 @@ from kvstore.state.digest import DIGEST_MASK
 REVISIONS_SKIPPED: Final = 1_000_000_000
 
 
-def reset_for_new_cluster(contents: Contents, *, opened: bool = False) -> None:
-    """Skip revisions and ids ahead, and drop the history and the signing keys (rules N1 to N4)."""
+def reset_for_new_cluster(contents: Contents, *, without_auth: bool = False) -> None:
+    """Skip revisions and ids ahead, and drop the history and the signing keys."""
     contents.revision += REVISIONS_SKIPPED
     contents.history = History()
     contents.history.compacted = contents.revision
@@ -30,5 +30,5 @@ def reset_for_new_cluster(contents: Contents, *, opened: bool = False) -> None:
     contents.sessions.next_number += REVISIONS_SKIPPED
     contents.deadlines.resumed_term = 0  # the new cluster has terms of its own
     before = contents.auth.digest
-    contents.auth.reset_for_new_cluster(opened=opened)
+    contents.auth.reset_for_new_cluster(without_auth=without_auth)
     contents.digest = (contents.digest - before + contents.auth.digest) & DIGEST_MASK

@@ -76,12 +76,11 @@ from kvstore.state.transactions import transact
 _new: Final = tuple.__new__
 _WRONG_TYPE: Final = OpResult(WRONG_TYPE, 0, 0)
 
-# The operations of clients, applied to the contents in the order of their entry (rules 3 to 7 and 9 of
-# `machine`).
+# The operations of clients, applied to the contents in the order of their entry (SM3 to SM7 and SM9 of `machine`).
 
 
 class Entry(NamedTuple):
-    """What all operations of one entry share."""
+    """The values that all operations of one log entry share."""
 
     stamp: RawStamp
     term: int
@@ -96,7 +95,7 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
     for op in ops:
         kind = op[0]
         if auth.enabled or kind == OP_CHECKED:
-            op, refused = _admitted(contents, entry, op)
+            op, refused = _check_auth_revision(contents, entry, op)
             if refused is not None:
                 results.append(refused)
                 continue
@@ -105,7 +104,7 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
             idempotency_token = op[4] if len(op) == 5 else None
             if idempotency_token is None or type(idempotency_token) is tuple:
-                results.append(_put_now(contents, entry, op[1], op[2], idempotency_token))
+                results.append(_put_unconditional(contents, entry, op[1], op[2], idempotency_token))
                 continue
         body, idempotency_token = split_token(op)
         if idempotency_token is None:
@@ -115,17 +114,17 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
     return results
 
 
-def _put_now(
+def _put_unconditional(
     contents: Contents, entry: Entry, key: bytes, value: bytes, idempotency_token: tuple[int, int, int] | None
 ) -> OpResult:
-    """A put without a condition; in a session, unless it was applied before."""
+    """Apply an unconditional put. If its session has applied it before, return the stored result instead."""
     digest = 0
     if idempotency_token is not None:
         session, sequence, floor = idempotency_token
         digest = request_digest(OP_PUT, key, value, None)
-        kept = contents.sessions.answer(session, sequence, floor, digest, entry.stamp[0], contents.settings)
-        if kept is not None:
-            return kept
+        stored = contents.sessions.answer(session, sequence, floor, digest, entry.stamp[0], contents.settings)
+        if stored is not None:
+            return stored
     old = contents.records.get(key)
     if old is None and contents.collections.get(key) is not None:
         result = _WRONG_TYPE
@@ -138,8 +137,8 @@ def _put_now(
     return result
 
 
-def _admitted(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | None]:
-    """Unwrap `op` and check its auth revision (rules A2 to A4 of `auth`).
+def _check_auth_revision(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | None]:
+    """Unwrap `op`, and check that it was authorized at the current auth revision (AU2 to AU4).
 
     Also returns the result to use instead of applying it: AUTH_OLD, a retry's stored result, or None to apply it.
     """
@@ -147,11 +146,13 @@ def _admitted(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | 
     if at == contents.auth.revision or op[0] in UNCHECKED or op[:2] == (OP_SET, FEATURE_LEVEL):
         return op, None
     body, idempotency_token = split_token(op)
-    kept = None if idempotency_token is None else _answered(contents, entry, op_digest(body), idempotency_token)
-    return op, kept or OpResult(AUTH_OLD, contents.auth.revision, 0)
+    stored = None if idempotency_token is None else _stored_result(contents, entry, op_digest(body), idempotency_token)
+    return op, stored or OpResult(AUTH_OLD, contents.auth.revision, 0)
 
 
-def _answered(contents: Contents, entry: Entry, digest: int, idempotency_token: IdempotencyToken) -> OpResult | None:
+def _stored_result(
+    contents: Contents, entry: Entry, digest: int, idempotency_token: IdempotencyToken
+) -> OpResult | None:
     if isinstance(idempotency_token, bytes):
         return contents.idempotency_keys.answer(idempotency_token, digest, contents.settings)
     return contents.sessions.answer(*idempotency_token, digest, entry.stamp[0], contents.settings)
@@ -161,19 +162,19 @@ def _apply_exactly_once(contents: Contents, entry: Entry, op: Op, idempotency_to
     """Apply `op` and store its result, or return the stored result if it is a retry."""
     digest = op_digest(op)
     now_ms = entry.stamp[0]
-    kept = _answered(contents, entry, digest, idempotency_token)
-    if kept is not None:
-        return kept
+    stored = _stored_result(contents, entry, digest, idempotency_token)
+    if stored is not None:
+        return stored
     result = _EFFECTS[op[0]](contents, entry, KEPT_ANSWER_BYTES_MAX, *op[1:])
     if result.status in (FULL, STREAM_FULL):
         return result  # nothing was done: there may be room when it is sent again
-    # A run is applied even if its results are too large to keep. A repetition then learns only that it is one.
+    # An atomic batch is applied even if its results are too large to store. A retry is then answered with EXPIRED.
     too_large = op[0] == OP_ATOMIC_BATCH and len(result.detail) > contents.settings[KEPT_ANSWER_BYTES_MAX]
-    kept = OpResult(EXPIRED, 0, 0) if too_large else result
+    stored = OpResult(EXPIRED, 0, 0) if too_large else result
     if isinstance(idempotency_token, bytes):
-        contents.idempotency_keys.keep(idempotency_token, digest, kept, now_ms)
+        contents.idempotency_keys.keep(idempotency_token, digest, stored, now_ms)
     else:
-        contents.sessions.keep(idempotency_token[0], idempotency_token[1], digest, kept)
+        contents.sessions.keep(idempotency_token[0], idempotency_token[1], digest, stored)
     return result
 
 
@@ -188,8 +189,8 @@ def _put_leased(
     contents: Contents, entry: Entry, _: str, key: bytes, value: bytes, condition: int | None, lease: int
 ) -> OpResult:
     old = contents.records.get(key)
-    if condition is not None and not _holds(condition, old):
-        return _refused(old)
+    if condition is not None and not _condition_holds(condition, old):
+        return _precondition_failed(old)
     if contents.collections.get(key) is not None:
         return _WRONG_TYPE
     if lease > 0:
@@ -207,11 +208,11 @@ def _put_ttl(
     contents: Contents, entry: Entry, _: str, key: bytes, value: bytes, condition: int | None, ttl_ms: int
 ) -> OpResult:
     old = contents.records.get(key)
-    if condition is not None and not _holds(condition, old):
-        return _refused(old)
+    if condition is not None and not _condition_holds(condition, old):
+        return _precondition_failed(old)
     if contents.collections.get(key) is not None:
         return _WRONG_TYPE
-    freed = old is not None and contents.leases.ends_without(metadata(old)[3])
+    freed = old is not None and contents.leases.ends_with_next_detach(metadata(old)[3])
     if len(contents.leases) - freed >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
     lease, revision = contents.leases.grant(ttl_ms, own=True), contents.revision + 1
@@ -221,11 +222,11 @@ def _put_ttl(
 
 def _delete(contents: Contents, entry: Entry, _: str, key: bytes, condition: int | None) -> OpResult:
     old = contents.records.get(key)
-    if condition is not None and not _holds(condition, old):
-        return _refused(old)
+    if condition is not None and not _condition_holds(condition, old):
+        return _precondition_failed(old)
     if old is None:
         return OpResult(NOT_FOUND, contents.revision, 0)
-    changes.bury(contents, contents.revision + 1, key, old, entry.stamp)
+    changes.write_tombstone(contents, contents.revision + 1, key, old, entry.stamp)
     return OpResult(APPLIED, contents.revision, 0)
 
 
@@ -235,7 +236,7 @@ def _delete_range(contents: Contents, entry: Entry, _: str, start: bytes, end: b
         return OpResult(TOO_LARGE, 0, count)
     revision = contents.revision + 1
     for key in list(contents.records.keys(start, end)):
-        changes.bury(contents, revision, key, contents.records.get(key), entry.stamp)
+        changes.write_tombstone(contents, revision, key, contents.records.get(key), entry.stamp)
     return OpResult(APPLIED, contents.revision, count)
 
 
@@ -354,20 +355,20 @@ _EFFECTS: Final[dict[int, Callable[..., OpResult]]] = {
 }
 
 
-def _holds(condition: int, old: PackedRecord | None) -> bool:
+def _condition_holds(condition: int, old: PackedRecord | None) -> bool:
     if condition == MUST_BE_ABSENT:
         return old is None
     return old is not None and (condition == MUST_EXIST or metadata(old)[1] == condition)
 
 
-def _refused(old: PackedRecord | None) -> OpResult:
+def _precondition_failed(old: PackedRecord | None) -> OpResult:
     if old is None:
         return OpResult(PRECONDITION_FAILED, 0, 0)
     _, revision, version, _, _ = metadata(old)
     return OpResult(PRECONDITION_FAILED, revision, version)
 
 
-# Hints, applied to the contents: writes that one node has acknowledged at level ONE (rule 8 of `machine`).
+# Hints, applied to the contents: writes that one node has acknowledged at level ONE (SM8 of `machine`).
 
 _SUPERSEDED: Final = OpResult(SUPERSEDED, 0, 0)
 _DUPLICATE: Final = OpResult(DUPLICATE, 0, 0)
@@ -387,7 +388,7 @@ def apply_hints(contents: Contents, origin: Origin, ops: Any, entry_stamp: RawSt
         ms, counter = min((op[-3], op[-2]), bound)
         stamp = (ms, counter, origin.node, origin.first_sequence + place)
         result = _apply_hint(contents, op, stamp, entry_stamp[0])
-        contents.origins.note(origin.node, result, contents.settings)
+        contents.origins.record(origin.node, result, contents.settings)
         results.append(result)
     return results
 
@@ -398,9 +399,9 @@ def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpR
     digest = 0
     if idempotency_token is not None:
         digest = request_digest(kind, key, value, None)
-        kept = contents.idempotency_keys.answer(idempotency_token, digest, contents.settings, bounded=False)
-        if kept is not None:
-            return kept
+        stored = contents.idempotency_keys.answer(idempotency_token, digest, contents.settings, bounded=False)
+        if stored is not None:
+            return stored
     old = contents.records.get(key)
     revision = contents.revision + 1
     if stamp < changes.stamp_of(contents, key, old) or contents.collections.get(key) is not None:
@@ -409,7 +410,7 @@ def _apply_hint(contents: Contents, op: Op, stamp: RawStamp, now_ms: int) -> OpR
         version = changes.write(contents, revision, key, value, old, record_packer(stamp))
         result = OpResult(APPLIED, revision, version)
     else:
-        changes.bury(contents, revision, key, old, stamp)
+        changes.write_tombstone(contents, revision, key, old, stamp)
         result = OpResult(APPLIED, revision, 0)
     contents.last_stamp = max(contents.last_stamp, stamp)
     if idempotency_token is not None:

@@ -81,7 +81,7 @@ class _Index:
         """No-op: `members` has already recorded the change."""
 
     def remove_all(self, members: Sequence[bytes]) -> None:
-        """Likewise."""
+        """No-op, like `add`."""
 
     def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
         end, page = self._base.scan(cursor, count)

@@ -15,17 +15,17 @@ from kvstore.model.results import Record
 from kvstore.state.contents import Contents
 from kvstore.state.records import record_of
 
-_KEPT: Final = 8
+_CACHED_MAX: Final = 8
 _TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
 
-Shown = SortedDict[bytes, Record | None]
+Overrides = SortedDict[bytes, Record | None]
 """Records that override the current ones in a read; None hides a key."""
 
-NOTHING_SHOWN: Final[Shown] = SortedDict()
+NO_OVERRIDES: Final[Overrides] = SortedDict()
 
 
-class Past:
-    """The overlays of a few revisions, in the order of their last use."""
+class PastRevisions:
+    """A least-recently-used cache of the overlays of a few past revisions."""
 
     __slots__ = ("_overlays", "_preparing")
 
@@ -40,58 +40,56 @@ class Past:
         time.
         """
         overlay = self._overlays.get(revision)
-        if _is_close(contents, revision if overlay is None else overlay.upto, limit):
+        if _is_nearly_complete(contents, revision if overlay is None else overlay.upto, limit):
             return True
         if self._preparing is None:
             self._preparing = revision, overlay or _Overlay(revision)
         revision, overlay = self._preparing
         if overlay.upto >= contents.history.compacted:
             overlay.extend(contents, limit)
-        if _is_close(contents, overlay.upto, limit):
+        if _is_nearly_complete(contents, overlay.upto, limit):
             self._preparing = None
-            self._keep(revision, overlay)
+            self._cache(revision, overlay)
         return False
 
-    def _keep(self, revision: int, overlay: "_Overlay") -> None:
+    def _cache(self, revision: int, overlay: "_Overlay") -> None:
         self._overlays.pop(revision, None)
-        if len(self._overlays) >= _KEPT:
+        if len(self._overlays) >= _CACHED_MAX:
             self._overlays.popitem(last=False)
         self._overlays[revision] = overlay
 
-    def at(self, contents: Contents, revision: int) -> Shown | None:
-        """The keys that have changed after `revision`, each with its record then; None if that is not known any
-        more.
-        """
+    def at(self, contents: Contents, revision: int) -> Overrides | None:
+        """The records that the keys changed since `revision` had then; None if the history no longer has them."""
         overlay = self._overlays.pop(revision, None) or _Overlay(revision)
         if overlay.upto < contents.history.compacted:
             return None
         overlay.extend(contents, len(contents.history))
         if overlay.upto == _TOO_LARGE:
             return None
-        self._keep(revision, overlay)
-        return overlay.shown
+        self._cache(revision, overlay)
+        return overlay.overrides
 
 
-def _is_close(contents: Contents, upto: int, limit: int) -> bool:
+def _is_nearly_complete(contents: Contents, upto: int, limit: int) -> bool:
     """Whether an overlay that reaches `upto` lacks at most `limit` changes, or cannot be completed."""
     return upto < contents.history.compacted or contents.history.count_after(upto) <= limit
 
 
 class _Overlay:
-    """The keys that changed in the revisions after one, up to another."""
+    """The old records of the keys that changed after one revision, collected up to the revision `upto`."""
 
-    __slots__ = ("shown", "upto")
+    __slots__ = ("overrides", "upto")
 
     def __init__(self, revision: int) -> None:
         self.upto = revision
-        self.shown: Shown = SortedDict()
+        self.overrides: Overrides = SortedDict()
 
     def extend(self, contents: Contents, limit: int) -> None:
         """Add the next `limit` changes, in whole revisions."""
         changes = contents.history.after(self.upto, limit)
         for _, key, _, before, _ in changes:
-            if key not in self.shown:
-                self.shown[key] = None if before is None else record_of(before)
+            if key not in self.overrides:
+                self.overrides[key] = None if before is None else record_of(before)
         self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
-        if len(self.shown) > PAST_KEYS_MAX:
-            self.upto, self.shown = _TOO_LARGE, SortedDict()
+        if len(self.overrides) > PAST_KEYS_MAX:
+            self.upto, self.overrides = _TOO_LARGE, SortedDict()

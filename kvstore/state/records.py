@@ -1,8 +1,8 @@
-"""The forms of records and tombstones: plain tuples to work with; a record is packed into one `bytes` where it is kept.
+"""The stored forms of records and tombstones. A record is packed into one `bytes` object where possible.
 
 Records are most of a node's memory, and as a tuple the numbers in one take more than a common value. There are two
-layouts: one for what was put once and then left alone, as most keys of a large store are, and one for the rest. A
-record that fits neither stays a tuple: stamps out of range, and values so long that a copy would cost more than it
+layouts: a compact one for keys that were put only once, as most keys of a large store are, and a full one for the rest.
+A record that fits neither stays a tuple: stamps out of range, and values so long that a copy would cost more than it
 saves.
 
 Tuples never are NamedTuples: the garbage collector stops tracking plain ones, so that its full collections do not
@@ -28,7 +28,7 @@ PackedRecord = object
 """A record in its stored form; opaque outside this module."""
 
 KEY_OVERHEAD_BYTES: Final = 256
-"""What a record takes in memory besides its key and value."""
+"""The memory that a record takes in addition to its key and value."""
 
 RecordPacker = Callable[[bytes, bytes, int, int, int, int], tuple[PackedRecord, int]]
 
@@ -36,17 +36,17 @@ PACKED_VALUE_BYTES_MAX: Final = 4_096
 
 # Both layouts begin with layout, node and clock. A record that was put once continues with hash, mod_revision, value;
 # any other with sequence, hash, create_revision, mod_revision, version, lease, value.
-_ONCE: Final = 0
-_WHOLE: Final = 1
-_pack_once = Struct("<BHQ").pack
-_pack_whole = Struct("<BHQQ").pack
-_unpack_once = Struct("<BHQQQ").unpack_from
-_unpack_whole = Struct("<BHQQQQQQQ").unpack_from
+_COMPACT: Final = 0
+_FULL: Final = 1
+_pack_compact = Struct("<BHQ").pack
+_pack_full = Struct("<BHQQ").pack
+_unpack_compact = Struct("<BHQQQ").unpack_from
+_unpack_full = Struct("<BHQQQQQQQ").unpack_from
 _unpack_stamp = Struct("<BHQQ").unpack_from
-_unpack_once_metadata = Struct("<11xQQ").unpack_from
-_unpack_whole_metadata = Struct("<19xQQQQQ").unpack_from
-_ONCE_BYTES: Final = 27
-_WHOLE_BYTES: Final = 59
+_unpack_compact_metadata = Struct("<11xQQ").unpack_from
+_unpack_full_metadata = Struct("<19xQQQQQ").unpack_from
+_COMPACT_HEAD_BYTES: Final = 27
+_FULL_HEAD_BYTES: Final = 59
 
 # The positions of these numbers in the hashed bytes.
 _MOD_REVISION: Final = slice(13, 21)
@@ -75,22 +75,21 @@ def _node_number(node: str) -> int | None:
 
 
 def record_packer(stamp: RawStamp) -> RecordPacker:
-    """A function (key, value, create_revision, mod_revision, version, lease) -> (record as it is kept, hash), for
-    records that carry `stamp`.
+    """A function that packs and hashes records with `stamp`, so that the stamp is processed once for each entry.
 
-    One for all operations of an envelope: the stamp is hashed and packed once.
+    It maps (key, value, create_revision, mod_revision, version, lease) to (packed record, hash).
     """
     base = stamped_hash(stamp)
     ms, counter, node, sequence = stamp
-    value_bytes_max, once, whole = -1, b"", b""
+    value_bytes_max, compact, full = -1, b"", b""
     number = _NUMBERS.get(node)
     if number is None:
         number = _node_number(node)
     if number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
         value_bytes_max = PACKED_VALUE_BYTES_MAX
         clock = ms << _COUNTER_BITS | counter
-        whole = _pack_whole(_WHOLE, number, clock, sequence)
-        once = b"" if sequence else _pack_once(_ONCE, number, clock)
+        full = _pack_full(_FULL, number, clock, sequence)
+        compact = b"" if sequence else _pack_compact(_COMPACT, number, clock)
 
     def pack(
         key: bytes, value: bytes, create_revision: int, mod_revision: int, version: int, lease: int
@@ -103,9 +102,9 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
         summand = int.from_bytes(digest, "little")
         if len(value) > value_bytes_max:
             return (value, create_revision, mod_revision, version, lease, stamp, summand), summand
-        if version == 1 and once and not lease and create_revision == mod_revision:
-            return once + digest + numbers[_MOD_REVISION] + value, summand
-        return whole + digest + numbers[_REVISIONS] + value, summand
+        if version == 1 and compact and not lease and create_revision == mod_revision:
+            return compact + digest + numbers[_MOD_REVISION] + value, summand
+        return full + digest + numbers[_REVISIONS] + value, summand
 
     return pack
 
@@ -113,10 +112,10 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
 def metadata(record: PackedRecord) -> tuple[int, int, int, int, int]:
     """(create_revision, mod_revision, version, lease, hash) of a record."""
     if isinstance(record, bytes):
-        if record[0] == _ONCE:
-            digest, mod_revision = _unpack_once_metadata(record)
+        if record[0] == _COMPACT:
+            digest, mod_revision = _unpack_compact_metadata(record)
             return mod_revision, mod_revision, 1, 0, digest
-        digest, create_revision, mod_revision, version, lease = _unpack_whole_metadata(record)
+        digest, create_revision, mod_revision, version, lease = _unpack_full_metadata(record)
         return create_revision, mod_revision, version, lease, digest
     _, create_revision, mod_revision, version, lease, _, digest = cast(RawRecord, record)
     return create_revision, mod_revision, version, lease, digest
@@ -133,7 +132,7 @@ def record_stamp(record: PackedRecord) -> RawStamp:
 def value_bytes(record: PackedRecord) -> int:
     """The length of a record's value."""
     if isinstance(record, bytes):
-        return len(record) - (_ONCE_BYTES if record[0] == _ONCE else _WHOLE_BYTES)
+        return len(record) - (_COMPACT_HEAD_BYTES if record[0] == _COMPACT else _FULL_HEAD_BYTES)
     return len(cast(RawRecord, record)[0])
 
 
@@ -149,12 +148,12 @@ def record_of(record: PackedRecord) -> Record:
     """Unpack a stored record into a public `Record`."""
     # tuple.__new__, because the NamedTuple constructor would add 50% to the cost of each key read.
     if isinstance(record, bytes):
-        if record[0] == _ONCE:
-            _, node, clock, _, mod = _unpack_once(record)
+        if record[0] == _COMPACT:
+            _, node, clock, _, mod = _unpack_compact(record)
             stamp = _new(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], 0))
-            return _new(Record, (record[_ONCE_BYTES:], mod, mod, 1, 0, stamp))
-        _, node, clock, sequence, _, create, mod, version, lease = _unpack_whole(record)
+            return _new(Record, (record[_COMPACT_HEAD_BYTES:], mod, mod, 1, 0, stamp))
+        _, node, clock, sequence, _, create, mod, version, lease = _unpack_full(record)
         stamp = _new(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], sequence))
-        return _new(Record, (record[_WHOLE_BYTES:], create, mod, version, lease, stamp))
+        return _new(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
     value, create, mod, version, lease, raw, _ = cast(RawRecord, record)
     return _new(Record, (value, create, mod, version, lease, _new(Stamp, raw)))

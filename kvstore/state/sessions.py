@@ -44,12 +44,12 @@ RawAnswer = tuple[int, int, int, int, bytes]
 _CONFLICT: Final = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
 _EXPIRED: Final = OpResult(EXPIRED, 0, 0)
 
-_SCARCE_SHARE: Final = 16
-_UNUSED_LOOKED_AT_MAX: Final = 64
+_ANSWERS_WHEN_SCARCE_MAX: Final = 16
+_EVICTION_CANDIDATES_MAX: Final = 64
 # The default deadline of a call: a session that was used more recently may still be retrying. Part of the format.
 _IDLE_MS_MIN: Final = 5_000
 # Clients number their writes from 1, so a snapshot stores a session's user as the answer of sequence 0.
-_USER: Final = 0
+_USER_SEQUENCE: Final = 0
 
 
 class _Session:
@@ -87,7 +87,7 @@ class Sessions:
         return now_ms + window_ms
 
     def shift(self, by_ms: int) -> None:
-        """Log time steps by `by_ms`: every session keeps its age."""
+        """Move all timestamps by `by_ms` after a step of log time, so that every session keeps its age."""
         for session in self._sessions.values():
             session.used_ms = max(session.used_ms + by_ms, 0)
 
@@ -109,7 +109,7 @@ class Sessions:
         return "" if session is None else session.user
 
     def crowded(self, settings: Mapping[str, int]) -> bool:
-        """Whether the sessions are halfway to a point at which S7 is needed."""
+        """Whether sessions or their answers are halfway to the point at which idle sessions are evicted (S7)."""
         return (
             2 * len(self._sessions) >= settings[SESSIONS_MAX]
             or 4 * self.answers >= settings[ANSWERS_MAX]
@@ -117,9 +117,9 @@ class Sessions:
         )
 
     def _close_idle(self, now_ms: int, settings: Mapping[str, int]) -> bool:
-        """S7: close one session. False if none is idle."""
+        """Evict the least recently used idle session (S7). False if none is idle."""
         if settings.get(FEATURE_LEVEL, 1) >= SESSION_EVICTION:
-            for number, session in islice(self._sessions.items(), _UNUSED_LOOKED_AT_MAX):
+            for number, session in islice(self._sessions.items(), _EVICTION_CANDIDATES_MAX):
                 if now_ms - session.used_ms < _IDLE_MS_MIN:
                     break
                 if session.user != NODE_USER:
@@ -128,18 +128,18 @@ class Sessions:
 
     def _close_unused(self) -> bool:
         """Close one of the least recently used sessions that never had an answer. False if there is none."""
-        for number, session in islice(self._sessions.items(), _UNUSED_LOOKED_AT_MAX):
+        for number, session in islice(self._sessions.items(), _EVICTION_CANDIDATES_MAX):
             if session.floor == 1 and not session.answers:
                 return self.close(number)
         return False
 
     def close(self, number: int) -> bool:
         """Forget the session; False if there is none."""
-        gone = self._sessions.pop(number, None)
-        if gone is None:
+        removed = self._sessions.pop(number, None)
+        if removed is None:
             return False
-        self.answers -= len(gone.answers)
-        self.bytes -= _bytes(gone.answers)
+        self.answers -= len(removed.answers)
+        self.bytes -= _detail_bytes(removed.answers)
         return True
 
     def answer(
@@ -164,14 +164,16 @@ class Sessions:
                 break
         if len(session.answers) >= settings[SESSION_ANSWERS_MAX]:
             return bound_reached(SESSION_ANSWERS_MAX)
-        if self.answers >= answers_max or (2 * self.answers >= answers_max and len(session.answers) >= _SCARCE_SHARE):
+        if self.answers >= answers_max or (
+            2 * self.answers >= answers_max and len(session.answers) >= _ANSWERS_WHEN_SCARCE_MAX
+        ):
             return bound_reached(ANSWERS_MAX)
         if self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
             return bound_reached(KEPT_ANSWERS_BYTES_MAX)
         return None
 
     def keep(self, number: int, sequence: int, digest: int, result: OpResult) -> None:
-        """Remember the answer of a write that was executed."""
+        """Store the result of an executed write, for its retries."""
         self._sessions[number].answers[sequence] = (digest, *result)
         self.answers += 1
         self.bytes += len(result.detail)
@@ -179,13 +181,13 @@ class Sessions:
     def _forget_below(self, session: _Session, floor: int) -> None:
         answers = session.answers
         if floor - session.floor <= len(answers):
-            gone = [answers.pop(each) for each in range(session.floor, floor) if each in answers]
+            removed = [answers.pop(each) for each in range(session.floor, floor) if each in answers]
         else:
-            gone = [kept for each, kept in answers.items() if each < floor]
+            removed = [kept for each, kept in answers.items() if each < floor]
             session.answers = {each: kept for each, kept in answers.items() if each >= floor}
         session.floor = floor
-        self.answers -= len(gone)
-        for kept in gone:
+        self.answers -= len(removed)
+        for kept in removed:
             self.bytes -= len(kept[4])
 
     # -- snapshots
@@ -208,32 +210,32 @@ class Sessions:
         for sequence, digest, status, revision, version, detail in answers:
             _check_numbers(sequence, digest, status, revision, version)
             if type(detail) is not bytes:
-                raise ValueError("the detail of an answer")
+                raise ValueError("the stored result of a session is malformed")
             found[sequence] = (digest, status, revision, version, detail)
         _check_numbers(number, used_ms, floor)
-        user = found.pop(_USER, None)
+        user = found.pop(_USER_SEQUENCE, None)
         if (
             number in self._sessions
             or not 0 < number < self.next_number
             or len(found) + (user is not None) != len(answers)
         ):
-            raise ValueError("a session twice, or one that was never given out")
+            raise ValueError("a session occurs twice, or its number was never issued")
         if self._sessions and used_ms < next(reversed(self._sessions.values())).used_ms:
-            raise ValueError("sessions that are not in the order of their last use")
+            raise ValueError("the sessions are not sorted by their last use")
         self._sessions[number] = _Session(used_ms, floor, found, "" if user is None else user[4].decode())
         self.answers += len(found)
-        self.bytes += _bytes(found)
+        self.bytes += _detail_bytes(found)
 
 
 def _with_user(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:
-    return {_USER: (0, 0, 0, 0, user.encode()), **answers} if user else dict(answers)
+    return {_USER_SEQUENCE: (0, 0, 0, 0, user.encode()), **answers} if user else dict(answers)
 
 
-def _bytes(answers: Mapping[int, RawAnswer]) -> int:
+def _detail_bytes(answers: Mapping[int, RawAnswer]) -> int:
     return sum(len(kept[4]) for kept in answers.values())
 
 
 def _check_numbers(*numbers: Any) -> None:
     for number in numbers:
         if type(number) is not int or number < 0:
-            raise ValueError(f"{number!r} is no count")
+            raise ValueError(f"{number!r} is not a non-negative integer")

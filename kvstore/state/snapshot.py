@@ -8,7 +8,7 @@ larger record travels alone). In this order:
     2 tombstones  [[key, stamp, revision], ...], keys rising over all frames
     3 sessions    [[number, used_ms, floor, [[sequence, digest, status, revision, version, detail], ...]], ...], by use;
                   the owning user, if any, is the detail of sequence 0
-    4 idempotency keys  [[key, ms, digest, status, revision, version, detail, of a hint], ...], by age
+    4 idempotency keys  [[key, ms, digest, status, revision, version, detail, 1 for a hint], ...], by age
     5 origins     [[node, epoch, mark], ...], by last use
     6 runs        [[node, epoch, start, count, status, revision], ...], results of hints
     7 leases      [[id, ttl_ms], ...], rising; [id, ttl_ms, 1] for one that is its key's own
@@ -18,10 +18,10 @@ larger record travels alone). In this order:
    11 collections rows of `collections`: lists, hashes, sets and sorted sets, hand-outs, leases of streams
    12 deadlines   rows of `deadlines`: of strings, of other keys, and of leases
 
-Of a state that never had users or roles neither the frames nor the member `auth` of the header exist, and likewise
-with streams, collections and deadlines: an older version reads it. The format is 4 once the expiry clock runs, else 3.
+A state that never had users or roles has neither auth frames nor the header field `auth`, so that older versions can
+read it; likewise for streams, collections and deadlines. The format is 4 once the expiry clock runs, else 3.
 
-A change's record after it is not written: it is the one before the next change of its key, or the present one.
+A change's new record is not written: it is the old record of the key's next change, or the current record.
 Records, tombstones and collections are walked while they change (copy on write). The rest is copied at once.
 
 The same contents give the same bytes, unless they changed while the stream was drained: then only the division into
@@ -62,7 +62,7 @@ _TOMBSTONES: Final = 2
 _SESSIONS: Final = 3
 _IDEMPOTENCY_KEYS: Final = 4
 _ORIGINS: Final = 5
-_RUNS: Final = 6
+_HINT_RESULTS: Final = 6
 _LEASES: Final = 7
 _HISTORY: Final = 8
 _AUTH: Final = 9
@@ -71,7 +71,7 @@ _COLLECTIONS: Final = 11
 _DEADLINES: Final = 12
 
 # Header fields that are verified against the frames that follow.
-_COUNTED: Final = (
+_VERIFIED_FIELDS: Final = (
     "records",
     "tombstones",
     "digest",
@@ -84,14 +84,14 @@ _COUNTED: Final = (
 )
 
 # Parts of the header that are absent while the state has nothing of their kind.
-_OPTIONAL: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines"})
+_OPTIONAL_FIELDS: Final = frozenset({"auth", "streams", "collections", "clock_steps", "deadlines"})
 
 # All that a record has besides key and value: seven integers, a node name, and msgpack's own bytes.
 _OVERHEAD_BYTES: Final = 400
 
 
 class SnapshotActive(Exception):
-    """A snapshot of this machine is being drained; a second one must wait until it has ended or was closed."""
+    """An earlier snapshot of this machine is still being read; only one can be open at a time."""
 
 
 class CorruptSnapshot(Exception):
@@ -104,7 +104,7 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
     Raises SnapshotActive, at this call, while an earlier one is open. Closing or dropping the generator ends it.
     """
     if contents.records.walked or contents.tombstones.walked:
-        raise SnapshotActive("one snapshot at a time: drain or close the one before")
+        raise SnapshotActive("another snapshot is open; finish or close it first")
     frames = _frames(contents)
     # Run to the first yield: an unstarted generator captures no state, and does not clean up when closed.
     next(frames)
@@ -113,7 +113,7 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
 
 def _frames(contents: Contents) -> Generator[bytes, None, None]:
     header = _pack(_HEADER, _header(contents))
-    copies = _copies(contents)
+    copies = _copied_sections(contents)
     auth = [*contents.auth.rows()]
     history = contents.history.rows()
     streams = contents.streams.rows()
@@ -129,76 +129,76 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
             yield _pack(_RECORDS, [(key, *record_of(record)) for key, record in entries])
         records.close()
         while not tombstones.done:
-            graves = tombstones.chunk(
+            tombstone_rows = tombstones.chunk(
                 SNAPSHOT_FRAME_RECORDS, SNAPSHOT_FRAME_BYTES_MAX - _OVERHEAD_BYTES, _tombstone_size
             )
-            yield _pack(_TOMBSTONES, [(key, *tombstone[:2]) for key, tombstone in graves])
+            yield _pack(_TOMBSTONES, [(key, *tombstone[:2]) for key, tombstone in tombstone_rows])
         for frame_type, rows, rows_max in copies:
-            for some in _chunks(rows, rows_max):
-                yield _pack(frame_type, some)
-        for changes in _bounded(history):
+            for chunk in _chunks(rows, rows_max):
+                yield _pack(frame_type, chunk)
+        for changes in _change_frames(history):
             yield _pack(_HISTORY, [(each[0], each[1], each[4], each[3] and record_of(each[3])) for each in changes])
-        for some in _chunks(auth, SNAPSHOT_FRAME_RECORDS):
-            yield _pack(_AUTH, some)
-        for some in _sized(streams):
-            yield _pack(_STREAMS, some)
-        for some in _sized(collections):
-            yield _pack(_COLLECTIONS, some)
-        for some in _sized(deadlines):
-            yield _pack(_DEADLINES, some)
+        for chunk in _chunks(auth, SNAPSHOT_FRAME_RECORDS):
+            yield _pack(_AUTH, chunk)
+        for chunk in _row_frames(streams):
+            yield _pack(_STREAMS, chunk)
+        for chunk in _row_frames(collections):
+            yield _pack(_COLLECTIONS, chunk)
+        for chunk in _row_frames(deadlines):
+            yield _pack(_DEADLINES, chunk)
     finally:
         records.close()
         tombstones.close()
         walk.close()
 
 
-def _copies(contents: Contents) -> list[tuple[int, Iterable[Any], int]]:
-    """(frame type, rows, rows in a frame) of everything that is copied at once."""
+def _copied_sections(contents: Contents) -> list[tuple[int, Iterable[Any], int]]:
+    """(frame type, rows, rows per frame) of each section that is copied when the snapshot begins."""
     origins = contents.origins.copy()
     return [
         # A session can hold a thousand answers.
         (_SESSIONS, contents.sessions.rows(), max(SNAPSHOT_FRAME_RECORDS // 10, 1)),
         (_IDEMPOTENCY_KEYS, contents.idempotency_keys.copy().rows(), SNAPSHOT_FRAME_RECORDS),
         (_ORIGINS, origins.rows(), SNAPSHOT_FRAME_RECORDS),
-        (_RUNS, origins.runs(), SNAPSHOT_FRAME_RECORDS),
+        (_HINT_RESULTS, origins.runs(), SNAPSHOT_FRAME_RECORDS),
         (_LEASES, contents.leases.rows(), SNAPSHOT_FRAME_RECORDS),
     ]
 
 
 def _chunks(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
     remaining = iter(rows)
-    while some := list(islice(remaining, size)):
-        yield some
+    while chunk := list(islice(remaining, size)):
+        yield chunk
 
 
-def _sized(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
-    """Rows with names or elements in frames of bounded size: their bytes are what is large."""
-    some: list[tuple[Any, ...]] = []
+def _row_frames(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[tuple[Any, ...]]]:
+    """Group `rows` into frames of bounded size, by the lengths of their bytes fields."""
+    chunk: list[tuple[Any, ...]] = []
     room = SNAPSHOT_FRAME_BYTES_MAX
     for row in rows:
         size = _OVERHEAD_BYTES + sum(len(part) for part in row if type(part) is bytes)
-        if some and (len(some) == SNAPSHOT_FRAME_RECORDS or size > room):
-            yield some
-            some, room = [], SNAPSHOT_FRAME_BYTES_MAX
-        some.append(row)
+        if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
+            yield chunk
+            chunk, room = [], SNAPSHOT_FRAME_BYTES_MAX
+        chunk.append(row)
         room -= size
-    if some:
-        yield some
+    if chunk:
+        yield chunk
 
 
-def _bounded(changes: list[RawChange]) -> Iterator[list[RawChange]]:
-    """The changes in frames of bounded size."""
-    some: list[RawChange] = []
+def _change_frames(changes: list[RawChange]) -> Iterator[list[RawChange]]:
+    """Group `changes` into frames of bounded size."""
+    chunk: list[RawChange] = []
     room = SNAPSHOT_FRAME_BYTES_MAX
     for change in changes:
         size = _OVERHEAD_BYTES + len(change[1]) + (value_bytes(change[3]) if change[3] else 0)
-        if some and (len(some) == SNAPSHOT_FRAME_RECORDS or size > room):
-            yield some
-            some, room = [], SNAPSHOT_FRAME_BYTES_MAX
-        some.append(change)
+        if chunk and (len(chunk) == SNAPSHOT_FRAME_RECORDS or size > room):
+            yield chunk
+            chunk, room = [], SNAPSHOT_FRAME_BYTES_MAX
+        chunk.append(change)
         room -= size
-    if some:
-        yield some
+    if chunk:
+        yield chunk
 
 
 def _header(contents: Contents) -> dict[str, Any]:
@@ -217,7 +217,7 @@ def _header(contents: Contents) -> dict[str, Any]:
         "last_stamp": contents.last_stamp,
         "stamp_floor": contents.stamp_floor,
         "settings": dict(sorted(contents.settings.items())),
-        "digest": contents.whole_digest(),
+        "digest": contents.total_digest(),
         "records": len(contents.records),
         "tombstones": len(contents.tombstones),
         "sessions": len(contents.sessions),
@@ -269,7 +269,7 @@ class SnapshotLoader:
         self._last_type = _HEADER
         self._digest = 0
         self._last_key: bytes | None = None
-        self._graves: list[tuple[int, bytes, RawTombstone]] = []
+        self._tombstones: list[tuple[int, bytes, RawTombstone]] = []
         self._last_stamp: RawStamp = self._contents.last_stamp
         contents = self._contents
         add_collection_row, self._finish_collections = contents.collections.loader()
@@ -277,7 +277,7 @@ class SnapshotLoader:
             _SESSIONS: contents.sessions.add_row,
             _IDEMPOTENCY_KEYS: contents.idempotency_keys.add_row,
             _ORIGINS: contents.origins.add_row,
-            _RUNS: contents.origins.add_run,
+            _HINT_RESULTS: contents.origins.add_run,
             _LEASES: contents.leases.add_row,
             _HISTORY: self._add_change,
             _AUTH: contents.auth.add_row,
@@ -293,7 +293,7 @@ class SnapshotLoader:
         try:
             frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
             if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
-                raise CorruptSnapshot(f"a frame of type {frame_type!r} where it cannot stand")
+                raise CorruptSnapshot(f"a frame of type {frame_type!r} is out of order")
             if self._last_type < _DEADLINES == frame_type:
                 self._finish_keys()
             self._last_type = frame_type
@@ -310,8 +310,8 @@ class SnapshotLoader:
         except CorruptSnapshot:
             raise
         # Any malformed input is a CorruptSnapshot; struct.error, for example, comes from numbers out of range.
-        except Exception as broken:
-            raise CorruptSnapshot(f"not a snapshot frame: {broken!r}") from broken
+        except Exception as error:
+            raise CorruptSnapshot(f"not a snapshot frame: {error!r}") from error
 
     @property
     def header(self) -> Mapping[str, Any]:
@@ -326,14 +326,14 @@ class SnapshotLoader:
         if self._last_type < _DEADLINES:
             self._finish_keys()
         # Age is the order of insertion.
-        for _, key, tombstone in sorted(self._graves):
+        for _, key, tombstone in sorted(self._tombstones):
             contents.tombstones.put(key, tombstone)
         auth_header = header.get("auth")
         if auth_header is not None:
             try:
-                contents.auth.loaded(enabled=auth_header["enabled"], revision=auth_header["revision"])
-            except ValueError as wrong:
-                raise CorruptSnapshot(f"auth: {wrong}") from wrong
+                contents.auth.finish_loading(enabled=auth_header["enabled"], revision=auth_header["revision"])
+            except ValueError as error:
+                raise CorruptSnapshot(f"auth: {error}") from error
         contents.digest = (self._digest + contents.auth.digest) & DIGEST_MASK
         for lease, key in self._attached:
             _check(lease in contents.leases, f"lease {lease}, which a key is attached to, but which does not exist")
@@ -341,17 +341,17 @@ class SnapshotLoader:
         self._restore_history()
         actual = _header(contents)
         if auth_header != actual.get("auth"):
-            raise CorruptSnapshot("auth: the header does not say what the frames hold")
+            raise CorruptSnapshot("auth: the header does not match the frames")
         for name in ("streams", "collections", "deadlines"):
             if list(header.get(name, ())) != actual.get(name, []):
-                raise CorruptSnapshot(f"{name}: the header does not say what the frames hold")
-        for name in _COUNTED:
+                raise CorruptSnapshot(f"{name}: the header does not match the frames")
+        for name in _VERIFIED_FIELDS:
             if header[name] != actual[name]:
                 raise CorruptSnapshot(f"{name}: the header says {header[name]}, the frames hold {actual[name]}")
         return contents
 
     def _finish_keys(self) -> None:
-        """All keys have been read."""
+        """Index the keys and complete the last collection, once all of them are read."""
         self._contents.records.finish_loading()
         try:
             self._finish_collections()
@@ -372,7 +372,7 @@ class SnapshotLoader:
 
     def _add_header(self, header: dict[str, Any]) -> None:
         expected_format = FORMAT if "deadlines" in header else _FORMAT_WITHOUT_DEADLINES
-        if header["format"] != expected_format or header.keys() - _OPTIONAL != self._expected:
+        if header["format"] != expected_format or header.keys() - _OPTIONAL_FIELDS != self._expected:
             raise CorruptSnapshot(f"format {header['format']!r} with {sorted(header)} is not known to this build")
         for name in ("index", "term", "revision", "digest", "sessions_next", "leases_next", "compaction_revision"):
             _check(type(header[name]) is int and header[name] >= 0, name)
@@ -403,7 +403,7 @@ class SnapshotLoader:
         self._header = header
 
     def _add_records(self, rows: tuple[Any, ...]) -> None:
-        """Most of a restart is spent here, so the checks of `_in_order` and `_record` are inlined."""
+        """Most of a restart is spent here, so the checks of `_check_order` and `_record` are inlined."""
         contents = self._contents
         revision, last_key = contents.revision, self._last_key
         records: dict[bytes, PackedRecord] = {}
@@ -431,15 +431,15 @@ class SnapshotLoader:
         self._digest = (self._digest + digests) & DIGEST_MASK
 
     def _add_tombstones(self, rows: tuple[Any, ...]) -> None:
-        if not self._graves:
+        if not self._tombstones:
             self._last_key = None
         for key, raw_stamp, revision in rows:
-            self._in_order(key)
+            self._check_order(key)
             _check(type(revision) is int and 0 < revision <= self._contents.revision, "revision")
             _check(self._contents.records.get(key) is None, "a key and its tombstone at once")
             stamp = self._stamp(raw_stamp)
             digest = tombstone_hasher(stamp)(key, revision)
-            self._graves.append((revision, key, (stamp, revision, digest)))
+            self._tombstones.append((revision, key, (stamp, revision, digest)))
             self._digest = (self._digest + digest) & DIGEST_MASK
 
     def _record(self, raw: Any) -> tuple[bytes, int, int, int, int, RawStamp]:
@@ -462,7 +462,7 @@ class SnapshotLoader:
         self._changes.append((revision, key, prior, record))
 
     def _restore_history(self) -> None:
-        """The changes with the record after each, found from the last one back."""
+        """Rebuild the history. Each change's new record is found by walking back from the current state."""
         contents = self._contents
         last = self._changes[-1][0] if self._changes else contents.history.compacted
         _check(last == contents.revision, "history: its end is not the present")
@@ -481,9 +481,9 @@ class SnapshotLoader:
             following[key] = (prior, before)
             restored.append((revision, key, after, before, prior))
         for change in reversed(restored):
-            contents.history.note(*change)
+            contents.history.append(*change)
 
-    def _in_order(self, key: Any) -> None:
+    def _check_order(self, key: Any) -> None:
         _check(type(key) is bytes and (self._last_key is None or key > self._last_key), "order of keys")
         self._last_key = key
 

@@ -1,4 +1,4 @@
-"""Runs, applied to the contents: rules R1 to R6 of `kvstore.model.steps`.
+"""Applies atomic batches, as `kvstore.model.steps` defines them.
 
 Each step checks everything that can fail before it changes anything. Changes of strings are collected and written at
 the end, in the order of their keys, at one revision (rule H4 of `changes`).
@@ -20,11 +20,11 @@ from kvstore.state import changes, work
 from kvstore.state.collection import TYPES, Collection, Hash, List, Set, SortedSet, index_range
 from kvstore.state.collections import Handout
 from kvstore.state.contents import Contents
-from kvstore.state.deadlines import is_pinned, renamed
+from kvstore.state.deadlines import for_renamed_key, is_pinned
 from kvstore.state.digest import RawStamp
 from kvstore.state.records import record_of, record_packer
 
-# Part of the format: these decide what applying a run does.
+# Part of the format: these decide what applying a batch does.
 ELEMENTS_MAX: Final = 1_000_000
 RESULTS_BYTES_MAX: Final = 2 << 20
 RENAMED_EVENTS_MAX: Final = 10_000
@@ -44,8 +44,8 @@ class _StepError(Exception):
         self.code = code
 
 
-class _String(NamedTuple):
-    """A string that is yet to be written: with `lease` or `deadline`, or with a new lease of `ttl_ms` (R7)."""
+class _PendingString(NamedTuple):
+    """A string that is yet to be written, with an existing `lease`, a `deadline`, or a new lease of `ttl_ms`."""
 
     value: bytes
     lease: int = NO_LEASE
@@ -54,11 +54,11 @@ class _String(NamedTuple):
 
 
 def kind_of(contents: Contents, name: bytes) -> int | None:
-    """The type that `name` holds (R3); None if it is absent."""
-    return STRING if contents.records.get(name) is not None else _other_kind(contents, name)
+    """The type that `name` holds (AB3); None if it is absent."""
+    return STRING if contents.records.get(name) is not None else _non_string_kind(contents, name)
 
 
-def _other_kind(contents: Contents, name: bytes) -> int | None:
+def _non_string_kind(contents: Contents, name: bytes) -> int | None:
     collection = contents.collections.get(name)
     if collection is not None:
         return collection.kind
@@ -80,20 +80,20 @@ def holds(contents: Contents, guard: Guard) -> bool:
 
 
 def apply_batch(contents: Contents, stamp: RawStamp, guards: Sequence[Guard], to_apply: Sequence[Step]) -> OpResult:
-    """Apply OP_ATOMIC_BATCH."""
+    """Apply OP_ATOMIC_BATCH: all steps in order if every guard holds, otherwise none."""
     if not all(holds(contents, guard) for guard in guards):
         return OpResult(APPLIED, contents.revision, 0)
     if work.exceeds_budget(contents, to_apply):
         return OpResult(TOO_LARGE, 0, len(to_apply))
-    refusal = _lacks_room(contents, stamp[0], to_apply)
+    refusal = _capacity_refusal(contents, stamp[0], to_apply)
     if refusal is not None:
         return refusal
-    results = _apply(_Run(contents, stamp, {guard[0] for guard in guards}), to_apply)
+    results = _apply(_BatchExecutor(contents, stamp, {guard[0] for guard in guards}), to_apply)
     return OpResult(APPLIED, contents.revision, 1, steps.pack_results(results))
 
 
-def _lacks_room(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
-    """Without room for its leases or its events, nothing of a run is applied."""
+def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> OpResult | None:
+    """The result that refuses the whole batch if its new leases or events would exceed a bound, else None."""
     leases, events = 0, []
     for step in to_apply:
         if step[0] == steps.STREAM and step[2] == STREAM_ADD:
@@ -106,12 +106,12 @@ def _lacks_room(contents: Contents, now_ms: int, to_apply: Sequence[Step]) -> Op
 
 
 def stepwise(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepResult]:
-    """A function that applies one step at a time. All its results share one bound, like those of a run."""
-    state = _Run(contents, stamp)
+    """A function that applies one step at a time. Its results share one size bound, like those of a batch."""
+    state = _BatchExecutor(contents, stamp)
     return lambda step: _apply(state, (step,))[0]
 
 
-def _apply(state: "_Run", to_apply: Sequence[Step]) -> list[StepResult]:
+def _apply(state: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult]:
     results: list[StepResult] = []
     for action, names, *arguments in to_apply:
         try:
@@ -131,7 +131,7 @@ def change_stream(contents: Contents, now_ms: int, action: int, name: bytes, arg
     return contents.streams.change(contents.moment(now_ms), action, name, arguments)
 
 
-def delete_other(contents: Contents, name: bytes, now_ms: int) -> None:
+def delete_non_string(contents: Contents, name: bytes, now_ms: int) -> None:
     """Delete a collection or a stream."""
     contents.collections.delete(name)
     if contents.streams.get(name) is not None:
@@ -139,8 +139,8 @@ def delete_other(contents: Contents, name: bytes, now_ms: int) -> None:
         contents.collections.touch(name)
 
 
-def _storable(result: OpResult) -> OpResult:
-    """A session keeps the results of steps, so they must be equal on members of all versions: see `bound_reached`."""
+def _without_bound_name(result: OpResult) -> OpResult:
+    """`result` without the name of a reached bound. Sessions store it, so it must be the same in all versions."""
     return result._replace(detail=b"") if result.status == STREAM_FULL else result
 
 
@@ -151,14 +151,14 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     if name is None:
         return keys
     if lease in contents.collections.handouts:
-        _Run(contents, stamp).return_handouts((lease,))
+        _BatchExecutor(contents, stamp).return_handouts((lease,))
         return keys
-    delete_other(contents, name, stamp[0])
+    delete_non_string(contents, name, stamp[0])
     return keys + 1
 
 
-class _Run:
-    """The steps of one run. Each method takes the step's arguments, then its names."""
+class _BatchExecutor:
+    """Applies the steps of one atomic batch. Each method takes the step's arguments, then its names."""
 
     def __init__(self, contents: Contents, stamp: RawStamp, guarded: Container[bytes] = ()) -> None:
         self._guarded = guarded
@@ -166,11 +166,11 @@ class _Run:
         self._collections = contents.collections
         self._deadlines = contents.deadlines
         self._stamp = stamp
-        self._strings: dict[bytes, _String | None] = {}
-        self._room = RESULTS_BYTES_MAX
+        self._strings: dict[bytes, _PendingString | None] = {}
+        self._result_bytes_left = RESULTS_BYTES_MAX
 
     def write_strings(self) -> None:
-        """Write all collected string changes at one revision, in key order (R4)."""
+        """Write all collected string changes at one revision, in key order (AB4)."""
         if not self._strings:
             return
         contents = self._contents
@@ -187,27 +187,27 @@ class _Run:
                 if string.deadline is not None:
                     self._deadlines.strings.put(key if old is None else contents.records.interned(key), string.deadline)
             elif old is not None:
-                changes.bury(contents, revision, key, old, self._stamp)
+                changes.write_tombstone(contents, revision, key, old, self._stamp)
         self._strings.clear()
 
-    def _string(self, name: bytes) -> _String | None:
+    def _string(self, name: bytes) -> _PendingString | None:
         if name in self._strings:
             return self._strings[name]
         packed = self._contents.records.get(name)
         if packed is None:
             return None
         record = record_of(packed)
-        return _String(record.value, record.lease, deadline=self._deadlines.strings.get(name))
+        return _PendingString(record.value, record.lease, deadline=self._deadlines.strings.get(name))
 
-    def _expiring(self, name: bytes, value: bytes, ttl_ms: int, *, pinned: bool) -> _String:
+    def _string_with_ttl(self, name: bytes, value: bytes, ttl_ms: int, *, pinned: bool) -> _PendingString:
         """A string with a new time to live; 0 for none."""
         if ttl_ms and self._deadlines.running:
-            return _String(value, deadline=self._deadlines.after(ttl_ms, name, pinned=pinned))
-        return _String(value, ttl_ms=ttl_ms)
+            return _PendingString(value, deadline=self._deadlines.after(ttl_ms, name, pinned=pinned))
+        return _PendingString(value, ttl_ms=ttl_ms)
 
     def _kind(self, name: bytes) -> int | None:
         if name in self._strings:
-            return _other_kind(self._contents, name) if self._strings[name] is None else STRING
+            return _non_string_kind(self._contents, name) if self._strings[name] is None else STRING
         return kind_of(self._contents, name)
 
     def _existing(self, name: bytes, cls: type[C]) -> C | None:
@@ -217,7 +217,7 @@ class _Run:
         collection = self._collections.get(name)
         return None if collection is None else cast(C, self._collections.writable(collection, name))
 
-    def _or_new(self, name: bytes, cls: type[C]) -> C:
+    def _existing_or_new(self, name: bytes, cls: type[C]) -> C:
         collection = self._existing(name, cls)
         return cls() if collection is None else collection
 
@@ -229,9 +229,9 @@ class _Run:
     def _reserve(self, parts: Sequence[Any]) -> None:
         """Count `parts` against the bound on the results."""
         size = _PART_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
-        if size > self._room:
+        if size > self._result_bytes_left:
             raise _StepError(steps.RESULT_TOO_LARGE)
-        self._room -= size
+        self._result_bytes_left -= size
 
     # -- names of any type
 
@@ -240,7 +240,9 @@ class _Run:
         self._collections.delete(name)
         old = self._string(name) if ttl_ms == steps.KEEP_TTL else None
         self._strings[name] = (
-            self._expiring(name, value, max(ttl_ms, 0), pinned=pinned) if old is None else old._replace(value=value)
+            self._string_with_ttl(name, value, max(ttl_ms, 0), pinned=pinned)
+            if old is None
+            else old._replace(value=value)
         )
         return 1
 
@@ -250,7 +252,7 @@ class _Run:
             raise _StepError(steps.WRONG_KIND)
         if kind is None and only_if_present:
             return None
-        old = self._string(name) or _String(b"0")
+        old = self._string(name) or _PendingString(b"0")
         value = _incremented(old.value, amount, steps.NOT_A_COUNTER)
         self._strings[name] = old._replace(value=b"%d" % value)
         return value
@@ -260,18 +262,18 @@ class _Run:
         if kind == STRING:
             self._strings[name] = None
         else:
-            delete_other(self._contents, name, self._stamp[0])
+            delete_non_string(self._contents, name, self._stamp[0])
         return int(kind is not None)
 
     def expire(self, ttl_ms: int, condition: int, name: bytes) -> int:
         if self._kind(name) is None:
             return 0
         string = self._string(name)
-        volatile = self._collections.has_ttl(name) if string is None else string != _String(string.value)
+        volatile = self._collections.has_ttl(name) if string is None else string != _PendingString(string.value)
         if condition == (steps.IF_PERSISTENT if volatile else steps.IF_VOLATILE):
             return 0
         if string is not None:
-            self._strings[name] = self._expiring(name, string.value, ttl_ms, pinned=is_pinned(string.deadline))
+            self._strings[name] = self._string_with_ttl(name, string.value, ttl_ms, pinned=is_pinned(string.deadline))
         elif not ttl_ms:
             self._collections.expire(name)
         elif self._deadlines.running:
@@ -292,12 +294,12 @@ class _Run:
         self.delete(target)
         if string is not None:
             self._strings[target], self._strings[source] = (
-                string._replace(deadline=renamed(string.deadline, target)),
+                string._replace(deadline=for_renamed_key(string.deadline, target)),
                 None,
             )
             return 1
-        delete_other(self._contents, target, self._stamp[0])
-        deadline = renamed(self._deadlines.others.pop(source), target)
+        delete_non_string(self._contents, target, self._stamp[0])
+        deadline = for_renamed_key(self._deadlines.others.pop(source), target)
         if kind == EVENTS:
             self._contents.streams.rename(self._contents.moment(self._stamp[0]), source, target)
             collections.expire(target, collections.detach_stream_lease(source), deadline)
@@ -312,10 +314,10 @@ class _Run:
     # -- lists
 
     def push(self, left: int, elements: tuple[bytes, ...], only_if_present: int, name: bytes) -> int:
-        target = self._or_new(name, List)
+        target = self._existing_or_new(name, List)
         if not elements or (only_if_present and not len(target)):
             return len(target)
-        _check_room(target, len(elements))
+        _check_capacity(target, len(elements))
         target.push(elements, left=bool(left))
         self._store(name, target, filled=True)
         return len(target)
@@ -361,11 +363,11 @@ class _Run:
 
     def _put_back(self, name: bytes, kind: int, left: int, elements: tuple[Any, ...]) -> None:
         if kind == LIST:
-            queue = self._or_new(name, List)
+            queue = self._existing_or_new(name, List)
             queue.push(elements[::-1], left=bool(left))
             self._store(name, queue, filled=True)
             return
-        ranking = self._or_new(name, SortedSet)
+        ranking = self._existing_or_new(name, SortedSet)
         returned = zip(elements[::2], elements[1::2], strict=True)
         ranking.put_all({member: score for member, score in returned if member not in ranking.scores})
         self._store(name, ranking, filled=True)
@@ -374,8 +376,8 @@ class _Run:
         source = self._existing(source_name, List)
         if source is None:
             return None
-        target = self._or_new(target_name, List)
-        _check_room(target, target is not source)
+        target = self._existing_or_new(target_name, List)
+        _check_capacity(target, target is not source)
         (element,) = self._pop(source, 1, left=bool(from_left))
         target.push((element,), left=bool(to_left))
         self._store(source_name, source)
@@ -383,7 +385,7 @@ class _Run:
         return cast(bytes, element)
 
     def list_remove(self, count: int, element: bytes, name: bytes) -> int:
-        target = self._or_new(name, List)
+        target = self._existing_or_new(name, List)
         positions = sorted(islice(target.positions(element, reverse=count < 0), min(abs(count), len(target)) or None))
         if positions:
             target.delete_all(positions)
@@ -409,13 +411,13 @@ class _Run:
         position = next(target.positions(pivot, reverse=False), None)
         if position is None:
             return -1
-        _check_room(target, 1)
+        _check_capacity(target, 1)
         target.insert(position + (not before), element)
         self._store(name, target, filled=True)
         return len(target)
 
     def list_trim(self, start: int, stop: int, name: bytes) -> int:
-        target = self._or_new(name, List)
+        target = self._existing_or_new(name, List)
         length = len(target)
         kept = index_range(start, stop, length)
         if len(kept) < length:
@@ -432,9 +434,9 @@ class _Run:
         return self._put_fields(name, Set, dict.fromkeys(members, b""), 1)
 
     def _put_fields(self, name: bytes, cls: type[Hash], fields: dict[bytes, bytes], only_new: int) -> int:
-        target = self._or_new(name, cls)
+        target = self._existing_or_new(name, cls)
         new = {field: value for field, value in fields.items() if field not in target.fields}
-        _check_room(target, len(new))
+        _check_capacity(target, len(new))
         written = new if only_new else fields
         if written:
             target.put_all(written)
@@ -442,13 +444,13 @@ class _Run:
         return len(new)
 
     def hash_increment(self, field: bytes, amount: int, name: bytes) -> int:
-        old = self._or_new(name, Hash).fields.get(field, b"0")
+        old = self._existing_or_new(name, Hash).fields.get(field, b"0")
         value = _incremented(old, amount, steps.NOT_AN_INTEGER)
         self._put_fields(name, Hash, {field: b"%d" % value}, 0)
         return value
 
     def score(self, flat: tuple[Any, ...], flags: int, name: bytes) -> tuple[int, int, float | None]:
-        target = self._or_new(name, SortedSet)
+        target = self._existing_or_new(name, SortedSet)
         planned: dict[bytes, float] = {}
         added = updated = 0
         last = None
@@ -458,14 +460,14 @@ class _Run:
             if last is not None and last != old:
                 planned[member] = last
                 added, updated = added + (old is None), updated + (old is not None)
-        _check_room(target, added)
+        _check_capacity(target, added)
         if planned:
             target.put_all(planned)
             self._store(name, target, filled=True)
         return added, updated, last
 
     def remove(self, kind: int, members: Sequence[bytes], name: bytes) -> int:
-        target = self._or_new(name, TYPES[kind])
+        target = self._existing_or_new(name, TYPES[kind])
         assert isinstance(target, Hash | SortedSet)
         removed = target.discard_all(members)
         if removed:
@@ -473,11 +475,11 @@ class _Run:
         return removed
 
     def remove_ranks(self, start: int, stop: int, name: bytes) -> int:
-        target = self._or_new(name, SortedSet)
+        target = self._existing_or_new(name, SortedSet)
         return self._remove_range(target, index_range(start, stop, len(target)), name)
 
     def remove_scores(self, low: float, low_open: int, high: float, high_open: int, name: bytes) -> int:
-        target = self._or_new(name, SortedSet)
+        target = self._existing_or_new(name, SortedSet)
         return self._remove_range(target, target.ranks(low, low_open, high, high_open), name)
 
     def _remove_range(self, target: SortedSet, ranks: range, name: bytes) -> int:
@@ -489,14 +491,14 @@ class _Run:
     # -- streams and channels
 
     def stream(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
-        return _storable(change_stream(self._contents, self._stamp[0], action, name, arguments))
+        return _without_bound_name(change_stream(self._contents, self._stamp[0], action, name, arguments))
 
     def consume(self, action: int, arguments: tuple[Any, ...], name: bytes) -> OpResult:
-        if self._room < 0:
+        if self._result_bytes_left < 0:
             raise _StepError(steps.RESULT_TOO_LARGE)
         moment = self._contents.moment(self._stamp[0])
-        result = _storable(self._contents.streams.consume(moment, action, name, arguments))
-        self._room -= len(result.detail)
+        result = _without_bound_name(self._contents.streams.consume(moment, action, name, arguments))
+        self._result_bytes_left -= len(result.detail)
         return result
 
     def publish(self, message: bytes, channel: bytes) -> int:
@@ -512,7 +514,7 @@ def _incremented(old: bytes, amount: int, not_an_integer: int) -> int:
     return int(old) + amount
 
 
-def _check_room(collection: Collection, added: int) -> None:
+def _check_capacity(collection: Collection, added: int) -> None:
     if added and len(collection) + added > ELEMENTS_MAX:
         raise _StepError(steps.COLLECTION_FULL)
 
@@ -531,28 +533,28 @@ def _new_score(old: float | None, given: float, flags: int) -> float | None:
 
 
 _ACTIONS: Final[dict[int, Callable[..., Any]]] = {
-    steps.PUT: _Run.put,
-    steps.STRING_INCREMENT: _Run.string_increment,
-    steps.DELETE: _Run.delete,
-    steps.EXPIRE: _Run.expire,
-    steps.RENAME: _Run.rename,
-    steps.PUSH: _Run.push,
-    steps.POP: _Run.pop,
-    steps.MOVE: _Run.move,
-    steps.LIST_REMOVE: _Run.list_remove,
-    steps.LIST_SET: _Run.list_set,
-    steps.LIST_INSERT: _Run.list_insert,
-    steps.LIST_TRIM: _Run.list_trim,
-    steps.HASH_SET: _Run.hash_set,
-    steps.HASH_INCREMENT: _Run.hash_increment,
-    steps.SET_ADD: _Run.set_add,
-    steps.SCORE: _Run.score,
-    steps.REMOVE: _Run.remove,
-    steps.REMOVE_RANKS: _Run.remove_ranks,
-    steps.REMOVE_SCORES: _Run.remove_scores,
-    steps.STREAM: _Run.stream,
-    steps.CONSUME: _Run.consume,
-    steps.PUBLISH: _Run.publish,
-    steps.RELEASE: _Run.release_handouts,
-    steps.RETURN: _Run.return_handouts,
+    steps.PUT: _BatchExecutor.put,
+    steps.STRING_INCREMENT: _BatchExecutor.string_increment,
+    steps.DELETE: _BatchExecutor.delete,
+    steps.EXPIRE: _BatchExecutor.expire,
+    steps.RENAME: _BatchExecutor.rename,
+    steps.PUSH: _BatchExecutor.push,
+    steps.POP: _BatchExecutor.pop,
+    steps.MOVE: _BatchExecutor.move,
+    steps.LIST_REMOVE: _BatchExecutor.list_remove,
+    steps.LIST_SET: _BatchExecutor.list_set,
+    steps.LIST_INSERT: _BatchExecutor.list_insert,
+    steps.LIST_TRIM: _BatchExecutor.list_trim,
+    steps.HASH_SET: _BatchExecutor.hash_set,
+    steps.HASH_INCREMENT: _BatchExecutor.hash_increment,
+    steps.SET_ADD: _BatchExecutor.set_add,
+    steps.SCORE: _BatchExecutor.score,
+    steps.REMOVE: _BatchExecutor.remove,
+    steps.REMOVE_RANKS: _BatchExecutor.remove_ranks,
+    steps.REMOVE_SCORES: _BatchExecutor.remove_scores,
+    steps.STREAM: _BatchExecutor.stream,
+    steps.CONSUME: _BatchExecutor.consume,
+    steps.PUBLISH: _BatchExecutor.publish,
+    steps.RELEASE: _BatchExecutor.release_handouts,
+    steps.RETURN: _BatchExecutor.return_handouts,
 }

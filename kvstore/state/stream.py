@@ -35,7 +35,7 @@ _HEAD_BYTES: Final = 32
 EVENT_BYTES: Final = 64
 """The bytes that an event counts for in addition to its fields."""
 
-Pending = tuple[bytes, int, int]
+PendingEntry = tuple[bytes, int, int]
 """(consumer, log time of the last delivery in milliseconds, delivery count)"""
 
 
@@ -73,28 +73,28 @@ class Group:
         self.read = read
         self.missed = missed
         self.consumers: dict[bytes, Consumer] = {}
-        self.pending: SortedDict[EventId, Pending] = SortedDict()
+        self.pending: SortedDict[EventId, PendingEntry] = SortedDict()
         self.digest = 0
         self._hashes = hasher(b"pending", stream, name)
 
     def consumer(self, name: bytes, now_ms: int) -> Consumer:
-        """The consumer of that name, which has just made a request."""
+        """The consumer `name`, created if it is new, and marked as seen at `now_ms`."""
         consumer = self.consumers.get(name)
         if consumer is None:
             consumer = self.consumers[name] = Consumer(now_ms)
         consumer.seen_ms = now_ms
         return consumer
 
-    def give(self, event: EventId, to: bytes, ms: int, times: int) -> None:
-        """`event` is pending with `to` from now on, also if another consumer had it."""
-        self.take(event)
+    def assign(self, event: EventId, to: bytes, ms: int, times: int) -> None:
+        """Make `event` pending with the consumer `to`, taking it from any other consumer."""
+        self.unassign(event)
         self.pending[event] = (to, ms, times)
         self.consumers[to].pending.add(event)
         self.digest = (self.digest + self._hash(event, (to, ms, times))) & DIGEST_MASK
 
-    def take(self, event: EventId) -> bool:
+    def unassign(self, event: EventId) -> bool:
         """Remove `event` from the pending list. False if it was not pending."""
-        had: Pending | None = self.pending.pop(event, None)
+        had: PendingEntry | None = self.pending.pop(event, None)
         if had is None:
             return False
         self.consumers[had[0]].pending.discard(event)
@@ -102,10 +102,10 @@ class Group:
         return True
 
     def step_back(self, now_ms: int) -> None:
-        """Times after `now_ms` become `now_ms`."""
+        """Cap all recorded times at `now_ms`, after log time has stepped back."""
         for event, (consumer, ms, times) in list(self.pending.items()):
             if ms > now_ms:
-                self.give(event, consumer, now_ms, times)
+                self.assign(event, consumer, now_ms, times)
         for each in self.consumers.values():
             each.seen_ms, each.active_ms = min(each.seen_ms, now_ms), min(each.active_ms, now_ms)
 
@@ -118,7 +118,7 @@ class Group:
         """A lower bound of the ids that the group still needs; None if it can need none."""
         return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
 
-    def _hash(self, event: EventId, pending: Pending) -> int:
+    def _hash(self, event: EventId, pending: PendingEntry) -> int:
         state = self._hashes.copy()
         state.update(b"%b%d %d " % (event, pending[1], pending[2]) + pending[0])
         return int.from_bytes(state.digest(), "big")
@@ -148,7 +148,7 @@ class Stream:
         self.deleted_id: EventId = FIRST_ID
         """The highest id that was deleted explicitly."""
         self.added = 0
-        """How many events it ever had."""
+        """The number of events that were ever appended."""
         self.bytes = 0
         self.digest = 0
         self.bounds = Bounds()
@@ -158,7 +158,7 @@ class Stream:
         return len(self._events) - self._first
 
     def __contains__(self, event: EventId) -> bool:
-        return self._place(event) is not None
+        return self._position_of(event) is not None
 
     def without_groups(self) -> "Stream":
         """A copy of everything but the groups."""
@@ -172,12 +172,12 @@ class Stream:
         return self._events[self._first][_ID] if len(self) else FIRST_ID
 
     def get(self, event: EventId) -> Event | None:
-        """One event."""
-        place = self._place(event)
+        """The event with this id, or None."""
+        place = self._position_of(event)
         return None if place is None else event_of(self._events[place])
 
     def at(self, index: int) -> Event:
-        """The event with `index` events before it."""
+        """The event at position `index`, counted from the oldest."""
         return event_of(self._events[self._first + index])
 
     def range(
@@ -189,18 +189,18 @@ class Stream:
         return [*map(event_of, self.records(start, end, limit, bytes_max, reverse=reverse))]
 
     def count(self, start: EventId, end: EventId) -> int:
-        """How many there are from `start` to `end`."""
-        return max(self._above(end) - self._at(start), 0)
+        """The number of events from `start` to `end`, both included."""
+        return max(self._position_after(end) - self._position_from(start), 0)
 
     def size_after(self, event: EventId, count: int) -> int:
         """How many bytes the next `count` events after `event` have."""
-        begin = self._above(event)
+        begin = self._position_after(event)
         return sum(map(len, islice(self._events, begin, min(begin + count, len(self._events)))))
 
-    # -- what is known of a group's progress; the rules are those of Redis, where clients know these numbers from
+    # -- a group's progress, computed by the rules of Redis
 
     def lag(self, group: Group) -> int | None:
-        """How many events the group has not been given yet; None where that cannot be known."""
+        """The number of events not yet delivered to `group`; None if it cannot be known."""
         if not self.added:
             return 0
         if group.read != UNKNOWN and not self.has_gaps_after(group.last_id):
@@ -257,7 +257,7 @@ class Stream:
 
     def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
         """Remove events, wherever they are. Returns those that existed, with the bytes that each has freed."""
-        places = {event: place for event in events if (place := self._place(event)) is not None}
+        places = {event: place for event in events if (place := self._position_of(event)) is not None}
         freed = {event: self._forget(self._events[place]) for event, place in places.items()}
         if places:
             self.deleted_id, ordered = max(self.deleted_id, *places), sorted(places.values())
@@ -272,14 +272,14 @@ class Stream:
         self.bytes -= size
         return size
 
-    def excess(self, count: int, size: int) -> int | None:
+    def count_to_drop(self, count: int, size: int) -> int | None:
         """How many old events to drop so that `count` new ones of `size` bytes fit (E4); None if a group needs one."""
         bounds = self.bounds
         over = len(self) + count - bounds.events if bounds.events else 0
         over_bytes = self.bytes + size - bounds.bytes if bounds.bytes else 0
         if over <= 0 and over_bytes <= 0:
             return 0
-        needed = self._needed()
+        needed = self._lowest_needed_id()
         dropped = 0
         for record in map(self._events.__getitem__, range(self._first, len(self._events))):
             if dropped >= over and over_bytes <= 0:
@@ -290,55 +290,55 @@ class Stream:
             over_bytes -= len(record) - _HEAD_BYTES + EVENT_BYTES
         return dropped if dropped >= over and over_bytes <= 0 else None
 
-    def too_old(self, now_ms: int) -> int:
+    def expired_count(self, now_ms: int) -> int:
         """The number of oldest events that exceed the age limit and that no group needs."""
         if not self.bounds.ms or not len(self):
             return 0
         oldest = event_id(max(now_ms - self.bounds.ms, 0), 0)
         if self._events[self._first] >= oldest:
             return 0
-        return self._at(min(oldest, self._needed())) - self._first
+        return self._position_from(min(oldest, self._lowest_needed_id())) - self._first
 
     def below(self, trim: Trim) -> int:
         """The number of oldest events that `trim` removes."""
         kind, threshold, limit = trim
-        dropped = len(self) - threshold if kind == TRIM_EVENTS else self._at(threshold) - self._first
+        dropped = len(self) - threshold if kind == TRIM_EVENTS else self._position_from(threshold) - self._first
         return max(min(dropped, limit) if limit else dropped, 0)
 
-    def tell_missed(self, count: int) -> None:
+    def count_missed(self, count: int) -> None:
         """Before the `count` oldest events are dropped, add those that each group still needs to its `missed`."""
         end = self._first + count
         for group in self.groups.values():
-            delivered = min(self._above(group.last_id), end)
+            delivered = min(self._position_after(group.last_id), end)
             group.missed += end - delivered
             if group.pending:
                 group.missed += sum(record[_ID] in group.pending for record in self._events[self._first : delivered])
 
-    def _needed(self) -> bytes:
+    def _lowest_needed_id(self) -> bytes:
         """The lowest id that a group may still need; a value above LAST_ID if there is none."""
         if self.bounds.discard or not self.groups:
             return LAST_ID + LAST_ID
         return min(group.needs_from or LAST_ID + LAST_ID for group in self.groups.values())
 
-    # -- places
+    # -- positions
 
-    def _at(self, event: EventId) -> int:
+    def _position_from(self, event: EventId) -> int:
         """The place of the first event that is not below `event`: records begin with their ids."""
         return bisect_left(self._events, event, lo=self._first)
 
-    def _above(self, event: EventId) -> int:
+    def _position_after(self, event: EventId) -> int:
         following = id_after(event)
-        return len(self._events) if following is None else self._at(following)
+        return len(self._events) if following is None else self._position_from(following)
 
-    def _place(self, event: EventId) -> int | None:
-        place = self._at(event)
+    def _position_of(self, event: EventId) -> int | None:
+        place = self._position_from(event)
         return place if place < len(self._events) and self._events[place][_ID] == event else None
 
     def records(
         self, start: EventId, end: EventId, limit: int, bytes_max: int, *, reverse: bool = False
     ) -> Iterator[bytes]:
         """`range` as immutable records, which `event_of` decodes."""
-        places = range(self._at(start), self._above(end))
+        places = range(self._position_from(start), self._position_after(end))
         first = True
         for place in islice(reversed(places) if reverse else places, limit):
             record = self._events[place]
@@ -359,7 +359,7 @@ class Stream:
             yield _row(record)
 
     def rows(self) -> Iterator[tuple[EventId, int, bytes]]:
-        """All events as they are at this call, in the same form."""
+        """A copy of all events as (id, revision, packed fields), for a snapshot."""
         copied = self._events[self._first :]
         return map(_row, copied)
 

@@ -56,8 +56,8 @@ from kvstore.model.streams import (
     STREAM_DELETE,
     STREAM_REMOVE,
     STREAM_TRIM,
+    ClaimOptions,
     EventId,
-    Given,
     Trim,
     event_id,
     id_after,
@@ -66,9 +66,9 @@ from kvstore.model.streams import (
 )
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.digest import DIGEST_MASK
-from kvstore.state.stream import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, Pending, Stream
+from kvstore.state.stream import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, PendingEntry, Stream
 
-_CHECK_MS: Final = 1_000
+_AGE_CHECK_MS: Final = 1_000
 
 
 class Moment(NamedTuple):
@@ -86,12 +86,12 @@ class Streams:
     clears it.
     """
 
-    __slots__ = ("_aging", "_changed", "_databases", "_digest", "_digests", "_streams", "appended", "bytes")
+    __slots__ = ("_age_bounded", "_changed", "_databases", "_digest", "_digests", "_streams", "appended", "bytes")
 
     def __init__(self, databases: DatabaseSizes) -> None:
         self._databases = databases
         self._streams: SortedDict[bytes, Stream] = SortedDict()
-        self._aging: set[bytes] = set()
+        self._age_bounded: set[bytes] = set()
         self._digest = 0
         self._digests: dict[bytes, int] = {}
         self._changed: set[bytes] = set()
@@ -123,12 +123,12 @@ class Streams:
         return len(stream) + sum(len(group.consumers) + len(group.pending) for group in stream.groups.values())
 
     def listed(self, prefix: bytes) -> list[tuple[bytes, int, int]]:
-        """(name, events, bytes) of those that begin with `prefix`, by name."""
+        """(name, events, bytes) of each stream whose name begins with `prefix`, sorted by name."""
         return sorted((name, len(each), each.bytes) for name, each in self._streams.items() if name.startswith(prefix))
 
     @property
     def events(self) -> int:
-        """How many events there are."""
+        """The number of events in all streams."""
         return sum(map(len, self._streams.values()))
 
     @property
@@ -138,7 +138,7 @@ class Streams:
 
     @property
     def lag(self) -> int:
-        """How many events the group that is furthest behind was not given yet, as far as that is known."""
+        """The largest known number of events that a group has not yet received."""
         behind = (
             stream.lag(group) or 0
             for stream in self._streams.values()
@@ -149,7 +149,7 @@ class Streams:
 
     @property
     def digest(self) -> int:
-        """64 bits of all this; 0 if there are no streams. What has changed since the last call is hashed now."""
+        """A 64-bit hash of all streams, 0 if there are none. Streams that have changed are hashed on demand."""
         for name in self._changed:
             stream = self._streams.get(name)
             digest = 0 if stream is None else _digest_of(name, stream)
@@ -163,16 +163,16 @@ class Streams:
 
     def expire(self, last_ms: int, now_ms: int) -> int:
         """Drop aged events if log time has entered a new second since `last_ms` (E5). Returns the next check time."""
-        if self._aging and now_ms // _CHECK_MS != last_ms // _CHECK_MS:
+        if self._age_bounded and now_ms // _AGE_CHECK_MS != last_ms // _AGE_CHECK_MS:
             # Sorted, because the order of a set of bytes differs between processes.
-            for name in sorted(self._aging):
+            for name in sorted(self._age_bounded):
                 stream = self._streams[name]
-                if count := stream.too_old(now_ms):
+                if count := stream.expired_count(now_ms):
                     self._drop(name, stream, count)
-        return (now_ms // _CHECK_MS + 1) * _CHECK_MS
+        return (now_ms // _AGE_CHECK_MS + 1) * _AGE_CHECK_MS
 
     def step_back(self, now_ms: int) -> None:
-        """Log time steps back to `now_ms`: no delivery may lie in the future, or it would not become idle."""
+        """Cap delivery times at `now_ms` after log time has stepped back, so that events can still become idle."""
         for name, stream in self._streams.items():
             for group in stream.groups.values():
                 group.step_back(now_ms)
@@ -181,11 +181,11 @@ class Streams:
     @property
     def any_bounded_by_age(self) -> bool:
         """Whether a stream drops events for their age."""
-        return bool(self._aging)
+        return bool(self._age_bounded)
 
     def change(self, moment: Moment, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
         """Apply OP_STREAM."""
-        return _CHANGE[action](self, moment, name, *arguments)
+        return _CHANGE_ACTIONS[action](self, moment, name, *arguments)
 
     def consume(self, moment: Moment, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
         """Apply OP_CONSUME."""
@@ -193,12 +193,12 @@ class Streams:
         group = None if stream is None else stream.groups.get(arguments[0])
         if stream is None or group is None:
             return _NO_GROUP
-        if arguments[1] not in group.consumers and _full(group.consumers, moment, "stream_consumers_max"):
-            return _refused("stream_consumers_max")
+        if arguments[1] not in group.consumers and _at_bound(group.consumers, moment, "stream_consumers_max"):
+            return _bound_reached("stream_consumers_max")
         self._changed.add(name)
         if action == CONSUME_NEW:
             self.appended.add(name)  # wakes the next consumer for any remaining events
-        return _CONSUME[action](moment, stream, group, *arguments[1:])
+        return _CONSUME_ACTIONS[action](moment, stream, group, *arguments[1:])
 
     def rename(self, moment: Moment, source: bytes, target: bytes) -> None:
         """Move a stream to a name that is unused. Its hashes cover the name, so it is built again."""
@@ -227,14 +227,14 @@ class Streams:
                 return OpResult(EVENT_NOT_PENDING, 0, 0)
         new = sum(name not in self._streams for name in added)
         if new and len(self._streams) + new > stream_bound(moment.settings, "streams_max"):
-            return _refused("streams_max")
+            return _bound_reached("streams_max")
         if self.bytes + sum(map(sum, added.values())) > stream_bound(moment.settings, "streams_bytes_max"):
-            return _refused("streams_bytes_max")
+            return _bound_reached("streams_bytes_max")
         for name, sizes in added.items():
             stream = self._streams.get(name)
-            if stream is not None and stream.excess(len(sizes), sum(sizes)) is None:
+            if stream is not None and stream.count_to_drop(len(sizes), sum(sizes)) is None:
                 return _NEEDED_BY_GROUP
-            if stream is not None and _exhausted(stream.last_id, len(sizes)):
+            if stream is not None and _ids_exhausted(stream.last_id, len(sizes)):
                 return _ID_LOW
         return None
 
@@ -252,14 +252,14 @@ class Streams:
         size = len(packed) + EVENT_BYTES
         if stream is not None and 0 < stream.bounds.bytes < size:
             return OpResult(TOO_LARGE, 0, size)
-        excess = 0 if stream is None else stream.excess(1, size)
+        excess = 0 if stream is None else stream.count_to_drop(1, size)
         if excess is None:
             return _NEEDED_BY_GROUP
         if self.bytes + size > stream_bound(moment.settings, "streams_bytes_max"):
-            return _refused("streams_bytes_max")
+            return _bound_reached("streams_bytes_max")
         stream = self._get_or_create(moment, name)
         if stream is None:
-            return _refused("streams_max")
+            return _bound_reached("streams_max")
         if excess:
             self._drop(name, stream, excess)
         self._count(name, stream.append(event, moment.revision, packed))
@@ -273,7 +273,7 @@ class Streams:
     def _get_or_create(self, moment: Moment, name: bytes) -> Stream | None:
         """The stream of that name, created if it is absent; None if there are too many."""
         stream = self._streams.get(name)
-        if stream is None and not _full(self._streams, moment, "streams_max"):
+        if stream is None and not _at_bound(self._streams, moment, "streams_max"):
             stream = self._streams[name] = Stream(name)
             self._changed.add(name)
         return stream
@@ -283,7 +283,7 @@ class Streams:
 
     def _drop(self, name: bytes, stream: Stream, count: int) -> None:
         if count:
-            stream.tell_missed(count)
+            stream.count_missed(count)
             self._count(name, -stream.drop(count))
             self._changed.add(name)
 
@@ -309,28 +309,28 @@ class Streams:
         if stream is None:
             return OpResult(NOT_FOUND, 0, 0)
         self._count(name, -stream.bytes)
-        self._aging.discard(name)
+        self._age_bounded.discard(name)
         self._changed.add(name)
         self.appended.add(name)  # wakes its blocked readers
         return OpResult(APPLIED, moment.revision, len(stream))
 
-    def _bound(self, moment: Moment, name: bytes, events: int, size: int, ms: int, discard: int) -> OpResult:
+    def _set_bounds(self, moment: Moment, name: bytes, events: int, size: int, ms: int, discard: int) -> OpResult:
         stream = self._get_or_create(moment, name)
         if stream is None:
-            return _refused("streams_max")
+            return _bound_reached("streams_max")
         stream.bounds = Bounds(events, size, ms, discard)
-        (self._aging.add if ms else self._aging.discard)(name)
+        (self._age_bounded.add if ms else self._age_bounded.discard)(name)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
     def _create_group(self, moment: Moment, name: bytes, group: bytes, start: bytes, read: int, make: int) -> OpResult:
         stream = self._get_or_create(moment, name) if make else self._streams.get(name)
         if stream is None:
-            return _refused("streams_max") if make else _NO_STREAM
+            return _bound_reached("streams_max") if make else _NO_STREAM
         if group in stream.groups:
             return OpResult(GROUP_EXISTS, 0, 0)
-        if _full(stream.groups, moment, "stream_groups_max"):
-            return _refused("stream_groups_max")
+        if _at_bound(stream.groups, moment, "stream_groups_max"):
+            return _bound_reached("stream_groups_max")
         stream.groups[group] = Group(name, group, start or stream.last_id, read)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
@@ -357,7 +357,7 @@ class Streams:
     def _ack(self, moment: Moment, name: bytes, group: bytes, events: tuple[EventId, ...]) -> OpResult:
         stream = self._streams.get(name)
         target = None if stream is None else stream.groups.get(group)
-        count = 0 if target is None else sum(map(target.take, events))
+        count = 0 if target is None else sum(map(target.unassign, events))
         if count:
             self._changed.add(name)
         return OpResult(APPLIED, moment.revision, count)
@@ -369,8 +369,8 @@ class Streams:
             return _NO_STREAM if stream is None else _NO_GROUP
         if consumer in target.consumers:
             return OpResult(APPLIED, moment.revision, 0)
-        if _full(target.consumers, moment, "stream_consumers_max"):
-            return _refused("stream_consumers_max")
+        if _at_bound(target.consumers, moment, "stream_consumers_max"):
+            return _bound_reached("stream_consumers_max")
         target.consumer(consumer, moment.now_ms)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 1)
@@ -383,7 +383,7 @@ class Streams:
         removed = target.consumers.get(consumer)
         events = [] if removed is None else list(removed.pending)
         for event in events:
-            target.take(event)
+            target.unassign(event)
         target.consumers.pop(consumer, None)
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, len(events))
@@ -441,7 +441,7 @@ class _Loader:
 
     def add(self, row: Any) -> None:
         kind, *parts = row
-        _LOAD[kind](self, *parts)
+        _ROW_LOADERS[kind](self, *parts)
 
     def _add_stream(self, name: bytes, last_id: bytes, deleted_id: bytes, added: int, bounds: Any) -> None:
         _check(type(name) is bytes and name > self._name and _is_id(last_id) and _is_id(deleted_id) and added >= 0)
@@ -453,7 +453,7 @@ class _Loader:
         streams._streams[name] = stream
         streams._changed.add(name)
         if stream.bounds.ms:
-            streams._aging.add(name)
+            streams._age_bounded.add(name)
 
     def _add_event(self, event: bytes, revision: int, packed: bytes) -> None:
         stream = self._stream
@@ -472,10 +472,10 @@ class _Loader:
 
     def _add_pending(self, event: bytes, consumer: bytes, ms: int, times: int) -> None:
         _check(_is_id(event) and event not in self._group.pending and type(ms) is type(times) is int)
-        self._group.give(event, consumer, ms, times)
+        self._group.assign(event, consumer, ms, times)
 
 
-_LOAD: Final[dict[int, Callable[..., None]]] = {
+_ROW_LOADERS: Final[dict[int, Callable[..., None]]] = {
     _STREAM: _Loader._add_stream,
     _EVENT: _Loader._add_event,
     _GROUP: _Loader._add_group,
@@ -486,7 +486,7 @@ _LOAD: Final[dict[int, Callable[..., None]]] = {
 
 def _check(holds: bool) -> None:
     if not holds:
-        raise ValueError("a part of a stream that cannot be one")
+        raise ValueError("a row of a stream is malformed")
 
 
 def _is_id(event: Any) -> bool:
@@ -523,15 +523,15 @@ _NO_STREAM: Final = OpResult(STREAM_NOT_FOUND, 0, 0)
 _NO_GROUP: Final = OpResult(STREAM_NOT_FOUND, 0, 1)
 
 
-def _refused(setting: str) -> OpResult:
+def _bound_reached(setting: str) -> OpResult:
     return bound_reached(setting, STREAM_FULL)
 
 
-def _full(existing: Any, moment: Moment, bound: str) -> bool:
+def _at_bound(existing: Any, moment: Moment, bound: str) -> bool:
     return len(existing) >= stream_bound(moment.settings, bound)
 
 
-def _exhausted(last_id: EventId, count: int) -> bool:
+def _ids_exhausted(last_id: EventId, count: int) -> bool:
     return int.from_bytes(last_id, "big") + count >= 1 << 128
 
 
@@ -552,13 +552,13 @@ def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
 # -- requests of consumers: (moment, stream, group, consumer, ...)
 
 
-def _new(
+def _consume_new(
     moment: Moment, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, no_ack: int
 ) -> OpResult:
     member = group.consumer(consumer, moment.now_ms)
     room = stream_bound(moment.settings, "stream_pending_max") - len(group.pending)
     if room <= 0 and not no_ack:
-        return _refused("stream_pending_max")
+        return _bound_reached("stream_pending_max")
     start = id_after(group.last_id)
     count = count if no_ack else min(count, room)
     given = list(stream.raw(start, count, bytes_max)) if start is not None else []
@@ -569,13 +569,13 @@ def _new(
             group.read = stream.read_up_to(event)
         group.last_id = event
         if not no_ack:
-            group.give(event, consumer, moment.now_ms, 1)
+            group.assign(event, consumer, moment.now_ms, 1)
     if given:
         member.active_ms = moment.now_ms
     return OpResult(APPLIED, moment.revision, len(given), pack_delivered(given))
 
 
-def _own(
+def _consume_own(
     moment: Moment, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, after: EventId
 ) -> OpResult:
     member = group.consumer(consumer, moment.now_ms)
@@ -585,13 +585,13 @@ def _own(
         if event not in stream:
             delivery.add_id(event, times)
         elif delivery.add(event, times + 1):
-            group.give(event, consumer, moment.now_ms, times + 1)
+            group.assign(event, consumer, moment.now_ms, times + 1)
         else:
             break
     return delivery.result(moment)
 
 
-def _claim(
+def _consume_claim(
     moment: Moment,
     stream: Stream,
     group: Group,
@@ -601,29 +601,29 @@ def _claim(
     how: tuple[Any, ...],
     bytes_max: int,
 ) -> OpResult:
-    given = Given(*how)
+    given = ClaimOptions(*how)
     group.last_id = max(group.last_id, given.last_id)
     delivered_ms = given.delivered_ms if given.delivered_ms >= 0 else moment.now_ms - given.idle_ms
     delivered_ms = min(max(delivered_ms, 0), moment.now_ms)
-    delivery = _Delivery(stream, bytes_max, ids_alone=given.ids_alone)
+    delivery = _Delivery(stream, bytes_max, ids_only=given.ids_only)
     for event in events:
-        had: Pending | None = group.pending.get(event)
+        had: PendingEntry | None = group.pending.get(event)
         if event not in stream:
-            group.take(event)
+            group.unassign(event)
             continue
         if not given.force if had is None else moment.now_ms - had[1] < idle_ms:
             continue
         times = had[2] if had is not None else 1
-        times = given.times if given.times >= 0 else times + (not given.ids_alone)
+        times = given.times if given.times >= 0 else times + (not given.ids_only)
         if not delivery.add(event, times):
             break
         member = group.consumer(consumer, moment.now_ms)
-        group.give(event, consumer, delivered_ms, times)
+        group.assign(event, consumer, delivered_ms, times)
         member.active_ms = moment.now_ms
     return delivery.result(moment)
 
 
-def _idle(
+def _consume_idle(
     moment: Moment,
     stream: Stream,
     group: Group,
@@ -631,10 +631,10 @@ def _idle(
     idle_ms: int,
     start: EventId,
     count: int,
-    ids_alone: int,
+    ids_only: int,
     bytes_max: int,
 ) -> OpResult:
-    delivery = _Delivery(stream, bytes_max, ids_alone=ids_alone)
+    delivery = _Delivery(stream, bytes_max, ids_only=ids_only)
     removed: list[EventId] = []
     next_id = FIRST_ID
     for examined, event in enumerate([*islice(group.pending.irange(start), _EXAMINED_PER_EVENT * count + 1)]):
@@ -643,14 +643,14 @@ def _idle(
             break
         _, ms, times = group.pending[event]
         if event not in stream:
-            group.take(event)
+            group.unassign(event)
             removed.append(event)
         elif moment.now_ms - ms >= idle_ms:
-            times += not ids_alone
+            times += not ids_only
             if not delivery.add(event, times):
                 break
             group.consumer(consumer, moment.now_ms).active_ms = moment.now_ms
-            group.give(event, consumer, moment.now_ms, times)
+            group.assign(event, consumer, moment.now_ms, times)
     else:
         next_id = FIRST_ID
     return delivery.result(moment, next_id, removed)
@@ -663,10 +663,10 @@ _EXAMINED_PER_EVENT: Final = 10
 class _Delivery:
     """Collects the events for a consumer, up to a limit in bytes; one event always fits."""
 
-    def __init__(self, stream: Stream, bytes_max: int, *, ids_alone: int = 0) -> None:
+    def __init__(self, stream: Stream, bytes_max: int, *, ids_only: int = 0) -> None:
         self._stream = stream
         self._room = bytes_max
-        self._ids_alone = ids_alone
+        self._ids_alone = ids_only
         self.events: list[Any] = []
         self._times: list[int] = []
 
@@ -694,12 +694,12 @@ class _Delivery:
         return OpResult(APPLIED, moment.revision, len(self.events), detail)
 
 
-_CHANGE: Final[dict[int, Callable[..., OpResult]]] = {
+_CHANGE_ACTIONS: Final[dict[int, Callable[..., OpResult]]] = {
     STREAM_ADD: Streams._add,
     STREAM_TRIM: Streams._trim,
     STREAM_DELETE: Streams._delete,
     STREAM_REMOVE: Streams._remove,
-    STREAM_BOUND: Streams._bound,
+    STREAM_BOUND: Streams._set_bounds,
     GROUP_CREATE: Streams._create_group,
     GROUP_SET_ID: Streams._set_group_id,
     GROUP_DESTROY: Streams._destroy_group,
@@ -707,9 +707,9 @@ _CHANGE: Final[dict[int, Callable[..., OpResult]]] = {
     CONSUMER_CREATE: Streams._create_consumer,
     CONSUMER_DELETE: Streams._delete_consumer,
 }
-_CONSUME: Final[dict[int, Callable[..., OpResult]]] = {
-    CONSUME_NEW: _new,
-    CONSUME_OWN: _own,
-    CONSUME_CLAIM: _claim,
-    CONSUME_IDLE: _idle,
+_CONSUME_ACTIONS: Final[dict[int, Callable[..., OpResult]]] = {
+    CONSUME_NEW: _consume_new,
+    CONSUME_OWN: _consume_own,
+    CONSUME_CLAIM: _consume_claim,
+    CONSUME_IDLE: _consume_idle,
 }

@@ -1,4 +1,4 @@
-"""Transactions, applied to the contents: rules T1 to T3 of `kvstore.model.transactions`.
+"""Applies transactions, as `kvstore.model.transactions` defines them.
 
 First the transaction is planned on the unchanged state: its branches, its reads, and whether it is within bounds. Then
 the changes are made, in the order of their keys, at one revision (rule H4 of `changes`).
@@ -26,14 +26,14 @@ from kvstore.model.transactions import (
     TARGET_VERSION,
     Comparison,
     Step,
-    packed,
+    pack_results,
 )
 from kvstore.state import changes
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_of, value_bytes
 
-_FIELDS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
+_METADATA_POSITIONS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
 
 # What is counted for an answer besides keys and values.
 _ANSWER_BYTES: Final = 80
@@ -48,11 +48,11 @@ class _Refused(Exception):
 
 
 class _Plan:
-    """What a transaction reads and changes, once its lists are chosen."""
+    """The reads and changes of a transaction, collected before any of it is applied."""
 
     def __init__(self, contents: Contents, read_bytes_max: int) -> None:
         self._contents = contents
-        self._room = read_bytes_max
+        self._bytes_left = read_bytes_max
         self._read_bytes_max = read_bytes_max
         self._changes_left = contents.settings[CHANGES_MAX]
         self._attached: dict[int, int] = {}
@@ -67,14 +67,14 @@ class _Plan:
 
     def _step(self, step: Step) -> Any:
         kind = step[0]
-        self._take(_ANSWER_BYTES)
+        self._reserve_bytes(_ANSWER_BYTES)
         if kind == OP_PUT:
             self._put(step)
             return step[1]
         if kind == OP_DELETE:
             return self._delete([step[1]] if self._contents.records.get(step[1]) is not None else [])
         if kind == OP_DELETE_RANGE:
-            self._count(self._contents.records.count(step[1], step[2]))
+            self._count_changes(self._contents.records.count(step[1], step[2]))
             return self._delete(list(self._contents.records.keys(step[1], step[2])), counted=True)
         if kind == STEP_GET:
             return self._read(self._contents.records.get(step[1]), 0)
@@ -90,7 +90,7 @@ class _Plan:
     def _put(self, step: Step) -> None:
         _, key, _, lease = step
         self._check_type(key)
-        self._count(1)
+        self._count_changes(1)
         if lease > 0:
             if lease not in self._contents.leases:
                 raise _Refused(LEASE_NOT_FOUND, 0)
@@ -105,7 +105,7 @@ class _Plan:
 
     def _delete(self, keys: list[bytes], *, counted: bool = False) -> int:
         if not counted:
-            self._count(len(keys))
+            self._count_changes(len(keys))
         self.deletes.update(keys)
         return len(keys)
 
@@ -118,18 +118,18 @@ class _Plan:
             rows.append([key, *self._read(records.get(key), len(key))])
         return [len(rows), rows, False]
 
-    def _read(self, record: PackedRecord | None, beside: int) -> Any:
+    def _read(self, record: PackedRecord | None, key_bytes: int) -> Any:
         if record is None:
             return None
-        self._take(_ANSWER_BYTES + beside + value_bytes(record))
+        self._reserve_bytes(_ANSWER_BYTES + key_bytes + value_bytes(record))
         return record_of(record)
 
-    def _take(self, size: int) -> None:
-        self._room -= size
-        if self._room < 0:
+    def _reserve_bytes(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
             raise _Refused(TOO_LARGE, self._read_bytes_max)
 
-    def _count(self, changes: int) -> None:
+    def _count_changes(self, changes: int) -> None:
         self._changes_left -= changes
         if self._changes_left < 0:
             raise _Refused(TOO_LARGE, self._contents.settings[CHANGES_MAX])
@@ -161,23 +161,23 @@ def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPack
             _, _, value, lease = plan.puts[key]
             versions[key] = changes.write(contents, revision, key, value, old, pack, lease)
         else:
-            changes.bury(contents, revision, key, old, stamp)
+            changes.write_tombstone(contents, revision, key, old, stamp)
     moment = contents.moment(stamp[0])
     results = [contents.streams.change(moment, *step) for step in plan.streams]
     answers = iter([result.detail or result.version for result in results])
     return OpResult(
-        APPLIED, contents.revision, int(chosen[0]), packed(_with_versions(chosen, lists, versions, answers))
+        APPLIED, contents.revision, int(chosen[0]), pack_results(_with_versions(chosen, lists, versions, answers))
     )
 
 
 def _with_versions(chosen: list[Any], lists: Lists, versions: dict[bytes, int], streams: Iterator[Any]) -> list[Any]:
-    """`chosen` with the versions of the puts, and the answers of the `streams`, in their places."""
+    """`chosen`, with the placeholders replaced by the versions of the puts and the results of the stream steps."""
     succeeded, answers = chosen
     steps = lists[1] if succeeded else lists[2]
-    return [succeeded, list(_versioned(answers, steps, versions, streams))]
+    return [succeeded, list(_fill_in_results(answers, steps, versions, streams))]
 
 
-def _versioned(
+def _fill_in_results(
     answers: list[Any], steps: Sequence[Step], versions: dict[bytes, int], streams: Iterator[Any]
 ) -> Iterator[Any]:
     for answer, step in zip(answers, steps, strict=True):
@@ -204,7 +204,7 @@ def _holds(contents: Contents, comparison: Comparison) -> bool:
     elif target == TARGET_CHANGE:
         present = changes.changed_at(contents, key, record)
     else:
-        present = 0 if record is None else metadata(record)[_FIELDS[target]]
+        present = 0 if record is None else metadata(record)[_METADATA_POSITIONS[target]]
     if relation == EQUAL:
         return bool(present == to)
     if relation == NOT_EQUAL:

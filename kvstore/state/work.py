@@ -1,9 +1,9 @@
-"""An estimate of the work of a run, made before any of its steps is applied (R6 of `kvstore.model.steps`).
+"""An estimate of the work of an atomic batch, made before any of its steps is applied (AB6 of `kvstore.model.steps`).
 
-It depends only on the replicated state and the steps, so all replicas refuse the same runs. The weights are part of the
-log's format. The unit is the comparison of two short elements.
+It depends only on the replicated state and the steps, so all replicas refuse the same batches. The weights are part of
+the log's format. The unit is the comparison of two short elements.
 
-An element is charged for its removal at most once. Elements that the run itself writes are charged when they are
+An element is charged for its removal at most once. Elements that the batch itself writes are charged when they are
 written; removing them again costs no more than that.
 """
 
@@ -20,9 +20,9 @@ from kvstore.state.stream import Stream
 
 COMPARE: Final = 1
 VISIT: Final = 4
-"""To copy or examine an element in Python."""
+"""The cost of copying or examining an element in Python."""
 CHANGE: Final = 64
-"""To write or remove an element."""
+"""The cost of writing or removing an element."""
 
 _SORTED_CHANGE: Final = 3 * CHANGE
 _HASHED_BYTES_PER_UNIT: Final = 16
@@ -30,7 +30,7 @@ COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
 _UNCOUNTED_MATCHES_MAX: Final = 16
 _EXAMINED_PER_CLAIM: Final = 10
-_FREE: Final = (steps.PUT, steps.DELETE)  # a run has tens of thousands of these
+_FREE_STEPS: Final = (steps.PUT, steps.DELETE)  # a batch has tens of thousands of these
 
 
 class Budget:
@@ -55,12 +55,12 @@ class Budget:
 
 
 def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
-    """Whether the steps are too much work for one run."""
+    """Whether the steps are too much work for one atomic batch."""
     if len(to_apply) < 2:
         return False
     budget, estimator = Budget(), Estimator(contents)
     for step in to_apply:
-        if step[0] in _FREE:
+        if step[0] in _FREE_STEPS:
             continue
         budget.spend(estimator.work(step))
         if budget.exceeded:
@@ -68,7 +68,7 @@ def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
     return False
 
 
-class _Extent:
+class _SizeBounds:
     """Upper bounds on a collection or stream, after the steps so far. `stored` is its state before them."""
 
     __slots__ = ("charged", "length", "removable", "removal_work", "renamed", "stored")
@@ -109,8 +109,8 @@ class _Extent:
     def search(self, element: bytes) -> int:
         return self.length * (COMPARE + len(element) // COMPARED_BYTES_PER_UNIT)
 
-    def may_become(self, other: "_Extent") -> None:
-        """RENAME may fail, so the bounds have to hold for both."""
+    def include(self, other: "_SizeBounds") -> None:
+        """Widen these bounds to cover `other` too, because a RENAME onto this name may or may not succeed."""
         if other.length:
             self.length, self.removable = max(self.length, other.length), max(self.removable, other.removable)
             self.removal_work, self.renamed = max(self.removal_work, other.removal_work), True
@@ -121,10 +121,10 @@ class Estimator:
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
-        self._extents: dict[tuple[int, bytes], _Extent] = {}
+        self._extents: dict[tuple[int, bytes], _SizeBounds] = {}
 
     def work(self, step: Step) -> int:
-        """The work of the next step, without what it takes to read the step itself."""
+        """The estimated work of the next step, excluding the cost of decoding it."""
         action, names, *arguments = step
         match action:
             case steps.HASH_SET:
@@ -155,19 +155,19 @@ class Estimator:
                 return self._rewrite_string(names[0])
         return 0
 
-    def _extent(self, kind: int, name: bytes) -> _Extent:
+    def _extent(self, kind: int, name: bytes) -> _SizeBounds:
         extent = self._extents.get((kind, name))
         if extent is None:
             collection = self._contents.collections.get(name)
             own = collection if collection is not None and collection.kind == kind else None
             stored = self._contents.streams.get(name) if kind == EVENTS else own
-            extent = self._extents[kind, name] = _Extent(kind, stored)
+            extent = self._extents[kind, name] = _SizeBounds(kind, stored)
         return extent
 
     def _write(self, kind: int, name: bytes, count: int) -> int:
         return self._extent(kind, name).add(count) * (_SORTED_CHANGE // CHANGE if kind == SORTED_SET else 1)
 
-    def _pop(self, source: _Extent, count: int) -> int:
+    def _pop(self, source: _SizeBounds, count: int) -> int:
         # A pop whose result is too large removes nothing, but has visited its elements.
         return min(count, source.length) * VISIT + source.remove(count)
 
@@ -177,7 +177,7 @@ class Estimator:
 
     def _rename(self, source: bytes, target: bytes) -> int:
         for kind in (LIST, HASH, SET, SORTED_SET, EVENTS):
-            self._extent(kind, target).may_become(self._extent(kind, source))
+            self._extent(kind, target).include(self._extent(kind, source))
         stream, renamed = self._extent(EVENTS, source), self._extent(EVENTS, target)
         if isinstance(stream.stored, Stream) and len(stream.stored):  # a stream is hashed again under its new name
             per_event = CHANGE + stream.stored.bytes // len(stream.stored) // _HASHED_BYTES_PER_UNIT
@@ -185,7 +185,7 @@ class Estimator:
         return self._rewrite_string(source) + stream.length * renamed.removal_work
 
 
-def _list_work(target: _Extent, action: int, arguments: list[Any]) -> int:
+def _list_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
     if action == steps.PUSH:
         return target.add(len(arguments[1]))
     if action == steps.LIST_SET:
@@ -201,13 +201,13 @@ def _list_work(target: _Extent, action: int, arguments: list[Any]) -> int:
     return target.search(element) + target.remove(count)
 
 
-def _sorted_set_work(target: _Extent, action: int, arguments: list[Any]) -> int:
+def _sorted_set_work(target: _SizeBounds, action: int, arguments: list[Any]) -> int:
     if action == steps.REMOVE_RANKS:
         return target.remove(len(index_range(arguments[0], arguments[1], target.removable)))
     return target.remove_stored(target.stored.ranks(*arguments) if isinstance(target.stored, SortedSet) else range(0))
 
 
-def _stream_work(target: _Extent, action: int, arguments: tuple[Any, ...]) -> int:
+def _stream_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
     if action == streams.STREAM_ADD:
         return target.add(1) + target.removal_work + _trim_work(target, arguments[2])
     if action == streams.STREAM_TRIM:
@@ -219,7 +219,7 @@ def _stream_work(target: _Extent, action: int, arguments: tuple[Any, ...]) -> in
     return target.length * CHANGE if action == streams.CONSUMER_DELETE else 0
 
 
-def _trim_work(target: _Extent, trim: streams.Trim | None) -> int:
+def _trim_work(target: _SizeBounds, trim: streams.Trim | None) -> int:
     if trim is None:
         return 0
     kind, threshold, limit = trim
@@ -227,7 +227,7 @@ def _trim_work(target: _Extent, trim: streams.Trim | None) -> int:
     return target.remove_stored(range(min(count, len(target.charged) + limit) if limit else count))
 
 
-def _consume_work(target: _Extent, action: int, arguments: tuple[Any, ...]) -> int:
+def _consume_work(target: _SizeBounds, action: int, arguments: tuple[Any, ...]) -> int:
     if action == streams.CONSUME_CLAIM:
         return len(arguments[3]) * _SORTED_CHANGE
     count: int = arguments[4 if action == streams.CONSUME_IDLE else 2]

@@ -26,16 +26,16 @@ _ADVICE: Final = (
     "Do not delete it. Put back a good copy of the file; if it is of a node, and the others form a majority, replace "
     "this member by a new one."
 )
-_NEWER: Final = "Start the version of kvstore that wrote it, or a later one."
+_NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 
 _PREAMBLE = struct.Struct("<8sII")
 _HEADER = struct.Struct("<HHI")
 _CRC = struct.Struct("<I")
 _NONCE = struct.Struct("<Q?3x")
 _CONTEXT: Final = b"kvstore sealed chunk"
-_START: Final = _PREAMBLE.size + _HEADER.size + WRAPPED_BYTES
-_CHUNK: Final = limits.ENCRYPTED_CHUNK_BYTES
-_STORED: Final = _CRC.size + _CHUNK + TAG_BYTES
+_HEADER_BYTES: Final = _PREAMBLE.size + _HEADER.size + WRAPPED_BYTES
+_CHUNK_BYTES: Final = limits.ENCRYPTED_CHUNK_BYTES
+_STORED_CHUNK_BYTES: Final = _CRC.size + _CHUNK_BYTES + TAG_BYTES
 _value = google_crc32c.value
 _extend = google_crc32c.extend
 
@@ -46,42 +46,42 @@ class _Header(NamedTuple):
     context: bytes
 
 
-def begins_sealed(data: bytes) -> bool:
-    """Whether a file with this beginning is an encrypted one."""
+def is_encrypted(data: bytes) -> bool:
+    """Whether `data` is the beginning of an encrypted file."""
     return data[: len(MAGIC)] == MAGIC
 
 
 def stored_size(size: int) -> int:
     """Bytes that `size` bytes take when they are encrypted."""
-    full, rest = divmod(size, _CHUNK)
+    full, rest = divmod(size, _CHUNK_BYTES)
     # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
-    return _START + full * _STORED + (_CRC.size + rest + TAG_BYTES if rest or not full else 0)
+    return _HEADER_BYTES + full * _STORED_CHUNK_BYTES + (_CRC.size + rest + TAG_BYTES if rest or not full else 0)
 
 
 def check_stored(file: File, path: str) -> int:
-    """Read an encrypted file from end to end, without a key; the number of the key it needs. Raises CorruptData."""
+    """Verify all checksums of an encrypted file, which needs no key. Returns its key's id. Raises CorruptData."""
     key_id = _read_header(file, path).key_id
     size = file.size()
-    chunks = _chunks(size, path)
+    chunks = _chunk_count(size, path)
     for number in range(chunks):
         _read_chunk(file, path, number, chunks)
     return key_id
 
 
-def check_if_sealed(disk: Disk, path: str) -> int:
+def check_if_encrypted(disk: Disk, path: str) -> int:
     """`check_stored` for the file at `path`; PLAIN if it is not encrypted. Raises CorruptData."""
     file = disk.open(path)
     try:
-        return check_stored(file, path) if begins_sealed(file.pread(len(MAGIC), 0)) else PLAIN
+        return check_stored(file, path) if is_encrypted(file.pread(len(MAGIC), 0)) else PLAIN
     finally:
         file.close()
 
 
-def open_clear(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
+def open_decrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
     """The file at `path`, decrypted if it is encrypted, and the number of its key. Raises CorruptData and WrongKey."""
     file = disk.open(path)
     try:
-        if not begins_sealed(file.pread(len(MAGIC), 0)):
+        if not is_encrypted(file.pread(len(MAGIC), 0)):
             return file, PLAIN
         header = _read_header(file, path)
         cipher = vault.unwrap(path, header.key_id, header.wrapped, header.context)
@@ -91,9 +91,11 @@ def open_clear(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
         raise
 
 
-def create_sealed(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
-    """A new file at `path`, and the number of the key by which it is encrypted; PLAIN if the vault wants it in clear.
-    Write it in order; `sync` ends it. Raises OSError.
+def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
+    """Create a file that is encrypted with the vault's active key, and return it with the key's id.
+
+    Without an active key the file is plain, and the id is PLAIN. Write it in order; `sync` completes it. Raises
+    OSError.
     """
     file = disk.open(path, create=True)
     key_id = vault.active
@@ -101,7 +103,7 @@ def create_sealed(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
         return file, PLAIN
     fixed = _HEADER.pack(FORMAT_VERSION, 0, key_id)
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed)
-    rest = _CRC.pack(_START) + fixed + wrapped
+    rest = _CRC.pack(_HEADER_BYTES) + fixed + wrapped
     try:
         file.pwrite(MAGIC + _CRC.pack(_value(rest)) + rest, 0)
     except OSError:
@@ -112,32 +114,34 @@ def create_sealed(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
 
 
 def _read_header(file: File, path: str) -> _Header:
-    data = file.pread(_START, 0)
-    if not begins_sealed(data):
+    data = file.pread(_HEADER_BYTES, 0)
+    if not is_encrypted(data):
         raise CorruptData(path, 0, "this does not begin like an encrypted file", _ADVICE)
-    if len(data) < _START:
+    if len(data) < _HEADER_BYTES:
         raise CorruptData(path, len(data), "the file ends within its header", _ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
     version, flags, key_id = _HEADER.unpack_from(data, _PREAMBLE.size)
     if _value(data[12:]) != crc:
         raise CorruptData(path, len(MAGIC), "the header of the encrypted file has a wrong checksum", _ADVICE)
-    if version != FORMAT_VERSION or flags or length != _START or not key_id:
-        raise NewerFormat(path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER)
+    if version != FORMAT_VERSION or flags or length != _HEADER_BYTES or not key_id:
+        raise NewerFormat(
+            path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER_VERSION_ADVICE
+        )
     fixed_end = _PREAMBLE.size + _HEADER.size
     return _Header(key_id, data[fixed_end:], MAGIC + data[_PREAMBLE.size : fixed_end])
 
 
-def _chunks(size: int, path: str) -> int:
-    full, rest = divmod(size - _START, _STORED)
-    if size <= _START or 0 < rest < _CRC.size + TAG_BYTES:
+def _chunk_count(size: int, path: str) -> int:
+    full, rest = divmod(size - _HEADER_BYTES, _STORED_CHUNK_BYTES)
+    if size <= _HEADER_BYTES or 0 < rest < _CRC.size + TAG_BYTES:
         raise CorruptData(path, size, "the file ends within a chunk", _ADVICE)
     return full + (rest > 0)
 
 
 def _read_chunk(file: File, path: str, number: int, chunks: int) -> bytes:
     """A chunk's ciphertext and tag, after verifying its checksum."""
-    offset = _START + number * _STORED
-    data = file.pread(_STORED, offset)
+    offset = _HEADER_BYTES + number * _STORED_CHUNK_BYTES
+    data = file.pread(_STORED_CHUNK_BYTES, offset)
     sealed = data[_CRC.size :]
     if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, number == chunks - 1)) != data[: _CRC.size]:
         raise CorruptData(
@@ -159,9 +163,9 @@ class _Reader:
         self._path = path
         self._cipher = cipher
         size = file.size()
-        self._chunks = _chunks(size, path)
-        self._size = size - _START - self._chunks * (_CRC.size + TAG_BYTES)
-        self._kept: tuple[int, bytes] = (-1, b"")
+        self._chunk_count = _chunk_count(size, path)
+        self._size = size - _HEADER_BYTES - self._chunk_count * (_CRC.size + TAG_BYTES)
+        self._cached: tuple[int, bytes] = (-1, b"")
 
     def size(self) -> int:
         return self._size
@@ -170,7 +174,7 @@ class _Reader:
         end = min(offset + size, self._size)
         pieces = []
         while offset < end:
-            number, within = divmod(offset, _CHUNK)
+            number, within = divmod(offset, _CHUNK_BYTES)
             piece = self._chunk(number)[within : within + end - offset]
             pieces.append(piece)
             offset += len(piece)
@@ -179,16 +183,16 @@ class _Reader:
         return b"".join(pieces)
 
     def _chunk(self, number: int) -> bytes:
-        if self._kept[0] != number:
-            sealed = _read_chunk(self._file, self._path, number, self._chunks)
+        if self._cached[0] != number:
+            sealed = _read_chunk(self._file, self._path, number, self._chunk_count)
             try:
-                plain = self._cipher.open(_NONCE.pack(number, number == self._chunks - 1), sealed, _CONTEXT)
+                plain = self._cipher.open(_NONCE.pack(number, number == self._chunk_count - 1), sealed, _CONTEXT)
             except BrokenSeal:
-                offset = _START + number * _STORED
+                offset = _HEADER_BYTES + number * _STORED_CHUNK_BYTES
                 problem = "an encrypted chunk was changed, or belongs to another place, although its checksum is right"
                 raise CorruptData(self._path, offset, problem, _ADVICE) from None
-            self._kept = (number, plain)
-        return self._kept[1]
+            self._cached = (number, plain)
+        return self._cached[1]
 
     def close(self) -> None:
         self._file.close()
@@ -214,7 +218,7 @@ class _Writer:
         self._cipher = cipher
         self._buffer = bytearray()
         self._size = 0
-        self._chunks = 0
+        self._chunk_count = 0
         self._failed: OSError | None = None
         self._ended = False
 
@@ -232,33 +236,35 @@ class _Writer:
         self._buffer += data
         self._size += len(data)
         # Hold back a full chunk until more follows, because it may be the last one.
-        while len(self._buffer) > _CHUNK:
-            self._put(last=False)
+        while len(self._buffer) > _CHUNK_BYTES:
+            self._write_chunk(last=False)
 
     def sync(self) -> None:
         if self._failed is not None:
             raise OSError(self._failed.errno, str(self._failed))
         if not self._ended:
-            self._put(last=True)
+            self._write_chunk(last=True)
             self._ended = True
         self._file.sync()
 
-    def _put(self, *, last: bool) -> None:
-        number = self._chunks
-        sealed = self._cipher.seal(_NONCE.pack(number, last), bytes(self._buffer[:_CHUNK]), _CONTEXT)
+    def _write_chunk(self, *, last: bool) -> None:
+        number = self._chunk_count
+        sealed = self._cipher.seal(_NONCE.pack(number, last), bytes(self._buffer[:_CHUNK_BYTES]), _CONTEXT)
         try:
-            self._file.pwrite(_CRC.pack(_checksum(sealed, number, last)) + sealed, _START + number * _STORED)
+            self._file.pwrite(
+                _CRC.pack(_checksum(sealed, number, last)) + sealed, _HEADER_BYTES + number * _STORED_CHUNK_BYTES
+            )
         except OSError as error:
             self._failed = error
             raise
-        del self._buffer[:_CHUNK]
-        self._chunks += 1
+        del self._buffer[:_CHUNK_BYTES]
+        self._chunk_count += 1
 
     def close(self) -> None:
         self._file.close()
 
     def pread(self, size: int, offset: int) -> bytes:
-        raise ValueError("what is being written cannot be read yet")
+        raise ValueError("an encrypted file cannot be read while it is being written")
 
     def truncate(self, size: int) -> None:
         raise ValueError("an encrypted file is written in order")

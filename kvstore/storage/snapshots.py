@@ -31,13 +31,13 @@ from kvstore.encryption.keys import PLAIN
 from kvstore.errors import CorruptData, NewerFormat, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage.disk import Disk, File
-from kvstore.storage.encrypted_file import create_sealed, open_clear
+from kvstore.storage.encrypted_file import create_encrypted, open_decrypted
 from kvstore.storage.journal_format import ADVICE
 from kvstore.storage.segments import NO_ROOM
 
 MAGIC: Final = b"kvsnap\r\n"
 FORMAT_VERSION: Final = 1
-_NEWER: Final = "Start the version of kvstore that wrote it, or a later one."
+_NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 _SUFFIX: Final = ".snap"
 _TMP: Final = ".tmp"
 
@@ -57,8 +57,9 @@ _extend = google_crc32c.extend
 
 
 class SnapshotInfo(NamedTuple):
-    """A durable, checked snapshot: the state after entry `index` of `term`; `size` in bytes, decrypted; `key_id`: of
-    the key that it is encrypted with, 0 if it is not.
+    """A durable, verified snapshot of the state after entry `index` of `term`.
+
+    `size` is in bytes, decrypted. `key_id` names its encryption key, or is 0.
     """
 
     # This field shadows tuple.index, which is never used on a snapshot.
@@ -71,8 +72,8 @@ class SnapshotInfo(NamedTuple):
 
 
 def check_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInfo:
-    """Read the snapshot at `path`, wherever that is, from end to end. Raises CorruptData and WrongKey."""
-    file, key_id = open_clear(disk, path, vault)
+    """Read the whole snapshot at `path` and verify its checksums. Raises CorruptData and WrongKey."""
+    file, key_id = open_decrypted(disk, path, vault)
     try:
         for _ in _read(file, path, unpack=False):
             pass
@@ -81,9 +82,9 @@ def check_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInf
         file.close()
 
 
-def snapshot_head(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInfo:
-    """What the head of the snapshot at `path` says; the rest is not read. Raises CorruptData and WrongKey."""
-    file, key_id = open_clear(disk, path, vault)
+def read_snapshot_header(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInfo:
+    """Read only the header of the snapshot at `path`. Raises CorruptData and WrongKey."""
+    file, key_id = open_decrypted(disk, path, vault)
     try:
         return _info(file, path, key_id)
     finally:
@@ -94,13 +95,11 @@ def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[by
     """The frames of the snapshot at `path` as they were added, each checked and of bounded size. Raises CorruptData and
     WrongKey.
     """
-    return _frames(open_clear(disk, path, vault)[0], path)
+    return _frames(open_decrypted(disk, path, vault)[0], path)
 
 
 class SnapshotStore:
-    """The snapshots in `directory`; the newest one counts, older ones are removed. New ones are encrypted as `vault`
-    says.
-    """
+    """The snapshots in `directory`. Only the newest is kept; new ones are encrypted with the vault's active key."""
 
     def __init__(self, disk: Disk, directory: str, vault: Vault = NO_KEYS) -> None:
         self._vault = vault
@@ -125,7 +124,7 @@ class SnapshotStore:
         with self._lock:
             if self._latest is None:
                 return None
-            return self._latest, open_clear(self._disk, self._latest.path, self._vault)[0]
+            return self._latest, open_decrypted(self._disk, self._latest.path, self._vault)[0]
 
     def open_stored(self) -> tuple[SnapshotInfo, File] | None:
         """Like `open_latest`, but the file and its size are as stored, without decryption."""
@@ -138,7 +137,7 @@ class SnapshotStore:
 
     @property
     def current(self) -> bool:
-        """Whether the newest snapshot is encrypted, or not, as a new one would be; also if there is none."""
+        """Whether the newest snapshot uses the active key, or is plain while there is none. True without a snapshot."""
         newest = self.latest()
         return newest is None or newest.key_id == self._vault.active
 
@@ -148,12 +147,12 @@ class SnapshotStore:
 
     def writer(self, index: int, term: int, configuration: Configuration) -> "SnapshotWriter":
         """Begin a snapshot of this node's own state. Raises StorageFull."""
-        file, path, key_id = self._temporary(index, term, "own")
+        file, path, key_id = self._create_temporary(index, term, "own")
         return SnapshotWriter(self, file, path, SnapshotInfo(index, term, 0, "", configuration, key_id))
 
     def incoming(self, index: int, term: int, size: int) -> "IncomingSnapshot":
         """Begin to receive a snapshot of `size` bytes. Raises StorageFull if there is no room for all of it."""
-        file, path, _ = self._temporary(index, term, "received")
+        file, path, _ = self._create_temporary(index, term, "received")
         incoming = IncomingSnapshot(self, file, path, index, term, size)
         incoming.allocate()
         return incoming
@@ -179,8 +178,8 @@ class SnapshotStore:
         if not names:
             return None
         info = self.check(os.path.join(self._directory, names[-1]))
-        if self.final(info.index, info.term) != info.path:
-            raise CorruptData(info.path, 0, f"it holds entry {info.index} of term {info.term}, not its name's", ADVICE)
+        if self.final_path(info.index, info.term) != info.path:
+            raise CorruptData(info.path, 0, f"it holds entry {info.index} of term {info.term}, unlike its name", ADVICE)
         self._remove_older(names[-1])
         return info
 
@@ -189,8 +188,9 @@ class SnapshotStore:
         return check_snapshot(self._disk, path, self._vault)
 
     def put(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
-        """Give a durable, checked file its name. If a newer one is there by now, that one is returned instead; one of
-        the same entry by another key is replaced.
+        """Install a durable, verified temporary file, and return the newest snapshot.
+
+        The file is discarded if a newer snapshot exists, or one of the same entry with the same key.
         """
         self.latest()
         with self._lock:
@@ -209,8 +209,8 @@ class SnapshotStore:
         if self._disk.exists(temporary):
             self._disk.remove(temporary)
 
-    def final(self, index: int, term: int) -> str:
-        """Where the snapshot up to entry `index` of `term` is, once it is whole."""
+    def final_path(self, index: int, term: int) -> str:
+        """The path of the complete snapshot up to entry `index` of `term`."""
         return os.path.join(self._directory, f"{index:020d}-{term:020d}{_SUFFIX}")
 
     def _names(self) -> list[str]:
@@ -222,18 +222,18 @@ class SnapshotStore:
                 with suppress(FileNotFoundError):  # removed by a concurrent `put`
                     self._disk.remove(os.path.join(self._directory, name))
 
-    def _temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
+    def _create_temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
         self.latest()
-        path = f"{self.final(index, term)}.{origin}{_TMP}"
+        path = f"{self.final_path(index, term)}.{origin}{_TMP}"
         self.discard(path)
         try:
-            file, key_id = create_sealed(self._disk, path, self._vault)
+            file, key_id = create_encrypted(self._disk, path, self._vault)
         except OSError as error:
-            raise _full(error) from error
+            raise _as_storage_full(error) from error
         return file, path, key_id
 
 
-class _Unfinished:
+class _TemporarySnapshot:
     """A temporary snapshot file. After `commit` or `abort` it accepts no writes."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str) -> None:
@@ -262,14 +262,14 @@ class _Unfinished:
         return self._store.put(self._path, info)
 
 
-class SnapshotWriter(_Unfinished):
+class SnapshotWriter(_TemporarySnapshot):
     """Writes one snapshot of this node's own, frame by frame."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str, info: SnapshotInfo) -> None:
         """For `SnapshotStore.writer` only."""
         super().__init__(store, file, path)
         index, term = info.index, info.term
-        self._info = info._replace(path=store.final(index, term))
+        self._info = info._replace(path=store.final_path(index, term))
         self._frames = self._crc = 0
         wire = msgpack.packb(info.configuration.as_wire())
         length = _PREAMBLE.size + _HEADER.size + len(wire)
@@ -295,12 +295,12 @@ class SnapshotWriter(_Unfinished):
         try:
             self._open_file().pwrite(data, self._offset)
         except OSError as error:
-            raise _full(error) from error
+            raise _as_storage_full(error) from error
         self._offset += len(data)
         self._crc = _extend(self._crc, data)
 
 
-class IncomingSnapshot(_Unfinished):
+class IncomingSnapshot(_TemporarySnapshot):
     """Receives one snapshot of another node, in order."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str, index: int, term: int, size: int) -> None:
@@ -312,16 +312,16 @@ class IncomingSnapshot(_Unfinished):
 
     @property
     def offset(self) -> int:
-        """How many bytes are here; where the next write belongs."""
+        """The number of bytes received, which is the offset of the next write."""
         return self._offset
 
     def allocate(self) -> None:
-        """Take all the room it needs at once. Raises StorageFull, and is aborted then."""
+        """Allocate the whole file. Raises StorageFull, after aborting."""
         try:
             self._open_file().allocate(self._size)
         except OSError as error:
             self.abort()
-            raise _full(error) from error
+            raise _as_storage_full(error) from error
 
     def write(self, offset: int, data: bytes) -> None:
         """Add `data`. Raises ValueError unless `offset` is the current end and `data` fits the announced size."""
@@ -351,10 +351,10 @@ class IncomingSnapshot(_Unfinished):
         except CorruptData:
             self.abort()
             raise
-        return self._finish(info._replace(path=self._store.final(self._index, self._term)))
+        return self._finish(info._replace(path=self._store.final_path(self._index, self._term)))
 
 
-def _full(error: OSError) -> Exception:
+def _as_storage_full(error: OSError) -> Exception:
     return StorageFull(f"there is no room for a snapshot: {error}") if error.errno in NO_ROOM else error
 
 
@@ -375,16 +375,18 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
         raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", ADVICE)
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
     if version != FORMAT_VERSION or flags or key_id:
-        raise NewerFormat(path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER)
+        raise NewerFormat(
+            path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
+        )
     try:
         configuration = Configuration.from_wire(msgpack.unpackb(data[_PREAMBLE.size + _HEADER.size : length]))
-    except (ValueError, msgpack.UnpackException) as broken:
-        raise CorruptData(path, 16, f"the snapshot's header makes no sense: {broken}", ADVICE) from broken
+    except (ValueError, msgpack.UnpackException) as error:
+        raise CorruptData(path, 16, f"the snapshot's header is malformed: {error}", ADVICE) from error
     return index, term, configuration, data[:length]
 
 
 def _read(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
-    """Every frame, checked; the trailer too, once the last frame was taken. `unpack=False` leaves them as stored."""
+    """Yield each frame after verifying it, then verify the trailer. Without `unpack`, frames stay compressed."""
     size = file.size()
     *_, head = _read_header(file, path)
     offset, frames, crc_all = len(head), 0, _value(head)
@@ -425,8 +427,8 @@ def _frames(file: File, path: str) -> Generator[bytes, None, None]:
 def _unpack(body: bytes, plain: int, path: str, offset: int) -> bytes:
     try:
         frame = lz4.frame.LZ4FrameDecompressor().decompress(body, max_length=plain)
-    except RuntimeError as broken:
-        raise CorruptData(path, offset, f"a frame cannot be unpacked: {broken}", ADVICE) from broken
+    except RuntimeError as error:
+        raise CorruptData(path, offset, f"a frame cannot be unpacked: {error}", ADVICE) from error
     if len(frame) != plain:
         raise CorruptData(path, offset, f"a frame unpacks to {len(frame)} bytes, not {plain}", ADVICE)
     return frame

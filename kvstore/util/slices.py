@@ -3,12 +3,13 @@
     async for part in slices.split(records, size=record_bytes):
         transport.write(encode(part))
 
-S1. An event loop has one budget of `TURN_ITEMS_MAX` items for each turn. All sliced work shares it, so the length of a
-    turn does not depend on how many requests are ready together.
-S2. An item is a few microseconds of work, such as encoding a small record; `SLICE_ITEM_BYTES` bytes count as one more.
-    No clock is read, so a simulation is deterministic.
-S3. Work that finds the budget spent waits in a FIFO queue. The head of the queue runs in every turn, whatever it costs.
-S4. Small work passes the queue while half of the budget is left, so a small reply does not wait behind large ones.
+SL1. An event loop has one budget of `TURN_ITEMS_MAX` items for each turn. All sliced work shares it, so the length of a
+     turn does not depend on how many requests are ready together.
+SL2. An item is a few microseconds of work, such as encoding a small record; `SLICE_ITEM_BYTES` bytes count as one more.
+     No clock is read, so a simulation is deterministic.
+SL3. Work that finds the budget spent waits in a FIFO queue. The head of the queue runs in every turn, whatever it
+     costs.
+SL4. Small work passes the queue while half of the budget is left, so a small reply does not wait behind large ones.
 
 A piece of work is never interrupted: the last piece of a turn can overdraw the budget.
 """
@@ -159,7 +160,7 @@ class Budget:
         self._renewal_scheduled = False
 
     def admits(self, items: int) -> bool:
-        """Whether new work may run at once (S3, S4)."""
+        """Whether new work may run at once (SL3, SL4)."""
         if not self._queue:
             return self.spent < limits.TURN_ITEMS_MAX
         return items <= limits.SLICE_SMALL_ITEMS_MAX and 2 * self.spent < limits.TURN_ITEMS_MAX

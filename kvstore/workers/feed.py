@@ -251,7 +251,7 @@ class Feed:
             self._node.submit(_Writes(respond, context), ops, level, self._loop.time() + timeout_s)
 
     def _is_outdated(self, auth_revision: int) -> bool:
-        """Whether a permission check at `auth_revision` no longer counts (rule W4)."""
+        """Whether a permission check at `auth_revision` no longer counts (rule WK4)."""
         return self._node.auth.enabled and auth_revision != self._node.auth.revision
 
     def _freshen(self, respond: Respond, level: str, timeout_s: float) -> None:

@@ -58,7 +58,7 @@ class _Request:
         self.respond(outcome)
 
     def set_exception(self, _cause: Exception | None = None) -> None:
-        """No response has arrived (rule W3)."""
+        """No response has arrived (rule WK3)."""
         if self.read:
             self.complete(DeadlineExceeded("the node's main process did not respond", read=True))
         else:

@@ -251,7 +251,7 @@ class Replica(AppliedState):
         self.freshen(pending, level, at)
 
     def freshen(self, pending: Pending, level: Level, at: float) -> None:
-        """See NodeStore, and rule W2."""
+        """See NodeStore, and rule WK2."""
         pending.owner, pending.level, pending.at = self, level, at
         if level is Level.ALL:
             arguments = "get", (pending.key,), level, at - self._loop.time()

@@ -22,7 +22,7 @@ from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 from kvstore.node.recovery.new_cluster import verify
 from kvstore.storage.disk import OsDisk
-from kvstore.storage.encrypted_file import check_if_sealed
+from kvstore.storage.encrypted_file import check_if_encrypted
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
 from tests.support.store.backups import busy_machine, write_backup
@@ -91,7 +91,7 @@ def read_snapshot(data: bytes, keys: Vault) -> None:
         path.parent.mkdir()
         path.write_bytes(data)
         with suppress(CorruptData, WrongKey):
-            check_if_sealed(OsDisk(), str(path))
+            check_if_encrypted(OsDisk(), str(path))
         with suppress(CorruptData, WrongKey):
             verify(OsDisk(), str(path), keys)
         store = SnapshotStore(OsDisk(), str(path.parent), keys)

@@ -330,7 +330,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.patches = [
             mock.patch.object(snapshot_module, "SNAPSHOT_FRAME_RECORDS", 20),
             mock.patch.object(origins_module, "_EPOCHS_KEPT", EPOCHS_KEPT),
-            mock.patch.object(sessions_module, "_SCARCE_SHARE", SCARCE_SHARE),
+            mock.patch.object(sessions_module, "_ANSWERS_WHEN_SCARCE_MAX", SCARCE_SHARE),
         ]
         for each in self.patches:
             each.start()

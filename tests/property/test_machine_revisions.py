@@ -265,8 +265,8 @@ class Model:
             return None if record is None else list(record)
         keys = self.keys_in_range(step[1], step[2])
         ordered = keys[::-1] if step[4] else keys
-        shown = ordered[: step[3]] if step[3] else ordered
-        return [len(keys), [[key, *self.now[key]] for key in shown], len(shown) < len(keys)]
+        overrides = ordered[: step[3]] if step[3] else ordered
+        return [len(keys), [[key, *self.now[key]] for key in overrides], len(overrides) < len(keys)]
 
 
 def without_stamps(answers: Any) -> Any:
@@ -388,13 +388,13 @@ class MachineAgainstStates(RuleBasedStateMachine):
             state = model.states[revision]
             for key in (b"a", b"a\x00", b"ab", b"b", b"c", b"\xff", b"never"):
                 assert as_model_record(machine.get_at(key, revision)) == state.get(key), (key, revision)
-            shown = machine.shown_at(revision)
-            page, count, more = machine.range(b"", None, limit=100, bytes_max=1 << 20, shown=shown)
+            overrides = machine.overrides_at(revision)
+            page, count, more = machine.range(b"", None, limit=100, bytes_max=1 << 20, overrides=overrides)
             assert {key: as_model_record(record) for key, record in page} == state
             assert (count, more) == (len(state), None)
         if machine.compacted:
             self.assert_compacted(lambda at: machine.get_at(b"a", at))
-            self.assert_compacted(machine.shown_at)
+            self.assert_compacted(machine.overrides_at)
             self.assert_compacted(lambda at: machine.changes(at, 1))
 
     def assert_compacted(self, read: Callable[[int], Any]) -> None:

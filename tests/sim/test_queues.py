@@ -21,7 +21,7 @@ def apply_twice(contents, stamp, guards, to_apply):
 @pytest.mark.parametrize(
     ("fault", "problem"),
     [
-        (mock.patch.object(steps._Run, "_put_back", return_value=None), "a job was lost"),
+        (mock.patch.object(steps._BatchExecutor, "_put_back", return_value=None), "a job was lost"),
         (mock.patch.object(steps, "apply_batch", apply_twice), "a job is in two places"),
         (mock.patch.object(Waiters, "_wake", return_value=None), "was not woken"),
     ],

@@ -202,9 +202,9 @@ def _inspect(file: str, vault: "Vault") -> "BackupSummary | int":
     """The backup's summary; or, for an encrypted backup without keys, its key number after verifying the checksums."""
     from kvstore.node.recovery.new_cluster import inspect
     from kvstore.storage.backup_files import BackupDisk
-    from kvstore.storage.encrypted_file import check_if_sealed
+    from kvstore.storage.encrypted_file import check_if_encrypted
 
-    if not vault.has_keys and (key_id := check_if_sealed(BackupDisk(), file)):
+    if not vault.has_keys and (key_id := check_if_encrypted(BackupDisk(), file)):
         return key_id
     return inspect(BackupDisk(), file, vault)
 

@@ -1,19 +1,19 @@
 """Schedules: at each due time an event is published, or a command is run on one host.
 
-S1. One agent at a time is the scheduler, elected among those configured for it. It handles a due time in one
-    transaction, which succeeds only while it leads and only if that time is later than the last one handled. So each
-    due time starts at most once, regardless of leader changes and clock jumps.
-S2. A due time is an instant, not a wall-clock reading. As in cron, a time that a daylight saving change skips is due
-    right after the change, and a time that it repeats is due once.
-S3. Of the due times that passed without a leader only the last is started, unless it is older than
-    SCHEDULE_LATE_S_MAX. A run that no host has started by then is lost. A due time that comes while the previous run is
-    still in progress is skipped.
-S4. A command is started by the host that claims the run by writing its name into it; only hosts whose configuration
-    allows the schedule do so. It starts at most once: if the host dies after its claim, whether it started is unknown.
-S5. A run is lost if its host is silent for SCHEDULE_LOST_S, or no longer knows of it. Like every outcome, that is
-    published in the stream `schedules`. The run is retried at most `retry` times.
-S6. By S1, a run that a fast clock starts too early blocks every run that is due before it. So a host whose clock is
-    ahead of the store's by more than SCHEDULE_AHEAD_S_MAX starts no schedules.
+SC1. One agent at a time is the scheduler, elected among those configured for it. It handles a due time in one
+     transaction, which succeeds only while it leads and only if that time is later than the last one handled. So each
+     due time starts at most once, regardless of leader changes and clock jumps.
+SC2. A due time is an instant, not a wall-clock reading. As in cron, a time that a daylight saving change skips is due
+     right after the change, and a time that it repeats is due once.
+SC3. Of the due times that passed without a leader only the last is started, unless it is older than
+     SCHEDULE_LATE_S_MAX. A run that no host has started by then is lost. A due time that comes while the previous run
+     is still in progress is skipped.
+SC4. A command is started by the host that claims the run by writing its name into it; only hosts whose configuration
+     allows the schedule do so. It starts at most once: if the host dies after its claim, whether it started is unknown.
+SC5. A run is lost if its host is silent for SCHEDULE_LOST_S, or no longer knows of it. Like every outcome, that is
+     published in the stream `schedules`. The run is retried at most `retry` times.
+SC6. By SC1, a run that a fast clock starts too early blocks every run that is due before it. So a host whose clock is
+     ahead of the store's by more than SCHEDULE_AHEAD_S_MAX starts no schedules.
 """
 
 import asyncio

@@ -1,16 +1,16 @@
 """Webhooks: the events of a stream, sent to a URL as CloudEvents over HTTP.
 
-W1. A webhook is a consumer group of its stream, so the stream retains its undelivered events. One agent at a time
-    sends, elected among those configured for it.
-W2. Events are sent in order, each after the previous one was accepted (2xx). A redelivered event has the same id, so a
-    receiver that remembers ids processes each event once.
-W3. A failed delivery is retried with growing pauses. After the webhook's number of `tries` the event becomes a dead
-    letter: an event of the stream STREAM.dead, appended in the transaction that acknowledges it.
-W4. Acknowledgements succeed only while the agent leads. So a leader that was paused loses no event.
-W5. A user who may add a webhook can make this host connect to addresses that only it can reach. So redirects are not
-    followed, response bodies are not read, and the resolved address is checked at connection time (`AllowedNetworks`).
-W6. After the status 410 (Gone) nothing more is sent until the webhook is added again (CloudEvents webhooks, 2.2). Its
-    events stay in the stream.
+WH1. A webhook is a consumer group of its stream, so the stream retains its undelivered events. One agent at a time
+     sends, elected among those configured for it.
+WH2. Events are sent in order, each after the previous one was accepted (2xx). A redelivered event has the same id, so a
+     receiver that remembers ids processes each event once.
+WH3. A failed delivery is retried with growing pauses. After the webhook's number of `tries` the event becomes a dead
+     letter: an event of the stream STREAM.dead, appended in the transaction that acknowledges it.
+WH4. Acknowledgements succeed only while the agent leads. So a leader that was paused loses no event.
+WH5. A user who may add a webhook can make this host connect to addresses that only it can reach. So redirects are not
+     followed, response bodies are not read, and the resolved address is checked at connection time (`AllowedNetworks`).
+WH6. After the status 410 (Gone) nothing more is sent until the webhook is added again (CloudEvents webhooks, 2.2). Its
+     events stay in the stream.
 """
 
 import asyncio

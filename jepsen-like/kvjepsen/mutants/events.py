@@ -18,12 +18,12 @@ from kvstore.state import operations, streams
 @contextmanager
 def given_and_forgotten() -> Iterator[None]:
     """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
-    give = streams._CONSUME[CONSUME_NEW]
+    give = streams._CONSUME_ACTIONS[CONSUME_NEW]
 
     def deliver_and_acknowledge(*arguments: Any) -> OpResult:
         return give(*arguments[:-1], 1)
 
-    with mock.patch.dict(streams._CONSUME, {CONSUME_NEW: deliver_and_acknowledge}):
+    with mock.patch.dict(streams._CONSUME_ACTIONS, {CONSUME_NEW: deliver_and_acknowledge}):
         yield
 
 

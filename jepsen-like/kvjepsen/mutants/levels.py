@@ -19,7 +19,7 @@ from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import ReadDone
 from kvstore.raft.leader import Leadership
 from kvstore.state import changes
-from kvstore.state.applied_hints import AppliedHints, _Runs
+from kvstore.state.applied_hints import AppliedHints, _ResultRuns
 from kvstore.state.contents import Contents
 from kvstore.state.digest import RawStamp
 from kvstore.state.idempotency_keys import IdempotencyKeys
@@ -63,7 +63,7 @@ def intents_applied_twice() -> Iterator[None]:
             node.mark = origin.first_sequence - 1
             # Results must stay in sequence order, or a snapshot of them would be unreadable.
             node.drop(origin.epoch)
-            node.runs[origin.epoch] = _Runs()
+            node.runs[origin.epoch] = _ResultRuns()
             return 0
         return known
 

@@ -212,7 +212,7 @@ def dirty_read() -> Iterator[None]:
 @contextmanager
 def condition_ignored() -> Iterator[None]:
     """A compare-and-set ignores its condition."""
-    with mock.patch.object(operations, "_holds", return_value=True):
+    with mock.patch.object(operations, "_condition_holds", return_value=True):
         yield
 
 
@@ -225,7 +225,9 @@ def half_a_transaction() -> Iterator[None]:
             return metadata(old)[2] + 1
         return changes.write(contents, revision, key, value, old, *others)
 
-    with mock.patch.object(transactions, "changes", SimpleNamespace(write=faulty_write, bury=changes.bury)):
+    with mock.patch.object(
+        transactions, "changes", SimpleNamespace(write=faulty_write, write_tombstone=changes.write_tombstone)
+    ):
         yield
 
 
@@ -296,7 +298,7 @@ def delete_undone() -> Iterator[None]:
     def remember_and_bury(contents: Contents, revision: int, key: bytes, old: Any, *others: Any) -> None:
         if old is not None:
             deleted.append([key, old, 5])
-        bury(contents, revision, key, old, *others)
+        write_tombstone(contents, revision, key, old, *others)
 
     def faulty_write(contents: Contents, *arguments: Any) -> Any:
         for entry in list(deleted):
@@ -308,8 +310,11 @@ def delete_undone() -> Iterator[None]:
         return write(contents, *arguments)
 
     deleted: list[list[Any]] = []
-    bury, write = changes.bury, changes.write
-    with mock.patch.object(changes, "bury", remember_and_bury), mock.patch.object(changes, "write", faulty_write):
+    write_tombstone, write = changes.write_tombstone, changes.write
+    with (
+        mock.patch.object(changes, "write_tombstone", remember_and_bury),
+        mock.patch.object(changes, "write", faulty_write),
+    ):
         yield
 
 

@@ -264,7 +264,7 @@ class History:
                 _raise_first(violations)
                 violations = self._compare(machine, _keys_shown(reads.pop(machine.revision, [])))
             elif decoded.kind == KIND_CLOCK:
-                # A step back keeps the revision, and may let a pending write win (rule C4 of the steps of log time).
+                # A step back keeps the revision, and may let a pending write win (rule CS4 of the steps of log time).
                 violations = self._compare(machine, [(operation, key) for operation, key, _ in violations])
         _raise_first(violations)
         for unexplained in reads.values():

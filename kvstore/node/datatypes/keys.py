@@ -18,7 +18,7 @@ from kvstore.state import dumps, inventory
 from kvstore.state.dumps import Copies, Copy, Cursor
 from kvstore.state.inventory import Counts, Position
 from kvstore.state.machine import Machine
-from kvstore.state.past import Shown
+from kvstore.state.past import Overrides
 
 _CopyId = tuple[Position, int]
 
@@ -62,10 +62,10 @@ class ExpiringCopies(MutableMapping[_CopyId, Copy]):
 class _WithPendingWrites:
     """A machine whose strings include a node's own writes at level ONE that are not applied yet."""
 
-    def __init__(self, machine: Machine, pending: Shown) -> None:
+    def __init__(self, machine: Machine, pending: Overrides) -> None:
         self._machine = machine
         self._pending = pending
-        self.range = partial(machine.range, shown=pending)
+        self.range = partial(machine.range, overrides=pending)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
@@ -85,7 +85,7 @@ class _WithPendingWrites:
 def _visible(state: State, start: bytes, end: bytes | None) -> Machine:
     if not state.overlay:
         return state.machine
-    return cast(Machine, _WithPendingWrites(state.machine, state.overlay.shown(state.machine, start, end)))
+    return cast(Machine, _WithPendingWrites(state.machine, state.overlay.overrides(state.machine, start, end)))
 
 
 def listing(

@@ -18,9 +18,9 @@ from kvstore.model.streams import (
     CONSUME_IDLE,
     CONSUME_NEW,
     FIRST_ID,
+    ClaimOptions,
     Delivered,
     EventId,
-    Given,
     unpack_delivered,
 )
 from kvstore.node import queries
@@ -46,7 +46,7 @@ def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
     group_name, _, _, ids, how, _ = op[3]
     stream = machine.streams.get(op[2])
     group = None if stream is None else stream.groups.get(group_name)
-    if stream is None or group is None or not Given(*how).force:
+    if stream is None or group is None or not ClaimOptions(*how).force:
         return None
     new = sum(event not in group.pending and event in stream for event in {*ids})
     bound = stream_bound(machine.settings, "stream_pending_max")

@@ -13,7 +13,7 @@ from kvstore.errors import (
 )
 from kvstore.model import commands
 from kvstore.model.commands import Op
-from kvstore.model.features import OF_USERS, is_of_user
+from kvstore.model.features import USER_SCOPES, is_user_scoped
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Level
 from kvstore.node.context import NodeContext
@@ -142,7 +142,7 @@ class LocalWrites:
             raise BadRequest("a write at level one takes no condition: its node may not know the present value")
         if idempotency_token is not None and not isinstance(idempotency_token, bytes):
             raise BadRequest("a write at level one takes an idempotency key, but no session")
-        if is_of_user(idempotency_token) and self._state.machine.feature_level < OF_USERS:
+        if is_user_scoped(idempotency_token) and self._state.machine.feature_level < USER_SCOPES:
             raise UpgradeIncomplete("per-user idempotency keys need every member to be upgraded first", level=level)
         if (refused := self._status.refusal(level, read=False)) is not None:
             raise refused

@@ -1,9 +1,9 @@
 """The overlay holds, by key, the writes that this node has acknowledged at level ONE but not applied yet.
 
 A read at level ONE returns a hint if it would win when applied now. Its stamp must not be below that of the key's
-record, its tombstone, or the floor (rule 8 of the state machine). Its idempotency key must not be known to the state:
-another node may have accepted the same write, and once that copy is applied, the local one has no effect. The result
-is a prediction and has no revision.
+record, its tombstone, or the floor (SM8 of `kvstore.state.machine`). Its idempotency key must not be known to the
+state: another node may have accepted the same write, and once that copy is applied, the local one has no effect. The
+result is a prediction and has no revision.
 """
 
 from collections import deque
@@ -15,7 +15,7 @@ from sortedcontainers import SortedDict
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
 from kvstore.state.machine import Machine
-from kvstore.state.past import Shown
+from kvstore.state.past import Overrides
 
 
 class OverlayEntry(NamedTuple):
@@ -84,9 +84,9 @@ class Overlay:
                 return pending if pending.stamp >= machine.stamp_of(key) else None
         return None
 
-    def shown(self, machine: Machine, start: bytes, end: bytes | None) -> Shown:
+    def overrides(self, machine: Machine, start: bytes, end: bytes | None) -> Overrides:
         """The records that replace the applied ones in a read of this range; see `Machine.range`."""
-        records: Shown = SortedDict()
+        records: Overrides = SortedDict()
         for key in self._keys.irange(start, end, inclusive=(True, False)):
             pending = self.visible_entry(machine, key)
             if pending is not None:

@@ -47,7 +47,7 @@ from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot, is_newer
 from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
-from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, snapshot_head
+from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
 
 _ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
 _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
@@ -109,7 +109,7 @@ def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary
     WrongKey.
     """
     with _as_backup_errors(disk, path, vault):
-        info = snapshot_head(disk, path, vault)
+        info = read_snapshot_header(disk, path, vault)
         loader = Machine.loader()
         for frame in read_snapshot(disk, path, vault):
             loader.add(frame)
@@ -131,7 +131,7 @@ def restore(
     `without_auth` disables auth. Raises CorruptData, WrongKey and NotEmpty.
     """
     backup, machine = verify(BackupDisk(), path, vault)
-    machine.reset_for_new_cluster(opened=without_auth)
+    machine.reset_for_new_cluster(without_auth=without_auth)
     cluster_id = cluster_id_of(bootstrap, rng)
     if len(bootstrap.members) > 1:
         # The old cluster may have had the same members and token.
@@ -176,7 +176,7 @@ def recover(
     opened = _open(disk, directory, bootstrap, rng, vault)
     try:
         _apply_all(opened)
-        opened.machine.reset_for_new_cluster(opened=without_auth)
+        opened.machine.reset_for_new_cluster(without_auth=without_auth)
         identity = opened.identity._replace(
             cluster_id=f"{rng.getrandbits(64):016x}", identity=f"{rng.getrandbits(64):016x}"
         )

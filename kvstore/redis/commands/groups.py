@@ -21,9 +21,9 @@ from kvstore.model.streams import (
     GROUP_DESTROY,
     GROUP_SET_ID,
     LAST_ID,
+    ClaimOptions,
     Delivered,
     EventId,
-    Given,
     show_id,
     unpack_delivered,
 )
@@ -211,13 +211,13 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
     idle_ms = _idle(least, "XCLAIM")
     events = ids_of([*takewhile(lambda each: each[:1].isdigit(), rest)])
     del rest[: len(events)]
-    given = Given()
+    given = ClaimOptions()
     while rest:
         name = upper(rest.pop(0))
         if name == "FORCE":
             given = given._replace(force=1)
         elif name == "JUSTID":
-            given = given._replace(ids_alone=1)
+            given = given._replace(ids_only=1)
         elif name in ("IDLE", "TIME", "RETRYCOUNT", "LASTID") and rest:
             value = rest.pop(0)
             if name == "LASTID":
@@ -234,7 +234,7 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
             raise CommandError(f"Unrecognized XCLAIM option '{name}'")
     size = limits.EVENTS_BYTES_AT_ONCE_MAX
     op = commands.consume(CONSUME_CLAIM, key, group, consumer, idle_ms, events, tuple(given), size)
-    return op, lambda delivered: _claimed(delivered.events, alone=bool(given.ids_alone))
+    return op, lambda delivered: _claimed(delivered.events, alone=bool(given.ids_only))
 
 
 def _option(value: bytes, name: str) -> int:
@@ -356,7 +356,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
-        if op[1] == CONSUME_CLAIM and Given(*op[3][4]).force:
+        if op[1] == CONSUME_CLAIM and ClaimOptions(*op[3][4]).force:
             raise CommandError("XCLAIM with FORCE is not supported in a transaction")
 
         def reply(result: OpResult) -> Reply:

@@ -90,7 +90,7 @@ async def _delete_strings(client: Client, keys: list[bytes]) -> tuple[int, list[
         deleted: Sequence[int] = (1,)
     else:
         op = transactions.transaction((), [(OP_DELETE, key) for key in keys], ())
-        deleted = transactions.unpacked((await batcher.one(level, batcher.checked(level, op))).detail)[1]
+        deleted = transactions.unpack_results((await batcher.one(level, batcher.checked(level, op))).detail)[1]
     return sum(deleted), [key for key, existed in zip(keys, deleted, strict=True) if not existed]
 
 

@@ -23,7 +23,7 @@ from kvcluster.topology import Topology
 from kvjepsen.run.ledger import Ledger, RecordingClient, audit
 from kvstore.client import AsyncClient, Client, txn
 from kvstore.errors import IdempotencyConflict, UpgradeIncomplete
-from kvstore.model.features import DEADLINES, OF_USERS, STREAMS
+from kvstore.model.features import DEADLINES, STREAMS, USER_SCOPES
 from tests.support.steady import STEADY, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -190,7 +190,7 @@ def test_user_names_and_sessions_survive_an_upgrade(tmp_path: Path, wheels: tupl
                 assert ann.put("in a session", str(count)).version == count + 1
             with Client(topology.endpoints, user="root", password=password, timeout_s=20) as root:
                 deadline = time.monotonic() + 30
-                while root.settings()["feature_level"] < OF_USERS:  # until the leader is connected to all
+                while root.settings()["feature_level"] < USER_SCOPES:  # until the leader is connected to all
                     assert time.monotonic() < deadline
                     root.grant_role("ann", "all")
             write_all("again", "n1")

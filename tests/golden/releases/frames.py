@@ -127,7 +127,7 @@ OPERATIONS = (
     log.stream(streams.CONSUMER_DELETE, b"s", b"g", b"c"),
     log.consume(streams.CONSUME_NEW, b"s", b"g", b"c", 10, 1 << 20, 0),
     log.consume(streams.CONSUME_OWN, b"s", b"g", b"c", 10, 1 << 20, streams.FIRST_ID),
-    log.consume(streams.CONSUME_CLAIM, b"s", b"g", b"c", 5_000, (EVENT,), tuple(streams.Given()), 1 << 20),
+    log.consume(streams.CONSUME_CLAIM, b"s", b"g", b"c", 5_000, (EVENT,), tuple(streams.ClaimOptions()), 1 << 20),
     log.consume(streams.CONSUME_IDLE, b"s", b"g", b"c", 5_000, streams.FIRST_ID, 10, 1, 1 << 20),
     log.atomic_batch([(b"k", 5, 7, b"")], STEPS),
     log.atomic_batch([], STEPS[:1], (41, 10, 6)),

@@ -28,7 +28,7 @@ from kvstore.model.auth import (
     USER_REVOKE,
     WRITE,
 )
-from kvstore.model.features import OF_USERS
+from kvstore.model.features import USER_SCOPES
 from kvstore.model.operations import required_level
 from kvstore.model.primitives import prefix_end
 from kvstore.node.alarms import Alarm
@@ -296,7 +296,7 @@ async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
     apply = node.store.apply_submitted
 
     def refuse_if_older(op: Any) -> Any:
-        if older["older"] and required_level(op) >= OF_USERS:
+        if older["older"] and required_level(op) >= USER_SCOPES:
             raise UpgradeIncomplete("n2 must be upgraded")
         return apply(op)
 

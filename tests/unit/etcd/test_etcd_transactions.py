@@ -24,7 +24,7 @@ from kvstore.model.commands import Command, Op
 from kvstore.model.operations import is_well_formed, required_level
 from kvstore.model.primitives import Level, Stamp
 from kvstore.model.results import OpResult, TxnAnswer
-from kvstore.model.transactions import transaction, unpacked
+from kvstore.model.transactions import transaction, unpack_results
 from kvstore.state.machine import Machine
 
 
@@ -44,7 +44,7 @@ class Store:
     def txn(self, *then: RequestOp, compare: tuple[Compare, ...] = (), otherwise: Any = ()) -> TxnResponse:
         plan = Plan(TxnRequest(compare=compare, success=then, failure=otherwise))
         result = self.apply(plan.transaction)
-        succeeded, results = unpacked(result.detail)
+        succeeded, results = unpack_results(result.detail)
         done = TxnAnswer(succeeded, result.revision, Level.QUORUM, 1, 1, results)
         return asyncio.run(plan.response(done, ResponseHeader(revision=result.revision + 1)))
 

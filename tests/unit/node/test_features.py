@@ -14,12 +14,12 @@ from kvstore.model.commands import (
     UnknownCommand,
     auth,
     checked,
-    key_of_user,
     open_session,
     put,
     set_setting,
+    user_scoped_key,
 )
-from kvstore.model.features import FEATURE_LEVEL, LEVEL, OF_USERS
+from kvstore.model.features import FEATURE_LEVEL, LEVEL, USER_SCOPES
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.settings import CHANGEABLE, default_settings, with_defaults
@@ -76,16 +76,16 @@ def test_user_operations_raise_the_level_once_all_members_support_it() -> None:
     machine, grant, owned = (
         Machine(),
         checked(auth(USER_ADD, "ann", b""), 1),
-        put(b"k", b"v", None, key_of_user("a", b"1")),
+        put(b"k", b"v", None, user_scoped_key("a", b"1")),
     )
     assert features(machine, n2=3).level_change_for(grant) == set_setting(FEATURE_LEVEL, 3)
     for op in (owned, checked(owned, 7), open_session("ann")):
         with pytest.raises(UpgradeIncomplete):
             features(machine, n2=3).level_change_for(op)
-        assert features(machine, n2=LEVEL).level_change_for(op) == set_setting(FEATURE_LEVEL, OF_USERS)
+        assert features(machine, n2=LEVEL).level_change_for(op) == set_setting(FEATURE_LEVEL, USER_SCOPES)
         assert is_well_formed(op)
     raised = features(machine, n2=LEVEL).level_change_for(grant)
-    assert raised == set_setting(FEATURE_LEVEL, OF_USERS)
+    assert raised == set_setting(FEATURE_LEVEL, USER_SCOPES)
     apply(machine, raised)
     features(machine, n2=None).check_leader("n2", owned)  # the cluster's level proves that it supports this
 

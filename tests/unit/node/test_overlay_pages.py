@@ -30,8 +30,10 @@ def with_overlay(
     reverse: bool,
     bytes_max: int = 1 << 20,
 ) -> tuple[list[tuple[bytes, Record]], int, bytes | None]:
-    shown = overlay.shown(machine, start, end)
-    return machine.range(start, end, limit=limit, after=after, bytes_max=bytes_max, reverse=reverse, shown=shown)
+    overrides = overlay.overrides(machine, start, end)
+    return machine.range(
+        start, end, limit=limit, after=after, bytes_max=bytes_max, reverse=reverse, overrides=overrides
+    )
 
 
 class OverlayCase(NamedTuple):
@@ -124,12 +126,12 @@ def test_paging_visits_every_key_once_even_with_byte_limits(
 def test_pending_writes_have_no_revision_and_applied_ones_keep_records(case: OverlayCase) -> None:
     page, _, _ = with_overlay(case.machine, case.overlay, b"", None, 100, None, False)
     for key, record in page:
-        shown = case.overlay.visible_entry(case.machine, key)
-        if shown is None:
+        overrides = case.overlay.visible_entry(case.machine, key)
+        if overrides is None:
             assert record == case.machine.get(key)
         else:
             assert (record.create_revision, record.mod_revision, record.version) == (0, 0, 0)
-            assert (record.value, record.stamp) == (shown.value, shown.stamp)
+            assert (record.value, record.stamp) == (overrides.value, overrides.stamp)
 
 
 def test_many_pending_deletes_do_not_empty_a_page() -> None:

@@ -57,8 +57,8 @@ def test_compacted_history_releases_its_values():
     value = bytes(bytearray(10_000))
     references = sys.getrefcount(value)
     history = History()
-    history.note(1, b"key", None, (value, 1, 1, 1, 0, (0, 0, "n1", 0), 0), 0)
-    history.note(2, b"other", None, None, 0)
+    history.append(1, b"key", None, (value, 1, 1, 1, 0, (0, 0, "n1", 0), 0), 0)
+    history.append(2, b"other", None, None, 0)
     history.compact(1)
     assert sys.getrefcount(value) == references
     assert [change[0] for change in history.after(1, 10)] == [2]

@@ -252,7 +252,7 @@ def test_new_cluster_keeps_users_drops_keys_and_may_disable_auth() -> None:
     for disable_auth in (False, True):
         machine = auth_machine()
         since, revision = machine.auth.users["app"].since, machine.auth.revision
-        machine.reset_for_new_cluster(opened=disable_auth)
+        machine.reset_for_new_cluster(without_auth=disable_auth)
         assert machine.auth.keys == []
         assert machine.auth.enabled != disable_auth
         assert machine.auth.users["app"].since == since
@@ -260,7 +260,7 @@ def test_new_cluster_keeps_users_drops_keys_and_may_disable_auth() -> None:
         again = load(list(machine.snapshot()))
         assert again.digest == machine.digest
     plain = Machine()
-    plain.reset_for_new_cluster(opened=True)
+    plain.reset_for_new_cluster(without_auth=True)
     assert plain.auth.revision == 0
 
 
@@ -306,10 +306,10 @@ def test_no_message_shows_a_secret() -> None:
     marker = b"MARKER" + bytes(26)
     secret = commands.auth(KEY_ADD, marker, 0)
     for op in (secret, checked(secret, 3)):
-        assert "MARKER" not in commands.shown(op)
+        assert "MARKER" not in commands.redact_op(op)
         data = commands.encode([put(b"k", b"v"), op], Machine().last_stamp)
-        assert "MARKER" not in commands.shown_command(data)
+        assert "MARKER" not in commands.redact_command(data)
     with pytest.raises(UnknownCommand) as raised:
         apply(Machine(), (12, KEY_ADD, (marker, 7)))
     assert "MARKER" not in str(raised.value)
-    assert "poison" in commands.shown_command(commands.encode([put(b"k", b"poison")], Machine().last_stamp))
+    assert "poison" in commands.redact_command(commands.encode([put(b"k", b"poison")], Machine().last_stamp))

@@ -265,7 +265,7 @@ def test_index_agrees_with_a_sorted_list(monkeypatch):
         else:
             assert index.pop(name) == model.pop(name, None)
         ordered = sorted((at, key) for key, at in model.items())
-        assert list(index.frozen()) == ordered
+        assert list(index.copy_entries()) == ordered
         assert list(index.between(deadline, 15)) == [entry for entry in ordered if deadline <= entry[0] < 15]
     for name in model:
         index.pop(name)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.model.commands import Origin, delete, key_of_user, put
+from kvstore.model.commands import Origin, delete, put, user_scoped_key
 from kvstore.model.results import (
     APPLIED,
     FULL,
@@ -174,18 +174,18 @@ def test_keys_expire_oldest_first(keys: int) -> None:
 
 def test_idempotency_keys_are_scoped_per_user() -> None:
     machine = Machine()
-    mine, theirs = (put(b"k", user.encode(), None, key_of_user(user, b"once")) for user in ("ann", "ben"))
+    mine, theirs = (put(b"k", user.encode(), None, user_scoped_key(user, b"once")) for user in ("ann", "ben"))
     first = apply(machine, mine, theirs)
     assert [each.revision for each in first] == [1, 2]
     for again in (machine, load(machine.snapshot())):
         assert apply(again, mine, theirs) == first
-        assert apply(again, put(b"k", b"x", None, key_of_user("ann", b"once"))) == [CONFLICT]
+        assert apply(again, put(b"k", b"x", None, user_scoped_key("ann", b"once"))) == [CONFLICT]
         assert again.revision == 2
 
 
 @pytest.mark.parametrize("first_of_user", [True, False])
 def test_key_is_recognized_after_auth_is_enabled_or_disabled(first_of_user: bool) -> None:
-    keys = [key_of_user("ann", b"once"), b"once"]
+    keys = [user_scoped_key("ann", b"once"), b"once"]
     before, after = keys if first_of_user else keys[::-1]
     machine = small_machine(idempotency_window_ms=100)
     first_results = apply(machine, put(b"k", b"v", None, before), at=1_000)

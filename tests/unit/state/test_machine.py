@@ -11,7 +11,7 @@ import pytest
 from kvstore.model.commands import OP_DELETE, OP_PUT, Command, Op, UnknownCommand, compact, delete, grant, put
 from kvstore.model.primitives import ZERO_STAMP, Stamp
 from kvstore.model.results import APPLIED, NOT_FOUND, PRECONDITION_FAILED, OpResult, Record
-from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpacked
+from kvstore.model.transactions import LESS, TARGET_CHANGE, transaction, unpack_results
 from kvstore.state.machine import Compacted, Machine, OutOfOrder
 from tests.support.store.machines import load, small_machine
 
@@ -96,7 +96,7 @@ def test_transaction_can_compare_last_change_revision() -> None:
 
     def holds(key: bytes, since: int) -> bool:
         (result,) = apply(machine, transaction([(TARGET_CHANGE, key, LESS, since + 1)], (), ()))
-        return unpacked(result.detail)[0]
+        return unpack_results(result.detail)[0]
 
     assert [holds(b"k", since) for since in (0, 1)] == [False, True]
     assert [holds(b"gone", since) for since in (2, 3)] == [False, True]
@@ -383,10 +383,10 @@ def test_deletions_of_compacted_revision_are_known_from_tombstones() -> None:
     apply(machine, delete(b"e"))
     apply(machine, compact(revision))
     for each in (machine, load(machine.snapshot())):
-        assert each.deleted_last(b"", None) == [b"a", b"b", b"c"]
-        assert each.deleted_last(b"b", b"c") == [b"b"]
+        assert each.deleted_at_compaction(b"", None) == [b"a", b"b", b"c"]
+        assert each.deleted_at_compaction(b"b", b"c") == [b"b"]
     apply(machine, compact(revision + 1))
-    assert machine.deleted_last(b"", None) == []
+    assert machine.deleted_at_compaction(b"", None) == []
 
 
 def test_deletions_are_unknown_once_a_tombstone_may_be_dropped() -> None:
@@ -395,8 +395,8 @@ def test_deletions_are_unknown_once_a_tombstone_may_be_dropped() -> None:
         apply(machine, put(key, b""))
     apply(machine, transaction((), [(OP_DELETE, key) for key in (b"a", b"b", b"c")], ()))
     assert machine.compacted == machine.revision
-    assert machine.deleted_last(b"", None) is None
+    assert machine.deleted_at_compaction(b"", None) is None
     apply(machine, delete(b"d"))
-    assert machine.deleted_last(b"", None) is None
+    assert machine.deleted_at_compaction(b"", None) is None
     apply(machine, compact(machine.revision))
-    assert machine.deleted_last(b"", None) == [b"d"]
+    assert machine.deleted_at_compaction(b"", None) == [b"d"]

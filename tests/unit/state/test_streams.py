@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import StreamFull
-from kvstore.model.commands import Op, consume, delete, key_of_user, put, stream, with_token
+from kvstore.model.commands import Op, consume, delete, put, stream, user_scoped_key, with_token
 from kvstore.model.features import STREAMS
 from kvstore.model.operations import is_well_formed, required_level, within_limits
 from kvstore.model.results import (
@@ -36,14 +36,14 @@ from kvstore.model.streams import (
     STREAM_TRIM,
     TRIM_EVENTS,
     BadEventId,
+    ClaimOptions,
     Event,
-    Given,
     pack_fields,
     parse_id,
     show_id,
     unpack_delivered,
 )
-from kvstore.model.transactions import EQUAL, TARGET_EXISTS, BadTransaction, check, transaction, unpacked
+from kvstore.model.transactions import EQUAL, TARGET_EXISTS, BadTransaction, check, transaction, unpack_results
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, contents_of, load, with_settings
@@ -127,7 +127,7 @@ def test_idle_pending_events_can_be_claimed() -> None:
     idle = consume(CONSUME_IDLE, STREAM, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
     assert ids(apply_op(machine, idle, 1_200)) == []
     assert ids(apply_op(machine, idle, 1_500)) == ["1-0", "2-0"]
-    claim = consume(CONSUME_CLAIM, STREAM, b"g", b"z", 0, (parse_id("2"),), tuple(Given()), 1000)
+    claim = consume(CONSUME_CLAIM, STREAM, b"g", b"z", 0, (parse_id("2"),), tuple(ClaimOptions()), 1000)
     assert ids(apply_op(machine, claim, 1_500)) == ["2-0"]
     group = machine.streams.get(STREAM).groups[b"g"]  # type: ignore[union-attr]
     assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
@@ -139,7 +139,7 @@ def test_forced_claim_is_bounded_at_admission() -> None:
     machine = with_settings(machine_with_group(b"a", b"b", b"c"), stream_pending_max=2)
 
     def claim(*events: str, force: int = 1) -> list[str]:
-        claim_options = tuple(Given(force=force))
+        claim_options = tuple(ClaimOptions(force=force))
         op = consume(CONSUME_CLAIM, STREAM, b"g", b"c", 0, tuple(map(parse_id, events)), claim_options, 1_000)
         if (refused := check_claim_bound(machine, op)) is not None:
             raise refused
@@ -228,8 +228,8 @@ def test_event_is_atomic_with_its_transaction() -> None:
     op = transaction([absent], [(0, b"k", b"v", 0), body], ())
     assert required_level(op) == STREAMS
     first, second = apply_op(machine, op, 5), apply_op(machine, op, 6)
-    assert unpacked(first.detail) == (True, (1, parse_id("5")))
-    assert unpacked(second.detail) == (False, ())
+    assert unpack_results(first.detail) == (True, (1, parse_id("5")))
+    assert unpack_results(second.detail) == (False, ())
     (event,) = machine.streams.get(STREAM).range(limit=5, bytes_max=100)  # type: ignore[union-attr]
     assert event.revision == first.revision == 1
 
@@ -239,7 +239,7 @@ def test_late_acknowledgement_aborts_its_transaction() -> None:
     read(machine)
     done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add()], ())
     result = apply_op(machine, done)
-    assert (result.status, unpacked(result.detail)[1][:2]) == (APPLIED, (1, 1))
+    assert (result.status, unpack_results(result.detail)[1][:2]) == (APPLIED, (1, 1))
     assert apply_op(machine, done).status == EVENT_NOT_PENDING
     assert (machine.revision, machine.streams.events) == (1, 2)
 
@@ -269,7 +269,7 @@ def test_transaction_steps_may_only_append_or_acknowledge(step: Any) -> None:
 
 def test_refused_append_can_be_retried_and_applies_once() -> None:
     machine = machine_with_group(b"a", events=1)
-    idempotent = with_token(add(b"b"), key_of_user("ann", b"once"))
+    idempotent = with_token(add(b"b"), user_scoped_key("ann", b"once"))
     assert apply_op(machine, idempotent, 50).status == STREAM_FULL
     read(machine)
     apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))

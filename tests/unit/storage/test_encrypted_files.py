@@ -15,7 +15,7 @@ from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import OsDisk
-from kvstore.storage.encrypted_file import check_if_sealed, create_sealed, open_clear, stored_size
+from kvstore.storage.encrypted_file import check_if_encrypted, create_encrypted, open_decrypted, stored_size
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.snapshots import SnapshotStore, check_snapshot
@@ -289,7 +289,7 @@ def test_backup_is_the_stored_encrypted_file(tmp_path: Path) -> None:
     assert opened[0].size == len(data) == len(disk.read(info.path)) == stored_size(info.size)
     (tmp_path / "backup").write_bytes(data)
     path = str(tmp_path / "backup")
-    assert check_if_sealed(OsDisk(), path) == 5
+    assert check_if_encrypted(OsDisk(), path) == 5
     assert check_snapshot(OsDisk(), path, vault(5))[:2] == (10, 2)
 
 
@@ -300,7 +300,7 @@ def test_backup_is_the_stored_encrypted_file(tmp_path: Path) -> None:
 def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> None:
     rng, path = random.Random(size), str(tmp_path / "file")
     content = rng.randbytes(size)
-    file, key_id = create_sealed(OsDisk(), path, vault(4))
+    file, key_id = create_encrypted(OsDisk(), path, vault(4))
     offset = 0
     while offset < size:
         piece = content[offset : offset + rng.randint(1, CHUNK_BYTES)]
@@ -311,7 +311,7 @@ def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> 
     with pytest.raises(ValueError, match="once"):
         file.pwrite(b"more", size)
     file.close()
-    found, found_id = open_clear(OsDisk(), path, vault(4))
+    found, found_id = open_decrypted(OsDisk(), path, vault(4))
     assert (found.size(), key_id, found_id) == (size, 4, 4)
     assert Path(path).stat().st_size == stored_size(size)
     assert found.pread(size + 10, 0) == content
@@ -324,7 +324,7 @@ def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> 
 def sealed_bytes(tmp_path: Path, content: bytes, number: int = 4) -> bytes:
     path = tmp_path / "made"
     path.unlink(missing_ok=True)
-    file, _ = create_sealed(OsDisk(), str(path), vault(number))
+    file, _ = create_encrypted(OsDisk(), str(path), vault(number))
     file.pwrite(content, 0)
     file.sync()
     file.close()
@@ -334,7 +334,7 @@ def sealed_bytes(tmp_path: Path, content: bytes, number: int = 4) -> bytes:
 def read_all(tmp_path: Path, data: bytes, keys: Vault) -> bytes:
     path = tmp_path / "changed"
     path.write_bytes(data)
-    file, _ = open_clear(OsDisk(), str(path), keys)
+    file, _ = open_decrypted(OsDisk(), str(path), keys)
     try:
         return file.pread(1 << 30, 0)
     finally:
@@ -356,13 +356,13 @@ def test_truncated_or_flipped_file_is_refused_with_or_without_key(tmp_path: Path
         with pytest.raises(CorruptData):
             read_all(tmp_path, data[:size], vault(4))
         with pytest.raises(CorruptData):
-            check_if_sealed(OsDisk(), str(tmp_path / "changed"))
+            check_if_encrypted(OsDisk(), str(tmp_path / "changed"))
     for offset in [*range(8, header + 30, 3), *(rng.randrange(8, len(data)) for _ in range(10)), len(data) - 1]:
         flipped = data[:offset] + bytes([data[offset] ^ 4]) + data[offset + 1 :]
         with pytest.raises(CorruptData):
             read_all(tmp_path, flipped, vault(4))
         with pytest.raises(CorruptData):
-            check_if_sealed(OsDisk(), str(tmp_path / "changed"))
+            check_if_encrypted(OsDisk(), str(tmp_path / "changed"))
 
 
 def test_swapped_chunks_are_refused_despite_valid_checksums(tmp_path: Path) -> None:
@@ -384,7 +384,7 @@ def test_swapped_chunks_are_refused_despite_valid_checksums(tmp_path: Path) -> N
     for forgery, forged_file in forged.items():
         (tmp_path / "changed").write_bytes(forged_file)
         # the checksums alone cannot detect it
-        assert check_if_sealed(OsDisk(), str(tmp_path / "changed")) == 4, forgery
+        assert check_if_encrypted(OsDisk(), str(tmp_path / "changed")) == 4, forgery
         with pytest.raises(CorruptData, match="belongs to another place"):
             read_all(tmp_path, forged_file, vault(4))
     assert read_all(tmp_path, data, vault(4)) == content
@@ -393,7 +393,7 @@ def test_swapped_chunks_are_refused_despite_valid_checksums(tmp_path: Path) -> N
 def test_a_write_that_failed_is_never_tried_again_with_other_bytes(tmp_path: Path) -> None:
     disk = node_disk()
     disk.mkdir("data/s")
-    file, _ = create_sealed(disk, "data/s/file", vault(4))
+    file, _ = create_encrypted(disk, "data/s/file", vault(4))
     disk.failing["pwrite"] = 5
     with pytest.raises(OSError, match="error"):
         file.pwrite(bytes(2 * CHUNK_BYTES), 0)

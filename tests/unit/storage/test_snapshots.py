@@ -103,7 +103,7 @@ def test_a_snapshot_under_another_name_is_refused() -> None:
     disk = node_disk()
     info = save(SnapshotStore(disk, DIRECTORY), 10, FRAMES)
     disk.rename(info.path, info.path.replace("10-", "11-"))
-    with pytest.raises(CorruptData, match="not its name's"):
+    with pytest.raises(CorruptData, match="unlike its name"):
         SnapshotStore(disk, DIRECTORY).latest()
 
 

@@ -1,0 +1,18 @@
+"""Module docstrings number their rules (R1, SM8), and comments, mutants and tests cite them by these labels."""
+
+import re
+from collections import defaultdict
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+DEFINITION = re.compile(r"^(?:# )?([A-Z]{1,2})1\.? +[A-Z`]", re.MULTILINE)
+
+
+def test_each_label_prefix_belongs_to_one_module() -> None:
+    modules = defaultdict(list)
+    for package in ("kvstore", "cli", "cluster", "jepsen-like"):
+        for path in (ROOT / package).rglob("*.py"):
+            for prefix in DEFINITION.findall(path.read_text(encoding="utf-8")):
+                modules[prefix].append(str(path.relative_to(ROOT)))
+    assert modules["R"] == ["kvstore/raft/rules.py"]
+    assert {prefix: paths for prefix, paths in modules.items() if len(paths) > 1} == {}
