@@ -199,7 +199,7 @@ class SimNetwork:
         late = self._rng.uniform(0.0, min(self.time.now - began, self.release_s_max))
         for stream in list(self.streams):
             if stream.host == source and stream.other.host == target and stream.in_flight:
-                self._loop.call_later(late, self._release, stream)
+                self._loop.call_later(late, self._release_stalled_data, stream)
             if not self._is_silent(stream):
                 stream.silent_since = None
 
@@ -216,7 +216,7 @@ class SimNetwork:
         """The connection that `source` dialed to `target` breaks, with all that is in flight on it."""
         for stream in list(self.streams):
             if stream.host == source and stream.other.host == target:
-                self._break(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+                self._break_connection(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
 
     def process_ended(self, host: str) -> None:
         """Close the sockets of `host`, as its kernel does when the process exits."""
@@ -287,13 +287,13 @@ class SimNetwork:
         """Schedule the delivery of the first piece in flight on `stream`."""
         if not stream.delivery_scheduled and stream.in_flight:
             stream.delivery_scheduled = True
-            self._loop.call_later(stream.in_flight[0][0] - self.time.now, self._arrive, stream)
+            self._loop.call_later(stream.in_flight[0][0] - self.time.now, self._deliver_due_data, stream)
 
-    def _release(self, stream: SimStream) -> None:
+    def _release_stalled_data(self, stream: SimStream) -> None:
         if stream.in_flight and not stream.delivery_scheduled and not self.blocked(stream.host, stream.other.host):
-            self._arrive(stream)
+            self._deliver_due_data(stream)
 
-    def _arrive(self, stream: SimStream) -> None:
+    def _deliver_due_data(self, stream: SimStream) -> None:
         """Deliver all due data as one piece."""
         stream.delivery_scheduled = False
         if not stream.in_flight or (stream.host, stream.other.host) in self._blocked:
@@ -317,7 +317,7 @@ class SimNetwork:
         if ends:
             if not other.closed:
                 other.loop.call_soon(other.on_peer_closed)
-            self._forget(stream)
+            self._remove_connection(stream)
         self.arm(stream)
 
     # -- how connections end
@@ -335,18 +335,18 @@ class SimNetwork:
         if stream.other.host in self.powered_off:
             return
         self._loop.call_later(
-            self.delay() + self.delay(), self._break, stream, ConnectionResetError(errno.ECONNRESET, "reset")
+            self.delay() + self.delay(), self._break_connection, stream, ConnectionResetError(errno.ECONNRESET, "reset")
         )
 
-    def _break(self, stream: SimStream, error: Exception) -> None:
+    def _break_connection(self, stream: SimStream, error: Exception) -> None:
         for end in (stream, stream.other):
             self.lost_total += len(end.in_flight)
             end.in_flight.clear()
             end.in_flight_bytes = 0
             end.close_with(error)
-        self._forget(stream)
+        self._remove_connection(stream)
 
-    def _forget(self, stream: SimStream) -> None:
+    def _remove_connection(self, stream: SimStream) -> None:
         self.streams.pop(stream, None)
         self.streams.pop(stream.other, None)
 
@@ -372,7 +372,7 @@ class SimNetwork:
         if self.time.now - since < SILENCE_S_MAX - 1e-6:
             self._loop.call_later(since + SILENCE_S_MAX - self.time.now, self._time_out_if_silent, stream)
             return
-        self._break(stream, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+        self._break_connection(stream, TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
 
 
 def short_hash(data: bytes) -> str:

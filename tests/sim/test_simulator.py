@@ -65,8 +65,6 @@ EXPIRY_DETECTING_SEEDS = {
     "keepalives-unlogged": range(1, 300),
     "checkpoints-ignored": range(12, 300),
 }
-LEVEL_MUTANT_NAMES = {mutant.__name__.replace("_", "-") for mutant in LEVEL_MUTANTS}
-EVENT_MUTANT_NAMES = {mutant.__name__.replace("_", "-") for mutant in EVENT_MUTANTS}
 # Random search hardly ever finds these: a directed schedule in this folder shows them.
 DIRECTED_MUTANT_NAMES = {"termless-replies", "commit-beyond-match", "no-pre-vote", "delay-is-free"}
 
@@ -210,7 +208,7 @@ def test_disk_copy_with_the_later_vote_is_kept() -> None:
 
 @pytest.mark.parametrize("mutant", DETECTING_SEEDS)
 def test_mutant_is_detected_by_its_known_seeds(mutant):
-    events = mutant in EVENT_MUTANT_NAMES
+    events = mutant in EVENT_MUTANTS
     runs = (
         simulate(seed, ttls=False, events=events, timing=False, queues=False, expiry=False, mutant=mutant).problem
         for seed in DETECTING_SEEDS[mutant]
@@ -218,7 +216,7 @@ def test_mutant_is_detected_by_its_known_seeds(mutant):
     found = next(filter(None, runs), None)
     assert found is not None
     # A level mutant must be detected by a client's check, not by a node crashing on the mutant itself.
-    assert mutant not in LEVEL_MUTANT_NAMES or not found.startswith("NodeFailed"), found
+    assert mutant not in LEVEL_MUTANTS or not found.startswith("NodeFailed"), found
 
 
 @pytest.mark.parametrize("mutant", EXPIRY_DETECTING_SEEDS)

@@ -80,7 +80,7 @@ def check_key(operations: Sequence[Operation]) -> KeyResult:
         key.check_preconditions()
         key.check_real_time_order()
         key.check_observations()
-    except _Undecided:
+    except _NeedsSearch:
         return KeyResult(Verdict.UNKNOWN)
     except _Violation as violation:
         finding = Finding("not linearizable", violation.problem, tuple(sorted({op.i for op in violation.ops})))
@@ -88,7 +88,7 @@ def check_key(operations: Sequence[Operation]) -> KeyResult:
     return KeyResult(Verdict.VALID)
 
 
-class _Undecided(Exception):
+class _NeedsSearch(Exception):
     """Revisions alone cannot decide whether the key is linearizable."""
 
 
@@ -139,7 +139,7 @@ class _KeyChecker:
     def add(self, op: Operation) -> None:
         """Add an operation.
 
-        Raises _Undecided if it should have a revision but has none, and _Violation if two mutations have the same
+        Raises _NeedsSearch if it should have a revision but has none, and _Violation if two mutations have the same
         revision.
         """
         if not op.linearizable:
@@ -149,7 +149,7 @@ class _KeyChecker:
         elif op.f == "read":
             self._add_read(op)
         elif op.f not in MUTATIONS or (op.outcome == "ok" and op.revision is None):
-            raise _Undecided
+            raise _NeedsSearch
         elif op.revision is None:
             self._indeterminate.append(op)
         else:
@@ -164,7 +164,7 @@ class _KeyChecker:
         if op.shown is None:
             self._observations.append((op, lambda entry: entry.value is None))
         elif op.revision is None:
-            raise _Undecided
+            raise _NeedsSearch
         else:
             self._revisions.setdefault(op.revision, _Revision(op.revision)).reads.append(op)
 
@@ -263,14 +263,14 @@ class _KeyChecker:
         for count, removing in ((writes, False), (removals, True)):
             fitting = [op for op in self._unobserved if op.i < deadline and (_written_value(op) is None) is removing]
             if len(fitting) < count:
-                raise _Undecided
+                raise _NeedsSearch
             # Deadlines increase from call to call, so use the earliest invocations first.
             for op in fitting[:count]:
                 self._unobserved.remove(op)
 
     def _fail_precondition(self, problem: str, before: _Revision, op: Operation) -> None:
         if self._first_unobserved < op.ended:
-            raise _Undecided
+            raise _NeedsSearch
         raise _Violation(problem, before.mutation, op)
 
     def check_real_time_order(self) -> None:
@@ -313,7 +313,7 @@ class _KeyChecker:
 
     def _fail_observation(self, op: Operation, low: int) -> None:
         if self._first_unobserved < op.ended:
-            raise _Undecided
+            raise _NeedsSearch
         raise _Violation(
             f"{_describe_read_or_failure(op)} when {_describe_revision(self._order[low])} was there",
             op,

@@ -40,7 +40,7 @@ def find_witness(
     seconds_max: float = limits.WITNESS_S_MAX,
     clock: Callable[[], float] = time.monotonic,
 ) -> list[Call]:
-    """Return a witness, in invocation order. `reached` comes from the Outcome of the failed search."""
+    """Return a witness, in invocation order. `reached` comes from the SearchResult of the failed search."""
     until = clock() + seconds_max
 
     def trial(candidate: Sequence[Call]) -> SearchResult:

@@ -16,7 +16,7 @@ from kvstore.state import operations, streams
 
 
 @contextmanager
-def given_and_forgotten() -> Iterator[None]:
+def delivery_counts_as_acknowledged() -> Iterator[None]:
     """A delivered event counts as acknowledged, even if the response never reaches the consumer."""
     give = streams._CONSUME_ACTIONS[CONSUME_NEW]
 
@@ -42,7 +42,7 @@ def events_appended_twice() -> Iterator[None]:
 
 
 @contextmanager
-def sent_once() -> Iterator[None]:
+def webhook_never_retried() -> Iterator[None]:
     """A webhook's event counts as delivered after one attempt, even if the receiver rejects it."""
 
     async def post(self: WebhookSender, event: Any) -> None:
@@ -54,4 +54,7 @@ def sent_once() -> Iterator[None]:
         yield
 
 
-EVENT_MUTANTS = (given_and_forgotten, events_appended_twice)
+EVENT_MUTANTS = {
+    "given-and-forgotten": delivery_counts_as_acknowledged,
+    "events-appended-twice": events_appended_twice,
+}

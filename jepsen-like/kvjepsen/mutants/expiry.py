@@ -122,5 +122,11 @@ def uptime_deadlines() -> Iterator[None]:
         yield
 
 
-EXPIRY_MUTANTS = (early_deadlines, downtime_for_all_keys, clock_from_zero, keepalives_unlogged, checkpoints_ignored)
+EXPIRY_MUTANTS = {
+    "early-deadlines": early_deadlines,
+    "downtime-for-all-keys": downtime_for_all_keys,
+    "clock-from-zero": clock_from_zero,
+    "keepalives-unlogged": keepalives_unlogged,
+    "checkpoints-ignored": checkpoints_ignored,
+}
 """The mutants that the simulator runs."""

@@ -28,7 +28,7 @@ from kvstore.transport.messages import Append
 
 
 @contextmanager
-def one_before_fsync() -> Iterator[None]:
+def level_one_acknowledged_before_fsync() -> Iterator[None]:
     """A write at level ONE is acknowledged before it is on the disk."""
     sync = HintLog._sync
 
@@ -52,7 +52,7 @@ def never_superseded() -> Iterator[None]:
 
 
 @contextmanager
-def intents_applied_twice() -> Iterator[None]:
+def hints_applied_twice() -> Iterator[None]:
     """A retransmitted batch of hints is applied again."""
     admit = AppliedHints.admit
 
@@ -72,7 +72,7 @@ def intents_applied_twice() -> Iterator[None]:
 
 
 @contextmanager
-def pruned_when_sent() -> Iterator[None]:
+def hints_dropped_when_sent() -> Iterator[None]:
     """A node drops a hint as soon as the leader has received it, before it is applied."""
     original = Forwarder._serve
 
@@ -119,7 +119,7 @@ def no_overlay() -> Iterator[None]:
 
 
 @contextmanager
-def delay_is_free() -> Iterator[None]:
+def message_delay_ignored() -> Iterator[None]:
     """A follower ignores message delay when it computes the staleness of its state."""
 
     def note_freshness(self: Follower, message: Append) -> None:
@@ -137,7 +137,7 @@ def clock_not_merged() -> Iterator[None]:
 
 
 @contextmanager
-def sessions_without_answers() -> Iterator[None]:
+def session_retries_reapplied() -> Iterator[None]:
     """A write that is retried in a session is executed again."""
     answer = Sessions.answer
 
@@ -152,21 +152,21 @@ def sessions_without_answers() -> Iterator[None]:
 
 
 @contextmanager
-def keys_without_answers() -> Iterator[None]:
+def idempotency_keys_ignored() -> Iterator[None]:
     """A write that is retried under an idempotency key is executed again."""
     with mock.patch.object(IdempotencyKeys, "answer", return_value=None):
         yield
 
 
 @contextmanager
-def all_at_a_majority() -> Iterator[None]:
+def level_all_needs_only_a_majority() -> Iterator[None]:
     """A write at level ALL is acknowledged as soon as a majority has it."""
     with mock.patch.object(Leadership, "behind", return_value=[]):
         yield
 
 
 @contextmanager
-def quorum_read_here() -> Iterator[None]:
+def quorum_read_served_locally() -> Iterator[None]:
     """A QUORUM read is served from the node's local state, without a read index."""
 
     def request(self: QuorumReads, done: ReadDone) -> bool:
@@ -177,17 +177,17 @@ def quorum_read_here() -> Iterator[None]:
         yield
 
 
-LEVEL_MUTANTS = (
-    one_before_fsync,
-    never_superseded,
-    intents_applied_twice,
-    pruned_when_sent,
-    no_drain,
-    no_overlay,
-    delay_is_free,
-    clock_not_merged,
-    sessions_without_answers,
-    keys_without_answers,
-    all_at_a_majority,
-    quorum_read_here,
-)
+LEVEL_MUTANTS = {
+    "one-before-fsync": level_one_acknowledged_before_fsync,
+    "never-superseded": never_superseded,
+    "intents-applied-twice": hints_applied_twice,
+    "pruned-when-sent": hints_dropped_when_sent,
+    "no-drain": no_drain,
+    "no-overlay": no_overlay,
+    "delay-is-free": message_delay_ignored,
+    "clock-not-merged": clock_not_merged,
+    "sessions-without-answers": session_retries_reapplied,
+    "keys-without-answers": idempotency_keys_ignored,
+    "all-at-a-majority": level_all_needs_only_a_majority,
+    "quorum-read-here": quorum_read_served_locally,
+}

@@ -45,7 +45,7 @@ def half_quorum() -> Iterator[None]:
 
 
 @contextmanager
-def one_by_leader() -> Iterator[None]:
+def level_one_needs_a_leader() -> Iterator[None]:
     """A write at ONE waits for a leader, and is refused if there is none."""
     original = LocalWrites.write_all
 
@@ -69,5 +69,5 @@ def one_by_leader() -> Iterator[None]:
 
 MUTANTS: Final[dict[str, Callable[[], AbstractContextManager[None]]]] = {
     "half-quorum": half_quorum,
-    "one-by-leader": one_by_leader,
+    "one-by-leader": level_one_needs_a_leader,
 }

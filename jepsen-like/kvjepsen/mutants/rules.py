@@ -150,7 +150,7 @@ def repeated_votes() -> Iterator[None]:
 
 
 @contextmanager
-def counted_votes() -> Iterator[None]:
+def duplicate_votes_counted() -> Iterator[None]:
     """A candidate counts vote replies instead of distinct voters (fact 5)."""
     original = Elections.vote_reply
 
@@ -225,31 +225,28 @@ def no_pre_vote() -> Iterator[None]:
 
 
 @contextmanager
-def losses_unnoticed() -> Iterator[None]:
+def lost_commits_unnoticed() -> Iterator[None]:
     """A follower does not check that a new leader's log has the entries that it has committed."""
     with mock.patch.object(Follower, "_check_divergence", return_value=None):
         yield
 
 
 MUTANTS: Final[dict[str, Mutant]] = {
-    mutant.__name__.replace("_", "-"): mutant
-    for mutant in (
-        truncate_without_conflict,
-        commit_beyond_match,
-        termless_replies,
-        no_fsync,
-        counted_before_fsync,
-        in_place_rewrite,
-        vote_forgotten,
-        counted_votes,
-        cleared_log,
-        late_snapshot,
-        no_pre_vote,
-        losses_unnoticed,
-        *LEVEL_MUTANTS,
-        *EVENT_MUTANTS,
-        *EXPIRY_MUTANTS,
-    )
+    "truncate-without-conflict": truncate_without_conflict,
+    "commit-beyond-match": commit_beyond_match,
+    "termless-replies": termless_replies,
+    "no-fsync": no_fsync,
+    "counted-before-fsync": counted_before_fsync,
+    "in-place-rewrite": in_place_rewrite,
+    "vote-forgotten": vote_forgotten,
+    "counted-votes": duplicate_votes_counted,
+    "cleared-log": cleared_log,
+    "late-snapshot": late_snapshot,
+    "no-pre-vote": no_pre_vote,
+    "losses-unnoticed": lost_commits_unnoticed,
+    **LEVEL_MUTANTS,
+    **EVENT_MUTANTS,
+    **EXPIRY_MUTANTS,
 }
 TRIGGERS: Final[dict[str, Mutant]] = {
     "repeated-votes": repeated_votes,

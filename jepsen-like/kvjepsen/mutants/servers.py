@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from kvjepsen.mutants.events import given_and_forgotten, sent_once
+from kvjepsen.mutants.events import delivery_counts_as_acknowledged, webhook_never_retried
 from kvjepsen.mutants.expiry import (
     early_deadlines,
     late_deadlines,
@@ -17,7 +17,11 @@ from kvjepsen.mutants.expiry import (
     wall_clock_deadlines,
     wall_clock_leases,
 )
-from kvjepsen.mutants.levels import all_at_a_majority, quorum_read_here, sessions_without_answers
+from kvjepsen.mutants.levels import (
+    level_all_needs_only_a_majority,
+    quorum_read_served_locally,
+    session_retries_reapplied,
+)
 from kvjepsen.mutants.rules import vote_forgotten
 from kvjepsen.mutants.workers import worker_keeps_role, worker_reads_early
 from kvjepsen.workloads import HTTP, REDIS
@@ -64,7 +68,7 @@ def watch_ignored() -> Iterator[None]:
 
 
 @contextmanager
-def nothing_compared() -> Iterator[None]:
+def concurrent_writes_ignored() -> Iterator[None]:
     """Read-modify-write commands ignore concurrent writes, so INCRs are lost."""
 
     def operation(writes: Any, compared: Any, *others: Any) -> Any:
@@ -88,14 +92,14 @@ def lost_job() -> Iterator[None]:
 
 
 @contextmanager
-def never_released() -> Iterator[None]:
+def job_never_released() -> Iterator[None]:
     """A popped job returns to its queue although its worker has received it."""
     with mock.patch.object(Handouts, "settle"), mock.patch.object(limits, "HANDOUT_HOLD_MS", 1_000):
         yield
 
 
 @contextmanager
-def gets_unasked() -> Iterator[None]:
+def redis_get_served_locally() -> Iterator[None]:
     """A GET at QUORUM is served from the node's local state, without a read index."""
 
     def fresh(self: Batcher, level: Level, done: Any) -> None:
@@ -182,7 +186,7 @@ def lost_tail() -> Iterator[None]:
 
 
 @contextmanager
-def commit_alone() -> Iterator[None]:
+def commit_without_followers() -> Iterator[None]:
     """A leader commits without waiting for its followers, so two leaders can acknowledge writes at once."""
 
     def committed(log: Any, commit: int, term: int, held: list[int]) -> int:
@@ -217,7 +221,7 @@ def condition_ignored() -> Iterator[None]:
 
 
 @contextmanager
-def half_a_transaction() -> Iterator[None]:
+def partial_transaction() -> Iterator[None]:
     """A transaction updates only the first of its existing keys, but reports success for all."""
 
     def faulty_write(contents: Contents, revision: int, key: bytes, value: bytes, old: Any, *others: Any) -> Any:
@@ -232,7 +236,7 @@ def half_a_transaction() -> Iterator[None]:
 
 
 @contextmanager
-def drifting_pages() -> Iterator[None]:
+def pages_at_different_revisions() -> Iterator[None]:
     """Each page of a range is read at the latest revision, instead of at that of the first page."""
 
     def cursor(options: Any, page: Any) -> Any:
@@ -245,7 +249,7 @@ def drifting_pages() -> Iterator[None]:
 
 
 @contextmanager
-def forgetful_watches() -> Iterator[None]:
+def watch_events_dropped() -> Iterator[None]:
     """One revision in forty is not delivered to watches that are up to date."""
 
     def offer(self: Watch, batch: Batch) -> None:
@@ -258,7 +262,7 @@ def forgetful_watches() -> Iterator[None]:
 
 
 @contextmanager
-def unsliced() -> Iterator[None]:
+def long_work_not_sliced() -> Iterator[None]:
     """Long work is not sliced, and each event is encoded once per watcher, which delays heartbeats."""
     with (
         mock.patch.object(Budget, "admits", return_value=True),
@@ -334,7 +338,7 @@ def keys_swapped() -> Iterator[None]:
 
 
 @contextmanager
-def all_but_one() -> Iterator[None]:
+def level_all_misses_one_voter() -> Iterator[None]:
     """A write at level ALL is acknowledged while one voter still lacks it."""
 
     def behind(self: Leadership, index: int) -> list[str]:
@@ -353,7 +357,7 @@ def no_fsync() -> Iterator[None]:
 
 
 @contextmanager
-def seldom_fsync() -> Iterator[None]:
+def most_fsyncs_skipped() -> Iterator[None]:
     """After start-up, a node skips nine syncs in ten, so its latest acknowledged writes are not durable."""
 
     def sync(file: OsFile) -> None:
@@ -368,7 +372,7 @@ def seldom_fsync() -> Iterator[None]:
 
 
 @contextmanager
-def forgetful_session() -> Iterator[None]:
+def non_monotonic_reads() -> Iterator[None]:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
 
     def request(self: QuorumReads, done: ReadDone) -> bool:
@@ -403,7 +407,7 @@ def older_term_commit() -> Iterator[None]:
 
 
 @contextmanager
-def stock() -> Iterator[None]:
+def published_engine() -> Iterator[None]:
     """The published PySyncObj with its default settings, behind this store's HTTP API."""
     yield
 
@@ -416,28 +420,28 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "stale-read": (stale_read, MutantSpec(("register", "levels"), ("isolate-leader", "pause-leader"))),
     "lost-write": (lost_write, MutantSpec(("register", "append"), ("kill",))),
     "lost-tail": (lost_tail, MutantSpec(("register", "set", "counter"), ("kill-all",))),
-    "two-leaders": (commit_alone, MutantSpec(("register", "set"), ("isolate-leader",))),
+    "two-leaders": (commit_without_followers, MutantSpec(("register", "set"), ("isolate-leader",))),
     "dirty-read": (dirty_read, MutantSpec(("register", "append"), ("kill",))),
-    "double-apply": (sessions_without_answers, MutantSpec(("counter", "register"), ("cut-clients", "kill-leader"))),
+    "double-apply": (session_retries_reapplied, MutantSpec(("counter", "register"), ("cut-clients", "kill-leader"))),
     "condition-ignored": (condition_ignored, MutantSpec(("register", "append"), ("kill",))),
     "delete-undone": (delete_undone, MutantSpec(("register", "mixed"), ("kill",))),
     "keys-swapped": (keys_swapped, MutantSpec(("register", "mixed"), ("kill",))),
-    "all-at-a-majority": (all_at_a_majority, MutantSpec(("levels",), ("delay", "slow-fsync"))),
-    "all-but-one": (all_but_one, MutantSpec(("levels",), ("delay", "slow-fsync"))),
+    "all-at-a-majority": (level_all_needs_only_a_majority, MutantSpec(("levels",), ("delay", "slow-fsync"))),
+    "all-but-one": (level_all_misses_one_voter, MutantSpec(("levels",), ("delay", "slow-fsync"))),
     "no-fsync": (no_fsync, MutantSpec(("register", "set"), ("power",))),
-    "seldom-fsync": (seldom_fsync, MutantSpec(("register", "set"), ("power",))),
+    "seldom-fsync": (most_fsyncs_skipped, MutantSpec(("register", "set"), ("power",))),
     "vote-forgotten": (vote_forgotten, MutantSpec(("register", "set"), ("kill-all", "kill-leader"), 5)),
-    "follower-read": (quorum_read_here, MutantSpec(("register", "levels"), ("isolate", "delay"))),
-    "forgetful-session": (forgetful_session, MutantSpec(("register", "levels"), ("isolate", "delay"))),
+    "follower-read": (quorum_read_served_locally, MutantSpec(("register", "levels"), ("isolate", "delay"))),
+    "forgetful-session": (non_monotonic_reads, MutantSpec(("register", "levels"), ("isolate", "delay"))),
     "diverging-replica": (diverging_replica, MutantSpec(("register", "mixed"), ("kill",))),
     "older-term-commit": (
         older_term_commit,
         MutantSpec(("register", "levels"), ("kill-leader", "kill-all", "stall"), 5),
     ),
-    "half-a-transaction": (half_a_transaction, MutantSpec(("bank",), ("kill",))),
-    "drifting-pages": (drifting_pages, MutantSpec(("bank",), ("kill",))),
-    "forgetful-watches": (forgetful_watches, MutantSpec(("watch",), ("kill",))),
-    "unsliced": (unsliced, MutantSpec(("register",), ("overload",))),
+    "half-a-transaction": (partial_transaction, MutantSpec(("bank",), ("kill",))),
+    "drifting-pages": (pages_at_different_revisions, MutantSpec(("bank",), ("kill",))),
+    "forgetful-watches": (watch_events_dropped, MutantSpec(("watch",), ("kill",))),
+    "unsliced": (long_work_not_sliced, MutantSpec(("register",), ("overload",))),
     "guard-ignored": (guard_ignored, MutantSpec(("lock",), ("kill",))),
     "short-leases": (short_leases, MutantSpec(("lease",), ("kill",))),
     "late-leases": (late_leases, MutantSpec(("lease",), ())),
@@ -446,16 +450,22 @@ MUTANTS: Final[dict[str, tuple[Mutant, MutantSpec]]] = {
     "wall-clock-deadlines": (wall_clock_deadlines, MutantSpec(("deadline",), ("clock-set",), protocols=(REDIS,))),
     "wall-clock-leases": (wall_clock_leases, MutantSpec(("lease",), ("clock-jump",))),
     "uptime-deadlines": (uptime_deadlines, MutantSpec(("deadline",), ("reboot", "transfer"), protocols=(REDIS,))),
-    "given-and-forgotten": (given_and_forgotten, MutantSpec(("events",), ("kill", "kill-leader"))),
-    "sent-once": (sent_once, MutantSpec(("events",), ("webhook",))),
+    "given-and-forgotten": (delivery_counts_as_acknowledged, MutantSpec(("events",), ("kill", "kill-leader"))),
+    "sent-once": (webhook_never_retried, MutantSpec(("events",), ("webhook",))),
     "watch-ignored": (watch_ignored, MutantSpec(("register",), ("kill",), protocols=(REDIS,))),
-    "nothing-compared": (nothing_compared, MutantSpec(("counter",), ("kill",), protocols=(REDIS,))),
-    "gets-unasked": (gets_unasked, MutantSpec(("register", "counter"), ("isolate", "delay"), protocols=(REDIS,))),
+    "nothing-compared": (concurrent_writes_ignored, MutantSpec(("counter",), ("kill",), protocols=(REDIS,))),
+    "gets-unasked": (
+        redis_get_served_locally,
+        MutantSpec(("register", "counter"), ("isolate", "delay"), protocols=(REDIS,)),
+    ),
     "lost-job": (lost_job, MutantSpec(("jobs",), ("kill",), protocols=(REDIS,))),
-    "never-released": (never_released, MutantSpec(("jobs",), (), protocols=(REDIS,))),
+    "never-released": (job_never_released, MutantSpec(("jobs",), (), protocols=(REDIS,))),
     "worker-reads-early": (worker_reads_early, MutantSpec(("register",), ("cut-workers", "pause-workers"), workers=1)),
     "worker-keeps-role": (worker_keeps_role, MutantSpec(("roles",), ("pause-workers",), workers=1, sealed=True)),
-    "stock": (stock, MutantSpec(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server")),
+    "stock": (
+        published_engine,
+        MutantSpec(("register", "set", "counter"), _STOCK_FAULTS, 3, "kvjepsen.programs.stock_server"),
+    ),
 }
 
 # Mutants that random runs have not exposed so far. kvjepsen.directed forces a schedule that does.

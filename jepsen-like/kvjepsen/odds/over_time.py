@@ -33,7 +33,7 @@ _VERIFIED_AT_A_TIME: Final = 8
 class ProbeSettings(NamedTuple):
     """The interval between probes at each level, their deadline, and the wait before the next node is tried too."""
 
-    every_s: float
+    interval_s: float
     deadline_s: float
     next_node_after_s: float
 
@@ -92,8 +92,8 @@ async def run_over_time(
         # Stagger the levels within the interval, so that their probes do not queue behind each other.
         first = position / len(LEVELS)
         start_times = [
-            probe_settings.every_s * (number + first)
-            for number in range(int(failure_model.seconds / probe_settings.every_s))
+            probe_settings.interval_s * (number + first)
+            for number in range(int(failure_model.seconds / probe_settings.interval_s))
         ]
         tasks.append(loop.create_task(_probe_level(cluster, level, start_times, probe_settings, probes[level], begun)))
     try:
@@ -192,7 +192,7 @@ def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
         "p": failure_model.p,
         "seconds": failure_model.seconds,
         "seed": failure_model.seed,
-        "probe_s": record.probe_settings.every_s,
+        "probe_s": record.probe_settings.interval_s,
         "deadline_s": record.probe_settings.deadline_s,
         "failures": sum(not change.up for change in record.changes),
         "levels": levels,
@@ -229,7 +229,7 @@ def _evaluate_level(record: OverTimeRecord, level: str) -> dict[str, Any]:
         "between": len(probes) - len(up) - len(inside),
         "served_while_down": sum(probe.served for probe in inside),
         "failover_loss": sum(not probe.served for probe in up) / max(len(probes), 1),
-        "longest_loss_s": _longest_loss_s(up, probes, record.probe_settings.every_s),
+        "longest_loss_s": _longest_loss_s(up, probes, record.probe_settings.interval_s),
     }  # fmt: skip
 
 

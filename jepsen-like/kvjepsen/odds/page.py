@@ -8,7 +8,7 @@ from kvjepsen.odds.plan import LEVELS
 from kvjepsen.odds.verdict import COLUMNS, OVER_TIME_COLUMNS, conclusion, over_time_line, over_time_rows, table_rows
 from kvjepsen.report import markup
 from kvjepsen.report import page as report
-from kvjepsen.report.markup import Child, Html, join, number, tag
+from kvjepsen.report.markup import Child, Html, coordinate, join, tag
 from kvjepsen.report.results import RunVerdict
 from kvstore.availability import documented_survival, level_availability
 
@@ -39,7 +39,7 @@ svg text { font: 10px system-ui, sans-serif; fill: #666; } svg .title { font-siz
 def render_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
     """Render one panel as an SVG element. `cells` must be those for this n and level."""
     return tag(
-        "svg", draw_panel(n, level, cells), viewBox=f"0 0 {number(WIDTH)} {number(HEIGHT)}", role="img",
+        "svg", draw_panel(n, level, cells), viewBox=f"0 0 {coordinate(WIDTH)} {coordinate(HEIGHT)}", role="img",
         aria_label=f"n = {n}, {level}: served over the chance that a node is down",
     )  # fmt: skip
 
@@ -54,9 +54,9 @@ def render_svg(document: dict[str, Any]) -> str:
             "g",
             tag("text", _title(n), x=_LEFT, y=-4.0, class_="title"),
             draw_panel(n, "quorum", [cell for cell in cells if cell["n"] == n]),
-            transform=f"translate({number(place % _COLUMNS * WIDTH)} {number(above + place // _COLUMNS * row)})",
+            transform=f"translate({coordinate(at % _COLUMNS * WIDTH)} {coordinate(above + at // _COLUMNS * row)})",
         )
-        for place, n in enumerate(nodes)
+        for at, n in enumerate(nodes)
     ]
     # The legend needs the width of two panels.
     width, height = WIDTH * min(max(len(nodes), 2), _COLUMNS), below + row * math.ceil(len(nodes) / _COLUMNS)
@@ -67,7 +67,7 @@ def render_svg(document: dict[str, Any]) -> str:
         *panels,
         _legend(height - 8),
         xmlns=Html("http://www.w3.org/2000/svg"),
-        viewBox=f"0 0 {number(width)} {number(height)}",
+        viewBox=f"0 0 {coordinate(width)} {coordinate(height)}",
         width=width,
         height=height,
     )
@@ -86,7 +86,9 @@ def _legend(y: float) -> Html:
     ]
     drawn, x = [], _LEFT
     for mark, text, room in marks:
-        drawn.append(tag("g", mark, tag("text", text, x=30.0, y=0.0), transform=f"translate({number(x)} {number(y)})"))
+        drawn.append(
+            tag("g", mark, tag("text", text, x=30.0, y=0.0), transform=f"translate({coordinate(x)} {coordinate(y)})")
+        )
         x += room
     return join(*drawn)
 

@@ -190,8 +190,8 @@ def _tie_notes(observations: Sequence[Observation], nodes: Sequence[int], cells:
         ties = [each for each in observations if each.trial.n == n and 2 * len(each.trial.failed) == n]
         against = sum(is_available_as_documented(n, len(each.trial.failed)) != each.served("quorum") for each in ties)
         if ties:
-            notes.append(f"n={n}: the documented formula calls {n // 2} failures consistent; QUORUM was not served in "
-                         f"{against} of {len(ties)} such trials")  # fmt: skip
+            notes.append(f"n={n}: the documented formula counts {n // 2} failed of {n} as available; "
+                         f"QUORUM was not served in {against} of {len(ties)} such trials")  # fmt: skip
         for cell in cells:
             p_value = cell["p_value_documented"]
             if cell["n"] == n and p_value is not None and p_value < P_VALUE_MAX:
@@ -203,7 +203,7 @@ def _tie_notes(observations: Sequence[Observation], nodes: Sequence[int], cells:
 
 # odds.json and the printed table. Pure, except for looking up package versions.
 
-COLUMNS: Final = ("n", "p", "level", "documented", "exact", "observed", "95 %", "trials", "wrong", "verdict")
+COLUMNS: Final = ("n", "p", "level", "documented", "exact", "observed", "95 %", "trials", "wrong", "exact is")
 OVER_TIME_COLUMNS: Final = (
     "n", "level", "down (formula)", "outages (formula)", "mean s (formula)", "not served", "failover loss", "verdict",
 )  # fmt: skip

@@ -52,7 +52,7 @@ def join(*children: Child) -> Html:
     return Html("".join(map(_render_child, children)))
 
 
-def number(value: float) -> str:
+def coordinate(value: float) -> str:
     """Format a coordinate to a tenth of a pixel."""
     return f"{value:.1f}".removesuffix(".0")
 
@@ -71,7 +71,7 @@ def _render_attribute(name: str, value: str | float) -> str:
     if isinstance(value, Html):
         text: str = value  # an SVG path: only numbers and letters, and must not be truncated
     else:
-        text = html.escape(number(value) if isinstance(value, float) else printable(str(value)))
+        text = html.escape(coordinate(value) if isinstance(value, float) else printable(str(value)))
     return f' {name.rstrip("_").replace("_", "-")}="{text}"'
 
 
@@ -97,7 +97,7 @@ _CELL_CHARS_MAX: Final = 80
 _NAMES_MAX: Final = 20
 
 
-def value(shown: Any) -> str:
+def cell_value(shown: Any) -> str:
     """Format a value for a table cell."""
     return _format_value(shown, _CELL_CHARS_MAX)
 
@@ -112,17 +112,17 @@ def key_name(key: str | None) -> str:
     return "the register" if key is None else f"key {_format_value(key, _CELL_CHARS_MAX)}"
 
 
-def count(number: int, one: str, many: str | None = None) -> str:
+def plural(number: int, one: str, many: str | None = None) -> str:
     """Format a count with its noun: 1 fault, 2 faults."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
-def seconds(ns: int) -> str:
+def format_seconds(ns: int) -> str:
     """Format a time in the run, like 12.3 s, which is precise enough to tell faults apart."""
     return f"{ns / 1e9:.1f} s"
 
 
-def milliseconds(ms: float) -> str:
+def format_milliseconds(ms: float) -> str:
     """Format a duration with about three significant digits: 0.12 ms, 4.5 ms, 320 ms, 2.40 s."""
     if ms >= 1_000:
         return f"{ms / 1_000:.2f} s"
@@ -138,7 +138,7 @@ def statistic(number: Any) -> str:
     return f"{number:,.3g}" if isinstance(number, float) else printable(str(number), _CELL_CHARS_MAX)
 
 
-def names(items: Iterable[str]) -> str:
+def name_list(items: Iterable[str]) -> str:
     """Format a list like "n1, n2, n3", shortened if it is long."""
     texts = [str(item) for item in items]
     more = f" and {len(texts) - _NAMES_MAX:,} more" if len(texts) > _NAMES_MAX else ""

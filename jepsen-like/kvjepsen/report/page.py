@@ -27,7 +27,7 @@ def draw_verdict(run: Run) -> Html:
     return tag(
         "header",
         banner(results.verdict, _headline(results), results.title),
-        *_reasons(run),
+        *_verdict_reasons(run),
         markup.paragraph(_summary_sentence(results)),
         _key_figures(results),
     )
@@ -52,16 +52,16 @@ def findings_to_show(results: Results) -> list[tuple[Check, FindingRecord]]:
 def _headline(results: Results) -> str:
     decided = [check for check in results.checks if check.verdict != "unknown"]
     if results.verdict == "passed":
-        return f"Passed: {len(decided):,} of {markup.count(len(results.checks), 'check')}"
+        return f"Passed: {len(decided):,} of {markup.plural(len(results.checks), 'check')}"
     if results.verdict == "failed":
         broken = sum(check.verdict == "invalid" for check in results.checks)
-        return f"Failed: {markup.count(broken, 'check')} found violations" if broken else "Failed"
+        return f"Failed: {markup.plural(broken, 'check')} found violations" if broken else "Failed"
     if results.verdict == "vacuous":
         return "Vacuous: the run exercised too little to prove anything"
     return "Unknown: the search could not decide every key"
 
 
-def _reasons(run: Run) -> Iterator[Html]:
+def _verdict_reasons(run: Run) -> Iterator[Html]:
     results = run.results
     if results.problem is not None:
         yield tag("p", tag("strong", "The run was aborted: "), results.problem, class_="reason")
@@ -72,10 +72,10 @@ def _reasons(run: Run) -> Iterator[Html]:
         yield tag("p", tag("strong", "Vacuous: "), reason, class_="reason")
     undecided = [check.name for check in results.checks if check.verdict == "unknown"]
     if undecided:
-        message = f"{markup.names(undecided)}. There was nothing to check, or the check exceeded its bounds."
+        message = f"{markup.name_list(undecided)}. There was nothing to check, or the check exceeded its bounds."
         yield tag("p", tag("strong", "Not decided: "), message, class_="reason")
     if untested := [*(each.fault for each in results.skipped), *results.not_reached]:
-        yield tag("p", tag("strong", "Never injected: "), markup.names(untested), class_="reason")
+        yield tag("p", tag("strong", "Never injected: "), markup.name_list(untested), class_="reason")
     if run.history_error is not None:
         yield tag("p", tag("strong", "Without history: "), run.history_error, class_="reason")
     if results.expected is not None:
@@ -94,7 +94,7 @@ def _expected_verdict_note(verdict: RunVerdict, expected: RunVerdict, what: str)
 def _summary_sentence(results: Results) -> str:
     kinds = len({fault.fault for fault in results.faults})
     faults = (
-        f"while {markup.count(len(results.faults), 'fault')} of {markup.count(kinds, 'kind')} "
+        f"while {markup.plural(len(results.faults), 'fault')} of {markup.plural(kinds, 'kind')} "
         f"{'was' if len(results.faults) == 1 else 'were'} injected"
         if results.faults
         else "while no fault was injected"
@@ -102,7 +102,7 @@ def _summary_sentence(results: Results) -> str:
     counts = results.operations
     done = counts.ok + counts.fail + counts.info
     return (
-        f"A real cluster of {markup.count(len(results.nodes), 'node')} was given {markup.count(done, 'operation')} by "
+        f"A cluster of {markup.plural(len(results.nodes), 'node')} received {markup.plural(done, 'operation')} from "
         f"concurrent clients in {results.seconds:,.0f} seconds, {faults}. Every request and every "
         "response was recorded, and then checked against the store's guarantees."
     )
@@ -115,9 +115,9 @@ def _key_figures(results: Results) -> Html:
         ("refused", f"{counts.fail:,}"),
         ("unknown outcome", f"{counts.info:,}"),
         ("faults injected", f"{len(results.faults):,}"),
-        ("workloads", markup.names(results.workloads) or "none"),
-        ("protocols", markup.names(results.protocols) or "http"),
-        ("nodes", markup.names(results.nodes) or "none"),
+        ("workloads", markup.name_list(results.workloads) or "none"),
+        ("protocols", markup.name_list(results.protocols) or "http"),
+        ("nodes", markup.name_list(results.nodes) or "none"),
         ("seed", "-" if results.seed is None else str(results.seed)),
         ("started", results.started or "-"),
         ("versions", f"kvstore {results.kvstore or '?'}, Python {results.python or '?'}"),
@@ -175,10 +175,10 @@ def _counts_of_check(check: Check) -> Html:
 
 def draw_faults(run: Run) -> Html:
     """Render the phases, the injected and skipped faults, and the machine's capabilities."""
-    return join(_phases(run), _fault_table(run), _skipped_table(run), _capabilities(run))
+    return join(_phase_summary(run), _fault_table(run), _skipped_table(run), _capability_table(run))
 
 
-def _phases(run: Run) -> Html | None:
+def _phase_summary(run: Run) -> Html | None:
     phases = run.results.phases[: limits.REPORT_ROWS_MAX]
     labels = [f"{phase.name} ({(run.end_of(phase) - phase.from_ns) / 1e9:.1f} s)" for phase in phases]
     return markup.paragraph(f"Phases of the run: {', '.join(labels)}.") if labels else None
@@ -189,7 +189,7 @@ def _fault_table(run: Run) -> Html:
     if not faults:
         return markup.paragraph("No fault was injected.")
     kinds = Counter(fault.fault for fault in faults)
-    summary = markup.names(f"{kind} ({times:,})" for kind, times in kinds.most_common())
+    summary = markup.name_list(f"{kind} ({times:,})" for kind, times in kinds.most_common())
     shown = faults[: limits.REPORT_ROWS_MAX]
     head = ["fault", "nodes", "from", "to", "observed effects"]
     table = markup.table(head, [_fault_row(run, fault) for fault in shown], "faults")
@@ -202,11 +202,17 @@ def _fault_table(run: Run) -> Html:
 
 def _fault_row(run: Run, fault: FaultRecord) -> list[Html | str]:
     title = join(fault.title or fault.fault, tag("span", _fault_label(fault), class_="quiet name"))
-    until = "never healed" if fault.to_ns is None else markup.seconds(run.end_of(fault) - run.start_ns)
+    until = "never healed" if fault.to_ns is None else markup.format_seconds(run.end_of(fault) - run.start_ns)
     effects: Html | str = "; ".join(fault.effects)
     if not fault.effects:
         effects = tag("span", "no observed effect", class_="pill unknown")
-    return [title, markup.names(fault.nodes) or "-", markup.seconds(fault.from_ns - run.start_ns), until, effects]
+    return [
+        title,
+        markup.name_list(fault.nodes) or "-",
+        markup.format_seconds(fault.from_ns - run.start_ns),
+        until,
+        effects,
+    ]
 
 
 def _fault_label(fault: FaultRecord) -> str:
@@ -228,7 +234,7 @@ def _skipped_table(run: Run) -> Html:
     )
 
 
-def _capabilities(run: Run) -> Html | None:
+def _capability_table(run: Run) -> Html | None:
     probed = run.results.capabilities[: limits.REPORT_ROWS_MAX]
     if not probed:
         return None
@@ -267,16 +273,16 @@ def _phase_table(run: Run) -> Html | None:
         until = run.end_of(phase)
         started = [op for op in run.history.operations if op.t_ns is not None and phase.from_ns <= op.t_ns < until]
         succeeded = run.results.operations.ok_by_phase.get(phase.name)
-        rows.append([phase.name, markup.statistic(succeeded), *_latencies(started)])
+        rows.append([phase.name, markup.statistic(succeeded), *_latency_percentiles(started)])
     head = ["phase", "succeeded", "median latency", "99th percentile", "slowest"]
     return markup.table(head, rows, "figures") if rows else None
 
 
-def _latencies(operations: Sequence[Operation]) -> list[str]:
+def _latency_percentiles(operations: Sequence[Operation]) -> list[str]:
     latencies_ms = [ms for op in operations if op.outcome == "ok" and (ms := latency_ms(op)) is not None]
     if not latencies_ms:
         return ["-"] * 3
-    return [markup.milliseconds(float(ms)) for ms in np.percentile(latencies_ms, (50, 99, 100))]
+    return [markup.format_milliseconds(float(ms)) for ms in np.percentile(latencies_ms, (50, 99, 100))]
 
 
 # Level ONE, which has weaker guarantees: the outcomes of its acknowledged writes, and the staleness of its reads.

@@ -144,7 +144,7 @@ def draw_fault_strip(
         drawn.append(_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
     bottom = top + LANE_HEIGHT * len(lanes)
     if hidden:
-        text = f"and {markup.count(hidden, 'fault')} more; see the table of faults"
+        text = f"and {markup.plural(hidden, 'fault')} more; see the table of faults"
         drawn.append(tag("text", text, x=RIGHT, y=bottom + 12, class_="label end quiet"))
         bottom += LANE_HEIGHT
     return join(*drawn), bottom
@@ -235,7 +235,7 @@ def draw_latency(run: Run) -> Html:
         scale.bottom + 44,
         shade_faults(run, axis.x, _LATENCY_TOP, scale.bottom),
         faults,
-        scale.draw([(ms, markup.milliseconds(ms)) for ms in _DECADES_MS if scale.low <= ms <= scale.high]),
+        scale.draw([(ms, markup.format_milliseconds(ms)) for ms in _DECADES_MS if scale.low <= ms <= scale.high]),
         axis.draw(top, scale.bottom),
         *(_marks(outcome, points) for outcome, points in drawn.items()),
         draw_phases(run, axis.x, scale.bottom + 22),
@@ -297,7 +297,7 @@ def _marks(outcome: Outcome, points: Sequence[Point]) -> Html:
 
 
 def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> Html:
-    operations_text = markup.count(answered, "answered operation") + (
+    operations_text = markup.plural(answered, "answered operation") + (
         f" ({last:,} of them final reads)" if last else ""
     )
     drawn = (
@@ -307,7 +307,7 @@ def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> H
         "other are one, and of the most frequent outcomes only every n-th is drawn where too many are left. The next "
         "picture has the true shares."
     )
-    never = f" {markup.count(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
+    never = f" {markup.plural(unanswered, 'operation')} got no answer at all and cannot be drawn." if unanswered else ""
     return markup.note(drawn, never, " Grey: at least one fault was active.")
 
 

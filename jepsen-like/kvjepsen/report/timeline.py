@@ -257,7 +257,7 @@ def _ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html:
 
 def _caption(window: Window) -> Html:
     hidden = (
-        f" {markup.count(window.hidden, 'more operation')} on it in this time are not drawn." if window.hidden else ""
+        f" {markup.plural(window.hidden, 'more operation')} on it in this time are not drawn." if window.hidden else ""
     )
     return markup.note(
         "Strong: the operations of the witness. Pale: others on the same key around them.", hidden,
@@ -271,7 +271,7 @@ def _table(run: Run, witness: Sequence[Operation]) -> Html:
     rows = [
         [
             str(op.i), _client_name(op.session), op.node or "-", op.level or "-", _precise_time(run, op.t_ns),
-            _precise_time(run, op.answered_ns), requested(op, markup.value), answered(op, markup.value),
+            _precise_time(run, op.answered_ns), requested(op, markup.cell_value), answered(op, markup.cell_value),
         ]
         for op in witness
     ]  # fmt: skip
@@ -415,7 +415,7 @@ def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: 
         drawn.append(
             tag(
                 "g",
-                tag("title", f"{name} {segment.state}, {markup.seconds(segment.from_ns - axis.start_ns)}"),
+                tag("title", f"{name} {segment.state}, {markup.format_seconds(segment.from_ns - axis.start_ns)}"),
                 tag(
                     "rect",
                     x=left,

@@ -12,7 +12,7 @@ from kvjepsen.run.access import Access
 from kvjepsen.run.plan import Plan
 from kvstore.errors import Forbidden, KvError, LocalError, Unauthenticated
 
-LAST_KEY: Final = "chaos/last"
+FINAL_WRITE_KEY: Final = "chaos/last"
 
 
 class NoEndpointResponds(LocalError):
@@ -58,7 +58,7 @@ def attach_notice(plan: Plan, nodes: Mapping[str, str], unreachable: Sequence[Un
     """Return the lines to print before the load starts."""
     prefixes = ", ".join(f"{name}/" for name in plan.workloads)
     available = f"a cluster that runs already, at {len(nodes)} endpoint{'' if len(nodes) == 1 else 's'}"
-    lines = [f"{available}: keys that begin with {prefixes} are written to it, and {LAST_KEY}; they stay there"]
+    lines = [f"{available}: keys that begin with {prefixes} are written to it, and {FINAL_WRITE_KEY}; they stay there"]
     return lines + [f"{each.url} does not answer: {each.why}" for each in unreachable]
 
 

@@ -26,7 +26,7 @@ class Requirement(StrEnum):
 
 
 class Capability(NamedTuple):
-    """Whether a Need is available and, if not, `why`."""
+    """Whether a Requirement is available and, if not, `why`."""
 
     name: Requirement
     available: bool

@@ -28,7 +28,7 @@ from kvjepsen.records import Recorder
 from kvjepsen.report.results import HISTORY, RESULTS, RunVerdict
 from kvjepsen.run import capabilities, evaluation
 from kvjepsen.run.access import NO_CREDENTIALS, Access, EncryptionKeyFile, secure_cluster
-from kvjepsen.run.attach import LAST_KEY, attach_notice, probe_endpoints
+from kvjepsen.run.attach import FINAL_WRITE_KEY, attach_notice, probe_endpoints
 from kvjepsen.run.capabilities import Capability, Requirement
 from kvjepsen.run.evaluation import Phase
 from kvjepsen.run.observer import NotConverged, Observer, wait_converged
@@ -460,11 +460,11 @@ class _PhaseRunner:
         endpoints = list(self._workload_context.nodes.values())
         async with self._connectivity.access.client(endpoints, timeout_s=_LAST_WRITE_S_MAX) as client:
             with suppress(KvError, LocalError):
-                written = await client.put(LAST_KEY.encode(), b"1")
+                written = await client.put(FINAL_WRITE_KEY.encode(), b"1")
                 self._record.last_write = True
                 self._workload_context.last_revision = max(self._workload_context.last_revision, written.revision or 0)
         for workload in self._workloads:
-            await workload.settle()
+            await workload.prepare_final_reads()
         if self._cluster is not None:
             await wait_converged(self._cluster)
         for workload in self._workloads:

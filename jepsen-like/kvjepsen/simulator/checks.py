@@ -174,7 +174,7 @@ class History:
             self.floor = revision
             self._floors.append((now_s, revision))
 
-    def floor_at(self, at_s: float) -> int:
+    def observed_revision_at(self, at_s: float) -> int:
         """The highest revision that any client had observed at `at_s`."""
         return self._floors[bisect_right(self._floors, (at_s, 1 << 62)) - 1][1]
 
@@ -194,7 +194,7 @@ class History:
         operation.astray = operation.level == "one" and operation.node in self.astray
         if operation.before_log_loss or operation.astray:
             return
-        if staleness_s is not None and revision < self.floor_at(
+        if staleness_s is not None and revision < self.observed_revision_at(
             operation.began_s - staleness_s * (1 + CLOCK_RATE_ERROR)
         ):
             raise Violation(f"a read that is staler than {staleness_s} s: {operation}")

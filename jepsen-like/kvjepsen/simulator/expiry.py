@@ -127,10 +127,10 @@ class ExpiryWorkload:
             if not item.exists(machine):
                 self._unexpired.remove(item)
                 self.expired += 1
-            elif item.served_s is not None and self._served_s > self._due_s(item, item.served_s) + _SLACK_S:
+            elif item.served_s is not None and self._served_s > self._due_served_s(item, item.served_s) + _SLACK_S:
                 raise Violation(f"expired late: {item}, and writes were served for {self._served_s:.2f} s")
 
-    def _due_s(self, item: _ExpiringItem, began_s: float) -> float:
+    def _due_served_s(self, item: _ExpiringItem, began_s: float) -> float:
         """The served time by which the subject must have expired, before slack."""
         if not item.has_deadline:
             return max(began_s, self._term_served_from_s) + max(item.ttl_s, 1.0)

@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple
 
 # A plan lists the faults and client operations of one run.
 #
-# It can be printed, and parts can be removed (`shrink`) without changing the rest.
+# It can be printed, and parts can be removed (`kvjepsen.simulator.shrink`) without changing the rest.
 
 KEYS: Final = 6
 CLIENTS: Final = 5

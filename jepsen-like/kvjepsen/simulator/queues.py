@@ -78,7 +78,7 @@ class QueueWorkload:
             outcome, _ = await self._request(operation, lambda node: self._push(node, operation, job))
             self._pushes.append(QueueCall(operation.kind, job, operation.node, outcome))
             return self._pushes[-1]
-        outcome, popped = await self._request(operation, lambda node: self._work(node, operation))
+        outcome, popped = await self._request(operation, lambda node: self._pop_job(node, operation))
         job, handout = popped or (b"", 0)
         return QueueCall(operation.kind, job, operation.node, outcome, handout)
 
@@ -117,7 +117,7 @@ class QueueWorkload:
             run += [(steps.MOVE, (b"jobs", b"moved"), 0, 1)] * (operation.condition == "moves")
         await self._write(node, operation, run)
 
-    async def _work(self, node: SimNode, operation: Operation) -> tuple[bytes, int] | None:
+    async def _pop_job(self, node: SimNode, operation: Operation) -> tuple[bytes, int] | None:
         services, (kind, names) = self._services_of(node), _QUEUES[operation.key]
         attempts = 0
 

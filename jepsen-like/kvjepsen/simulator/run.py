@@ -140,7 +140,7 @@ class Run:
                 _expiry_limits(self.schedule) if self.schedule.expiry else nullcontext(),
                 mock.patch.object(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_S),
             ):
-                self._execute()
+                self._execute_plan()
         except InvariantBroken as error:
             if error.rule == ONE_VOTE and self.cluster.twins:
                 # A duplicated node can vote twice, which voids all guarantees (docs/internals/consistency.md).
@@ -168,7 +168,7 @@ class Run:
         self.cluster.close()
         return Result(self.schedule.seed, problem, self._hash.hexdigest(), self.cluster.time.now, counts)
 
-    def _execute(self) -> None:
+    def _execute_plan(self) -> None:
         cluster = self.cluster
         cluster.start_all()
         for fault in self.schedule.faults:

@@ -75,7 +75,7 @@ class WorkersRun(Run):
     CLUSTER = SimClusterWithWorkers
     cluster: SimClusterWithWorkers
 
-    def _execute(self) -> None:
+    def _execute_plan(self) -> None:
         cluster = self.cluster
         self._rng = rng = random.Random(f"{self.schedule.seed} worker faults")
         self._watched: list[_Change] = []
@@ -85,7 +85,7 @@ class WorkersRun(Run):
             cluster.loop.call_later(rng.uniform(0.5, _FAULTS_S), self._inject, rng.choice(_FAULTS), duration_s)
         watching = cluster.loop.create_task(self._watch())
         watching.add_done_callback(lambda task: task.result())
-        super()._execute()
+        super()._execute_plan()
         cluster.run(self._check_watch(), timeout_s=HEAL_S_MAX)
         cluster.run(self._check_permissions(), timeout_s=2 * HEAL_S_MAX)
 

@@ -21,7 +21,7 @@ from kvstore.errors import KvError, PreconditionFailed
 
 _ACTIVE_KEYS: Final = 3
 _OPS_PER_LIST: Final = 120
-_ATTEMPTS: Final = 5
+_CAS_ATTEMPTS: Final = 5
 
 
 class Append(Workload):
@@ -59,7 +59,7 @@ class Append(Workload):
 
 async def _append(worker: Worker, key: bytes, element: int) -> WriteResult:
     """Append by compare-and-set, retrying on conflict. This is safe because a failed attempt has no effect."""
-    for attempt in range(_ATTEMPTS):
+    for attempt in range(_CAS_ATTEMPTS):
         try:
             record = await worker.client.get(key, timeout_s=READ_S_MAX)
         except KvError as error:
@@ -73,6 +73,6 @@ async def _append(worker: Worker, key: bytes, element: int) -> WriteResult:
             data = json.dumps([*json.loads(record.value), element]).encode()
             return await worker.client.put(key, data, if_revision=record.mod_revision, timeout_s=WRITE_S_MAX)
         except PreconditionFailed:
-            if attempt + 1 == _ATTEMPTS:
+            if attempt + 1 == _CAS_ATTEMPTS:
                 raise
     raise AssertionError("unreachable")

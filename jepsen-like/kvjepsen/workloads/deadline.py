@@ -66,7 +66,7 @@ class ExpiringKeys(Workload):
         if worker.succeeded:
             self._unexpired.append(key)
 
-    async def settle(self) -> None:
+    async def prepare_final_reads(self) -> None:
         """Wait until all keys have expired, or have had more than enough time for it."""
         until = time.monotonic() + _EXPIRY_WAIT_S_MAX
         async with self.context.access.client(

@@ -137,7 +137,7 @@ class Streams(Workload):
             "acknowledge", key, ids, lambda: worker.client.acknowledge(key, _GROUP, ids, timeout_s=timeout_s)
         )
 
-    async def settle(self) -> None:
+    async def prepare_final_reads(self) -> None:
         """Drain all streams, wait for webhook delivery to finish, and record what the receiver got."""
         node, left = next(iter(self.context.nodes)), iter(self._key_pool.keys)
         until = time.monotonic() + _DRAIN_S_MAX

@@ -99,7 +99,7 @@ class LeasedKeys(Workload):
         if kept is False:
             del self._leased[worker]
 
-    async def settle(self) -> None:
+    async def prepare_final_reads(self) -> None:
         """Wait until all abandoned leases have expired, or have had more than enough time to."""
         until = time.monotonic() + _EXPIRY_WAIT_S_MAX
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:

@@ -57,7 +57,7 @@ class _Watcher:
         async with self.access.client(self.endpoints) as client:
             while self.error is None:
                 try:
-                    await self._watch(client, until)
+                    await self._watch_once(client, until)
                     return
                 except Compacted as compacted:
                     begin = compacted.revision or self.start
@@ -66,7 +66,7 @@ class _Watcher:
                 except (KvError, LocalError) as error:
                     self.error = error.code if isinstance(error, KvError) else type(error).__name__
 
-    async def _watch(self, client: AsyncClient, until: int | None) -> None:
+    async def _watch_once(self, client: AsyncClient, until: int | None) -> None:
         watch = client.watch(prefix=_PREFIX, start=self.start, timeout_s=_CATCH_UP_S_MAX)
         try:
             async for event in watch:
@@ -164,7 +164,7 @@ class Watchers(Workload):
             key = delete[0].encode()
             await worker.write("change", _HISTORY_KEY, value, lambda: client.delete(key, timeout_s=timeout_s))
 
-    async def settle(self) -> None:
+    async def prepare_final_reads(self) -> None:
         """Make one last change, wait for every watcher to receive it, and record their events."""
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             worker = Worker(self.context, "watch-last", next(iter(self.context.nodes)), client, random.Random(0))

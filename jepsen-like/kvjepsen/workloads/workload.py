@@ -301,12 +301,14 @@ class Workload(ABC):
                 await asyncio.sleep(rng.expovariate(1 / self._pause_s))
 
     def remember_receipt(self, worker: Worker, result: WriteResult | None) -> None:
-        """Remember the receipt of a write at ONE, so that `settle` can record its outcome."""
+        """Remember the receipt of a write at ONE, so that `prepare_final_reads` can record its outcome."""
         if result is not None and result.receipt is not None:
             self._receipts.append((worker.last_invocation, result.receipt))
 
-    async def settle(self) -> None:
-        """Once all nodes are up, record the outcome of each write at ONE from its receipt."""
+    async def prepare_final_reads(self) -> None:
+        """After all faults are healed, finish pending work. By default, record each ONE write's outcome from its
+        receipt.
+        """
         async with self.context.access.client(list(self.context.nodes.values()), timeout_s=FINAL_S_MAX) as client:
             for invocation, receipt in self._receipts:
                 found = await client.wait_receipt(receipt, FINAL_S_MAX)

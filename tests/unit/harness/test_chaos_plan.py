@@ -272,3 +272,10 @@ def test_progress_shows_elapsed_and_total_time(
 ) -> None:
     StatusLine().show(Status(phase=phase, elapsed_s=elapsed_s, load_s=60.0))
     assert capsys.readouterr().err.startswith(f"kv: {expected_text}0 ok")
+
+
+def test_scenario_file_accepts_the_released_key_for_protocols(tmp_path: Path) -> None:
+    path = tmp_path / "old.toml"
+    path.write_text('workloads = ["register"]\ndoors = ["redis"]\n')
+    assert read_scenario(str(path), {}).protocols == ("redis",)
+    assert read_scenario(str(path), {"protocols": ("http",)}).protocols == ("http",)

@@ -242,7 +242,8 @@ class TestVerdict:
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
         assert summary_lines(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
         assert found.notes == [
-            "n=4: the documented formula calls 2 failures consistent; QUORUM was not served in 12 of 12 such trials"
+            "n=4: the documented formula counts 2 failed of 4 as available; "
+            "QUORUM was not served in 12 of 12 such trials"
         ]
         for cell in found.cells:
             assert cell["observed"] == pytest.approx(cell["exact"], abs=1e-12)
