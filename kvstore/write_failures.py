@@ -76,7 +76,7 @@ LEADERSHIP_LOST: Final = WriteFailure(
     DeadlineExceeded,
     "unknown",
     "leadership was lost before the write was committed",
-    "the next leader has the entry or not",
+    "the next leader may or may not have the entry",
 )
 STOPPED: Final = WriteFailure(
     DeadlineExceeded, "unknown", "this node has stopped", "others may have the entry and commit it"
@@ -85,7 +85,7 @@ NOT_IN_TIME: Final = WriteFailure(
     DeadlineExceeded,
     "unknown",
     "the write was not committed in time; it may still take effect",
-    "it lies in the leader's log",
+    "it is in the leader's log",
 )
 # Forwarded to the leader by another node.
 LEADER_SILENT: Final = WriteFailure(

@@ -126,7 +126,7 @@ class Authenticator:
     def _check_open(self) -> None:
         """Not Unauthenticated: the credentials may be right, and the client should try another node."""
         if self._is_closed():
-            raise Unavailable(f"this node admits no client yet: {self.not_ready()}")
+            raise Unavailable(f"this node does not accept clients yet: {self.not_ready()}")
 
     def _changed(self) -> None:
         was_enabled, self.enabled = self.enabled, self._needs_credentials()
@@ -161,7 +161,7 @@ class Authenticator:
         caller = self.known.get(authorization)
         if caller is None:
             if authorization[: len(_SCHEME)].lower() != _SCHEME:
-                raise Unauthenticated("the header Authorization is not of the form Bearer TOKEN")
+                raise Unauthenticated("the Authorization header must have the form Bearer TOKEN")
             caller = self.of_token(authorization[len(_SCHEME) :].strip())
             if len(self.known) >= limits.TOKENS_CACHED_MAX:
                 del self.known[next(iter(self.known))]
@@ -190,14 +190,14 @@ class Authenticator:
         known = auth.users.get(caller.user)
         if known is None or (caller.since is not None and caller.since != known.since):
             # The message must not reveal whether the user exists.
-            raise Unauthenticated("the credentials are not valid, or no longer; log in again")
+            raise Unauthenticated("the credentials are invalid or were revoked; log in again")
         if caller.expires_s <= self.now_s():
             raise Unauthenticated("the token has expired")
         if caller.key is not None and caller.key not in dict(auth.keys):
             raise Unauthenticated("the key that signed the token has been removed; request a new token")
         if caller.generation is not None and self._keys is not None and self._keys.refresh() != caller.generation:
             self.known.clear()
-            raise Unauthenticated("the keys of tokens have changed: send it again")
+            raise Unauthenticated("the token signing keys have changed; send the request again")
         return caller
 
     def rights(self, caller: Caller) -> Rights:
@@ -216,7 +216,9 @@ class Authenticator:
             async with asyncio.timeout(timeout_s):
                 caller = await self._of_password(user, password, address)
         except TimeoutError:
-            late = Overloaded("the password could not be checked in time: too many are", retry_after_s=1.0)
+            late = Overloaded(
+                "the password could not be checked in time: too many logins are in progress", retry_after_s=1.0
+            )
             self._audit_login(user, address, late.code)
             raise late from None
         except KvError as refused:
@@ -290,7 +292,7 @@ class Authenticator:
     async def login(self, user: str, password: str, address: str, timeout_s: float) -> tuple[str, float]:
         """A token for a password, and its lifetime in seconds. Raises AuthRefused if auth is disabled."""
         if not self.enabled:
-            raise AuthRefused("auth is not enabled: no token is needed, and none is given")
+            raise AuthRefused("auth is not enabled: no token is needed, and none is issued")
         caller = await self.of_password(user, password, address, timeout_s)
         await self._with_key(timeout_s)
         token = ShortToken(user, caller.since or 0, self.now_s() + self._token_s)

@@ -40,7 +40,7 @@ def read_root_password(path: str) -> str | None:
         raise ConfigError(f"root_password_file: {path} {error}") from None
     shortest, longest = limits.PASSWORD_BYTES_MIN, limits.PASSWORD_BYTES_MAX
     if not shortest <= len(password.encode()) <= longest:
-        raise ConfigError(f"root_password_file: {path}: a password has {shortest} to {longest} bytes")
+        raise ConfigError(f"root_password_file: {path}: a password must have {shortest} to {longest} bytes")
     return password
 
 

@@ -33,7 +33,7 @@ def record_of(password: str) -> bytes:
     """A new record of `password`. Slow. Raises BadRequest for one that is too short or too long."""
     data = password.encode()
     if not limits.PASSWORD_BYTES_MIN <= len(data) <= limits.PASSWORD_BYTES_MAX:
-        raise BadRequest(f"a password has {limits.PASSWORD_BYTES_MIN} to {limits.PASSWORD_BYTES_MAX} bytes")
+        raise BadRequest(f"a password must have {limits.PASSWORD_BYTES_MIN} to {limits.PASSWORD_BYTES_MAX} bytes")
     salt = secrets.token_bytes(_SALT_BYTES)
     return _FORM.pack(_VERSION, _LOG2_N, _R, _P, salt, _hash(data, salt, _LOG2_N, _R, _P))
 
@@ -148,9 +148,7 @@ class LoginThrottle:
         """Start an attempt; call `end` afterwards. Raises TooManyTries, with the time until the next one is allowed."""
         wait_s = max(self._wait_s((user, address), _PAIR), self._wait_s(("", address), _ADDRESS))
         if wait_s > 0:
-            raise TooManyTries(
-                "passwords were tried too often for this user, or from this address", retry_after_s=wait_s
-            )
+            raise TooManyTries("too many login attempts for this user, or from this address", retry_after_s=wait_s)
         if self._open[user, address] >= limits.PASSWORDS_USER_WAITING_MAX:
             raise TooManyTries("too many passwords of this user are being checked already", retry_after_s=1.0)
         self._open[user, address] += 1

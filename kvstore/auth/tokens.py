@@ -130,15 +130,15 @@ def key_of(described: Mapping[str, Any]) -> Key:
 
     algorithm, kind = described.get("alg"), described.get("kty")
     if (algorithm, kind) not in (("HS256", "oct"), ("EdDSA", "OKP")):
-        raise BadKey("alg and kty are HS256 and oct, or EdDSA and OKP")
+        raise BadKey("alg and kty must be HS256 and oct, or EdDSA and OKP")
     if kind == "OKP" and ("d" in described or described.get("crv") != "Ed25519"):
-        raise BadKey("an EdDSA key is of the curve Ed25519, and without its private half (d), which no node needs")
+        raise BadKey("an EdDSA key must use the curve Ed25519, and must not include its private part (d)")
     try:
         value = jwt.PyJWK(dict(described), algorithm=algorithm).key
     except Exception as wrong:  # the library's message may show the key
         raise BadKey(f"the key cannot be read ({type(wrong).__name__})") from None
     if kind == "oct" and len(value) < _SECRET_BYTES_MIN:
-        raise BadKey(f"a secret for HS256 has {_SECRET_BYTES_MIN} bytes at least")
+        raise BadKey(f"a secret for HS256 must have at least {_SECRET_BYTES_MIN} bytes")
     return Key(str(algorithm), value)
 
 
@@ -154,7 +154,7 @@ def read_jwt(text: str, keys: Mapping[str, Key], audience: str) -> Claims:
         kid = jwt.get_unverified_header(text).get("kid")
         key = keys.get(kid) if isinstance(kid, str) else None
         if key is None:
-            raise BadToken("the token names no key that is known here")
+            raise BadToken("the token's kid names no configured key")
         claims = jwt.decode(
             text,
             key.value,
@@ -242,7 +242,7 @@ def parse(data: bytes) -> dict[str, Key]:
     """
     try:
         if len(data) > limits.TOKEN_KEYS_FILE_BYTES_MAX:
-            raise BadKey(f"there is more than {limits.TOKEN_KEYS_FILE_BYTES_MAX} bytes of it")
+            raise BadKey(f"the file is larger than {limits.TOKEN_KEYS_FILE_BYTES_MAX} bytes")
         described: Any = json.loads(data)
         rows = described.get("keys") if isinstance(described, dict) else None
         if not isinstance(rows, list) or not all(isinstance(row, dict) for row in rows):
@@ -254,18 +254,18 @@ def parse(data: bytes) -> dict[str, Key]:
         for position, row in enumerate(rows, 1):
             try:
                 if not isinstance(kid := row.get("kid"), str) or not kid:
-                    raise BadKey("each key has a kid of its own")
+                    raise BadKey("each key must have a unique kid")
                 key = key_of(row)
             except BadKey as unusable:
                 ignored[position] = unusable
                 continue
             if keys.setdefault(kid, key) is not key:
-                raise BadKey("each key has a kid of its own")
+                raise BadKey("each key must have a unique kid")
         for position, reason in ignored.items():
             if not keys:
                 raise reason
             log.warning("token_key_ignored", position=position, reason=str(reason))
     except (BadKey, ValueError, RecursionError) as wrong:
         # The message about invalid JSON shows only a position.
-        raise BadKeyFile(f"the keys of tokens cannot be used: {wrong}") from None
+        raise BadKeyFile(f"the token key file cannot be used: {wrong}") from None
     return keys

@@ -101,12 +101,13 @@ class ServerConfig:
         self._check_tls()
         self._check_auth()
         if self.encryption_key_file and self.encryption_key_command:
-            raise ConfigError("encryption_key_command: there is an encryption_key_file already; give one of them")
+            raise ConfigError("encryption_key_command: cannot be combined with encryption_key_file; give one of them")
         if self.tls or self.insecure_bind:
             return
         for setting, address in self._reachable():
             raise ConfigError(
-                f"{setting}: {address} can be reached from other machines, and without TLS whoever reaches it can read "
+                f"{setting}: {address} can be reached from other machines, and without TLS anyone who reaches it can "
+                f"read "
                 "and change every key. Use a loopback address; or give the node a certificate (tls_cert, tls_key, "
                 "tls_ca; kv cert makes some); or set insecure_bind (--insecure-bind) on a network in which everyone is "
                 "trusted"
@@ -178,11 +179,13 @@ class ServerConfig:
         given = {"tls_cert": self.tls_cert, "tls_key": self.tls_key, "tls_ca": self.tls_ca}
         missing = [setting for setting, path in given.items() if not path]
         if 0 < len(missing) < len(given):
-            raise ConfigError(f"{missing[0]}: is missing; TLS takes all of {', '.join(given)}")
+            raise ConfigError(f"{missing[0]}: is missing; TLS needs all of {', '.join(given)}")
         if missing and self.tls_client_ca:
-            raise ConfigError(f"tls_client_ca: says nothing without {', '.join(given)}")
+            raise ConfigError(f"tls_client_ca: has no effect without {', '.join(given)}")
         if self.tls and self.join.startswith("http://"):
-            raise ConfigError(f"join: {self.join} is not TLS, and this node's cluster speaks nothing else: https://...")
+            raise ConfigError(
+                f"join: {self.join} does not use TLS, which this node's cluster requires: use https://..."
+            )
 
     def _check_auth(self) -> None:
         if not self.auth_required and (self.root_password_file or self.initial_users):
@@ -202,7 +205,7 @@ class ServerConfig:
         if self.election_ms_max <= self.election_ms_min:
             raise ConfigError(
                 f"election_ms_max: {self.election_ms_max} ms is not above election_ms_min ({self.election_ms_min} ms): "
-                "nodes would stand for election at the same moment"
+                "nodes would start elections at the same moment"
             )
 
     def _check_peers(self) -> None:
@@ -280,7 +283,7 @@ def load_some(
 def _token_in(path: str, other: str) -> str:
     """The token in a file; `other` is what was given without one. No message shows either."""
     if other:
-        raise ConfigError("cluster_token_file: there is a cluster_token already; give one of them")
+        raise ConfigError("cluster_token_file: cannot be combined with cluster_token; give one of them")
     try:
         with open(path, "rb") as file:
             found = token(first_line(file.read(limits.TOKEN_CHARS_MAX)).strip())
@@ -335,12 +338,12 @@ def read_tables(path: str) -> dict[str, Any]:
             if not isinstance(value, dict):
                 raise ConfigError(f"{path}: {name} is not a table")
         elif not isinstance(value, dict | list) or any(name == setting.name for setting in SETTINGS):
-            raise ConfigError(f"{path}: {name} stands outside of the table [{FILE_TABLE}], or [{_CLIENT_TABLE}]")
+            raise ConfigError(f"{path}: {name} is outside of the table [{FILE_TABLE}], or [{_CLIENT_TABLE}]")
         elif near := difflib.get_close_matches(name.lower(), ours, n=1, cutoff=_TABLE_ALIKE):
             raise ConfigError(f"{path}: no such table: [{name}]. Did you mean [{near[0]}]?")
     if document and not any(name in document for name in ours):
         there = ", ".join(f"[{name}]" for name in document)
-        raise ConfigError(f"{path}: has {there}, but no [{FILE_TABLE}], under which the settings of a node stand")
+        raise ConfigError(f"{path}: has {there}, but no [{FILE_TABLE}], the table for a node's settings")
     return document
 
 

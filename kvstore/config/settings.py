@@ -135,14 +135,27 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "Where other machines reach the HTTP API, if not at `listen`. Its host is also advertised for the other ports "
         "that listen on the same address, or on every interface.",
     ),
-    _setting("advertise_redis", "HOST[:PORT]", "", advertised_address, "The same for `listen_redis`."),
-    _setting("advertise_etcd", "HOST[:PORT]", "", advertised_address, "The same for `listen_etcd`."),
+    _setting(
+        "advertise_redis",
+        "HOST[:PORT]",
+        "",
+        advertised_address,
+        "Where other machines reach the Redis port, if not at `listen_redis`.",
+    ),
+    _setting(
+        "advertise_etcd",
+        "HOST[:PORT]",
+        "",
+        advertised_address,
+        "Where other machines reach the etcd port, if not at `listen_etcd`.",
+    ),
     _setting(
         "advertise_peer",
         "HOST[:PORT]",
         "",
         advertised_address,
-        "The same for `listen_peer`. An entry for this node in `peers` sets it, too.",
+        "Where the other nodes reach this one, if not at `listen_peer`. An entry for this node in `peers` sets it, "
+        "too.",
     ),
     _setting(
         "peers",
@@ -168,7 +181,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         url,
         "HTTP address of a member of a running cluster, or several with commas: a new data directory joins that "
-        "cluster. Add the member first (kv member add). Without effect on a directory that is in use already.",
+        "cluster. Add the member first (kv member add). Ignored if the data directory is already initialized.",
     ),
     _setting(
         "join_token_file",
@@ -183,7 +196,8 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         False,
         switch,
         "Hold the first election of a new cluster although some of its first members cannot be reached. Give it to a "
-        "majority of them, once; without effect on a directory that is in use already. Never for a member that has "
+        "majority of them, once; it is ignored if the data directory is already initialized. Never for a member that "
+        "has "
         "lost its data: remove that one and add it again.",
     ),
     _setting(
@@ -453,9 +467,11 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         "",
         directory_or_none,
         "Folder of reports of the harness (`kv chaos run`, `kv chaos odds`), up to three folders deep, which the web "
-        "page shows; none without it. While auth is enabled that takes `admin`.",
+        "page shows; none without it. While auth is enabled, viewing them needs `admin`.",
     ),
-    _setting("log_level", "|".join(_LEVELS), "info", one_of(*_LEVELS), "What is logged, to standard error."),
+    _setting(
+        "log_level", "|".join(_LEVELS), "info", one_of(*_LEVELS), "The lowest level that is logged, to standard error."
+    ),
     _setting(
         "log_format",
         "|".join(_FORMATS),

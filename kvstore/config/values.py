@@ -189,7 +189,7 @@ def url(written: object) -> str:
 def token(value: Any) -> str:
     """Bounded printable text. It may be a secret of its owner: the message never shows it."""
     if len(text(value)) > limits.CLUSTER_TOKEN_CHARS_MAX or not value.isprintable():
-        raise ValueError(f"is not at most {limits.CLUSTER_TOKEN_CHARS_MAX} printable characters")
+        raise ValueError(f"must be at most {limits.CLUSTER_TOKEN_CHARS_MAX} printable characters")
     return text(value)
 
 
@@ -215,7 +215,7 @@ def words(known: Sequence[str]) -> Callable[[Any], tuple[str, ...]]:
     def parse(value: Any) -> tuple[str, ...]:
         found = tuple(_listed(value))
         if wrong := [each for each in found if each not in known]:
-            raise ValueError(f"{wrong[0]!r} is none of {', '.join(known)}")
+            raise ValueError(f"{wrong[0]!r} is not one of {', '.join(known)}")
         return found
 
     return parse
@@ -251,7 +251,7 @@ def user_names(value: Any) -> tuple[str, ...]:
 def audience(value: Any) -> str:
     """Bounded printable text, not empty."""
     if not value or len(text(value)) > limits.CLUSTER_TOKEN_CHARS_MAX or not value.isprintable():
-        raise ValueError(f"is not 1 to {limits.CLUSTER_TOKEN_CHARS_MAX} printable characters")
+        raise ValueError(f"must be 1 to {limits.CLUSTER_TOKEN_CHARS_MAX} printable characters")
     return text(value)
 
 
@@ -315,7 +315,7 @@ def one_of(*choices: str) -> Callable[[Any], str]:
     def parse(value: Any) -> str:
         word = text(value).lower()
         if word not in choices:
-            raise ValueError(f"{value!r} is none of {', '.join(choices)}")
+            raise ValueError(f"{value!r} is not one of {', '.join(choices)}")
         return word
 
     return parse

@@ -34,7 +34,7 @@ class Cipher:
 
     def __init__(self, key: bytes) -> None:
         if len(key) != KEY_BYTES:
-            raise ValueError("a key is 32 bytes")
+            raise ValueError("a key must have 32 bytes")
         aead, self._invalid = _library()
         self._aead = aead(key)
 

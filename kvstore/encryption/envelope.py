@@ -26,7 +26,7 @@ from kvstore.util.reloader import Reloader
 _FINGERPRINT_BYTES: Final = 8
 WRAPPED_BYTES: Final = _FINGERPRINT_BYTES + NONCE_BYTES + KEY_BYTES + TAG_BYTES
 _CHANGED: Final = (
-    "Somebody has changed it: the key is the right one, and the header's checksum was made to fit. Put back a good "
+    "The file was tampered with: the key is correct, and the header's checksum was adjusted to match. Put back a good "
     "copy of the file, or replace this member by a new one."
 )
 
@@ -99,7 +99,7 @@ class Vault:
         try:
             return Cipher(Cipher(master).open(nonce, wrapped[_FINGERPRINT_BYTES + NONCE_BYTES :], context))
         except (BrokenSeal, ValueError):
-            problem = f"the header is not as it was when key {key_id} sealed it"
+            problem = f"the header has changed since key {key_id} sealed it"
             raise CorruptData(path, 0, problem, _CHANGED) from None
 
 
@@ -174,7 +174,7 @@ class KeyReloader(Reloader):
             if digest != self._refused:
                 self._refused = digest
                 self.reloads["failed"] += 1
-                self._on_problem(f"the node goes on with the keys that it had; a start would be refused: {wrong}")
+                self._on_problem(f"the node keeps its previous keys, but a restart would fail: {wrong}")
                 _log.error("encryption_keys_not_reloaded", problem=str(wrong), kept=list(self._vault.numbers))
             return
         before = self._vault.active
@@ -192,13 +192,11 @@ class KeyReloader(Reloader):
         )
         if missing:
             numbers = ", ".join(str(number) for number in missing)
-            raise BadKeys(f"files of this node still need what is not there any more: key {numbers}")
+            raise BadKeys(f"files of this node still need a key that was removed: key {numbers}")
         changed = self._vault.changed(ring)
         if changed:
             numbers = ", ".join(str(number) for number in changed)
-            raise BadKeys(
-                f"there is another key under the number of an old one: {numbers}; give it a number of its own"
-            )
+            raise BadKeys(f"a different key reuses the number of an old one: {numbers}; give it a number of its own")
 
 
 def _digest(content: bytes) -> bytes:

@@ -88,7 +88,7 @@ def _of_file(path: str) -> bytes:
             if not stat.S_ISREG(about.st_mode):
                 raise BadKeys(f"{path} is not a regular file")
             if about.st_mode & _others(about.st_uid, about.st_gid):
-                raise BadKeys(f"{path} holds keys, and others than its owner may use it: chmod 600 {path}")
+                raise BadKeys(f"{path} holds keys, but is accessible to other users: chmod 600 {path}")
             content = file.read(_BYTES_MAX + 1)
     except OSError as failed:
         raise BadKeys(f"the key file {path} cannot be read: {failed.strerror or failed}") from None
@@ -155,18 +155,18 @@ def _parse(content: bytes, where: str) -> KeyRing:
             continue
         if words == [_PLAIN_WORD]:
             if active is not None:
-                raise BadKeys(f"{where}, line {number}: `plain` stands in the first place or nowhere")
+                raise BadKeys(f"{where}, line {number}: `plain` is allowed only as the first key")
             active = PLAIN
             continue
         key_id, key = _key(words, f"{where}, line {number}")
         if key_id in keys or key in keys.values():
-            raise BadKeys(f"{where}, line {number}: key {key_id} is there twice")
+            raise BadKeys(f"{where}, line {number}: key {key_id} occurs twice")
         active = key_id if active is None else active
         keys[key_id] = key
         if len(keys) > limits.ENCRYPTION_KEYS_MAX:
             raise BadKeys(f"{where} has more than {limits.ENCRYPTION_KEYS_MAX} keys")
     if active is None or not keys:
-        raise BadKeys(f"{where} has no key in it; a line is a number and 32 bytes in base64")
+        raise BadKeys(f"{where} has no key in it; each line must be a number and 32 bytes in base64")
     return KeyRing(active, keys)
 
 

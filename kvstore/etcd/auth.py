@@ -257,7 +257,7 @@ class Auths(Service):
         if held is None:
             raise EtcdError(*ROLE_NOT_FOUND)
         if any(verbs not in _TYPES for verbs in held.values()):
-            text = f"etcdserver: {role} has permissions for which etcd has no words: change it with kv role"
+            text = f"etcdserver: {role} has permissions that etcd's API cannot express: change it with kv role"
             raise EtcdError(Code.FAILED_PRECONDITION, text)
         return held
 
@@ -302,7 +302,7 @@ def _check_role(name: str) -> None:
 
 def _check_name(name: str) -> None:
     if not is_name(name):
-        raise EtcdError(Code.INVALID_ARGUMENT, "etcdserver: a name has A-Z a-z 0-9 _ . @ + - and nothing else")
+        raise EtcdError(Code.INVALID_ARGUMENT, "etcdserver: a name may contain only A-Z a-z 0-9 _ . @ + -")
 
 
 def _range(key: bytes, range_end: bytes) -> Span:

@@ -94,7 +94,7 @@ STOPPED: Final = (Code.UNAVAILABLE, "etcdserver: server stopped")
 TIMED_OUT: Final = (Code.UNAVAILABLE, "etcdserver: request timed out")
 CANCELLED: Final = (Code.CANCELLED, "etcdserver: request canceled")
 CORRUPT: Final = (Code.DATA_LOSS, "etcdserver: corrupt cluster")
-INTERNAL: Final = (Code.INTERNAL, "etcdserver: the server failed; its log says more")
+INTERNAL: Final = (Code.INTERNAL, "etcdserver: the server failed; see its log")
 
 _OF_STORE: Final[dict[type[KvError], Status]] = {
     of_store.Unauthenticated: INVALID_TOKEN,

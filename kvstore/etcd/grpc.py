@@ -226,12 +226,12 @@ async def _single(stream: Stream) -> bytes:
             async with asyncio.timeout(limits.HTTP_BODY_READ_S_MAX):
                 message = await _next(stream)
         except TimeoutError:
-            raise EtcdError(Code.DEADLINE_EXCEEDED, "grpc: the message has not come whole") from None
+            raise EtcdError(Code.DEADLINE_EXCEEDED, "grpc: the message is incomplete") from None
         if message is not None:
             return message
     elif len(body) >= _PREFIX.size and _size(body) == len(body) - _PREFIX.size:
         return body[_PREFIX.size :]
-    raise EtcdError(Code.INTERNAL, "grpc: this method takes one whole message")
+    raise EtcdError(Code.INTERNAL, "grpc: this method takes exactly one message")
 
 
 async def _next(stream: Stream) -> bytes | None:
@@ -244,7 +244,7 @@ async def _next(stream: Stream) -> bytes | None:
         message = await stream.read(size)
         if len(message) == size:
             return message
-    raise EtcdError(Code.INTERNAL, "grpc: a message breaks off")
+    raise EtcdError(Code.INTERNAL, "grpc: a message is truncated")
 
 
 async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:

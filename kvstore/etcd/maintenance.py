@@ -71,7 +71,7 @@ class Maintenance(Service):
     async def member_add(self, request: MemberAddRequest, call: Call) -> MemberAddResponse:
         """Members have names from the beginning, and etcd's request has none."""
         self.caller(call)
-        raise unimplemented("a member without a name: kv member add NAME HOST:PORT takes one in")
+        raise unimplemented("adding a member without a name: use kv member add NAME HOST:PORT")
 
     async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
         """Removes a member, unless it holds writes that no other member has."""
@@ -89,7 +89,7 @@ class Maintenance(Service):
         """A member that is elsewhere is removed and added again."""
         self.caller(call)
         self._named(request.ID)
-        raise unimplemented("another address for a member")
+        raise unimplemented("changing a member's address")
 
     async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:
         """Makes a member the leader."""
@@ -136,7 +136,7 @@ class Maintenance(Service):
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
         """Members that hold different content, and whether this one has no room; as long as that is so."""
         if request.action != AlarmRequest.GET:
-            raise unimplemented("alarms that clients raise or end")
+            raise unimplemented("activating or deactivating alarms")
         view = await self.store(call).cluster()
         found = [(CORRUPT, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] == DIVERGENCE]
         found += [(NOSPACE, number_of(alarm["node"])) for alarm in view.alarms if alarm["code"] == DATA_FULL]

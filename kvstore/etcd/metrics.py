@@ -109,7 +109,7 @@ def _failed_proposals(requests: Metric) -> Metric:
         for each in requests.samples
         if each.labels["method"] in _WRITES and each.labels["code"] == Code.UNAVAILABLE.name
     )
-    return CounterMetricFamily("etcd_server_proposals_failed", "Writes that failed for want of a majority.", failed)
+    return CounterMetricFamily("etcd_server_proposals_failed", "Writes that failed for lack of a majority.", failed)
 
 
 def _version(name: str, label: str, version: str) -> Metric:

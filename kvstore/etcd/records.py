@@ -48,7 +48,7 @@ def span(key: bytes, range_end: bytes) -> Span:
     if not key:
         raise EtcdError(*KEY_EMPTY)
     if len(key) > limits.KEY_BYTES_MAX or len(range_end) > limits.KEY_BYTES_MAX:
-        raise KeyTooLong(f"a key has {limits.KEY_BYTES_MAX} bytes at most")
+        raise KeyTooLong(f"a key may have at most {limits.KEY_BYTES_MAX} bytes")
     if not range_end:
         return key, successor(key)
     if range_end == _NUL:

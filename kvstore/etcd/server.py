@@ -228,9 +228,9 @@ class EtcdServer:
 
     async def _post_http2(self, path: str, body: bytes | None, call: Call) -> Reply:
         if body is None:
-            raise BadRequest("the body did not come in time")
+            raise BadRequest("the body did not arrive in time")
         if len(body) > limits.ETCD_BODY_BYTES_MAX:
-            raise TooLarge(f"a body has {limits.ETCD_BODY_BYTES_MAX} bytes at most")
+            raise TooLarge(f"a body may have at most {limits.ETCD_BODY_BYTES_MAX} bytes")
         return await self.gateway.post(path, body, call)
 
     # -- called by connections
@@ -249,7 +249,7 @@ class EtcdServer:
 
     def not_tls(self) -> bytes:
         """The complete response to plain HTTP on a TLS port."""
-        answer = self._last_words(EtcdError(Code.INVALID_ARGUMENT, "this port speaks TLS: write https://"), 400)
+        answer = self._last_words(EtcdError(Code.INVALID_ARGUMENT, "this port requires TLS: use https://"), 400)
         return answer.head() + answer.body
 
     def disconnected(self, connection: asyncio.BaseProtocol) -> None:

@@ -115,7 +115,7 @@ class Services(Auths, Maintenance, Watches, Locks):
         if carry_out is None:
             service, name = method.path.split("/")[1:]
             raise EtcdError(
-                Code.UNIMPLEMENTED, f"etcdserver: {name} of {service} is not there; see docs/guides/etcd.md"
+                Code.UNIMPLEMENTED, f"etcdserver: {name} of {service} is not implemented; see docs/guides/etcd.md"
             )
         return carry_out
 

@@ -165,7 +165,7 @@ class _List:
 
     def _txn(self, request: TxnRequest) -> _Response:
         if self._nested:
-            raise unimplemented("a transaction within one that is within another")
+            raise unimplemented("transactions nested more than one level deep")
         before = (*self._before, *self.changed)
         compared = comparisons(request.compare)
         then = _List(request.success, before, nested=True)
@@ -193,7 +193,7 @@ def check_put(request: PutRequest) -> None:
 
 def _check_value(value: bytes) -> None:
     if len(value) > limits.LARGE_VALUE_BYTES_MAX:
-        raise TooLarge(f"a value has {limits.LARGE_VALUE_BYTES_MAX} bytes at most")
+        raise TooLarge(f"a value may have at most {limits.LARGE_VALUE_BYTES_MAX} bytes")
 
 
 def _is_key(start: bytes, end: bytes | None) -> bool:

@@ -236,7 +236,7 @@ async def drained(request: "Request", transport: asyncio.Transport, held: Accoun
             await request.writer.drain()
     except TimeoutError:
         transport.abort()
-        raise ConnectionResetError("the client does not read its answer") from None
+        raise ConnectionResetError("the client is not reading its response") from None
     finally:
         timer.cancel()
         held.close()

@@ -96,7 +96,7 @@ class TokenBody(msgspec.Struct):
 
 
 _CHANGE_ERRORS: Final = (*WRITE_ERRORS, *BODY_ERRORS, AuthRefused, AuthNotFound, UpgradeIncomplete)
-_CHANGED: Final = {200: stamped(AuthChangedBody, "Done; it holds on the node that answers.")}
+_CHANGED: Final = {200: stamped(AuthChangedBody, "Done, and in effect on the responding node.")}
 
 
 def _name(about: str) -> Parameter:
@@ -114,7 +114,7 @@ def _change(body: type[msgspec.Struct] | None = None, given: Parameter | None = 
     return Operation(parse.TIMEOUT, _CHANGED, _CHANGE_ERRORS, given=given, body=content)
 
 
-GET_AUTH: Final = Operation(parse.NOTHING, {200: stamped(AuthBody, "How it is on the node that answers.")})
+GET_AUTH: Final = Operation(parse.NOTHING, {200: stamped(AuthBody, "The state on the responding node.")})
 
 
 async def get_auth(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -194,7 +194,7 @@ def name_of(raw_key: str, what: str) -> str:
     name = parse.key_of(raw_key).decode(errors="replace")
     if NAME.fullmatch(name) is None:
         raise BadRequest(
-            f"this cannot be the name of a {what}: it has 1 to {limits.AUTH_NAME_CHARS_MAX} of A-Z a-z 0-9 _ . @ + -"
+            f"invalid {what} name: it must have 1 to {limits.AUTH_NAME_CHARS_MAX} of A-Z a-z 0-9 _ . @ + -"
         )
     return name
 
@@ -250,7 +250,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         prefix = self._given("prefix")
         start, end = self._given("start"), self._given("end")
         if sum((key is not None, prefix is not None, start is not None or end is not None)) != 1:
-            raise BadRequest("give a key, a prefix (an empty one: all keys), or start and end")
+            raise BadRequest("give a key, a prefix (empty for all keys), or start and end")
         span: tuple[bytes, bytes | None]
         if key is not None:
             if not key:
@@ -264,7 +264,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
                 raise BadRequest("the end is not above the start, so the range is empty")
         for each in (key, prefix, start, end):
             if each is not None and len(each) > limits.KEY_BYTES_MAX:
-                raise KeyTooLong(f"a key has {limits.KEY_BYTES_MAX} bytes at most")
+                raise KeyTooLong(f"a key may have at most {limits.KEY_BYTES_MAX} bytes")
         return sum({VERBS[verb] for verb in self.verbs}), *span
 
     def _given(self, name: str) -> bytes | None:

@@ -125,7 +125,7 @@ _RESULTS: Final[Schema] = {
 }
 POST_BATCH: Final = Operation(
     parse.WRITE,
-    {200: stamped(_RESULTS, "Each operation has its answer.")},
+    {200: stamped(_RESULTS, "One result for each operation.")},
     (*WRITE_ERRORS, *BODY_ERRORS),
     headers=(STAMP,),
     body={JSON: BatchBody, MSGPACK: PackedBatchBody},
@@ -136,7 +136,10 @@ async def post_batch(services: Services, request: Request, raw_key: str, query: 
     """Executes every operation of the body; 200 as soon as each has its result."""
     level, timeout_s = parse.write_options(query)
     if has_idempotency_headers(request):
-        raise BadRequest("a batch is named operation by operation: idempotency_key, or session, floor and sequence")
+        raise BadRequest(
+            "a batch takes no idempotency header; give each operation an idempotency_key, or use session, floor and "
+            "sequence"
+        )
     observe_stamp(services, request)
     with services.budget.account("requests") as held:
         body, took_s = await read_body(request, limits.BATCH_BODY_BYTES_MAX, held, timeout_s)
@@ -180,7 +183,7 @@ def _decoded(body: bytes, kind: str) -> BatchBody | PackedBatchBody:
             return _from_json(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as wrong:
         raise BadRequest(f"the body is not a batch: {wrong}; nothing was executed") from wrong
-    raise BadRequest(f"a batch is {JSON} or {MSGPACK}")
+    raise BadRequest(f"the Content-Type of a batch must be {JSON} or {MSGPACK}")
 
 
 def _op(item: _Op, batch: BatchBody | PackedBatchBody, default: Level) -> BatchItem | KvError:
@@ -232,14 +235,14 @@ def _idempotency_token(item: DeleteOp, batch: BatchBody | PackedBatchBody) -> Id
     if item.idempotency_key is not None:
         key = item.idempotency_key.strip().encode("utf-8", "surrogateescape")
         if item.sequence is not None:
-            raise ValueError("give one of idempotency_key and sequence")
+            raise ValueError("give idempotency_key or sequence, not both")
         if not 0 < len(key) <= limits.IDEMPOTENCY_KEY_BYTES_MAX:
-            raise ValueError(f"an idempotency_key has 1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+            raise ValueError(f"an idempotency_key must have 1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes")
         return key
     if item.sequence is None:
         return None
     if batch.session is None or batch.floor is None or batch.floor > item.sequence:
-        raise ValueError("a sequence goes with the batch's session and a floor that is not above it")
+        raise ValueError("a sequence requires the batch's session, and a floor that is not above the sequence")
     return batch.session, item.sequence, batch.floor
 
 

@@ -83,7 +83,7 @@ async def add_member(services: Services, request: Request, raw_key: str, query: 
 
 REMOVE_MEMBER: Final = Operation(
     parse.REMOVAL,
-    {200: Response("The cluster without it.", structured(RemovedBody))},
+    {200: Response("The cluster after the removal.", structured(RemovedBody))},
     (*WRITE_ERRORS, MembershipRefused),
     given=Opaque("name", limits.KEY_BYTES_MAX, "The member."),
 )
@@ -161,7 +161,7 @@ async def get_docs(services: Services, request: Request, raw_key: str, query: st
     return Answer(200, _PAGE, services.explained())
 
 
-GET_TRACE: Final = Operation(parse.TRACE, {200: Response("One event a line.", {NDJSON: TEXT})})
+GET_TRACE: Final = Operation(parse.TRACE, {200: Response("One event per line.", {NDJSON: TEXT})})
 
 
 async def get_trace(services: Services, request: Request, raw_key: str, query: str) -> Answer:
@@ -234,7 +234,7 @@ class SettingsBody(msgspec.Struct):
     settings: dict[str, SettingBody]
 
 
-_SETTINGS: Final = {200: stamped(SettingsBody, "The settings, as they are now.")}
+_SETTINGS: Final = {200: stamped(SettingsBody, "The current settings.")}
 
 GET_SETTINGS: Final = Operation(parse.TIMEOUT, _SETTINGS, READ_ERRORS)
 
@@ -260,11 +260,9 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
     body, _ = await read_body_as(services, request, NewValue)
     bounds = SETTABLE.get(name)
     if bounds is None:
-        raise BadRequest(
-            f"there is no setting of this name; there are {', '.join(CHANGEABLE)}, db1_bytes_max, db1_evict, ..."
-        )
+        raise BadRequest(f"unknown setting; the settings are {', '.join(CHANGEABLE)}, db1_bytes_max, db1_evict, ...")
     if not bounds.allow(body.value):
-        raise BadRequest(f"{name} is between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
+        raise BadRequest(f"{name} must be between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
     await services.store.write(commands.set_setting(name, body.value), timeout_s=timeout_s)
     return await _settings_answer(services, request, timeout_s)
 

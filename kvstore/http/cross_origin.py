@@ -149,4 +149,4 @@ def _name_of(host: str) -> str:
 
 def _refused(origin: str | None, why: str) -> Forbidden:
     named = origin if origin is not None and ORIGIN.fullmatch(origin) else "ORIGIN"
-    return Forbidden(f"{why}; if it may, start the node with --allowed-origins {named}")
+    return Forbidden(f"{why}; to allow it, start the node with --allowed-origins {named}")

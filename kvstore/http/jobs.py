@@ -13,7 +13,7 @@ from kvstore.http.request import Request, Services, structured_answer
 from kvstore.node.datatypes.jobs import job_queues
 from kvstore.util.clock import SystemClock
 
-_DATABASE: Final = Number("database", 0, limits.REDIS_DATABASES - 1, "Only those in this Redis database.")
+_DATABASE: Final = Number("database", 0, limits.REDIS_DATABASES - 1, "Only the queues in this Redis database.")
 _QUERY: Final = Query(_DATABASE, parse.TIMEOUT_MS)
 
 

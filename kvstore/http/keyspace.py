@@ -55,7 +55,7 @@ _KEY: Final = Key("key", "Only this key; instead of a range.", bytes_min=1)
 _RANGE: Final = (_KEY, parse.PREFIX, parse.START, parse.END)
 _PAGE: Final = (parse.CURSOR, parse.READ_LEVEL, parse.TIMEOUT_MS)
 _WRITE_LEVEL: Final = Levels(
-    (Level.QUORUM, Level.ALL), "How much durability is waited for.", "collections are written at level quorum or all"
+    (Level.QUORUM, Level.ALL), "The write level to wait for.", "collections are written at level quorum or all"
 )
 # Table, version, part and offset; the name follows.
 _CURSOR: Final = Struct(">BQII")
@@ -122,7 +122,11 @@ class KeyListBody(msgspec.Struct):
 
 
 _KEYS_LIMIT: Final = Number(
-    "limit", 0, limits.RANGE_LIMIT_DEFAULT, "At most so many keys; 0 only counts.", default=limits.RANGE_LIMIT_DEFAULT
+    "limit",
+    0,
+    limits.RANGE_LIMIT_DEFAULT,
+    "The maximum number of keys; 0 only counts them.",
+    default=limits.RANGE_LIMIT_DEFAULT,
 )
 GET_KEYS: Final = Operation(
     Query(*_RANGE, _KEYS_LIMIT, *_PAGE), {200: stamped(KeyListBody, "A page of keys.")}, READ_ERRORS
@@ -151,7 +155,7 @@ class DumpBody(msgspec.Struct):
 
 
 _DUMP_LIMIT: Final = Number(
-    "limit", 1, limits.DUMP_ELEMENTS_MAX, "At most so many elements.", default=limits.DUMP_ELEMENTS_MAX
+    "limit", 1, limits.DUMP_ELEMENTS_MAX, "The maximum number of elements.", default=limits.DUMP_ELEMENTS_MAX
 )
 GET_DUMP: Final = Operation(
     Query(*_RANGE, _DUMP_LIMIT, *_PAGE), {200: stamped(DumpBody, "A page of contents.")}, (*READ_ERRORS, Compacted)
@@ -281,7 +285,7 @@ class UsageBody(msgspec.Struct):
     cursor: str | None
 
 
-_USAGE_PREFIX: Final = Key("prefix", "Only keys that begin with it.")
+_USAGE_PREFIX: Final = Key("prefix", "Only keys with this prefix.")
 _DATABASE: Final = Number("database", 0, limits.REDIS_DATABASES - 1, "Only this Redis database; prefix is within it.")
 _DEPTH: Final = Number(
     "depth", 0, limits.USAGE_DEPTH_MAX, "Segments after the prefix to group by; each ends with / or :.", default=1

@@ -98,7 +98,7 @@ _READ_LINES: Final = b'%bETag: "%d"\r\nKV-Version: %d\r\n%b'
 
 
 _KEY: Final = Key("key", "The key: any bytes, percent-encoded; decoded once and never normalised.", bytes_min=1)
-_VERSION: Final = Header("KV-Version", "How often the key was put since it was created.", WHOLE)
+_VERSION: Final = Header("KV-Version", "The number of puts since the key was created.", WHOLE)
 _ETAG: Final = Header(
     "ETag", "The mod_revision, in quotes; none while a write is pending.", matching(parse.ENTITY_TAG.pattern)
 )
@@ -106,7 +106,7 @@ _TAGS: Final = matching(r"\*|" + parse.ENTITY_TAG.pattern, '"42"')
 _IF_MATCH: Final = Header("If-Match", "The key's mod_revision, in quotes; or * if it only has to exist.", _TAGS)
 _IF_NONE_MATCH: Final = Header("If-None-Match", "The key must be absent.", {"type": "string", "enum": ["*"]})
 _PENDING: Final = Response(
-    "Taken, not committed yet (level one).",
+    "Accepted at level one, and not committed yet.",
     structured(WriteBody),
     (Header("Location", "The receipt.", TEXT, True), STAMPED),
 )
@@ -275,13 +275,13 @@ GET: Final = Operation(
             {OCTETS: BYTES, **structured(RecordBody)},
             (_ETAG, _VERSION, *_STATE),
         ),
-        304: Response("The client has it already.", {}, (_ETAG, _VERSION, *_STATE)),
+        304: Response("The client's cached copy is current.", {}, (_ETAG, _VERSION, *_STATE)),
     },
     (*READ_ERRORS, NotFound, PreconditionFailed, Compacted, Divergence),
     given=_KEY,
     headers=(
         Header("If-Match", "Answer 412 if the key has another mod_revision.", _TAGS),
-        Header("If-None-Match", "Answer 304 if the key has this mod_revision still.", _TAGS),
+        Header("If-None-Match", "Answer 304 if the key still has this mod_revision.", _TAGS),
         STAMP,
     ),
 )
@@ -512,7 +512,7 @@ async def _lines(
             page = await _page(services, options)
         except KvError as failed:
             _log.warning("range_stream_cut", code=failed.code, detail=failed.detail)
-            raise ConnectionAbortedError("the stream cannot go on") from failed
+            raise ConnectionAbortedError("the response stream cannot continue") from failed
         held.set(memory_of(page.records, _row_bytes(options)))
 
 
@@ -520,7 +520,7 @@ async def _lines(
 
 GET_RECEIPT: Final = Operation(
     parse.TIMEOUT,
-    {200: stamped(ReceiptBody, "What became of it.")},
+    {200: stamped(ReceiptBody, "The outcome of the write.")},
     READ_ERRORS,
     given=Opaque(
         "id",

@@ -123,7 +123,7 @@ _LEASE: Final = Number("id", 1, limits.REVISION_MAX, "The lease.")
 
 KEEP_ALIVE: Final = Operation(
     parse.TIMEOUT,
-    {200: stamped(LeaseBody, "It has its whole time again.")},
+    {200: stamped(LeaseBody, "The lease is renewed for its whole time to live.")},
     (*WRITE_ERRORS, LeaseNotFound),
     given=_LEASE,
 )
@@ -256,7 +256,7 @@ async def _answers(
                     return
                 body = msgspec.json.decode(line, type=KeepAliveBody)
             except (KvError, msgspec.DecodeError, UnicodeDecodeError) as wrong:
-                error = wrong if isinstance(wrong, KvError) else BadRequest(f"a line is not what is expected: {wrong}")
+                error = wrong if isinstance(wrong, KvError) else BadRequest(f"a line is malformed: {wrong}")
                 yield _refused(error)
                 return
             try:

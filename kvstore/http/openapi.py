@@ -90,7 +90,7 @@ def _operation(route: Route) -> dict[str, Any]:
     summary, _, more = (inspect.getdoc(route.handler) or "").replace("\n", " ").partition(". ")
     result: dict[str, Any] = {
         "operationId": f"head_{route.handler.__name__}" if head else route.handler.__name__,
-        "summary": summary.rstrip(".") + (": the head of the answer only" if head else ""),
+        "summary": summary.rstrip(".") + (": headers only" if head else ""),
         "parameters": [
             *([_parameter(about.given, "path")] if about.given else ()),
             *(_parameter(each, "query") for each in about.query.parameters),

@@ -86,7 +86,7 @@ def stamped(shape: Shape, about: str) -> Response:
 # -- headers
 
 REQUEST_ID: Final = Header(
-    "X-Request-Id", "The request's id: the client's, if it may be used, else a new one.", TEXT, True
+    "X-Request-Id", "The request's id: the client's if it is valid, otherwise a new one.", TEXT, True
 )
 STAMP: Final = Header(
     "KV-Stamp",
@@ -94,18 +94,20 @@ STAMP: Final = Header(
     matching(parse.STAMP.pattern, "1795472243071.0.n1.0"),
 )
 STAMPED: Final = STAMP._replace(always=True)
-RETRY_AFTER: Final = Header("Retry-After", "Seconds after which it may be tried again.", WHOLE)
+RETRY_AFTER: Final = Header("Retry-After", "Seconds to wait before a retry.", WHOLE)
 WWW_AUTHENTICATE: Final = Header("WWW-Authenticate", "The authentication scheme: Bearer.", TEXT)
 REVISION: Final = Header("KV-Revision", "The revision of the write, or of the state that answered.", WHOLE, True)
-APPLIED_INDEX: Final = Header("KV-Applied-Index", "How much of the log the answering state has.", WHOLE, True)
+APPLIED_INDEX: Final = Header("KV-Applied-Index", "The last log index applied to the state that answered.", WHOLE, True)
 
 _IDEMPOTENCY_KEY: Final = Header(
     "Idempotency-Key",
-    "Names a write, so that it can be sent again.",
+    "Identifies a write, so that it can be retried safely.",
     {"type": "string", "minLength": 1, "maxLength": limits.IDEMPOTENCY_KEY_BYTES_MAX, "examples": ["order-66"]},
 )
 _SESSION: Final = Header(
-    "KV-Session", "SESSION/SEQUENCE/FLOOR names a write.", matching(parse.SESSION.pattern, "41/7/6")
+    "KV-Session",
+    "SESSION/SEQUENCE/FLOOR: identifies a write within a session.",
+    matching(parse.SESSION.pattern, "41/7/6"),
 )
 IDEMPOTENCY_HEADERS: Final = (STAMP, _IDEMPOTENCY_KEY, _SESSION)
 """What `kvstore.http.request.idempotency_token_of` reads."""

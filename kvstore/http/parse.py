@@ -150,7 +150,9 @@ class Query:
                 continue
             name, _, raw = part.partition("=")
             if name not in self._names:
-                known = f"known here: {', '.join(sorted(self._names))}" if self._names else "none is known here"
+                known = (
+                    f"this route takes: {', '.join(sorted(self._names))}" if self._names else "this route takes none"
+                )
                 raise BadRequest(f"unknown parameter {name[:64]!a}; {known}")
             if name in given:
                 raise BadRequest(f"the parameter {name} is given twice")
@@ -176,58 +178,60 @@ READ_LEVEL: Final = Levels(
 )
 SNAPSHOT_LEVEL: Final = Levels(
     (Level.ONE, Level.QUORUM),
-    "What it has: all that was acknowledged before, or at one what the node has.",
+    "What the backup contains: every acknowledged write, or at level one what this node has applied.",
     "a backup is taken at level one or quorum",
 )
 DELETE_LEVEL: Final = Levels(
     (Level.QUORUM, Level.ALL),
-    "How much durability is waited for.",
+    "The write level to wait for.",
     "a range is deleted at level quorum or all: at one, its node may not know the keys",
 )
 TXN_LEVEL: Final = Levels(
     (Level.QUORUM, Level.ALL),
-    "How much durability is waited for.",
+    "The write level to wait for.",
     "a transaction takes level quorum or all: at one, its node may not know the present values",
 )
 TIMEOUT_MS: Final = Number(
     "timeout_ms",
     1,
     limits.TIMEOUT_MS_MAX,
-    "How long the answer may take, from the head of the request.",
+    "The time limit, counted from the arrival of the request's headers.",
     default=limits.TIMEOUT_MS_DEFAULT,
 )
-LEASE: Final = Number("lease", 1, limits.REVISION_MAX, "The lease with which the key ends; not at level one.")
+LEASE: Final = Number("lease", 1, limits.REVISION_MAX, "The lease to attach the key to; not at level one.")
 TTL_SECONDS: Final = Seconds(
     "ttl_seconds",
     limits.LEASE_TTL_MS_MIN,
     limits.LEASE_TTL_MS_MAX,
-    "The key ends after so long, with a new lease of its own; instead of lease, and not at level one either.",
+    "The key's time to live, by a new lease of its own. Not together with lease, and not at level one.",
 )
 MIN_REVISION: Final = Number("min_revision", 0, limits.REVISION_MAX, "Wait until this revision is reached.")
 MAX_STALENESS_MS: Final = Number(
     "max_staleness_ms",
     0,
     limits.TIMEOUT_MS_MAX,
-    "Level one only: wait until nothing lacks that was acknowledged longer ago.",
+    "Level one only: wait until the node's state is at most this old.",
 )
-REVISION: Final = Number("revision", 0, limits.REVISION_MAX, "Read as it was at this revision; 0 is the empty store.")
+REVISION: Final = Number("revision", 0, limits.REVISION_MAX, "Read the state at this revision; 0 is the empty store.")
 AT_MS: Final = Number("at_ms", 0, limits.REVISION_MAX, "The time, in milliseconds since 1970.")
-PREFIX: Final = Key("prefix", "All keys that begin with it; instead of start and end.")
+PREFIX: Final = Key("prefix", "All keys with this prefix; instead of start and end.")
 START: Final = Key("start", "The first key.")
-END: Final = Key("end", "The first key that does not belong to it any more; an empty one is no end.")
-LIMIT: Final = Number("limit", 1, limits.RANGE_LIMIT_MAX, "At most so many keys. A stream has no limit by itself.")
+END: Final = Key("end", "The exclusive end of the range; empty for no upper bound.")
+LIMIT: Final = Number(
+    "limit", 1, limits.RANGE_LIMIT_MAX, "The maximum number of keys. A streamed response has no default limit."
+)
 CURSOR: Final = Opaque("cursor", limits.CURSOR_CHARS_MAX, "The cursor of the previous page.")
 REVERSE: Final = Flag("reverse", "From the last key to the first.")
 KEYS_ONLY: Final = Flag("keys_only", "Leave the values out.")
 COUNT_ONLY: Final = Flag("count_only", "Only count the keys.")
 DRY_RUN: Final = Flag("dry_run", "Only count them.")
-WATCHED_KEY: Final = Key("key", "This key; or else give prefix.", bytes_min=1)
-WATCHED_PREFIX: Final = Key("prefix", "All keys that begin with it; an empty one is all.")
+WATCHED_KEY: Final = Key("key", "The key to watch; instead of prefix.", bytes_min=1)
+WATCHED_PREFIX: Final = Key("prefix", "Watch all keys with this prefix; empty for all keys.")
 FROM: Final = Number("from", 1, limits.REVISION_MAX, "The first revision to send; by default the next one.")
 PREVIOUS: Final = Flag("previous", "Also send the record before each change.")
-FORCE: Final = Flag("force", "Also where acknowledged writes at level one may be lost with the member.")
+FORCE: Final = Flag("force", "Remove the member even if acknowledged writes at level one may be lost with it.")
 TRACE_FROM: Final = Number("from", 1, limits.REVISION_MAX, "The number of the first event to send.")
-TRACE_LIMIT: Final = Number("limit", 1, limits.TRACE_EVENTS_MAX, "At most so many events.")
+TRACE_LIMIT: Final = Number("limit", 1, limits.TRACE_EVENTS_MAX, "The maximum number of events.")
 
 NOTHING: Final = Query()
 TRACE: Final = Query(TRACE_FROM, TRACE_LIMIT)
@@ -397,7 +401,7 @@ def watch_options(query: str, last_event_id: str | None) -> WatchOptions:
     start = FROM.of(given)
     if last_event_id:
         if DIGITS.fullmatch(last_event_id.encode("utf-8", "surrogateescape")) is None:
-            raise BadRequest("Last-Event-ID must be a revision, as a watch has sent it")
+            raise BadRequest("Last-Event-ID must be a revision that a watch has sent")
         start = min(int(last_event_id) + 1, limits.REVISION_MAX)
     return WatchOptions(key or prefix or b"", key is None, start, PREVIOUS.of(given), timeout_s(given))
 
@@ -446,12 +450,12 @@ def read_options(query: str) -> ReadOptions:
     level = LEVEL.of(given)
     min_revision, staleness_ms = MIN_REVISION.of(given), MAX_STALENESS_MS.of(given)
     if staleness_ms is not None and level is not Level.ONE:
-        raise BadRequest("max_staleness_ms goes with level one; the other levels are never stale")
+        raise BadRequest("max_staleness_ms requires level one; the other levels are never stale")
     revision = REVISION.of(given)
     if revision is not None and (level is Level.ALL or min_revision is not None or staleness_ms is not None):
         raise BadRequest(
-            "a read at a revision is the same everywhere and for ever: it takes no min_revision, no max_staleness_ms, "
-            "and not level all"
+            "a read at a revision cannot be combined with min_revision, max_staleness_ms or level all: its result "
+            "never changes"
         )
     staleness_s = None if staleness_ms is None else staleness_ms / 1_000
     return ReadOptions(level, timeout_s(given), min_revision, staleness_s, revision)
@@ -478,7 +482,7 @@ def range_options(query: str) -> RangeOptions:
     if at is not None and (at.after < start or (end is not None and at.after >= end)):
         raise BadRequest("the cursor belongs to another range")
     if at is not None and options.revision not in (None, at.revision):
-        raise BadRequest("the cursor belongs to another revision; it needs no revision beside it")
+        raise BadRequest("the cursor belongs to another revision; send it without the revision parameter")
     if options.count_only and (at is not None or options.limit is not None):
         raise BadRequest("count_only counts the whole range: give it neither limit nor cursor")
     return options
@@ -500,7 +504,7 @@ def write_condition(if_match: Sequence[str], if_none_match: Sequence[str], *, de
     if not if_match and not if_none_match:
         return None
     if len(if_match) + len(if_none_match) > 1:
-        raise BadRequest("give one of If-Match and If-None-Match, once")
+        raise BadRequest("give only one If-Match or If-None-Match header")
     if if_none_match:
         if deleting:
             raise BadRequest("If-None-Match has no meaning for a delete")
@@ -534,11 +538,11 @@ def idempotency_token(keys: Sequence[str], sessions: Sequence[str]) -> Idempoten
     BadRequest.
     """
     if len(keys) + len(sessions) > 1:
-        raise BadRequest("give one of Idempotency-Key and KV-Session, once")
+        raise BadRequest("give only one Idempotency-Key or KV-Session header")
     if keys:
         key = keys[0].strip().encode("utf-8", "surrogateescape")
         if not 0 < len(key) <= limits.IDEMPOTENCY_KEY_BYTES_MAX:
-            raise BadRequest(f"an Idempotency-Key has 1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+            raise BadRequest(f"an Idempotency-Key must have 1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes")
         return key
     if not sessions:
         return None
@@ -562,7 +566,7 @@ def stamp(text: str) -> Stamp:
 def number_of(raw: str, what: str) -> int:
     """The number of a session or a lease in a path. Raises BadRequest."""
     if DIGITS.fullmatch(raw.encode("utf-8", "surrogateescape")) is None or not 0 < int(raw) <= limits.REVISION_MAX:
-        raise BadRequest(f"a {what} is a whole number")
+        raise BadRequest(f"a {what} must be a whole number")
     return int(raw)
 
 
@@ -580,19 +584,19 @@ def cursor(at: Cursor, *, reverse: bool) -> str:
 def cursor_of(raw: bytes, *, reverse: bool) -> Cursor:
     """Decodes a cursor. Raises BadRequest for one that `cursor` did not write, or wrote for the other direction."""
     if len(raw) > limits.CURSOR_CHARS_MAX:
-        raise BadRequest("the cursor is too long to be one of ours")
+        raise BadRequest("the cursor is too long to be valid")
     try:
         decoded = base64.b64decode(raw + b"=" * (-len(raw) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         decoded = b""
     after = decoded[1 + _CURSOR.size :]
     if decoded[:1] not in (b"<", b">") or not 0 < len(after) <= limits.KEY_BYTES_MAX:
-        raise BadRequest("the cursor is not one that this API gave out")
+        raise BadRequest("the cursor was not issued by this API")
     if (decoded[:1] == b"<") != reverse:
-        raise BadRequest("the cursor was given out for the other direction")
+        raise BadRequest("the cursor was issued for the opposite direction")
     revision, total = _CURSOR.unpack_from(decoded, 1)
     if max(revision, total) > limits.REVISION_MAX:
-        raise BadRequest("the cursor is not one that this API gave out")
+        raise BadRequest("the cursor was not issued by this API")
     return Cursor(after, revision, total)
 
 

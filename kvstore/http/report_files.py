@@ -68,7 +68,7 @@ class Reports:
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         if self._reading >= limits.UI_REPORTS_READ_AT_ONCE_MAX:
-            raise Overloaded("other reports are being read", retry_after_s=1.0)
+            raise Overloaded("too many reports are being read; retry shortly", retry_after_s=1.0)
         self._reading += 1
         try:
             return await asyncio.to_thread(work)

@@ -475,7 +475,7 @@ async def read_body_as(
             return msgspec.convert(msgspec.msgpack.decode(body) if body else {}, shape, builtin_types=(bytes,)), took_s
         return msgspec.json.decode(body or b"{}", type=shape), took_s
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as wrong:
-        raise BadRequest(f"the body is not what is expected here: {wrong}") from wrong
+        raise BadRequest(f"the request body is invalid: {wrong}") from wrong
 
 
 def media_type(request: Request) -> str:
@@ -491,7 +491,7 @@ def plain_bytes(name: str, plain: Any, encoded: Any) -> bytes:
         try:
             return base64.b64decode(encoded, validate=True)
         except ValueError as wrong:
-            raise BadRequest(f"{name}_base64 is no base64") from wrong
+            raise BadRequest(f"{name}_base64 is not valid base64") from wrong
     raise BadRequest(f'give "{name}", which is text, or "{name}_base64"')
 
 

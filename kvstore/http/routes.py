@@ -45,7 +45,7 @@ _ABOUT: Final = {
     "open": "open to all",
     "metrics": "open to all, unless metrics_private is set: then to every user",
     "known": "every user",
-    "own": "every user for the own one, admin for others",
+    "own": "any user for their own, admin for others",
     "group": "read and watch on the stream",
     "each": "for each operation: read, write or delete on its key or range",
 }

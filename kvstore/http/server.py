@@ -284,7 +284,7 @@ class HttpServer:
         self._cross_origin.check(route, request)
         for header in endpoint.refused_headers:
             if header in request.headers:
-                raise BadRequest(f"{header} has no meaning here, and is not ignored: nothing was done")
+                raise BadRequest(f"{header} is not supported by this route; nothing was done")
         if not self._authenticator.enabled or self._is_open(route):
             return self._anonymous
         authorization, transport = request.headers.get(hdrs.AUTHORIZATION), request.transport
@@ -366,7 +366,7 @@ class HttpServer:
         else:
             fields = _log_fields(request, request_id)
             _log.error("request_failed", method=route.method, path=route.path, exc_info=raised, **fields)
-            error = InternalError("the server failed; its log has more under this request id")
+            error = InternalError("the server failed; see its log under this request id")
         level = None
         if route.levelled:
             level = parse.level_of(parse.split_target(request.raw_path)[1])
@@ -422,7 +422,7 @@ class HttpServer:
 
     def not_tls(self) -> bytes:
         """See `kvstore.net.listener.Refusals`. The TLS metrics count it."""
-        error = BadRequest("this port speaks TLS and nothing else: write https:// in place of http://")
+        error = BadRequest("this port requires TLS: use https:// instead of http://")
         answer = self._refuse(error, counted=False)
         return answer.head(body=answer.body)
 

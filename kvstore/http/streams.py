@@ -94,7 +94,7 @@ _AFTER: Final = Opaque(
     _ID,
     "1795472243071-0",
 )
-_LIMIT: Final = Number("limit", 1, limits.EVENTS_AT_ONCE_MAX, "At most so many events.", default=100)
+_LIMIT: Final = Number("limit", 1, limits.EVENTS_AT_ONCE_MAX, "The maximum number of events.", default=100)
 _WAIT_MS: Final = Number(
     "wait_ms",
     0,
@@ -104,7 +104,7 @@ _WAIT_MS: Final = Number(
 )
 _REVERSE: Final = parse.Flag("reverse", "From the last event to the first.")
 _GROUP: Final = Key("group", "The group.", bytes_min=1)
-_PREFIX: Final = Key("prefix", "Only those that begin with it.")
+_PREFIX: Final = Key("prefix", "Only streams with this prefix.")
 
 READ: Final = Query(_AFTER, _LIMIT, _REVERSE, _WAIT_MS, parse.READ_LEVEL, parse.TIMEOUT_MS)
 LIST: Final = Query(_PREFIX, parse.TIMEOUT_MS)
@@ -273,16 +273,16 @@ def fields_of(fields: dict[str, str], encoded: dict[str, str]) -> bytes:
         try:
             packed_fields += [name.encode(), base64.b64decode(value, validate=True)]
         except ValueError:
-            raise BadRequest(f"the field {name[:64]!r} is no base64") from None
+            raise BadRequest(f"the field {name[:64]!r} is not valid base64") from None
     if not packed_fields:
-        raise BadRequest("an event has one field at least")
+        raise BadRequest("an event must have at least one field")
     return _packed(packed_fields)
 
 
 def _packed(fields: list[bytes]) -> bytes:
     packed = pack_fields(fields)
     if len(packed) > limits.EVENT_BYTES_MAX:
-        raise TooLarge(f"an event has {limits.EVENT_BYTES_MAX:,} bytes at most")
+        raise TooLarge(f"an event may have at most {limits.EVENT_BYTES_MAX:,} bytes")
     return packed
 
 
@@ -297,7 +297,7 @@ _CLOUD_EVENT: Final[Schema] = {
 }
 APPEND: Final = Operation(
     parse.TXN,
-    {201: stamped(AppendedBody, "The event is in the stream.")},
+    {201: stamped(AppendedBody, "The event was appended.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, StreamFull, EventIdLow, UpgradeIncomplete, WrongType),
     given=_STREAM,
     headers=IDEMPOTENCY_HEADERS,
@@ -336,7 +336,7 @@ async def append(services: Services, request: Request, raw_key: str, query: str)
         )
         wanted = b"" if body.id is None else event_id_of(body.id)
         if wanted == FIRST_ID:
-            raise BadRequest("an event's id is above 0-0")
+            raise BadRequest("an event's id must be above 0-0")
         packed = fields_of(body.fields, body.fields_base64)
     op = commands.stream(STREAM_ADD, name, wanted, packed, None, 0, idempotency_token=idempotency_token)
     result = await _change(services, op, timeout_s - took_s, level)
@@ -461,7 +461,7 @@ async def remove(services: Services, request: Request, raw_key: str, query: str)
 
 PUT_BOUNDS: Final = Operation(
     parse.TIMEOUT,
-    {200: stamped(BoundsBody, "They hold from the next event on.")},
+    {200: stamped(BoundsBody, "The bounds apply from the next event on.")},
     (*WRITE_ERRORS, *BODY_ERRORS, StreamFull, UpgradeIncomplete, WrongType),
     given=_STREAM,
     body=structured(BoundsBody),
@@ -608,7 +608,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
 
 ACKNOWLEDGE: Final = Operation(
     parse.TIMEOUT,
-    {200: stamped(CountBody, "How many of them were pending.")},
+    {200: stamped(CountBody, "The number of these events that were pending.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete, WrongType),
     given=_STREAM,
     headers=IDEMPOTENCY_HEADERS,

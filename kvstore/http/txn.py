@@ -239,7 +239,7 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
 
 DELETE_RANGE: Final = Operation(
     parse.RANGE_DELETE,
-    {200: stamped(RangeDeleteBody, "How many keys it took, or would take.")},
+    {200: stamped(RangeDeleteBody, "The number of keys that were deleted, or would be.")},
     (*IDEMPOTENT_WRITE_ERRORS, *BODY_ERRORS),
     headers=IDEMPOTENCY_HEADERS,
 )
@@ -279,7 +279,7 @@ async def revision_at(services: Services, request: Request, raw_key: str, query:
 
 COMPACT: Final = Operation(
     parse.TIMEOUT,
-    {200: stamped(CompactBody, "The history before it is forgotten.")},
+    {200: stamped(CompactBody, "The history before this revision is discarded.")},
     (*WRITE_ERRORS, *BODY_ERRORS, Compacted),
     body=structured(CompactBody),
 )
@@ -322,14 +322,14 @@ def _comparison(body: CompareBody) -> Comparison:
     to: Any = body.to
     if body.target == "value":
         if isinstance(to, (bool, int)):
-            raise BadRequest("a value is compared to text, or to to_base64")
+            raise BadRequest("a comparison of a value needs text in to, or to_base64")
         to = plain_bytes("to", to, body.to_base64)
     elif body.target == "exists":
         if to is not UNSET and not isinstance(to, bool):
-            raise BadRequest("exists is compared to true or false")
+            raise BadRequest("exists must be compared to true or false")
         to = int(to is UNSET or to)
     elif not isinstance(to, int) or isinstance(to, bool):
-        raise BadRequest(f"{body.target} is compared to a whole number")
+        raise BadRequest(f"{body.target} must be compared to a whole number")
     return _TARGETS[body.target], key, _RELATIONS[body.relation], to
 
 
@@ -352,7 +352,7 @@ def _step(body: _Step) -> Step:
     if isinstance(body, DeleteStep):
         return (OP_DELETE, key)
     if body.lease and body.keep_lease:
-        raise BadRequest("give lease, the id of one, or keep_lease")
+        raise BadRequest("give lease (a lease id) or keep_lease, not both")
     value = plain_bytes("value", body.value, body.value_base64)
     return (OP_PUT, key, value, KEEP_LEASE if body.keep_lease else body.lease)
 

@@ -82,7 +82,7 @@ def _read(folder: Traversable, prefix: str, loaded: dict[str, File]) -> None:
         kind = _TYPES.get(each.name.rpartition(".")[2])
         body = each.read_bytes()
         if kind is None or len(body) > limits.UI_FILE_BYTES_MAX:
-            raise RuntimeError(f"kvstore/ui/{prefix}{each.name} is no file of the page")
+            raise RuntimeError(f"kvstore/ui/{prefix}{each.name} is not a file of the web page")
         name = prefix + each.name
         tag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
         policy = FRAME_POLICY if name == FRAME else PAGE_POLICY
@@ -95,10 +95,10 @@ def _read(folder: Traversable, prefix: str, loaded: dict[str, File]) -> None:
         loaded[name] = File(tag, headers, body)
 
 
-_TAG_HEADER: Final = Header("ETag", "Of the file's content.", TEXT, True)
-_POLICY_HEADER: Final = Header("Content-Security-Policy", "What a browser may do with it.", TEXT, True)
+_TAG_HEADER: Final = Header("ETag", "The entity tag of the file's content.", TEXT, True)
+_POLICY_HEADER: Final = Header("Content-Security-Policy", "The content security policy of the file.", TEXT, True)
 _KNOWN_TAGS: Final = Header("If-None-Match", "Entity tags that the client has cached.", TEXT)
-_UNCHANGED: Final = Response("It is as it was.", {}, (_TAG_HEADER, _POLICY_HEADER))
+_UNCHANGED: Final = Response("The file has not changed.", {}, (_TAG_HEADER, _POLICY_HEADER))
 
 GET_PAGE: Final = Operation(
     parse.NOTHING,
@@ -187,7 +187,11 @@ GET_REPORT: Final = Operation(
         )
     },
     (RouteNotFound,),
-    given=Opaque("path", limits.UI_REPORT_PATH_CHARS_MAX, "As the list has it: folder and page, or a file beside it."),
+    given=Opaque(
+        "path",
+        limits.UI_REPORT_PATH_CHARS_MAX,
+        "A path from the list of reports: folder and page, or another file of that folder.",
+    ),
 )
 
 
@@ -259,7 +263,7 @@ class _Nodes(Parameter):
         chosen: set[int] = set()
         for low, high in _RANGE.findall(text):
             if int(high or low) < int(low):
-                raise BadRequest(f"nodes: {low}-{high} is no range")
+                raise BadRequest(f"nodes: {low}-{high} is not a valid range")
             chosen.update(range(int(low), int(high or low) + 1))
         if len(chosen) > limits.ODDS_ASKED_ROWS_MAX:
             raise BadRequest(f"at most {limits.ODDS_ASKED_ROWS_MAX} numbers of nodes are computed at once")

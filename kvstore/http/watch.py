@@ -86,7 +86,7 @@ GET_WATCH: Final = Operation(
     parse.WATCH,
     {
         200: Response(
-            "The changes, as they come. KV-Revision: everything up to it is left out.",
+            "A stream of changes, starting after the revision in KV-Revision.",
             {"text/event-stream": _EVENT},
             (REVISION, STAMPED),
         )

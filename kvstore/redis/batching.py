@@ -109,7 +109,7 @@ class Batcher:
             self._store.freshen(waiting, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
         except Exception as fault:
             _log.error("redis_read_failed", exc_info=fault)
-            waiting.on_error(InternalError("the server failed; its log has more", read=True))
+            waiting.on_error(InternalError("the server failed; see its log", read=True))
         waiting.submitting = False
 
     def write(self, level: Level, ops: Sequence[Op], done: Done) -> None:
@@ -122,7 +122,7 @@ class Batcher:
             self._store.submit(waiting, ops, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
         except Exception as fault:
             _log.error("redis_write_failed", exc_info=fault)
-            waiting.complete([InternalError("the server failed; its log has more")] * len(ops))
+            waiting.complete([InternalError("the server failed; see its log")] * len(ops))
         waiting.submitting = False
 
     async def freshened(self, level: Level) -> None:

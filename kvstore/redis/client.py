@@ -97,7 +97,7 @@ class RedisClient:
         if self._first:
             for answer in await line.request(self._first, until):
                 if isinstance(answer, (KvError, LocalError)):
-                    line.end("what a connection begins with was refused")
+                    line.end("the server refused the connection's setup commands")
                     raise CannotConnect(f"{self._host}:{self._port}: {answer}")
         return line
 
@@ -182,7 +182,7 @@ class _Line(asyncio.Protocol):
         if len(self._answers) > self._wanted:
             self.end("the server sent an unexpected reply")
         elif self._bytes > self._reply_bytes_max:
-            self.end("a reply above every bound")
+            self.end("the reply exceeds the size limit")
         elif len(self._answers) == self._wanted:
             self._done()
 

@@ -284,7 +284,7 @@ class Cursors:
             return None
         if cursor.isdigit() and len(cursor) <= 20 and (key := self._keys.get(int(cursor))) is not None:
             return key
-        raise CommandError("invalid cursor: this node did not give it, or too long ago")
+        raise CommandError("invalid cursor: this node did not issue it, or it has expired")
 
 
 # What all connections share.
@@ -343,16 +343,16 @@ def integer(written: bytes) -> int:
 def check_key(key: bytes) -> bytes:
     """`key`, if it can be one. Raises CommandError."""
     if not key:
-        raise CommandError("a key has one byte at least")
+        raise CommandError("a key must have at least one byte")
     if len(key) > limits.KEY_BYTES_MAX:
-        raise too_large(f"a key has {limits.KEY_BYTES_MAX:,} bytes at most")
+        raise too_large(f"a key may have at most {limits.KEY_BYTES_MAX:,} bytes")
     return key
 
 
 def pattern(written: bytes) -> Glob:
     """A pattern for names of keys. Raises CommandError."""
     if len(written) > limits.REDIS_PATTERN_BYTES_MAX:
-        raise too_large(f"a pattern has {limits.REDIS_PATTERN_BYTES_MAX:,} bytes at most")
+        raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     return Glob(written)
 
 

@@ -511,15 +511,16 @@ class Connection(asyncio.Protocol):
         queued = session.queue is not None and command.name not in CONTROL
         if session.write_level is Level.ONE and command.writes and (queued or not command.at_one):
             raise CommandError(
-                f"{command.name} needs what level one does not know, the present value; KV.LEVEL quorum", "LEVELONE"
+                f"{command.name} needs the current value, which level one does not know; send KV.LEVEL quorum first",
+                "LEVELONE",
             )
         if queued:
             if command.pure is None:
-                raise CommandError(f"{command.name} cannot stand between MULTI and EXEC here")
+                raise CommandError(f"{command.name} is not supported between MULTI and EXEC")
             if len(session.queue or ()) >= limits.REDIS_QUEUED_COMMANDS_MAX:
-                raise too_large(f"a transaction has {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands at most")
+                raise too_large(f"a transaction may have at most {limits.REDIS_QUEUED_COMMANDS_MAX:,} commands")
             if session.queued_bytes + sum(map(len, arguments)) > limits.REDIS_COMMAND_BYTES_MAX:
-                raise too_large(f"a transaction has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most")
+                raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
 
     def call(self, command: Command, arguments: list[bytes], *, nested: bool = False) -> Call:
         assert command.pure is not None
@@ -675,4 +676,4 @@ class Connection(asyncio.Protocol):
 
 def _fault(command: Command, fault: Exception) -> Error:
     _log.error("redis_command_failed", command=command.name, exc_info=fault)
-    return error_reply(InternalError("the server failed; its log has more", read=command.only_reads))
+    return error_reply(InternalError("the server failed; see its log", read=command.only_reads))

@@ -296,7 +296,7 @@ MEANINGS: Final = {
     "TIMEOUT": "a read was not confirmed in time",
     "READONLY": "level `one` at a node that is no voter: try another node",
     "LEVELONE": "the command's result depends on the present value, which level `one` does not know: `KV.LEVEL quorum`",
-    "CONTENDED": "other nodes' clients changed the same keys again and again, or a key was busy for too long; nothing "
+    "CONTENDED": "other nodes' clients kept changing the same keys, or a key was busy for too long; nothing "
     "was applied",
     "OVERLOADED": "the bound that the error names was reached; nothing was applied; try again in a moment",
     "TOOLARGE": "a key, value, command, transaction or answer is above its bound; nothing was applied",
@@ -305,20 +305,20 @@ MEANINGS: Final = {
     "BUSYGROUP": "the stream has a group of this name already",
     "STREAMFULL": "a stream is full while a group still needs its oldest event, or all events together take too much "
     "room; nothing was applied",
-    "STORAGEFULL": "a majority of the voters has no room on disk; reads and deletes go on",
+    "STORAGEFULL": "a majority of the voters has no room on disk; reads and deletes still work",
     "LEASENOTFOUND": "the time to live ended while it was being set; nothing was applied",
     "UPGRADEINCOMPLETE": "a member does not know this operation yet; nothing was applied",
     "COMPACTED": "the requested revision is older than the history that is kept",
     "DIVERGENCE": "replicas hold different content: an alarm is raised, no answer is given",
-    "INTERNAL": "a fault of the server; of a write, nothing was applied",
+    "INTERNAL": "an internal server error; a write was not applied",
     "NOAUTH": "auth is enabled, and this connection has not authenticated, or its token has expired",
-    "WRONGPASS": "no such user, or not this password, or a token that is not good",
+    "WRONGPASS": "the user, the password or the token is invalid",
     "NOPERM": "the user may not do this with this key; nothing was applied",
-    "AUTHCHANGED": "users or roles changed while it was under way; nothing was applied",
+    "AUTHCHANGED": "users or roles changed while the command ran; nothing was applied",
     "NOSCRIPT": "this node does not have the script: send it with `EVAL` or `SCRIPT LOAD`",
     "EXECABORT": "`EXEC` of a transaction in which a command was refused; nothing was applied",
     "NOPROTO": "`HELLO` with another protocol than 2 or 3",
-    "LAGGED": "a subscriber was too slow: the connection is closed rather than that a message is left out",
+    "LAGGED": "a subscriber was too slow: the connection is closed instead of skipping a message",
     "LOADING": "precedes a transient error on a connection that uses collections or channels; nothing was applied",
     "SHUTTINGDOWN": "sent by a stopping node before 0.11, which did not execute the command; later ones just close "
     "the connection",
@@ -398,7 +398,7 @@ _STEP_ERRORS: Final = {
     steps.NOT_A_COUNTER: ("value is not an integer or out of range", "ERR"),
     steps.OVERFLOW: ("increment or decrement would overflow", "ERR"),
     steps.NOT_A_NUMBER: ("resulting score is not a number (NaN)", "ERR"),
-    steps.COLLECTION_FULL: (f"a list, hash, set or sorted set has {ELEMENTS_MAX:,} elements at most", "TOOLARGE"),
+    steps.COLLECTION_FULL: (f"a list, hash, set or sorted set may have at most {ELEMENTS_MAX:,} elements", "TOOLARGE"),
     steps.RESULT_TOO_LARGE: (
         f"one command or transaction pops {RESULTS_BYTES_MAX:,} bytes at most, and RENAME moves a stream of "
         f"{RENAMED_EVENTS_MAX:,} events at most",

@@ -205,7 +205,7 @@ class _Exact:
             return Broken("Protocol error: invalid multibulk length")
         if count > limits.REDIS_ARGUMENTS_MAX:
             # Redis would take it. The client gets the reason, and the connection ends.
-            return Broken(f"a command has {limits.REDIS_ARGUMENTS_MAX:,} arguments at most", "TOOLARGE")
+            return Broken(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
         self._left = max(count, 0)
         return None
 
@@ -257,10 +257,10 @@ class _Exact:
         """Why an argument of this length is thrown away, and with it its command."""
         if length > limits.VALUE_BYTES_MAX:
             return Refused(
-                too_large(f"an argument of {length:,} bytes; at most {limits.VALUE_BYTES_MAX:,} are taken").reply
+                too_large(f"an argument of {length:,} bytes; at most {limits.VALUE_BYTES_MAX:,} are allowed").reply
             )
         if self._size + length > limits.REDIS_COMMAND_BYTES_MAX:
-            return Refused(too_large(f"a command has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most").reply)
+            return Refused(too_large(f"a command may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes").reply)
         admitted = len(self._buffer) >= length or self._admit(length)
         self._blocked = admitted is False
         if isinstance(admitted, Error):
@@ -288,7 +288,7 @@ class _Exact:
         if words is None:
             return Broken("Protocol error: unbalanced quotes in request")
         if len(words) > limits.REDIS_ARGUMENTS_MAX:
-            return Broken(f"a command has {limits.REDIS_ARGUMENTS_MAX:,} arguments at most", "TOOLARGE")
+            return Broken(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
         return words or None
 
     def _line(self, bytes_max: int) -> bytes | Broken | None:

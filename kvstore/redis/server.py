@@ -92,7 +92,7 @@ class RedisServer:
 
     def not_tls(self) -> bytes:
         """See `kvstore.net.listener.Refusals`."""
-        return encode(error("ERR", "this port speaks TLS and nothing else"), RESP2)
+        return encode(error("ERR", "this port requires TLS"), RESP2)
 
     async def close(self) -> None:
         """Stops listening, and ends each connection once its commands are answered.

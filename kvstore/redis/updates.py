@@ -169,7 +169,7 @@ class Changes:
                 return await compute(known_ttls)
             except RemainingTtlNeeded as needed:
                 if self._loop.time() >= until:
-                    raise DeadlineExceeded("times to live changed again and again", read=True) from None
+                    raise DeadlineExceeded("the times to live kept changing during the read", read=True) from None
                 await self.load_ttl(needed.lease, known_ttls)
 
     async def load_ttl(self, lease: int, known_ttls: dict[int, int]) -> None:
@@ -376,7 +376,7 @@ class Changes:
         await slices.pause(len(steps))
         if not within_limits(op):
             raise too_large(
-                f"a transaction has {limits.ATOMIC_BATCH_STEPS_MAX:,} changes at most, or an argument is too large"
+                f"a transaction may have at most {limits.ATOMIC_BATCH_STEPS_MAX:,} changes, or an argument is too large"
             )
         await slices.pause(len(steps))
         began_s = self._loop.time()
@@ -425,7 +425,7 @@ def _spend(view: View) -> None:
 
 def contended() -> CommandError:
     """The error of a command that has lost too many conflicts."""
-    return CommandError("other clients changed the same keys again and again; nothing was applied", "CONTENDED")
+    return CommandError("other clients kept changing the same keys; nothing was applied", "CONTENDED")
 
 
 def _needs_atomic_batch(view: View) -> bool:
@@ -473,7 +473,7 @@ def _within_size(op: Op) -> Op:
     """`op_bytes` overestimates short elements, so just above the bound the encoding decides."""
     size, bound = op_bytes(op), limits.REDIS_COMMAND_BYTES_MAX
     if size > bound and (size > bound + bound // 4 or len(msgspec.msgpack.encode(op)) > bound):
-        raise too_large(f"a transaction has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most")
+        raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
     return op
 
 
@@ -490,4 +490,4 @@ def _failed(failed: Exception) -> Reply:
     if isinstance(failed, KvError):
         return error_reply(failed)
     _log.error("redis_command_failed", exc_info=failed)
-    return error_reply(InternalError("the server failed; its log has more"))
+    return error_reply(InternalError("the server failed; see its log"))

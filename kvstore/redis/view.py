@@ -177,7 +177,7 @@ class View:
         self._pending_bytes += sum(map(_step_bytes, self.steps[self._measured :]))
         self._measured = len(self.steps)
         if self._pending_bytes > limits.REDIS_PENDING_BYTES_MAX:
-            raise too_large(f"a transaction has {limits.REDIS_COMMAND_BYTES_MAX:,} bytes at most")
+            raise too_large(f"a transaction may have at most {limits.REDIS_COMMAND_BYTES_MAX:,} bytes")
         try:
             if call.check is not None:
                 call.check()
@@ -380,7 +380,7 @@ class View:
     def put(self, key: bytes, value: bytes, ttl: Ttl = KEEP_LEASE) -> None:
         """Set a string, whatever the name holds. Raises CommandError if the value is too large."""
         if len(value) > limits.VALUE_BYTES_MAX:
-            raise too_large(f"a value has {limits.VALUE_BYTES_MAX:,} bytes at most")
+            raise too_large(f"a value may have at most {limits.VALUE_BYTES_MAX:,} bytes")
         if key in self._undrafted or self._machine.kind_of(key) not in (None, STRING):
             if self.kind(key) == EVENTS:
                 self.delete(key)

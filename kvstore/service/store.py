@@ -160,7 +160,7 @@ class Store:
         members = [member._replace(digest=None) for member in view.members]
         # The detail of this alarm may name a key.
         alarms = [
-            alarm | {"detail": "nodes hold different content"} if alarm["code"] == DIVERGENCE else alarm
+            alarm | {"detail": "replicas hold different content"} if alarm["code"] == DIVERGENCE else alarm
             for alarm in view.alarms
         ]
         return view._replace(members=members, alarms=alarms)

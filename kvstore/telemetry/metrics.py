@@ -57,7 +57,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
         (
             _gauge_row(
                 "kv_node_info",
-                "1; its labels say which node this is, of which cluster, which version, and what it knows.",
+                "Always 1; the labels give the node, its cluster, its version and its feature level.",
                 "node",
                 "cluster_id",
                 "version",
@@ -66,7 +66,9 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row(
                 "kv_alarms", "Alarms that this node has raised: divergence, clock_drift, backup_failed, ...", "code"
             ),
-            _counter_row("kv_log_lines_dropped_total", "Log lines that the reader of standard error did not take."),
+            _counter_row(
+                "kv_log_lines_dropped_total", "Log lines dropped because standard error was not read fast enough."
+            ),
         ),
     ),
     (
@@ -78,8 +80,14 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "kind",
                 unit="bytes",
             ),
-            _gauge_row("kv_buffer_limit_bytes", "Its bound (`buffer_bytes_max`), of all processes.", unit="bytes"),
-            _counter_row("kv_buffer_evictions_total", "Clients that were cut off to keep that bound.", "kind"),
+            _gauge_row(
+                "kv_buffer_limit_bytes",
+                "The bound on memory held for clients (`buffer_bytes_max`), summed over all processes.",
+                unit="bytes",
+            ),
+            _counter_row(
+                "kv_buffer_evictions_total", "Clients that were disconnected to stay within `buffer_bytes_max`.", "kind"
+            ),
             _counter_row(
                 "kv_requests_total",
                 "Requests of all protocols (http, redis, etcd) except monitoring, by `kind` (read, write, other) and "
@@ -91,14 +99,14 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_http_requests_total", "HTTP requests answered.", "method", "route", "status"),
             _histogram_row(
                 "kv_http_request_seconds",
-                "From the head of a request to its answer being ready to send.",
+                "Time from the arrival of a request's head until its response is ready.",
                 "method",
                 "route",
                 "level",
             ),
             _histogram_row(
                 "kv_request_seconds",
-                "The same of requests that take a level, by `kind` (read, write) and outcome: ok, pending (level ONE, "
+                "Latency of requests that take a level, by `kind` (read, write) and outcome: ok, pending (level ONE, "
                 "acknowledged), absent (a read), not_applied, unknown, committed (but not at its level), failed (a "
                 "read).",
                 "kind",
@@ -114,7 +122,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             ),
             _histogram_row(
                 "request_duration_seconds",
-                "How long they took, by the same labels. A stream counts until it begins.",
+                "Latency of HTTP requests. A streamed response counts until it begins.",
                 "service",
                 "method",
                 "status",
@@ -139,20 +147,26 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
         (
             _gauge_row("kv_etcd_connections", "Open connections of etcd clients."),
             _counter_row("kv_etcd_requests_total", "Calls answered, by etcd's name and gRPC's code.", "method", "code"),
-            _histogram_row("kv_etcd_request_seconds", "How long they took; a stream as long as it lasts.", "method"),
+            _histogram_row(
+                "kv_etcd_request_seconds", "Latency of etcd calls. A stream counts for its whole duration.", "method"
+            ),
         ),
     ),
     (
         "Queues",
         (
             _gauge_row("kv_writes_pending", "Writes that wait here for their level."),
-            _gauge_row("kv_writes_pending_bytes", "Size of those writes.", unit="bytes"),
+            _gauge_row("kv_writes_pending_bytes", "Size of the writes that wait here for their level.", unit="bytes"),
             _gauge_row("kv_proposals_waiting", "Writes that wait on the leader for the next log entry."),
             _gauge_row("kv_reads_pending", "Reads that wait here until the state is fresh enough."),
             _gauge_row("kv_peer_calls_pending", "Requests of other nodes that are being answered here."),
             _gauge_row("kv_intents_pending", "Level ONE writes of this node that it has not applied."),
-            _gauge_row("kv_intents_oldest_seconds", "Age of the oldest of them; 0 without any.", unit="seconds"),
-            _counter_row("kv_intent_batches_total", "Batches of level ONE writes sent on."),
+            _gauge_row(
+                "kv_intents_oldest_seconds",
+                "Age of this node's oldest unapplied level ONE write; 0 if there is none.",
+                unit="seconds",
+            ),
+            _counter_row("kv_intent_batches_total", "Batches of level ONE writes handed off to the leader."),
         ),
     ),
     (
@@ -164,8 +178,8 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_raft_voters", "Voters of the configuration in effect."),
             _gauge_row(
                 "kv_raft_quorum_margin",
-                "How many more voters may fail, as this node sees it: those that it reaches, less a majority; "
-                "below 0 there is none.",
+                "How many more voters may fail, as this node sees it: reachable voters minus a majority; negative "
+                "without a quorum.",
             ),
             _gauge_row("kv_raft_member_reachable", "1 while this node reaches that member.", "member"),
             _gauge_row(
@@ -189,14 +203,14 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 unit="seconds",
             ),
             _histogram_row(
-                "kv_commit_seconds", "From a write's turn on the leader (a log entry's) to its being applied there."
+                "kv_commit_seconds", "Time from the creation of a log entry on the leader until it is applied there."
             ),
             _gauge_row(
                 "kv_staleness_seconds", "Age of what this node has applied; +Inf while unknown.", unit="seconds"
             ),
             _counter_row("kv_raft_leader_changes_total", "Leaders seen by this node, one for each term."),
             _counter_row("kv_raft_elections_total", "Elections that this node began."),
-            _counter_row("kv_raft_elections_won_total", "Elections that it won."),
+            _counter_row("kv_raft_elections_won_total", "Elections that this node won."),
             _counter_row(
                 "kv_raft_step_downs_total",
                 "Leaderships that ended: higher_term, no_majority, handed_over, no_room, stopped.",
@@ -205,9 +219,9 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_raft_votes_granted_total", "Votes given to others."),
             _counter_row("kv_raft_dropped_messages_total", "Messages that a safety rule refused."),
             _counter_row("kv_raft_read_rounds_total", "ReadIndex rounds begun as leader."),
-            _counter_row("kv_raft_reads_total", "Reads that those rounds confirmed."),
+            _counter_row("kv_raft_reads_total", "Reads confirmed by this leader's ReadIndex rounds."),
             _counter_row("kv_read_index_questions_total", "Read index requests of this follower."),
-            _counter_row("kv_read_index_forwarded_total", "Reads that those questions served."),
+            _counter_row("kv_read_index_forwarded_total", "Reads served by this follower's read index requests."),
             _gauge_row(
                 "kv_clock_offset_seconds",
                 "On the leader: by how much the wall clock of a voter is ahead of its own.",
@@ -219,10 +233,10 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
     (
         "Disk",
         (
-            _histogram_row("kv_journal_sync_seconds", "One sync of the journal."),
+            _histogram_row("kv_journal_sync_seconds", "Duration of journal syncs."),
             _gauge_row(
                 "kv_journal_sync_recent_p99_seconds",
-                "One in a hundred syncs of the last five minutes took at least this long.",
+                "The 99th percentile of sync durations in the last five minutes.",
                 unit="seconds",
             ),
             _gauge_row(
@@ -230,27 +244,33 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
                 "The longest of the last 100 syncs within five minutes, including one that has not ended.",
                 unit="seconds",
             ),
-            _histogram_row("kv_intent_sync_seconds", "One sync of the journal of level ONE writes."),
+            _histogram_row("kv_intent_sync_seconds", "Duration of syncs of the hint log (level ONE writes)."),
             _gauge_row("kv_journal_bytes", "Size of the journal's segments.", unit="bytes"),
             _gauge_row("kv_journal_since_snapshot_bytes", "Log that the newest snapshot does not cover.", unit="bytes"),
             _gauge_row(
                 "kv_snapshot_log_limit_bytes",
-                "So much log, and a snapshot is due (`snapshot_log_bytes`).",
+                "The log size at which a snapshot is due (`snapshot_log_bytes`).",
                 unit="bytes",
             ),
-            _gauge_row("kv_disk_free_bytes", "Room that is left for this node where its data is.", unit="bytes"),
-            _gauge_row("kv_disk_size_bytes", "Size of that file system.", unit="bytes"),
+            _gauge_row("kv_disk_free_bytes", "Free space on the file system of the data directory.", unit="bytes"),
+            _gauge_row("kv_disk_size_bytes", "Size of the file system of the data directory.", unit="bytes"),
             _gauge_row("kv_storage_full", "1 while this node has no room for new entries."),
             _counter_row("kv_snapshots_taken_total", "Snapshots taken of this node's own state."),
-            _counter_row("kv_snapshot_failures_total", "Snapshots of its own that could not be written."),
+            _counter_row("kv_snapshot_failures_total", "Snapshots that this node failed to write."),
             _counter_row("kv_snapshots_sent_total", "Snapshots sent whole to another member."),
             _counter_row("kv_snapshots_installed_total", "Snapshots of a leader installed."),
             _counter_row("kv_backups_total", "Scheduled backups made."),
             _counter_row("kv_backup_failures_total", "Scheduled backups that failed."),
-            _gauge_row("kv_backup_last_seconds", "When the last one was made, since 1970.", unit="seconds"),
-            _gauge_row("kv_backup_interval_seconds", "How often one is due (`backup_every_s`).", unit="seconds"),
-            _gauge_row("kv_encryption_key_active", "Number of the key for new files; 0: in clear."),
-            _gauge_row("kv_encryption_files", "Files of this node by the number of their key; 0: in clear.", "key"),
+            _gauge_row("kv_backup_last_seconds", "Unix time of the last scheduled backup.", unit="seconds"),
+            _gauge_row(
+                "kv_backup_interval_seconds",
+                "The interval between scheduled backups (`backup_every_s`).",
+                unit="seconds",
+            ),
+            _gauge_row("kv_encryption_key_active", "Number of the key for new files; 0 for unencrypted."),
+            _gauge_row(
+                "kv_encryption_files", "Files of this node by the number of their key; 0 for unencrypted.", "key"
+            ),
             _counter_row("kv_encryption_reloads_total", "Keys reloaded after a change.", "outcome"),
         ),
     ),
@@ -260,15 +280,19 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _gauge_row("kv_store_revision", "Revision of the store."),
             _gauge_row("kv_store_keys", "Keys in the store."),
             _gauge_row("kv_data_bytes", "Estimated memory of the stored data.", unit="bytes"),
-            _gauge_row("kv_data_limit_bytes", "Its bound on this node (`data_bytes_max`).", unit="bytes"),
+            _gauge_row("kv_data_limit_bytes", "This node's bound on stored data (`data_bytes_max`).", unit="bytes"),
             _gauge_row("kv_store_compacted_revision", "Revision below which history is forgotten."),
             _gauge_row("kv_streams", "Streams of events."),
             _gauge_row("kv_stream_events", "Events in all streams."),
-            _gauge_row("kv_stream_bytes", "What they count for, of `streams_bytes_max`.", unit="bytes"),
-            _gauge_row("kv_stream_events_pending", "Events that groups were given and have not acknowledged, of all."),
-            _gauge_row("kv_stream_lag_events", "Events that the group that is furthest behind was not given yet."),
+            _gauge_row("kv_stream_bytes", "Size of all events, as counted against `streams_bytes_max`.", unit="bytes"),
+            _gauge_row(
+                "kv_stream_events_pending", "Events that were delivered and not acknowledged, over all consumer groups."
+            ),
+            _gauge_row("kv_stream_lag_events", "Undelivered events of the consumer group that is furthest behind."),
             _gauge_row("kv_collections", "Lists, hashes, sets and sorted sets."),
-            _gauge_row("kv_collections_bytes", "Their estimated memory; part of the stored data.", unit="bytes"),
+            _gauge_row(
+                "kv_collections_bytes", "Estimated memory of all collections; part of the stored data.", unit="bytes"
+            ),
             _gauge_row("kv_handouts", "Pops whose elements are held until the client has received them."),
             _gauge_row("kv_leases", "Leases."),
             _counter_row("kv_leases_expired_total", "Leases that this node expired as leader."),
@@ -285,7 +309,7 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             ),
             _counter_row("kv_watches_lagged_total", "Watches that ended while their reader was too slow."),
             _gauge_row("kv_sessions_open", "Sessions of clients."),
-            _gauge_row("kv_answers_kept", "Answers kept for repetitions of writes."),
+            _gauge_row("kv_answers_kept", "Results that are stored for retries of writes."),
         ),
     ),
     (
@@ -295,19 +319,24 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
             _counter_row("kv_peer_truncated_frames_total", "Connections of peers that ended within a frame."),
             _counter_row("kv_peer_refused_handshakes_total", "Handshakes refused."),
             _counter_row("kv_peer_late_handshakes_total", "Handshakes that took too long."),
-            _counter_row("kv_peer_reconnects_total", "Connections to peers made again."),
+            _counter_row("kv_peer_reconnects_total", "Reconnections to peers."),
             _counter_row("kv_tls_handshakes_total", "TLS handshakes done.", "door"),
             _gauge_row("kv_tls_handshakes_pending", "TLS handshakes in progress.", "door"),
             _counter_row("kv_tls_refused_total", "TLS connections refused.", "door", "reason"),
             _counter_row("kv_tls_reloads_total", "Certificates reloaded after a change.", "outcome"),
             _gauge_row(
-                "kv_tls_certificate_expires_seconds", "When this node's certificate ends, since 1970.", unit="seconds"
+                "kv_tls_certificate_expires_seconds",
+                "Unix time at which this node's certificate expires.",
+                unit="seconds",
             ),
             _gauge_row("kv_auth_enabled", "1 while auth is enabled."),
             _gauge_row("kv_auth_revision", "How often users or roles have changed."),
             _counter_row("kv_auth_refused_total", "Requests that were refused: 401 and 403."),
             _counter_row("kv_audit_entries_total", "Entries of the audit log."),
-            _counter_row("kv_audit_lost_total", "Entries that had no room, or no disk."),
+            _counter_row(
+                "kv_audit_lost_total",
+                "Audit entries that were dropped: the queue was full, or the file could not be written.",
+            ),
         ),
     ),
     (
@@ -325,14 +354,19 @@ GROUPS: Final[tuple[tuple[str, tuple[Row, ...]], ...]] = (
         "The process (`process_` and `python_` as the client library of Prometheus has them)",
         (
             _histogram_row("kv_event_loop_lag_seconds", "How late the main process runs a timer; 20 samples a second."),
-            _gauge_row("kv_event_loop_lag_recent_max_seconds", "The most of the last five minutes.", unit="seconds"),
+            _gauge_row(
+                "kv_event_loop_lag_recent_max_seconds",
+                "The highest event loop lag of the last five minutes.",
+                unit="seconds",
+            ),
             _gauge_row("process_virtual_memory_bytes", "Virtual memory size.", unit="bytes"),
             _gauge_row("process_resident_memory_bytes", "Resident memory size.", unit="bytes"),
             _gauge_row(
                 "kv_python_allocated_blocks",
-                "Blocks that the interpreter has allocated: flat while memory grows, that is fragmentation, no leak.",
+                "Blocks that the interpreter has allocated. If this is flat while memory grows, the cause is "
+                "fragmentation, not a leak.",
             ),
-            _gauge_row("process_start_time_seconds", "When the process started, since 1970.", unit="seconds"),
+            _gauge_row("process_start_time_seconds", "Unix time at which the process started.", unit="seconds"),
             _counter_row("process_cpu_seconds_total", "Time spent on a CPU.", unit="seconds"),
             _gauge_row("process_open_fds", "Open file descriptors."),
             _gauge_row("process_max_fds", "The limit of open files."),
@@ -351,27 +385,27 @@ AGENT_ROWS: Final = {
     for row in (
         _gauge_row(
             "fleet_agent_age_seconds",
-            "How old the answers about services may be; below 0: there are none yet.",
+            "The staleness of this agent's view of the services; negative until it has one.",
             unit="seconds",
         ),
-        _gauge_row("fleet_agent_problems", "What is wrong with this agent; `GET /v1/agent` names it."),
+        _gauge_row("fleet_agent_problems", "Problems of this agent; `GET /v1/agent` lists them."),
         _gauge_row("fleet_hosts", "Hosts whose agents are alive."),
-        _gauge_row("fleet_hosts_silent", "Hosts with instances, whose agents are not."),
+        _gauge_row("fleet_hosts_silent", "Hosts that have instances, but whose agents are not alive."),
         _gauge_row("fleet_hosts_vanished_together", "1 while a third of the hosts are silent."),
         _gauge_row("fleet_instances_silent", "Instances on silent hosts."),
         _gauge_row("fleet_own_instances", "Instances that are registered on this host."),
-        _gauge_row("fleet_own_instances_unhealthy", "Those of them that are not healthy."),
+        _gauge_row("fleet_own_instances_unhealthy", "Instances on this host that are not healthy."),
         _counter_row(
             "fleet_process_restarts_total", "Times that processes of this host ended by themselves.", "service"
         ),
-        _gauge_row("fleet_controller", "1 on the host that carries deployments through, 0 on others that may."),
+        _gauge_row("fleet_controller", "1 on the host that is the controller, 0 on other candidates."),
         _gauge_row(
             "fleet_deployments",
-            "Services by what has become of their newest release; this and the next two are on that host only.",
+            "Services by the state of their newest release; on the controller.",
             "status",
         ),
-        _gauge_row("fleet_deployed_instances_wanted", "How many instances of a service should run.", "service"),
-        _gauge_row("fleet_deployed_instances_ready", "How many are ready.", "service"),
+        _gauge_row("fleet_deployed_instances_wanted", "Desired instances of a service; on the controller.", "service"),
+        _gauge_row("fleet_deployed_instances_ready", "Ready instances of a service; on the controller.", "service"),
         _gauge_row("fleet_deployed_instances_max", "The maximum of a scaled service; on the controller.", "service"),
         _gauge_row(
             "fleet_service_load",
@@ -386,7 +420,10 @@ AGENT_ROWS: Final = {
             "fleet_request_duration_seconds", "Requests at this host's HAProxy.", "service", "method", "status"
         ),
         _counter_row(
-            "fleet_requests_refused_total", "Requests from others than a service's `callers`.", "service", "caller"
+            "fleet_requests_refused_total",
+            "Requests from sources other than a service's `callers`.",
+            "service",
+            "caller",
         ),
         _gauge_row("fleet_requests_active", "Requests in progress at this host's HAProxy.", "service"),
         _gauge_row(
@@ -396,7 +433,7 @@ AGENT_ROWS: Final = {
             "route",
             unit="seconds",
         ),
-        _gauge_row("fleet_proxy_behind", "1 while HAProxy does not have what it should."),
+        _gauge_row("fleet_proxy_behind", "1 while HAProxy's configuration is out of date."),
         _counter_row("fleet_proxy_reloads_total", "Reloads of HAProxy."),
         _counter_row("fleet_proxy_failures_total", "Times that HAProxy was down, or rejected a change."),
     )

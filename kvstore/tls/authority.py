@@ -149,7 +149,7 @@ def _needs_library() -> None:
     except ImportError:
         raise CertError(
             "making certificates needs the library cryptography, which is optional: pip install cryptography. Nodes "
-            "that are given certificates of another CA do without it"
+            "that get their certificates from another CA do not need it"
         ) from None
 
 
@@ -221,9 +221,9 @@ def _read_ca(directory: Path) -> "tuple[x509.Certificate, ec.EllipticCurvePrivat
     except FileNotFoundError as missing:
         raise CertError(f"{missing.filename}: there is no CA; make one with: kv cert ca --dir {directory}") from None
     except (ValueError, TypeError) as wrong:
-        raise CertError(f"{cert_path}, {key_path}: no CA that can be read: {wrong}") from None
+        raise CertError(f"{cert_path}, {key_path}: the CA cannot be read: {wrong}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise CertError(f"{key_path}: this CA's key is not of an elliptic curve; kv cert makes none of another kind")
+        raise CertError(f"{key_path}: this CA's key is not an elliptic-curve key, the only kind that kv cert supports")
     if ca.public_key() != key.public_key():
         raise CertError(f"{key_path}: is not the key of the CA in {cert_path}")
     return ca, key

@@ -97,7 +97,7 @@ def load(files: ServerFiles, node: str) -> Contexts:
             f"A node's certificate needs its name as a DNS name: kv cert node {node}"
         )
     if files.read() != before:
-        raise BadCertificates(f"{files.cert}, {files.key}, {files.ca}: they change at this moment")
+        raise BadCertificates(f"{files.cert}, {files.key}, {files.ca}: the files changed while they were being read")
     return Contexts(clients, http2, peers, dialing, names, ssl.cert_time_to_seconds(str(shown["notAfter"])), before)
 
 
@@ -131,7 +131,7 @@ def read_file(path: str) -> bytes:
     except OSError as failed:
         raise BadCertificates(f"{path}: {failed.strerror or failed}") from None
     if len(content) > limits.TLS_FILE_BYTES_MAX:
-        raise BadCertificates(f"{path}: has more than {limits.TLS_FILE_BYTES_MAX:,} bytes; that is no certificate")
+        raise BadCertificates(f"{path}: has more than {limits.TLS_FILE_BYTES_MAX:,} bytes, too many for a certificate")
     return content
 
 
@@ -226,9 +226,9 @@ class Tls:
     def __post_init__(self) -> None:
         """Raises ValueError for a certificate without its key, or a key without its certificate."""
         if (self.cert is None) != (self.key is None):
-            raise ValueError("a client's certificate and its key go together: give both cert and key, or neither")
+            raise ValueError("a client certificate needs its key: give both cert and key, or neither")
         if self.version_min not in VERSIONS:
-            raise ValueError(f"version_min is one of {', '.join(VERSIONS)}, not {self.version_min!r}")
+            raise ValueError(f"version_min must be one of {', '.join(VERSIONS)}, not {self.version_min!r}")
 
     def context(self) -> ssl.SSLContext:
         """From the files as they are now. Raises BadCertificates."""
@@ -256,7 +256,7 @@ class ClientContext:
                     self._context = self._tls.context()
                     self._signature = signature
                 except BadCertificates as wrong:
-                    _log.warning("certificates not taken anew: %s", wrong)
+                    _log.warning("certificates were not reloaded: %s", wrong)
         return self._context
 
     def _sign(self) -> tuple[tuple[int, int, int] | None, ...]:

@@ -268,7 +268,7 @@ class CertificateReloader(Reloader):
             return
         self._refused = problem[0]
         self.counts.reloads["failed"] += 1
-        self.on_problem(f"the node goes on with the certificate that it had; a start would be refused: {problem[1]}")
+        self.on_problem(f"the node keeps its previous certificate, but a restart would fail: {problem[1]}")
         _log.error(
             "certificates_not_reloaded",
             node=self._node,

@@ -23,18 +23,18 @@ CLOSED: Final = "closed"
 
 REASONS: Final[dict[str, str]] = {
     NOT_TLS: "the received data is not TLS",
-    NO_CERTIFICATE: "no certificate was shown, and one is required",
-    UNKNOWN_CA: "the certificate is of no CA that is trusted here",
+    NO_CERTIFICATE: "no certificate was presented, but one is required",
+    UNKNOWN_CA: "the certificate was not issued by a trusted CA",
     EXPIRED: "the certificate has expired",
     NOT_YET_VALID: "the certificate is not valid yet",
     WRONG_NAME: "the certificate is for another name",
-    BAD_CERTIFICATE: "the certificate cannot be used for this",
-    REJECTED: "the other side does not accept the certificate shown to it",
-    VERSION: "no version of TLS, or no cipher, that both sides allow",
-    GARBLED: "the received data is damaged or out of place",
+    BAD_CERTIFICATE: "the certificate cannot be used for this purpose",
+    REJECTED: "the other side rejected this side's certificate",
+    VERSION: "the two sides have no TLS version or cipher in common",
+    GARBLED: "the received data is damaged or unexpected",
     TIMEOUT: "the handshake took too long",
-    CROWDED: "too many handshakes were under way",
-    CLOSED: "the connection ended within the handshake",
+    CROWDED: "too many handshakes were in progress",
+    CLOSED: "the connection ended during the handshake",
 }
 
 # X509_V_ERR_*, of x509_vfy.h.

@@ -204,9 +204,9 @@ class Registry:
         if hello.cluster_id != self.hello.cluster_id:
             return ANOTHER_CLUSTER
         if not messages.speaks(hello.protocol):
-            return f"protocol version {hello.protocol} is not spoken here"
+            return f"protocol version {hello.protocol} is not supported"
         if expected is not None and hello.name != expected:
-            return f"{expected} was dialed, {hello.name} is here"
+            return f"{expected} was dialed, but {hello.name} answered"
         if hello.name not in self.known and not self.stranger(peer_of(hello)):
             return f"{hello.name} is not a peer of {self.hello.name}"
         return self.authorize(peer_of(hello))
@@ -392,7 +392,7 @@ class Incoming(Link):
 
     def greeted(self, greeting: messages.Greeting) -> None:
         if isinstance(greeting, messages.Refusal):
-            self.bad("a refusal where a hello was due")
+            self.bad("received a refusal instead of a hello")
             return
         peer = peer_of(greeting)
         reason = self.hub.misnamed(self, peer.name, dialed=False) or self.hub.objection(greeting)
@@ -501,7 +501,7 @@ class Outgoing(Link):
 
     def listen(self, peer: Peer) -> None:
         if not self.over and self.bytes_pending:
-            self.bad("more than the answer to a hello")
+            self.bad("received unexpected data after the handshake")
 
     def cut(self) -> None:
         self._not_ready()

@@ -95,7 +95,7 @@ def _parse_json(text: str | bytes) -> Any:
 
 
 def _reject_number(text: str) -> Any:
-    raise ValueError(f"{text} is no number")
+    raise ValueError(f"{text} is not a number")
 
 
 def _finite(text: str) -> float:
@@ -175,7 +175,7 @@ def from_structured(body: bytes) -> CloudEvent:
     except ValueError as error:
         raise NoCloudEvent(f"no JSON: {error}") from None
     if not isinstance(document, dict):
-        raise NoCloudEvent("a CloudEvent is one object")
+        raise NoCloudEvent("a CloudEvent must be one JSON object")
     data = document.pop("data", None)
     encoded = document.pop("data_base64", None)
     attributes = {str(name): _canonical(name, value) for name, value in document.items() if value is not None}
@@ -183,7 +183,7 @@ def from_structured(body: bytes) -> CloudEvent:
         try:
             return _checked(attributes, base64.b64decode(encoded, validate=True))
         except (TypeError, ValueError):
-            raise NoCloudEvent("data_base64 is no base64") from None
+            raise NoCloudEvent("data_base64 is not valid base64") from None
     if data is None:
         return _checked(attributes, b"")
     if isinstance(data, str) and not _holds_json(attributes.get("datacontenttype", _JSON)):
@@ -204,12 +204,12 @@ def _encoded(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError:
-        raise NoCloudEvent("half of a surrogate pair is no text") from None
+        raise NoCloudEvent("the text contains an unpaired surrogate") from None
 
 
 def _checked(attributes: dict[str, str], data: bytes) -> CloudEvent:
     if (version := attributes.pop("specversion", "")) != VERSION:
-        raise NoCloudEvent(f"specversion is {version[:16]!r}; {VERSION} is known here")
+        raise NoCloudEvent(f"specversion is {version[:16]!r}; only {VERSION} is supported")
     if missing := [name for name in _REQUIRED if not attributes.get(name)]:
         raise NoCloudEvent(f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing")
     if invalid := [name for name in attributes if not _ATTRIBUTE.fullmatch(name) or name == "data"]:

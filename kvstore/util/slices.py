@@ -93,7 +93,7 @@ async def each(
     now = asyncio.get_running_loop().time
     async for part in split(items, weight=weight, size=size):
         if results and now() >= until:
-            raise DeadlineExceeded("it takes too long: request less at a time", read=True)
+            raise DeadlineExceeded("the request takes too long: ask for less at a time", read=True)
         results += map(function, part)
     return results
 

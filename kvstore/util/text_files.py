@@ -123,4 +123,4 @@ def ascii_of(data: bytes) -> str:
 def _advice(encoding: str) -> str:
     if encoding == UTF_8:
         return "is not UTF-8, and its encoding cannot be determined; save it as UTF-8"
-    return f"begins like {encoding[:6]}, and does not go on like that; save it as UTF-8"
+    return f"begins like {encoding[:6]}, but is not valid in that encoding; save it as UTF-8"

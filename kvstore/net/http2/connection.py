@@ -42,7 +42,7 @@ class _Rates:
         self.pings = Rate(limits.HTTP2_PINGS_PER_S_MAX, "pings")
         self.settings = Rate(limits.HTTP2_SETTINGS_PER_S_MAX, "changes of settings")
         self.resets = Rate(limits.HTTP2_RESETS_PER_S_MAX, "resets")
-        self.empty = Rate(limits.HTTP2_EMPTY_FRAMES_PER_S_MAX, "frames that say nothing")
+        self.empty = Rate(limits.HTTP2_EMPTY_FRAMES_PER_S_MAX, "empty frames")
         self.frames = Rate(limits.HTTP2_FRAMES_PER_S_MAX, "frames")
 
 
@@ -150,12 +150,12 @@ class Connection(asyncio.Protocol):
 
     def _preface(self, data: bytes) -> bytes:
         if not f.PREFACE.startswith(data[: len(f.PREFACE)]):
-            raise ConnectionFault(f.PROTOCOL_ERROR, "this does not begin as HTTP/2 does")
+            raise ConnectionFault(f.PROTOCOL_ERROR, "the HTTP/2 connection preface is missing")
         if len(data) < len(f.PREFACE) + f.HEAD_BYTES:
             return data
         _, _, kind, flags, _ = f.head_of(data, len(f.PREFACE))
         if kind != f.SETTINGS or flags & f.ACK:
-            raise ConnectionFault(f.PROTOCOL_ERROR, "settings have to come first")
+            raise ConnectionFault(f.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         self._greeted = True
         return data[len(f.PREFACE) :]
 
@@ -207,7 +207,7 @@ class Connection(asyncio.Protocol):
             payload = _unpadded(payload, flags)
             if flags & f.PRIORITY_GIVEN:
                 if len(payload) < 5:
-                    raise ConnectionFault(f.FRAME_SIZE_ERROR, "no room for a priority")
+                    raise ConnectionFault(f.FRAME_SIZE_ERROR, "a HEADERS frame is too short for its priority")
                 payload = payload[5:]
         if flags & f.END_HEADERS:
             self._begin(number, payload, ends=bool(flags & f.END_STREAM))
@@ -231,7 +231,7 @@ class Connection(asyncio.Protocol):
             self._trailers(number, block, ends=ends)
             return
         if not number & 1:
-            raise ConnectionFault(f.PROTOCOL_ERROR, f"stream {number} is none of a client")
+            raise ConnectionFault(f.PROTOCOL_ERROR, f"stream {number} is not a valid client stream id")
         if self._leaving:  # GOAWAY has informed the client that it is not processed
             self._decoder.fields(block)
             return
@@ -314,7 +314,7 @@ class Connection(asyncio.Protocol):
         elif kind == f.CONTINUATION:
             self._continuation(flags, payload)
         elif kind == f.PUSH_PROMISE:
-            raise ConnectionFault(f.PROTOCOL_ERROR, "a client promises nothing")
+            raise ConnectionFault(f.PROTOCOL_ERROR, "a client must not send PUSH_PROMISE")
         elif kind == f.GOAWAY and not number:
             self.leave()
         else:  # priorities, and what others have added to the protocol
@@ -336,7 +336,7 @@ class Connection(asyncio.Protocol):
 
     def _window_update(self, number: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ConnectionFault(f.FRAME_SIZE_ERROR, "a change of a window is malformed")
+            raise ConnectionFault(f.FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame is malformed")
         more = f.word_of(payload)[0] & f.WINDOW_BYTES_MAX
         if not number:
             self.send_window += more
@@ -344,7 +344,7 @@ class Connection(asyncio.Protocol):
                 raise ConnectionFault(f.FLOW_CONTROL_ERROR, "no such window")
             self.next_turn()
         elif number > self._last and not self._leaving:
-            raise ConnectionFault(f.PROTOCOL_ERROR, f"a window of stream {number}, which has not begun")
+            raise ConnectionFault(f.PROTOCOL_ERROR, f"a window update for stream {number}, which has not begun")
         elif (stream := self._streams.get(number)) is not None:
             stream.send_window += more
             if not more or stream.send_window > f.WINDOW_BYTES_MAX:
@@ -481,5 +481,5 @@ def _unpadded(payload: bytes, flags: int) -> bytes:
     if not flags & f.PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
-        raise ConnectionFault(f.PROTOCOL_ERROR, "more padding than there is")
+        raise ConnectionFault(f.PROTOCOL_ERROR, "the padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]

@@ -114,7 +114,7 @@ class HeaderDecoder:
 def _request(fields: list[tuple[bytes, bytes]]) -> Headers:
     names = [name for name, _ in fields]
     if not _NAMES.fullmatch(b" ".join(names) + b" "):
-        raise MalformedRequest("a header has no proper name, or its place is before others")
+        raise MalformedRequest("a header has an invalid name, or a pseudo-header follows a regular one")
     headers = Headers()
     for name, value in fields:
         if name not in headers:
@@ -124,11 +124,11 @@ def _request(fields: list[tuple[bytes, bytes]]) -> Headers:
         else:
             headers[name] += (b"; " if name == b"cookie" else b",") + value
     if any(_VALUES_REFUSE.search(value) for value in headers.values()):
-        raise MalformedRequest("a header has a line end in it")
+        raise MalformedRequest("a header contains a line break")
     if not _MISPLACED.isdisjoint(headers) or headers.get(b"te", b"trailers") != b"trailers":
-        raise MalformedRequest("a header is one of HTTP/1 alone")
+        raise MalformedRequest("a connection-specific header is not allowed in HTTP/2")
     if any(name not in _PSEUDO_HEADERS for name in names if name[:1] == b":"):
-        raise MalformedRequest("a header begins with a colon, and is none of a request")
+        raise MalformedRequest("a pseudo-header is not valid in a request")
     if not (b":method" in headers and b":scheme" in headers and headers.get(b":path")):
         raise MalformedRequest(":method, :scheme and :path are needed")
     return headers

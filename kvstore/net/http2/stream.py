@@ -263,7 +263,7 @@ class Stream:
         """A part of the body has arrived, in a frame of `size` bytes."""
         self.receive_window -= size
         if self.receive_window < 0:
-            raise ConnectionFault(FLOW_CONTROL_ERROR, "more than the window of the stream allows")
+            raise ConnectionFault(FLOW_CONTROL_ERROR, "the data exceeds the stream's flow-control window")
         if data and (not ends or self._body):  # else it is taken in a moment
             self._held_bytes += len(data)
             self._connection.account.add(len(data))

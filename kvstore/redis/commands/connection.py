@@ -198,7 +198,7 @@ def _checked_name(name: bytes) -> bytes:
     if any(byte <= 0x20 or byte >= 0x7F for byte in name):
         raise CommandError("Client names cannot contain spaces, newlines or special characters.")
     if len(name) > limits.REDIS_CLIENT_NAME_BYTES_MAX:
-        raise too_large(f"a name has {limits.REDIS_CLIENT_NAME_BYTES_MAX} bytes at most")
+        raise too_large(f"a name may have at most {limits.REDIS_CLIENT_NAME_BYTES_MAX} bytes")
     return name
 
 
@@ -359,7 +359,7 @@ COMMANDS: Final = (
         _FAST,
         "connection",
         "6.2.0",
-        "Everything is as when the connection began.",
+        "Resets the connection to its initial state.",
         "",
         None,
         reset,
@@ -375,7 +375,7 @@ COMMANDS: Final = (
         "connection",
         "2.4.0",
         "ID, GETNAME, SETNAME, SETINFO, INFO, LIST, NO-EVICT, NO-TOUCH.",
-        "No other ones. NO-EVICT and NO-TOUCH change nothing.",
+        "No other subcommands. NO-EVICT and NO-TOUCH change nothing.",
         local=client_,
         needs="known",
     ),
@@ -405,7 +405,7 @@ def level(client: Client, arguments: list[bytes]) -> Reply:
     try:
         chosen = Level(arguments[1].lower().decode("ascii", "replace"))
     except ValueError:
-        raise CommandError("a level is one, quorum or all") from None
+        raise CommandError("the level must be one, quorum or all") from None
     if len(arguments) > 2:
         raise CommandError("syntax error")
     session.write_level = session.read_level = chosen
@@ -495,7 +495,7 @@ LEVEL_COMMANDS: Final = (
         _LEVEL_FLAGS,
         "kvstore",
         "1.0.0",
-        "The level of writes and that of reads; with `one`, `quorum` or `all`: both are that from now on.",
+        "Returns the write and read levels; with `one`, `quorum` or `all`, sets both.",
         "Not in Redis.",
         local=level,
         needs="known",
@@ -507,7 +507,7 @@ LEVEL_COMMANDS: Final = (
         ("stale",),
         "kvstore",
         "1.0.0",
-        "The receipt of the last write at level `one`; with a receipt: what became of it.",
+        "The receipt of the last write at level `one`; with a receipt, returns its outcome.",
         "Not in Redis.",
         served=receipt,
         needs="known",
@@ -519,7 +519,7 @@ LEVEL_COMMANDS: Final = (
         ("blocking",),
         "generic",
         "3.0.0",
-        "How many voters have applied what this connection wrote last.",
+        "The number of voters that have applied this connection's last write.",
         "Every voter counts, the leader and this node among them: all of three nodes is 3. Not above "
         f"{limits.TIMEOUT_MS_MAX // 1_000} s, which timeout 0 means, too.",
         served=wait,

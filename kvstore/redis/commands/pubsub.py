@@ -66,7 +66,7 @@ def _watched_by_channel(channel: bytes) -> tuple[bytes, bool]:
     if channel.startswith(SPACE) and len(channel) > len(SPACE):
         key = channel[len(SPACE) :]
         if len(key) > limits.KEY_BYTES_MAX:
-            raise too_large(f"a key has {limits.KEY_BYTES_MAX:,} bytes at most")
+            raise too_large(f"a key may have at most {limits.KEY_BYTES_MAX:,} bytes")
         return key, False
     if channel in (EVENT + SET, EVENT + DEL):
         return b"", True
@@ -103,7 +103,7 @@ def by_channel(channel: bytes) -> Topic:
 def by_pattern(pattern: bytes) -> Topic:
     """What a pattern of channels is about. Raises CommandError."""
     if len(pattern) > len(SPACE) + limits.REDIS_PATTERN_BYTES_MAX:
-        raise too_large(f"a pattern has {limits.REDIS_PATTERN_BYTES_MAX:,} bytes at most")
+        raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
 
     def messages(change: Change) -> list[Push]:
@@ -157,7 +157,7 @@ class Listener:
             client.end(error_reply(failed))
         except Exception as fault:
             _log.error("redis_subscription_failed", exc_info=fault)
-            client.end(error("INTERNAL", "the server failed; its log has more"))
+            client.end(error("INTERNAL", "the server failed; see its log"))
         finally:
             self._watch.close()
 
@@ -204,7 +204,7 @@ def _channel_request(channel: bytes) -> _Request:
 
 def _channel_glob(pattern: bytes) -> Glob:
     if len(pattern) > limits.REDIS_CHANNEL_PATTERN_BYTES_MAX:
-        raise too_large(f"a pattern of channels has {limits.REDIS_CHANNEL_PATTERN_BYTES_MAX} bytes at most")
+        raise too_large(f"a pattern of channels may have at most {limits.REDIS_CHANNEL_PATTERN_BYTES_MAX} bytes")
     return Glob(pattern)
 
 
@@ -218,7 +218,7 @@ def _pattern_request(pattern: bytes) -> _Request:
 
 def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
     if len(session.subscriptions) + len(new) > limits.REDIS_CHANNELS_MAX:
-        raise too_large(f"a connection has {limits.REDIS_CHANNELS_MAX:,} channels at most")
+        raise too_large(f"a connection may have at most {limits.REDIS_CHANNELS_MAX:,} channels")
 
     def costly(subscriptions: Iterable[tuple[str, bytes]]) -> int:
         return sum(each == _PATTERN or name.startswith(_RESERVED) for each, name in subscriptions)
@@ -226,7 +226,8 @@ def _check_count(session: Session, kind: str, new: Collection[bytes]) -> None:
     added = costly((kind, name) for name in new)
     if added and costly(session.subscriptions) + added > limits.REDIS_SUBSCRIPTIONS_MAX:
         raise too_large(
-            f"a connection has {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions at most to patterns and keyspace channels"
+            f"a connection may have at most {limits.REDIS_SUBSCRIPTIONS_MAX} subscriptions to patterns and keyspace "
+            f"channels"
         )
 
 

@@ -252,7 +252,7 @@ def sample_reply(view: View, members: Mapping[bytes, Any], count: int, *, with_v
 def _random_positions(length: int, count: int) -> Iterator[list[int]]:
     """Those of `sample`, a slice at a time. Raises CommandError at once."""
     if -count > limits.REDIS_KEYS_MAX and length:
-        raise too_large(f"a sample has {limits.REDIS_KEYS_MAX:,} members at most")
+        raise too_large(f"a sample may have at most {limits.REDIS_KEYS_MAX:,} members")
     moved: dict[int, int] = {}
 
     def distinct(drawn: int) -> int:

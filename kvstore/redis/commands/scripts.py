@@ -69,7 +69,7 @@ def _load(text: bytes) -> tuple[str, Script]:
         if script is text and not lua.is_installed():
             raise CommandError(_NO_LUA)
         if len(text) > limits.REDIS_SCRIPT_BYTES_MAX:
-            raise too_large(f"a script has {limits.REDIS_SCRIPT_BYTES_MAX:,} bytes at most")
+            raise too_large(f"a script may have at most {limits.REDIS_SCRIPT_BYTES_MAX:,} bytes")
         _flags(text)
         _cache[digest] = script
         if len(_cache) > limits.REDIS_SCRIPTS_CACHED_MAX:
@@ -111,7 +111,7 @@ def evaluate(view: View, arguments: list[bytes]) -> Reply:
         assert view.context.run_script is not None
         return view.context.run_script(view, script, [key.removeprefix(view.context.prefix) for key in keys], argv)
     if not keys or len(argv) < script.arguments_min:
-        raise CommandError(f"this script takes keys, and {script.arguments_min} arguments at least behind them")
+        raise CommandError(f"this script needs its keys, followed by at least {script.arguments_min} arguments")
     return script.run(view, keys, argv)
 
 
@@ -191,7 +191,7 @@ def _command_of(client: Client, words: list[bytes]) -> Command:
     if command.pure is None or command.group in ("scripting", "transactions") or changes_group:
         raise CommandError("This Redis command is not allowed from script")
     if any(len(word) > limits.VALUE_BYTES_MAX for word in words):
-        raise too_large(f"an argument has {limits.VALUE_BYTES_MAX:,} bytes at most")
+        raise too_large(f"an argument may have at most {limits.VALUE_BYTES_MAX:,} bytes")
     if command.group in COLLECTION_GROUPS:
         client.session.uses_collections = client.session.command_uses_collections = True
     return command

@@ -226,7 +226,7 @@ def _added(arguments: Sequence[bytes]) -> tuple[bytes, bytes, Trim | None, int]:
             raise CommandError("The ID specified in XADD must be greater than 0-0")
     packed = pack_fields(fields)
     if len(packed) > limits.EVENT_BYTES_MAX:
-        raise too_large(f"an event has {limits.EVENT_BYTES_MAX:,} bytes at most")
+        raise too_large(f"an event may have at most {limits.EVENT_BYTES_MAX:,} bytes")
     return wanted, packed, trim, int(must_exist)
 
 
@@ -605,12 +605,12 @@ COMMANDS: Final = (
         ),
     ),
     _read_row("XRANGE", -4, _range_reader, "The events of a range.", _MANY),
-    _read_row("XREVRANGE", -4, _range_reader, "The same from its end.", _MANY),
+    _read_row("XREVRANGE", -4, _range_reader, "The events of a range, newest first.", _MANY),
     row(
         "XREAD",
         -4,
         xread,
-        "Events behind some ids. Can wait.",
+        "The events after the given ids. Can block.",
         "read",
         keys=NO_KEYS,
         flags=("readonly", "blocking"),
@@ -619,5 +619,5 @@ COMMANDS: Final = (
     _read_row("XLEN", 2, lambda _: lambda stream: 0 if stream is None else len(stream), "The number of events."),
     counting_row("XDEL", -3, _xdel, "Deletes events.", "delete"),
     counting_row("XTRIM", -4, _xtrim, "Deletes the oldest events.", "delete", differs=_EXACT),
-    row("XINFO", -2, xinfo, "What is known of a stream, its groups, its consumers.", "read", keys=SECOND, flags=READ),
+    row("XINFO", -2, xinfo, "Describes a stream, its groups or its consumers.", "read", keys=SECOND, flags=READ),
 )

@@ -189,7 +189,7 @@ async def test_the_ca_is_replaced_under_load_and_no_request_fails(
         assert probe.metric(node, 'kv_tls_reloads_total{outcome="failed"}') == 0
         assert probe.metric(node, 'kv_tls_reloads_total{outcome="ok"}') == 3
         assert probe.metric(node, 'kv_tls_refused_total{door="peer",reason="unknown_ca"}') is None
-    with pytest.raises(CannotConnect, match="does not accept the certificate"):
+    with pytest.raises(CannotConnect, match="rejected this side's certificate"):
         async with AsyncClient(cluster.endpoints, tls=rotation.revoked, timeout_s=PATIENCE_S) as late:
             await late.put(b"late", b"v")
 

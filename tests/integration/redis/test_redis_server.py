@@ -51,7 +51,7 @@ async def test_one_failed_command_does_not_stop_the_next(node: RedisFixture) -> 
     conn.write("NONSENSE", "a")
     conn.write("GET")
     conn.write("SET", "k", "v")
-    assert "a key has one byte at least" in error_text(await conn.read())
+    assert "a key must have at least one byte" in error_text(await conn.read())
     assert error_text(await conn.read()).startswith("TOOLARGE ")
     assert error_text(await conn.read()) == "ERR unknown command 'NONSENSE', with args beginning with: 'a'"
     assert error_text(await conn.read()) == "ERR wrong number of arguments for 'get' command"

@@ -237,7 +237,7 @@ async def test_scan_sees_every_key_once_from_any_connection(node: RedisFixture) 
     assert set(await conns[0].call("KEYS", "*")) == names | {b"other"}
     assert await conns[0].call("KEYS", "key:1?") == [b"key:1%d" % number for number in range(10)]
     assert await conns[0].call("DBSIZE") == 58
-    assert "did not give it" in error_text(await conns[0].call("SCAN", 12345))
+    assert "did not issue it" in error_text(await conns[0].call("SCAN", 12345))
     assert error_text(await conns[0].call("SCAN", 0, "COUNT", 0)) == "ERR syntax error"
 
 

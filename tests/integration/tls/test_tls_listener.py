@@ -169,7 +169,7 @@ def test_plaintext_client_gets_a_tls_hint_in_its_own_protocol(
                 writer.write(PING[protocol])
                 response = await reader.read()
                 assert response.startswith(b"HTTP/1.1 400" if protocol == "http" else b"-ERR")
-                assert b"this port speaks TLS" in response
+                assert b"this port requires TLS" in response
                 writer.close()
                 await wait_for_refusals(reloader, protocol, "not_tls")
         assert len(refusal_logs(logs, protocol, "not_tls")) == 1

@@ -206,7 +206,7 @@ async def test_client_survives_ca_rotation_through_a_bundle(tmp_path: Path, monk
         await assert_served()
         assert client.retries == 0
         # Anything that relies only on the old CA is now refused.
-        with pytest.raises(CannotConnect, match="does not accept the certificate"):
+        with pytest.raises(CannotConnect, match="rejected this side's certificate"):
             async with AsyncClient([endpoint], tls=Tls(str(new.ca), *map(str, old.client())), timeout_s=1.0) as late:
                 await late.put(b"k", b"v")
 
@@ -234,9 +234,9 @@ async def test_client_reports_every_tls_refusal_as_not_sent(tmp_path: Path) -> N
     files = CertificateFiles(tmp_path / "n1", pki, "n1")
     async with https_server(reloader_for(files)) as (endpoint, _):
         cases = {
-            "of no CA that is trusted here": foreign_pki.tls("eve"),
-            "does not accept the certificate shown": pki.tls(),  # none
-            "certificate shown to it": Tls(str(pki.ca), *map(str, foreign_pki.client())),
+            "not issued by a trusted CA": foreign_pki.tls("eve"),
+            "the other side rejected": pki.tls(),  # none
+            "rejected this side's certificate": Tls(str(pki.ca), *map(str, foreign_pki.client())),
         }
         for words, tls in cases.items():
             async with AsyncClient([endpoint], tls=tls, timeout_s=0.3) as client:

@@ -161,7 +161,7 @@ def test_responding_node_is_not_advised_to_start() -> None:
     ssl_error = ssl.SSLError("x")
     ssl_error.reason = "CERTIFICATE_VERIFY_FAILED"
     distrust = errors.CannotConnect(_distrust(ssl_error))
-    assert remedy_for(distrust, url) == remedy_for(errors.BadRequest("this port speaks TLS"), url) == ""
+    assert remedy_for(distrust, url) == remedy_for(errors.BadRequest("this port requires TLS"), url) == ""
     advise(distrust, [url])
     assert diagnosis_of(distrust) == []
 

@@ -177,7 +177,7 @@ def test_every_value_comparison_on_absent_key_is_false() -> None:
         ([put(b"%d" % n) for n in range(129)], "too many operations in txn request"),
         ([put(b"")], "key is not provided"),
         ([RequestOp()], "key not found"),
-        ([txn(txn(put(b"a")))], "a transaction within one that is within another; see docs/guides/etcd.md"),
+        ([txn(txn(put(b"a")))], "transactions nested more than one level deep; see docs/guides/etcd.md"),
         (
             [put(b"a", b"", ignore_value=True)],
             "ignore_value and ignore_lease within a transaction; see docs/guides/etcd.md",

@@ -81,7 +81,7 @@ async def test_reading_a_long_body_opens_the_window():
 async def test_exceeding_stream_window_is_a_flow_control_error():
     client = FrameClient(server(never_respond))
     client.send(client.headers(1), *[data(1, bytes(f.FRAME_BYTES))] * 4)
-    assert client.goaway() == (f.FLOW_CONTROL_ERROR, "more than the window of the stream allows")
+    assert client.goaway() == (f.FLOW_CONTROL_ERROR, "the data exceeds the stream's flow-control window")
 
 
 async def test_response_waits_for_stream_and_connection_windows():

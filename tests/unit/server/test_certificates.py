@@ -96,7 +96,7 @@ def test_invalid_request_is_refused_with_a_remedy(tmp_path: Path) -> None:
     with pytest.raises(CertError, match="is not the key of the CA"):
         authority.make_node(tmp_path, "n1")
     (tmp_path / "ca-key.pem").write_text("nonsense")
-    with pytest.raises(CertError, match="no CA that can be read"):
+    with pytest.raises(CertError, match="the CA cannot be read"):
         authority.make_node(tmp_path, "n1")
 
 

@@ -169,7 +169,7 @@ def test_tls_takes_certificate_key_and_ca_together(missing):
 
 
 def test_ineffective_or_contradictory_tls_settings_are_refused():
-    with pytest.raises(ConfigError, match="^tls_client_ca: says nothing without"):
+    with pytest.raises(ConfigError, match="^tls_client_ca: has no effect without"):
         load({"tls_client_ca": "ca.pem"})
     with pytest.raises(ConfigError, match="^join: http://a:1 is not TLS"):
         load({**TLS, "join": "http://a:1"})
@@ -275,13 +275,13 @@ def test_a_bad_variable_and_a_bad_file_are_named(file):
     [
         ("[serve]\nheartbeat = 5\n", "no such setting: heartbeat. Did you mean heartbeat_ms?"),
         ("[serve]\nzzz = 5\n", "no such setting: zzz$"),
-        ('name = "n1"\n', r"name stands outside of the table \[serve\]"),
+        ('name = "n1"\n', r"name is outside of the table \[serve\]"),
         ("[[serve]]\n", "serve is not a table"),
         ('[server]\nname = "n1"\n', r"no such table: \[server\]. Did you mean \[serve\]\?"),
         ('[serve]\nname = "n1"\n[Serve]\nlisten = "x"\n', r"\[Serve\]. Did you mean \[serve\]\?"),
         ('[clients]\nendpoints = "x"\n', r"\[clients\]. Did you mean \[client\]\?"),
         ('[node]\nname = "n1"\n', r"has \[node\], but no \[serve\]"),
-        ('[serve]\n[peers]\nn2 = "x"\n', r"peers stands outside of the table \[serve\]"),
+        ('[serve]\n[peers]\nn2 = "x"\n', r"peers is outside of the table \[serve\]"),
         ("serve", "not TOML"),
         ("[serve]\nheartbeat_ms = true\n", "True is not a whole number"),
         ("[serve]\nheartbeat_ms = 5.0\n", "5.0 is not a whole number"),

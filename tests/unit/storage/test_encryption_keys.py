@@ -218,7 +218,7 @@ async def test_keys_in_use_survive_removal_from_the_key_file(tmp_path: Path, cap
     for _ in range(2):  # logged only once
         assert await fixture.rewrite(line(2)) == {"ok": 0, "failed": 1}
     assert fixture.vault.numbers == (1, 2)
-    assert "a start would be refused: files of this node still need what is not there any more: key 1" in str(
+    assert "a start would be refused: files of this node still need a key that was removed: key 1" in str(
         fixture.problem
     )
     await fixture.rewrite(line(2), line(1))
