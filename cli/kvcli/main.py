@@ -13,12 +13,12 @@ import click
 
 from kvcli import output
 from kvcli.catalog import COMMANDS
-from kvcli.connection.client_pool import kept_open
+from kvcli.connection.client_pool import current_pool
 from kvcli.display.standard_streams import open_closed
 from kvcli.exit_codes import Exit, exit_code, explain, notes
 from kvcli.help.cluster_diagnosis import diagnosis_of
 from kvcli.help.pages import CONTEXT, Group
-from kvcli.help.usage_errors import restated, show_usage
+from kvcli.help.usage_errors import reworded, show_usage
 from kvcli.options import global_options, settings
 from kvcli.process import stop_signals
 from kvstore import __version__
@@ -88,12 +88,12 @@ def run(arguments: Sequence[str], **context: Any) -> int:
         return Exit.READER_GONE
     try:
         output.flush()
-    except OSError as lost:
+    except OSError as error:
         if code != Exit.OK:
             return code
-        if isinstance(lost, BrokenPipeError):
+        if isinstance(error, BrokenPipeError):
             return Exit.READER_GONE
-        output.message(f"{lost.filename}: {lost.strerror}")
+        output.message(f"{error.filename}: {error.strerror}")
         return Exit.INTERNAL
     return code
 
@@ -103,11 +103,11 @@ def _run(arguments: Sequence[str], context: Mapping[str, Any]) -> int:
         result = _dispatch(list(arguments), context)
     except click.exceptions.Exit as ended:
         return ended.exit_code
-    except click.UsageError as wrong:
-        show_usage(restated(wrong, arguments), in_shell=kept_open() is not None)
+    except click.UsageError as usage_error:
+        show_usage(reworded(usage_error, arguments), in_shell=current_pool() is not None)
         return Exit.USAGE
     except click.ClickException as failed:
-        output.complain(f"Error: {failed.format_message()}")
+        output.write_stderr(f"Error: {failed.format_message()}")
         return failed.exit_code
     except (click.Abort, KeyboardInterrupt) as interrupt:
         text = "interrupted. A write in progress may have taken effect, or may still."
@@ -139,15 +139,15 @@ def _dispatch(arguments: list[str], extra: Mapping[str, Any]) -> Any:
     with cli.make_context("kv", arguments, **extra) as context:
         try:
             return cli.invoke(context)
-        except CannotConnect as refused:
+        except CannotConnect as error:
             # The options are only available inside the context.
             from kvcli.help.connection_help import advise
 
-            advise(refused, settings().endpoints)
+            advise(error, settings().endpoints)
             raise
 
 
-def _like_ctrl_c(number: int, frame: FrameType | None) -> None:
+def _raise_keyboard_interrupt(number: int, frame: FrameType | None) -> None:
     # asyncio installs its own SIGINT handler, which cancels running tasks in order.
     handler = signal.getsignal(signal.SIGINT)
     (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
@@ -161,7 +161,7 @@ def main() -> None:
     if sys.argv[1:2] == ["serve"]:
         stop_signals.exit_at_once()
     else:
-        signal.signal(signal.SIGTERM, _like_ctrl_c)
+        signal.signal(signal.SIGTERM, _raise_keyboard_interrupt)
     sys.exit(run(sys.argv[1:]))
 
 

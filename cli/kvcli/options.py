@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 
 from kvcli.connection import profile
-from kvcli.connection.client_pool import kept_open
+from kvcli.connection.client_pool import current_pool
 from kvcli.connection.credentials import Credentials, Identity
 from kvcli.connection.settings import Settings
 from kvcli.help.cluster_diagnosis import diagnose
@@ -90,7 +90,7 @@ def run_with_client(action: Callable[["AsyncClient"], Coroutine[Any, Any, T]], *
         async with chosen.client(credentials=credentials) as client:
             return await go(client)
 
-    kept = kept_open()
+    kept = current_pool()
     return asyncio.run(alone()) if kept is None else kept.run(chosen, credentials, go)
 
 
@@ -123,8 +123,8 @@ def _stored(name: str, parse: Callable[[str], Any]) -> dict[str, Any]:
         if given is not None:
             try:
                 context.meta[_META + name] = parse(given)
-            except ValueError as wrong:
-                raise click.BadParameter(str(wrong), context, parameter) from wrong
+            except ValueError as error:
+                raise click.BadParameter(str(error), context, parameter) from error
 
     return {"expose_value": False, "callback": store, "default": None}
 
@@ -136,8 +136,8 @@ def _resolve(name: str, parse: Callable[[str], Any], default: Any) -> Any:
     source, text = profile.lookup(name)
     try:
         return parse(text) if text else parse(default) if isinstance(default, str) else default
-    except ValueError as wrong:
-        raise click.UsageError(f"{source}: {wrong}") from wrong
+    except ValueError as error:
+        raise click.UsageError(f"{source}: {error}") from error
 
 
 def _named(name: str) -> bool:
@@ -152,8 +152,8 @@ def _tls() -> "Tls | None":
 
     try:
         return Tls(cacert, cert, key)
-    except ValueError as wrong:
-        raise click.UsageError(f"{wrong} (--cert and --key, KV_CERT and KV_KEY)") from wrong
+    except ValueError as error:
+        raise click.UsageError(f"{error} (--cert and --key, KV_CERT and KV_KEY)") from error
 
 
 def _path(text: str) -> str:

@@ -69,7 +69,7 @@ def write_value(value: bytes, mode: Mode) -> None:
 
 
 @contextlib.contextmanager
-def lines_apart() -> Iterator[None]:
+def separate_values() -> Iterator[None]:
     """Separate values with newlines, except in raw mode."""
     global _apart
     before, _apart = _apart, True
@@ -84,7 +84,7 @@ def write_json(document: Any) -> None:
     write_line(json_text(document))
 
 
-def write_answer(document: Any, text: str, mode: Mode) -> None:
+def write_result(document: Any, text: str, mode: Mode) -> None:
     """The document in JSON mode, else a line of text."""
     if mode is Mode.JSON:
         write_json(document)
@@ -104,7 +104,7 @@ def visible_json(text: str) -> str:
 
 
 @contextlib.contextmanager
-def expendable() -> Iterator[None]:
+def deferring_output_errors() -> Iterator[None]:
     """For commands that change something: the exit code must say whether the change happened, so an output error is
     only reported at the end.
     """
@@ -119,7 +119,7 @@ def expendable() -> Iterator[None]:
         _expendable = before
 
 
-def write_write(result: "WriteResult", mode: Mode) -> None:
+def write_acknowledgement(result: "WriteResult", mode: Mode) -> None:
     """Print an acknowledged write: its revision and acknowledgements, or its receipt if it is pending."""
     if mode is Mode.JSON:
         write_json(result.to_json())
@@ -172,7 +172,7 @@ def aligned(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 def message(text: str) -> None:
     """Print a line to standard error, ignoring a closed pipe."""
-    complain(f"kv: {text}")
+    write_stderr(f"kv: {text}")
 
 
 def warn(text: str) -> None:
@@ -182,10 +182,10 @@ def warn(text: str) -> None:
 
 def continued(text: str) -> None:
     """A line to standard error that belongs to the message before it."""
-    complain(f"    {text}")
+    write_stderr(f"    {text}")
 
 
-def complain(text: str) -> None:
+def write_stderr(text: str) -> None:
     """Print text to standard error, after flushing standard output so that the two stay in order."""
     with contextlib.suppress(ValueError):
         _push()
@@ -222,9 +222,9 @@ def flush() -> None:
     """
     global _unreported
     _push()
-    lost, _unreported = _unreported, None
-    if lost is not None:
-        raise lost
+    error, _unreported = _unreported, None
+    if error is not None:
+        raise error
 
 
 def abandon_stdout() -> None:
@@ -237,8 +237,8 @@ def _push() -> None:
     if _broken is None or _broken[0] is not sys.stdout:
         try:
             _put_out(sys.stdout.flush)
-        except OSError as lost:
-            _unreported = lost
+        except OSError as error:
+            _unreported = error
 
 
 def _put_out(write: Callable[[], object]) -> None:
@@ -247,8 +247,8 @@ def _put_out(write: Callable[[], object]) -> None:
         try:
             write()
             return
-        except OSError as failed:
-            _broken = sys.stdout, OSError(failed.errno, failed.strerror, "standard output")
+        except OSError as error:
+            _broken = sys.stdout, OSError(error.errno, error.strerror, "standard output")
             abandon_stdout()
     if not _expendable:
         raise _broken[1]

@@ -39,8 +39,8 @@ _SHOWN: Final = 10
 
 
 @dataclass
-class Story:
-    """What happened, in order."""
+class Report:
+    """The results of the steps, in order."""
 
     files: int = 0
     passes: int = 0
@@ -74,13 +74,13 @@ class Story:
         return complete and self.lost == 0 and self.altered == 0
 
 
-class _KillInTheMiddle(Progress):
+class _LeaderKiller(Progress):
     """Kills the leader when half of the first pass is acknowledged, and notes when the next acknowledgement comes."""
 
-    def __init__(self, cluster: Cluster, story: Story) -> None:
+    def __init__(self, cluster: Cluster, report: Report) -> None:
         super().__init__("imported")
         self._cluster = cluster
-        self._story = story
+        self._story = report
         self._killing: asyncio.Task[None] | None = None
         self._killed_s = 0.0
         self._dead_s: float | None = None
@@ -91,12 +91,14 @@ class _KillInTheMiddle(Progress):
             self._killing = asyncio.create_task(self._kill())
 
     def acknowledged(self, begun_s: float) -> None:
-        """A write counts as the next one only if it was begun when the victim was certainly dead."""
+        """Record an acknowledgement. It counts as the first after the kill only if its write started after the leader
+        died.
+        """
         if self._dead_s is not None and self._story.next_write_s is None and begun_s >= self._dead_s:
             self._story.next_write_s = time.monotonic() - self._killed_s
 
     async def done(self) -> None:
-        """Wait for the kill; raises what went wrong with it."""
+        """Wait for the kill, and raise its error, if any."""
         if self._killing is not None:
             await self._killing
 
@@ -108,34 +110,34 @@ class _KillInTheMiddle(Progress):
         self._story.victim, self._story.written_before, self._dead_s = leader, self.keys, time.monotonic()
 
 
-async def run(cluster: Cluster, story: Story, ledger: Ledger) -> None:
-    """Fills `story`. Raises KvError, LocalError or NotConverged when a step cannot be done."""
+async def run(cluster: Cluster, report: Report, ledger: Ledger) -> None:
+    """Fills `report`. Raises KvError, LocalError or NotConverged when a step cannot be done."""
     library = Path(sysconfig.get_path("stdlib"))
     tree = Tree(str(library), ["*.py"], skip_too_large=True)
     tree.files = [(path, relative) for path, relative in tree.files if not relative.startswith(_NOT_LIBRARY)]
     tree.problems = []
-    story.files = len(tree.files)
-    output.message(f"importing {story.files:,} files of {library} repeatedly for about {_IMPORT_S_MIN:.0f} s")
-    prefixes = await _import(cluster, tree, story, ledger)
+    report.files = len(tree.files)
+    output.message(f"importing {report.files:,} files of {library} repeatedly for about {_IMPORT_S_MIN:.0f} s")
+    prefixes = await _import(cluster, tree, report, ledger)
 
-    output.message(f"restarting {story.victim}")
-    await asyncio.to_thread(cluster.restart, story.victim)
-    await _check(cluster, story, ledger, prefixes)
+    output.message(f"restarting {report.victim}")
+    await asyncio.to_thread(cluster.restart, report.victim)
+    await _check(cluster, report, ledger, prefixes)
 
     output.message("restarting the whole cluster")
     await asyncio.to_thread(cluster.down)
     await asyncio.to_thread(cluster.up)
-    await _check(cluster, story, ledger, prefixes)
+    await _check(cluster, report, ledger, prefixes)
 
 
-async def _import(cluster: Cluster, tree: Tree, story: Story, ledger: Ledger) -> list[bytes]:
+async def _import(cluster: Cluster, tree: Tree, report: Report, ledger: Ledger) -> list[bytes]:
     """Import the tree under new prefixes until the minimum time has passed and a write has followed the kill. Returns
     the prefixes.
     """
     version = "python-{}.{}.{}".format(*sys.version_info[:3])
     prefixes: list[bytes] = []
-    with _KillInTheMiddle(cluster, story) as progress:
-        while (story.import_s < _IMPORT_S_MIN or story.next_write_s is None) and story.bytes < _IMPORT_BYTES_MAX:
+    with _LeaderKiller(cluster, report) as progress:
+        while (report.import_s < _IMPORT_S_MIN or report.next_write_s is None) and report.bytes < _IMPORT_BYTES_MAX:
             prefixes.append(f"{version}/{len(prefixes) + 1}/".encode())
             endpoints = cluster.topology.endpoints
             async with RecordingClient(endpoints, ledger, on_acknowledged=progress.acknowledged) as client:
@@ -145,40 +147,40 @@ async def _import(cluster: Cluster, tree: Tree, story: Story, ledger: Ledger) ->
                 summary = await importer.run(tree.items(prefixes[-1]))
             if summary.fatal is not None:
                 raise summary.fatal
-            story.passes += 1
-            story.keys += summary.keys
-            story.bytes += summary.bytes
-            story.import_s += summary.seconds
-            story.retries += summary.retries
+            report.passes += 1
+            report.keys += summary.keys
+            report.bytes += summary.bytes
+            report.import_s += summary.seconds
+            report.retries += summary.retries
             await progress.done()
     return prefixes
 
 
-async def _check(cluster: Cluster, story: Story, ledger: Ledger, prefixes: list[bytes]) -> None:
+async def _check(cluster: Cluster, report: Report, ledger: Ledger, prefixes: list[bytes]) -> None:
     output.message("waiting until all nodes have the same state")
-    story.convergence.append(await wait_converged(cluster, timeout_s=60.0))
+    report.convergence.append(await wait_converged(cluster, timeout_s=60.0))
     output.message(f"reading {len(ledger):,} keys through {NODES} nodes, at QUORUM and at ONE")
     nodes = {node.name: node.http for node in cluster.topology.nodes}
-    story.audits.append(await audit_by_range(ledger, nodes, prefixes))
+    report.audits.append(await audit_by_range(ledger, nodes, prefixes))
 
 
-def rows(story: Story, seconds: float) -> list[tuple[str, str]]:
+def rows(report: Report, seconds: float) -> list[tuple[str, str]]:
     """The table of what happened."""
-    passes = f"written {story.passes} times, each under its own prefix" if story.passes > 1 else "written once"
-    waited = "never" if story.next_write_s is None else f"{story.next_write_s:.2f} s after it"
-    checks = [f"{audit.reads:,} reads" for audit in story.audits]
-    agreed = [f"{c.digest} at index {c.applied_index}" for c in story.convergence]
-    after = story.keys - story.written_before
+    passes = f"written {report.passes} times, each under its own prefix" if report.passes > 1 else "written once"
+    waited = "never" if report.next_write_s is None else f"{report.next_write_s:.2f} s after it"
+    checks = [f"{audit.reads:,} reads" for audit in report.audits]
+    agreed = [f"{c.digest} at index {c.applied_index}" for c in report.convergence]
+    after = report.keys - report.written_before
     return [
-        ("standard library", f"{story.files:,} files, {passes}"),
-        ("keys written", f"{story.keys:,}, {human_bytes(story.bytes)}, in {story.import_s:.1f} s"),
-        ("leader killed", f"{story.victim or 'none'}; next write acknowledged {waited}"),
-        ("written before the kill, after", f"{story.written_before:,}, {after:,} ({story.retries:,} retries)"),
+        ("standard library", f"{report.files:,} files, {passes}"),
+        ("keys written", f"{report.keys:,}, {human_bytes(report.bytes)}, in {report.import_s:.1f} s"),
+        ("leader killed", f"{report.victim or 'none'}; next write acknowledged {waited}"),
+        ("written before the kill, after", f"{report.written_before:,}, {after:,} ({report.retries:,} retries)"),
         ("checked: with the node back", checks[0] if checks else "not done"),
         ("checked: everything restarted", checks[1] if len(checks) > 1 else "not done"),
         ("all nodes agree, both times", "; ".join(agreed) or "not done"),
-        ("lost", str(story.lost)),
-        ("altered", str(story.altered)),
+        ("lost", str(report.lost)),
+        ("altered", str(report.altered)),
         ("time", f"{seconds:.0f} s"),
     ]
 
@@ -219,8 +221,8 @@ def main(directory: Path) -> None:
 
     The cluster is left running. Exit code 0 only if every node returns every acknowledged write.
     """
-    began = time.monotonic()
-    story, ledger = Story(), Ledger()
+    started_at = time.monotonic()
+    report, ledger = Report(), Ledger()
     if (directory / FILE_NAME).exists():
         output.message(f"reusing the cluster in {directory}; its other keys are kept")
     try:
@@ -229,20 +231,20 @@ def main(directory: Path) -> None:
         output.message(str(error))
         sys.exit(error.exit_code)
     try:
-        asyncio.run(run(cluster, story, ledger))
+        asyncio.run(run(cluster, report, ledger))
     except (KvError, LocalError, NotConverged) as error:
-        story.problem = str(error)
+        report.problem = str(error)
     except KeyboardInterrupt:
         output.message(f"interrupted; the nodes keep running. Stop them: kv cluster down --purge --dir {directory}")
         sys.exit(130)
-    for name, value in rows(story, time.monotonic() - began):
+    for name, value in rows(report, time.monotonic() - started_at):
         click.echo(f"{name:<32}{value}")
-    for finding in [finding for audit in story.audits for finding in audit.findings][:_SHOWN]:
+    for finding in [finding for audit in report.audits for finding in audit.findings][:_SHOWN]:
         output.message(f"{finding.kind}: {finding.key!r}, {finding.where}: {finding.detail}")
-    if story.problem is not None:
-        output.message(f"did not finish: {story.problem}")
+    if report.problem is not None:
+        output.message(f"did not finish: {report.problem}")
     click.echo(_next_steps(cluster, "python-{}.{}.{}/1/this.py".format(*sys.version_info[:3])))
-    sys.exit(0 if story.good else 1)
+    sys.exit(0 if report.good else 1)
 
 
 if __name__ == "__main__":

@@ -69,22 +69,22 @@ class FanOut(Run):
         self, caller: Caller, tally: Tally, operation: Callable[[], Operation], number: Callable[[], int]
     ) -> None:
         self._number += 1
-        mine, key, begun = self._number, self._key_names[number()], time.monotonic()
-        await caller.put(key, _STAMP.pack(begun, mine) + self._value[STAMP_BYTES:])
-        tally.done("put", begun, time.monotonic())
+        mine, key, started_at = self._number, self._key_names[number()], time.monotonic()
+        await caller.put(key, _STAMP.pack(started_at, mine) + self._value[STAMP_BYTES:])
+        tally.record_success("put", started_at, time.monotonic())
         self._acknowledged.append(mine)
 
-    def on_event(self, begun: float, now: float) -> None:
+    def on_event(self, started_at: float, now: float) -> None:
         """Record the arrival of an event."""
-        self._current.done("event", begun, now)
+        self._current.record_success("event", started_at, now)
 
-    def _phase_begins(self, tally: Tally) -> None:
+    def _on_phase_start(self, tally: Tally) -> None:
         self._current = tally
         self._acknowledged = array("q")
         for watcher in self._watchers:
-            watcher.begin()
+            watcher.start_phase()
 
-    async def _drained(self, tally: Tally) -> None:
+    async def _drain(self, tally: Tally) -> None:
         """Write the marker, wait until every watch has received it, and count missing events."""
         marker = f"{self.plan.stem}end".encode()
         try:
@@ -112,7 +112,7 @@ class _Watcher:
         self.failed: KvError | LocalError | None = None
         self._run = run
 
-    def begin(self) -> None:
+    def start_phase(self) -> None:
         """Start a new phase."""
         self.seen = array("q")
         self.at_marker.clear()
@@ -127,11 +127,11 @@ class _Watcher:
                 value = event.value
                 if value is None:
                     continue
-                begun, number = _STAMP.unpack_from(value)
+                started_at, number = _STAMP.unpack_from(value)
                 if number == _MARKER:
                     self.at_marker.set()
                     continue
                 self.seen.append(number)
-                self._run.on_event(begun, time.monotonic())
+                self._run.on_event(started_at, time.monotonic())
         except (KvError, LocalError) as error:
             self.failed = error

@@ -27,23 +27,23 @@ class Live:
 
     async def __call__(self, tally: Tally) -> None:
         if sys.stderr.isatty():
-            await self._on_a_terminal(tally)
+            await self._show_bar(tally)
         else:
             while True:
                 await asyncio.sleep(_LINE_S)
-                output.message(f"{self._plan.workload}: {self.news(tally)}")
+                output.message(f"{self._plan.workload}: {self.progress_line(tally)}")
 
-    async def _on_a_terminal(self, tally: Tally) -> None:
+    async def _show_bar(self, tally: Tally) -> None:
         with _bar() as bar:
             total = self._plan.seconds if self._plan.count is None else self._plan.count
             task = bar.add_task(self._plan.workload, total=total, news="")
-            begun = time.monotonic()
+            started_at = time.monotonic()
             while True:
                 await asyncio.sleep(_REFRESH_S)
-                done = time.monotonic() - begun if self._plan.count is None else tally.calls
-                bar.update(task, completed=min(done, total), news=self.news(tally))
+                done = time.monotonic() - started_at if self._plan.count is None else tally.calls
+                bar.update(task, completed=min(done, total), news=self.progress_line(tally))
 
-    def news(self, tally: Tally) -> str:
+    def progress_line(self, tally: Tally) -> str:
         """Rate and latency since the previous call, and the errors so far."""
         calls, now = tally.headline_s(), time.monotonic()
         since, count = calls[self._seen :], tally.total - self._counted

@@ -56,7 +56,7 @@ class Run:
         self._key_names = plan.key_names()
         self._value = plan.value()
 
-    async def go(self, shown: Show | None = None) -> None:
+    async def run_all(self, shown: Show | None = None) -> None:
         """Run all phases. `shown` runs during the measurement.
 
         Raises KvError or LocalError if the preparation fails. Errors during the measurement are counted.
@@ -97,19 +97,19 @@ class Run:
                     await asyncio.gather(showing, return_exceptions=True)
 
     async def _phase(self, callers: Sequence[Caller], tally: Tally, seconds: float) -> None:
-        self._phase_begins(tally)
-        tally.begin()
+        self._on_phase_start(tally)
+        tally.start()
         until = time.monotonic() + seconds
         async with asyncio.TaskGroup() as group:
             for number in range(self.plan.clients):
                 group.create_task(self._work(callers[number % len(callers)], number, tally, until))
-        await self._drained(tally)
-        tally.end()
+        await self._drain(tally)
+        tally.stop()
 
-    def _phase_begins(self, tally: Tally) -> None:
+    def _on_phase_start(self, tally: Tally) -> None:
         """Reset the state of the previous phase."""
 
-    async def _drained(self, tally: Tally) -> None:
+    async def _drain(self, tally: Tally) -> None:
         """Wait for the effects of the last request."""
 
     async def _work(self, caller: Caller, number: int, tally: Tally, until: float) -> None:
@@ -127,24 +127,24 @@ class Run:
     async def _single(
         self, caller: Caller, tally: Tally, operation: Callable[[], Operation], number: Callable[[], int]
     ) -> None:
-        name, key, begun = operation(), self._key_names[number()], time.monotonic()
+        name, key, started_at = operation(), self._key_names[number()], time.monotonic()
         if name == "put":
             await caller.put(key, self._value)
         else:
             await caller.get(key)
-        tally.done(name, begun, time.monotonic())
+        tally.record_success(name, started_at, time.monotonic())
 
     async def _batch(
         self, caller: Caller, tally: Tally, operation: Callable[[], Operation], number: Callable[[], int]
     ) -> None:
         together = [(operation(), self._key_names[number()]) for _ in range(self.plan.batch)]
-        begun = time.monotonic()
+        started_at = time.monotonic()
         errors = await caller.batch(together, self._value)
         ended = time.monotonic()
         for error in errors:
             tally.failed(error)
         if len(errors) < len(together):
-            tally.done("batch", begun, ended, len(together) - len(errors))
+            tally.record_success("batch", started_at, ended, len(together) - len(errors))
         else:
             await asyncio.sleep(ERROR_PAUSE_S)
 

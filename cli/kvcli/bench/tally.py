@@ -39,18 +39,18 @@ class Tally:
         """All headline operations that succeeded."""
         return sum(self.operations[name] for name in self.headline)
 
-    def begin(self) -> None:
-        """The clock starts."""
+    def start(self) -> None:
+        """Start the clock."""
         self._cpu_begun, self._begun = time.process_time(), time.monotonic()
 
-    def end(self) -> None:
-        """The clock stops."""
+    def stop(self) -> None:
+        """Stop the clock."""
         self.seconds = time.monotonic() - self._begun
         self.cpu_s = time.process_time() - self._cpu_begun
 
-    def done(self, name: str, begun: float, ended: float, operations: int = 1) -> None:
+    def record_success(self, name: str, started_at: float, ended: float, operations: int = 1) -> None:
         """Record a successful request. Both times come from `time.monotonic`."""
-        self.calls_s[name].append(ended - begun)
+        self.calls_s[name].append(ended - started_at)
         self.operations[name] += operations
         if name not in self.headline:
             return
@@ -74,7 +74,7 @@ class Tally:
         return round(interval_s, 3), [round(each / interval_s, 1) for each in sums]
 
     def headline_s(self) -> "array[float]":
-        """The seconds of all headline calls; of one operation in the order of their ends."""
+        """The latencies of all headline calls; those of one operation are in order of completion."""
         if len(self.headline) == 1:
             return self.calls_s[self.headline[0]]
         return sum((self.calls_s[name] for name in self.headline), array("d"))
@@ -86,7 +86,7 @@ class Tally:
 
 
 def percentiles_ms(calls_s: "array[float]") -> dict[str, float | None]:
-    """Milliseconds for each of PERCENTILES, values that were measured; null without a single call."""
+    """The latency in milliseconds at each of PERCENTILES, without interpolation; None if there was no call."""
     if not calls_s:
         return dict.fromkeys(PERCENTILES)
     values = numpy.percentile(calls_s, list(PERCENTILES.values()), method="inverted_cdf") * 1_000

@@ -1,4 +1,4 @@
-"""`kv agent`: starts, registers and checks what runs on this host, and knows what runs on the others."""
+"""`kv agent`: run the agent, which starts, registers and checks the services of this host."""
 
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 _POLL_S: Final = 0.5
 
 
-@group(short_help="Start, register and check what runs here.", invoke_without_command=True)
+@group(short_help="Run and monitor the services of this host.", invoke_without_command=True)
 @click.option(
     "--config",
     "path",
@@ -38,12 +38,12 @@ _POLL_S: Final = 0.5
 @click.option("--listen", metavar="HOST:PORT", help="The HTTP API. [default: 127.0.0.1:8490]")
 @click.option("--listen-dns", metavar="HOST:PORT", help="DNS, with Consul's names. [default: none]")
 @click.option("--listen-consul", metavar="HOST:PORT", help="Consul's HTTP API, reads only. [default: none]")
-@click.option("--procfile", metavar="FILE", shell_complete=completing.files, help="Start what a Procfile names.")
+@click.option("--procfile", metavar="FILE", shell_complete=completing.files, help="Start the processes of a Procfile.")
 @click.option(
     "--run", "commands", multiple=True, metavar="NAME=COMMAND", help="Also start this command, with PORT set."
 )
-@click.option("--stop", "ends", is_flag=True, help="End this agent, and all that it has started.")
-@click.option("--dev", is_flag=True, help="Try it out with a store and two examples.")
+@click.option("--stop", "ends", is_flag=True, help="Stop this agent and all its services.")
+@click.option("--dev", is_flag=True, help="Demo mode, with a store and two examples.")
 @global_options
 def agent(
     path: str | None,
@@ -53,7 +53,7 @@ def agent(
     dev: bool,
     **flags: Any,
 ) -> int:
-    """Run the agent of this host until SIGINT or SIGTERM. What it has started goes on without it, until --stop."""
+    """Run the agent of this host until SIGINT or SIGTERM. Its services keep running without it, until --stop."""
     if click.get_current_context().invoked_subcommand is not None:
         return Exit.OK
     import asyncio
@@ -101,12 +101,12 @@ def agent(
     return Exit.OK
 
 
-@agent.command(short_help="Forget a host that does not come back.")
+@agent.command(short_help="Remove a host that is permanently gone.")
 @click.argument("host")
 @global_options
 def remove(host: str) -> None:
-    """Forget HOST, whose agent is gone for good, and print what ran there. What was deployed there is started on other
-    hosts. Refused while its agent is alive.
+    """Remove HOST, whose agent is permanently gone, and print what ran there. Its deployed instances are started on
+    other hosts. Refused while its agent is alive.
     """
     from kvfleet.deploy.releases import remove_host
     from kvfleet.registry.rows import row_to_dict
@@ -116,7 +116,7 @@ def remove(host: str) -> None:
 
     ran = run_with_client(run)
     ids = ", ".join(visible(each.id) for each in ran) or "nothing"
-    output.write_answer(
+    output.write_result(
         {"host": host, "instances": [row_to_dict(each) for each in ran]},
         f"{visible(host)} is removed; {ids} ran there",
         settings().output,
@@ -125,7 +125,7 @@ def remove(host: str) -> None:
 
 @agent.command(short_help="Create the user of a host's agent.")
 @click.argument("host")
-@click.option("--no-controller", is_flag=True, help="It may not direct deployments.")
+@click.option("--no-controller", is_flag=True, help="It may not act as the controller.")
 @global_options
 def admit(host: str, no_controller: bool) -> None:
     """Create the user agent-HOST with the permissions that the agent of HOST needs, and print KV_USER and KV_PASSWORD
@@ -168,7 +168,7 @@ def drain(host: str, detach: bool) -> int:
         output.message(f"{host} is still being drained; 'kv agent undrain {host}' ends that")
         return Exit.INTERRUPTED
     text = f"{host} is being drained" if detach else f"{host} is drained; 'kv agent undrain {host}' puts it back"
-    output.write_answer({"host": host}, visible(text), settings().output)
+    output.write_result({"host": host}, visible(text), settings().output)
     return Exit.OK
 
 
@@ -180,4 +180,4 @@ def undrain(host: str) -> None:
     from kvfleet.deploy import drains
 
     run_with_client(lambda client: drains.undrain(client, host))
-    output.write_answer({"host": host}, visible(f"{host} is back in service"), settings().output)
+    output.write_result({"host": host}, visible(f"{host} is back in service"), settings().output)

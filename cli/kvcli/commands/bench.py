@@ -231,7 +231,7 @@ def failover(directory: Path, kills: int, pauses: int, writers: int, attempt_s: 
         return
     columns = ["rounds", "median_s", "p90_s", "worst_s"]
     rows = [
-        [f"{fault}{suffix}", *(_shown(result[fault][name]) for name in columns)]
+        [f"{fault}{suffix}", *(_format(result[fault][name]) for name in columns)]
         for suffix, result in (("", document), (", one client", document["client"]))
         for fault in ("kills", "pauses")
     ]
@@ -266,7 +266,7 @@ def _measure(workload: str, **options: Any) -> int:
         raise click.UsageError("--protocol etcd supports only --level quorum.")
     raise_limit(plan.watches + plan.clients * len(plan.endpoints) + 256)
     run = FanOut(plan) if plan.workload == "watch" else Run(plan)
-    uvloop.run(run.go(Live(plan)))
+    uvloop.run(run.run_all(Live(plan)))
     return _print_result(run, chosen.output)
 
 
@@ -277,8 +277,8 @@ def _addresses(protocol: str, text: str) -> tuple[str, ...]:
     try:
         for address in addresses:
             parsed(address)
-    except ValueError as wrong:
-        raise click.UsageError(f"--{protocol}-endpoints: {wrong}") from None
+    except ValueError as error:
+        raise click.UsageError(f"--{protocol}-endpoints: {error}") from None
     if not addresses:
         raise click.UsageError(f"--{protocol}-endpoints: name at least one HOST:PORT")
     return addresses
@@ -305,5 +305,5 @@ def _print_result(run: "Run", mode: Mode) -> int:
     return 0
 
 
-def _shown(value: object) -> str:
+def _format(value: object) -> str:
     return "-" if value is None else str(value)

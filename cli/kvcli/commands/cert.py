@@ -104,8 +104,8 @@ def _node_name(name: str) -> str:
 
     try:
         return parse_name(name)
-    except ValueError as wrong:
-        raise click.UsageError(str(wrong)) from None
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
 
 
 def _print_files(issued: "Made") -> None:

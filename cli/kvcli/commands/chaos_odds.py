@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from kvcli import output
-from kvcli.commands.chaos_run import refuse_to_attach
+from kvcli.commands.chaos_run import reject_endpoints_flag
 from kvcli.display.progress import Progress
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Choice, command
@@ -119,18 +119,18 @@ def odds(
     if failovers and (simulate or nodes[-1] < _FAILOVER_NODES_MIN):
         raise click.UsageError("--failovers needs real clusters of three nodes or more")
     if not simulate:
-        refuse_to_attach("kv chaos odds")
+        reject_endpoints_flag("kv chaos odds")
     wanted = plan_trials(nodes, ps, trials, seed, every=everything)
     with lock_folder(out):
         results = Results(out, seed=seed, fault=fault, simulated=simulate)
-        begun, before = time.monotonic(), len(results.observations)
+        started_at, before = time.monotonic(), len(results.observations)
         if simulate:
             _simulate(wanted, results, fault, seed, jobs, budget)
         else:
             asyncio.run(_run_real(wanted, results, fault, jobs, budget, failovers, nodes[-1]))
         if over_time:
             _run_over_time(results, [FailureModel(n, mttf, mttr, over_time, seed) for n in nodes], simulate)
-        seconds = time.monotonic() - begun
+        seconds = time.monotonic() - started_at
         if len(results.observations) > before:
             results.add_run(seconds)
         return _print_result(wanted, results, ps, out, seed, fault, simulate, seconds)

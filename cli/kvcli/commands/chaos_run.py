@@ -12,7 +12,7 @@ from click.core import ParameterSource
 
 from kvcli import output
 from kvcli.connection import profile
-from kvcli.connection.client_pool import kept_open
+from kvcli.connection.client_pool import current_pool
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import command
 from kvcli.help.usage_errors import did_you_mean
@@ -37,7 +37,7 @@ def report(directory: Path, show: bool) -> int:
     from kvjepsen import report as page
 
     path = page.write(directory)
-    output.write_answer({"report": str(path)}, str(path), output_mode())
+    output.write_result({"report": str(path)}, str(path), output_mode())
     if show:
         import webbrowser
 
@@ -53,39 +53,39 @@ _OPTION: Final = "endpoints"
 _VARIABLE: Final = "KV_ENDPOINTS"
 
 
-def attached() -> tuple[str, ...]:
+def endpoints_on_command_line() -> tuple[str, ...]:
     """The endpoints on the command line. Those from the environment or `kv shell` are ignored, with a message."""
-    if _on_this_line():
+    if _has_endpoints_flag():
         return given_endpoints()
-    if source := _named_elsewhere():
+    if source := _implicit_endpoints_source():
         output.message(
             f"starting a temporary cluster; {source} is ignored. To test that cluster, pass --endpoints URL,..."
         )
     return ()
 
 
-def refuse_to_attach(command: str) -> None:
+def reject_endpoints_flag(command: str) -> None:
     """For commands that always start their own clusters. Raises click.UsageError if --endpoints is given."""
     hint = "To test a running cluster, use 'kv chaos run --endpoints URL,...'"
-    if _on_this_line():
+    if _has_endpoints_flag():
         raise click.UsageError(f"{command} starts temporary clusters and takes no --endpoints. {hint}.")
-    if source := _named_elsewhere():
+    if source := _implicit_endpoints_source():
         output.message(f"starting temporary clusters; {source} is ignored. {hint}")
 
 
-def _on_this_line() -> bool:
+def _has_endpoints_flag() -> bool:
     """Whether the user typed --endpoints. The option that `kv shell` adds to every line does not count."""
     context: click.Context | None = click.get_current_context()
-    while context is not None and not (context.parent is None and kept_open() is not None):
+    while context is not None and not (context.parent is None and current_pool() is not None):
         if context.get_parameter_source(_OPTION) is ParameterSource.COMMANDLINE:
             return True
         context = context.parent
     return False
 
 
-def _named_elsewhere() -> str:
+def _implicit_endpoints_source() -> str:
     """The other source of endpoints, if any."""
-    if kept_open() is not None:
+    if current_pool() is not None:
         return "the cluster of this shell"
     if os.environ.get(_VARIABLE):
         return _VARIABLE
@@ -155,7 +155,7 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
     from kvjepsen.run.evaluation import EXIT_CODES
     from kvjepsen.run.runner import run
 
-    listed = _listed(scenario, mutant, options)
+    listed = _help_table(scenario, mutant, options)
     if listed is not None:
         output.write_explained(*listed, output_mode())
         return Exit.OK
@@ -163,7 +163,7 @@ def run_chaos(scenario: str | None, mutant: str | None, kv: Path | None, out: Pa
         check_scenario(scenario)
     plan = _plan(scenario, _with_mutant_defaults(mutant, options))
     line = StatusLine()
-    endpoints = attached()
+    endpoints = endpoints_on_command_line()
     access = Access(settings().tls, **settings().credentials._asdict()) if endpoints else NO_CREDENTIALS
     result = run(
         plan,
@@ -209,7 +209,7 @@ def _counts(counts: dict[str, Any]) -> str:
     return ", ".join(shown[:4])
 
 
-def _listed(
+def _help_table(
     scenario: str | None, mutant: str | None, options: dict[str, Any]
 ) -> tuple[list[str], list[tuple[str, str]]] | None:
     """The table for an option whose value is `help`, if any."""
@@ -309,7 +309,7 @@ class StatusLine:
     def show(self, status: "Status") -> None:
         """Called a few times a second."""
         line = (
-            f"{status.phase:<7}{_when(status):>11}  {status.ok:,} ok, "
+            f"{status.phase:<7}{_elapsed_text(status):>11}  {status.ok:,} ok, "
             f"{status.refused:,} refused, {status.unknown:,} unknown  leader {status.leader or '-'}  "
             f"faults {status.faults}{': ' + status.fault if status.fault else ''}"
         )
@@ -320,7 +320,7 @@ class StatusLine:
             output.message(line)
 
 
-def _when(status: "Status") -> str:
+def _elapsed_text(status: "Status") -> str:
     """Elapsed time, with the total if it is known."""
     if status.phase == "final":
         return f"{status.elapsed_s:.0f} s"
@@ -358,7 +358,7 @@ def run_suite(scenarios: tuple[str, ...], rounds: int, seconds: float | None, ou
     wanted = list(
         suite.suite_plans(scenarios or scenario_names(), rounds, {} if seconds is None else {"seconds": seconds})
     )
-    refuse_to_attach("kv chaos suite")
+    reject_endpoints_flag("kv chaos suite")
     out.mkdir(parents=True, exist_ok=True)
     done = 0
 

@@ -131,7 +131,7 @@ def status(directory: Path) -> None:
 @global_options
 def kill(nodes: tuple[str, ...], directory: Path) -> None:
     """Kill nodes at once, with SIGKILL."""
-    _each(directory, nodes, lambda opened, name: opened.kill(name), "killed the leader, {}, with SIGKILL")
+    _apply_to_nodes(directory, nodes, lambda opened, name: opened.kill(name), "killed the leader, {}, with SIGKILL")
 
 
 @cluster.command()
@@ -140,7 +140,7 @@ def kill(nodes: tuple[str, ...], directory: Path) -> None:
 @global_options
 def pause(nodes: tuple[str, ...], directory: Path) -> None:
     """Freeze nodes with SIGSTOP: connections stay open but get no response."""
-    _each(directory, nodes, lambda opened, name: opened.pause(name), "paused the leader, {}, with SIGSTOP")
+    _apply_to_nodes(directory, nodes, lambda opened, name: opened.pause(name), "paused the leader, {}, with SIGSTOP")
 
 
 @cluster.command()
@@ -149,7 +149,7 @@ def pause(nodes: tuple[str, ...], directory: Path) -> None:
 @global_options
 def resume(nodes: tuple[str, ...], directory: Path) -> None:
     """Resume paused nodes."""
-    _each(directory, nodes, lambda opened, name: opened.resume(name))
+    _apply_to_nodes(directory, nodes, lambda opened, name: opened.resume(name))
 
 
 @cluster.command()
@@ -159,7 +159,7 @@ def resume(nodes: tuple[str, ...], directory: Path) -> None:
 @global_options
 def restart(nodes: tuple[str, ...], directory: Path, wait_s: float) -> None:
     """Restart nodes one at a time, waiting until each is ready."""
-    _each(directory, nodes, lambda opened, name: opened.restart(name, wait_s))
+    _apply_to_nodes(directory, nodes, lambda opened, name: opened.restart(name, wait_s))
 
 
 @cluster.command()
@@ -218,14 +218,14 @@ def _open(directory: Path, otherwise: str | None = None) -> "Cluster":
 
     try:
         return Cluster.open(directory, output.message)
-    except BadClusterDirectory as missing:
+    except BadClusterDirectory as error:
         if (directory / FILE_NAME).exists():
             raise  # unreadable: 'up' would not help
         start = f"'kv cluster up --dir {shlex.quote(str(directory))}' starts one"
-        raise BadClusterDirectory(f"{missing}; {otherwise or start}") from missing
+        raise BadClusterDirectory(f"{error}; {otherwise or start}") from error
 
 
-def _each(
+def _apply_to_nodes(
     directory: Path, names: tuple[str, ...], action: Callable[["Cluster", str], object], of_leader: str | None = None
 ) -> None:
     """Apply `action` to each node. `of_leader` is the message for a node that was given as 'leader'."""
@@ -250,7 +250,7 @@ def _resolve(opened: "Cluster", name: str) -> str:
 
 
 def _print_cluster(document: dict[str, Any]) -> None:
-    """`up` and `status`: the whole cluster, and what is wrong with its links."""
+    """Print the whole cluster and its link faults, for `up` and `status`."""
     mode = output_mode()
     if mode is Mode.JSON:
         output.write_json(document)
@@ -269,7 +269,7 @@ def _print_cluster(document: dict[str, Any]) -> None:
 
 
 def _print_links(opened: "Cluster") -> None:
-    """`partition` and `heal`: the links with a fault on them."""
+    """Print the links that have a fault, for `partition` and `heal`."""
     from kvcluster import faults
 
     mode, links = output_mode(), faults.faulty_links(opened.topology)
@@ -285,7 +285,7 @@ def _write_links(links: list[dict[str, Any]], mode: Mode) -> None:
 
 
 def _print_nodes(opened: "Cluster", names: list[str]) -> None:
-    """The other commands: the nodes that were touched, and what they are now."""
+    """Print the nodes that a command changed, with their current state."""
     mode = output_mode()
     nodes = []
     for name in names:

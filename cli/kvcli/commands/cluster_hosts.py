@@ -94,13 +94,13 @@ def init(
     protocols = [protocol for protocol, wanted in (("redis", redis), ("etcd", etcd)) if wanted]
     directory = Directory.create(path, new_plan(hosts, protocols, ports, assignments))
     directory.write()
-    _show(directory, [*directory.plan.members], "copy each bundle to its host and install it:")
+    _print_bundles(directory, [*directory.plan.members], "copy each bundle to its host and install it:")
     output.message("then check the cluster, and watch it:")
     output.continued(f"export KV_CONFIG={shlex.quote(str(directory.profile.absolute()))}")
     output.continued("kv doctor --production")
     flags = [f"--config.file={directory.prometheus}", f"--storage.tsdb.path={path / 'metrics'}"]
     output.continued(shlex.join(["prometheus", *flags]))
-    _warn_of_even(directory)
+    _warn_if_even_size(directory)
 
 
 @command(short_help="Hosts: install a bundle with this kv, without pip.")
@@ -140,8 +140,8 @@ def add(host: str, path: Path | None) -> None:
 
     directory = _open(path)
     name = _change(directory, lambda client: members.add(directory, client, host))
-    _show(directory, [name], f"added {name}; copy its bundle and install it:")
-    _warn_of_even(directory)
+    _print_bundles(directory, [name], f"added {name}; copy its bundle and install it:")
+    _warn_if_even_size(directory)
 
 
 @command(short_help="Hosts: remove a member.")
@@ -158,8 +158,8 @@ def remove(name: str, force: bool, path: Path | None) -> None:
 
     directory = _open(path)
     _change(directory, lambda client: members.remove(directory, client, name, force=force))
-    _show(directory, [], f"removed {name}; stop it on its host: sudo systemctl disable --now kvstore@{name}")
-    _warn_of_even(directory)
+    _print_bundles(directory, [], f"removed {name}; stop it on its host: sudo systemctl disable --now kvstore@{name}")
+    _warn_if_even_size(directory)
 
 
 @command(short_help="Hosts: replace a dead member, and write the new bundle.")
@@ -178,7 +178,7 @@ def replace(name: str, host: str | None, path: Path | None) -> None:
     directory = _open(path)
     new = _change(directory, lambda client: members.replace(directory, client, name, host))
     flags = " --replace-data" if new == name else ""
-    _show(directory, [new], f"replaced {name}; copy the new bundle and install it:", flags)
+    _print_bundles(directory, [new], f"replaced {name}; copy the new bundle and install it:", flags)
 
 
 @command(short_help="Hosts: renew certificates; upgrade to this version.")
@@ -200,7 +200,7 @@ def renew(days: int, path: Path | None) -> None:
     """
     directory = _open(path)
     directory.write(renew_days=days)
-    _show(directory, [*directory.plan.members], _ONE_AT_A_TIME)
+    _print_bundles(directory, [*directory.plan.members], _ONE_AT_A_TIME)
     output.message(f"if Prometheus has a copy of {directory.prometheus.parent}, copy that again")
 
 
@@ -218,7 +218,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     plan.assign(assignments)
     directory.write()
     changed = [name for name in plan.members if plan.node_settings(name) != before[name]]
-    _show(directory, changed, _ONE_AT_A_TIME if changed else "the bundles had these settings already")
+    _print_bundles(directory, changed, _ONE_AT_A_TIME if changed else "the bundles had these settings already")
 
 
 @command(short_help="Hosts: write bundles that restore a backup.")
@@ -240,9 +240,9 @@ def restore(file: Path, hosts: tuple[str, ...], path: Path | None, config_path: 
     backup, _ = verify(BackupDisk(), str(file), vault_of(flags, config_path))
     former_plan = directory.prepare_restore(file, hosts)
     output.message(f"{file} has {backup.keys:,} keys at revision {backup.revision}; later writes will be lost")
-    _show(directory, [*directory.plan.members], "copy and install every bundle:", " --replace-data")
+    _print_bundles(directory, [*directory.plan.members], "copy and install every bundle:", " --replace-data")
     move_back = shlex.join(["mv", str(former_plan), str(directory.plan_file)])
-    output.message(f"to call it off before that: {move_back}, then kv cluster renew")
+    output.message(f"to cancel before that: {move_back}, then kv cluster renew")
 
 
 COMMANDS: Final = (init, install, add, remove, replace, renew, set_, restore)
@@ -276,7 +276,7 @@ def _change(directory: "Directory", action: "Callable[[AsyncClient], Awaitable[T
         ) from None
 
 
-def _show(directory: "Directory", names: Sequence[str], heading: str, flags: str = "") -> None:
+def _print_bundles(directory: "Directory", names: Sequence[str], heading: str, flags: str = "") -> None:
     """Print the bundles of the members `names`, and the commands that install them."""
     hosts = {name: directory.plan.members[name].host for name in names}
     if output_mode() is Mode.JSON:
@@ -289,6 +289,6 @@ def _show(directory: "Directory", names: Sequence[str], heading: str, flags: str
         output.continued(f"ssh -t {host} sudo python3 {bundle.name}{flags}")
 
 
-def _warn_of_even(directory: "Directory") -> None:
+def _warn_if_even_size(directory: "Directory") -> None:
     if (advice := even_size(len(directory.plan.members))) is not None:
         output.message(advice)

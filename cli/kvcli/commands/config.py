@@ -1,4 +1,4 @@
-"""`kv config`: settings and secrets of services; each change is brought out like a new version."""
+"""`kv config`: settings and secrets of services. Each change is rolled out as a new release."""
 
 import os
 import sys
@@ -22,8 +22,8 @@ _SECRET: Final = "(secret)"
 
 @group(short_help="Settings and secrets of services.")
 def config() -> None:
-    """Settings and secrets of services. A service finds them in its variables. Each change is a new version of all of
-    them, and is brought out like a new release: if the service fails with it, it is taken back.
+    """Settings and secrets of services, which receive them as environment variables. Each change creates a new version
+    of the settings and is rolled out like a release: if the service fails with it, it is rolled back.
     """
 
 
@@ -31,11 +31,11 @@ def config() -> None:
 @click.argument("name", metavar="SERVICE")
 @click.argument("given", metavar="[NAME=VALUE]...", nargs=-1)
 @click.option(
-    "--secret", "secrets", multiple=True, metavar="NAME", help="One that only its hosts read; it is asked for."
+    "--secret", "secrets", multiple=True, metavar="NAME", help="Prompt for a secret that only its hosts can read."
 )
 @click.option("--file", "files", multiple=True, metavar="NAME=PATH", help="A secret file; the variable has its path.")
 @click.option("--env-file", metavar="FILE", help="NAME=VALUE lines, - for standard input.")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def set_(
     name: str,
@@ -47,28 +47,29 @@ def set_(
 ) -> int:
     """Change settings of a service in one version, and wait until it runs with them.
 
-    Secrets are typed. Without a terminal one is read from standard input, and several from the environment variables of
-    their names. The values of --env-file are secrets, except those that the service has as plain settings already.
+    Secrets are prompted for. Without a terminal one is read from standard input, and several from the environment
+    variables of their names. The values of --env-file are secrets, except those that the service has as plain settings
+    already.
     """
     from kvfleet.deploy.configuration import Value
     from kvstore.util.text_files import NotText, text_of
 
-    values: dict[str, Value | None] = {} if env_file is None else {**_of_env_file(name, env_file)}
-    for setting, value in map(_parted, given):
+    values: dict[str, Value | None] = {} if env_file is None else {**_read_env_file(name, env_file)}
+    for setting, value in map(_split_assignment, given):
         values[setting] = Value(value)
-    for setting, path in map(_parted, files):
+    for setting, path in map(_split_assignment, files):
         try:
             values[setting] = Value(text_of(Path(path).read_bytes()), encrypted=True, file=True)
-        except NotText as wrong:
-            raise click.UsageError(f"{path}: {wrong}") from None
+        except NotText as error:
+            raise click.UsageError(f"{path}: {error}") from None
     for setting in secrets:
-        values[setting] = Value(_secret(setting, alone=len(secrets) == 1 and env_file != "-"), encrypted=True)
+        values[setting] = Value(_read_secret(setting, alone=len(secrets) == 1 and env_file != "-"), encrypted=True)
     if not values:
-        raise click.UsageError("say which: NAME=VALUE, --secret NAME, --file NAME=PATH or --env-file FILE")
-    return _changed(name, values, detach, if_changed=env_file is not None)
+        raise click.UsageError("missing setting: give NAME=VALUE, --secret NAME, --file NAME=PATH or --env-file FILE")
+    return _report_change(name, values, detach, if_changed=env_file is not None)
 
 
-def _of_env_file(name: str, path: str) -> "dict[str, Value]":
+def _read_env_file(name: str, path: str) -> "dict[str, Value]":
     from kvfleet.deploy.configuration import Value
     from kvstore.errors import NotFound
     from kvstore.util import env_files
@@ -86,15 +87,15 @@ def _of_env_file(name: str, path: str) -> "dict[str, Value]":
     return {setting: Value(value, encrypted=setting not in plain) for setting, value in variables.items()}
 
 
-def _parted(text: str) -> tuple[str, str]:
+def _split_assignment(text: str) -> tuple[str, str]:
     name, sign, value = text.partition("=")
     if not sign:
         raise click.UsageError(f"{text!r} is not NAME=...")
     return name, value
 
 
-def _secret(setting: str, *, alone: bool) -> str:
-    """`alone`: standard input has nothing else to provide."""
+def _read_secret(setting: str, *, alone: bool) -> str:
+    """Read the value of a secret. `alone`: it is the only value to read, so it may come from standard input."""
     if sys.stdin.isatty():
         return str(click.prompt(setting, hide_input=True, err=True))
     if alone:
@@ -107,57 +108,58 @@ def _secret(setting: str, *, alone: bool) -> str:
 @config.command(short_help="Take settings away.")
 @click.argument("name", metavar="SERVICE")
 @click.argument("given", metavar="NAME...", nargs=-1, required=True)
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def unset(name: str, given: tuple[str, ...], detach: bool) -> int:
-    """Take settings of a service away, and wait until it runs without them."""
-    return _changed(name, dict.fromkeys(given), detach)
+    """Remove settings of a service, and wait until it runs without them."""
+    return _report_change(name, dict.fromkeys(given), detach)
 
 
-def _changed(name: str, values: "dict[str, Value | None]", detach: bool, *, if_changed: bool = False) -> int:
+def _report_change(name: str, values: "dict[str, Value | None]", detach: bool, *, if_changed: bool = False) -> int:
     version, release = with_deployments(lambda deployments: deployments.configure(name, values, if_changed=if_changed))
     if release:
         return report(name, release, detach, values.keys())
-    text = "has them once it is deployed" if version else "has these settings already"
+    text = "will get these settings when it is deployed" if version else "has these settings already"
     version = version or with_deployments(lambda deployments: deployments.configured(name))
-    output.write_answer({"service": name, "config": version}, f"{visible(name)} {text}", settings().output)
+    output.write_result({"service": name, "config": version}, f"{visible(name)} {text}", settings().output)
     return Exit.OK
 
 
 @config.command(short_help="Give a service a token that identifies it as a caller.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def token(name: str, detach: bool) -> int:
     """Make a new token for a service, as its secret SERVICE_TOKEN. With the header 'Authorization: Bearer TOKEN' its
-    requests reach the services that have it among their 'callers'. An earlier token ends with its last instance.
+    requests reach the services that have it among their 'callers'. An earlier token is valid until its last instance
+    stops.
     """
     from kvfleet.deploy.configuration import TOKEN, new_token
 
-    return _changed(name, {TOKEN: new_token()}, detach)
+    return _report_change(name, {TOKEN: new_token()}, detach)
 
 
-@config.command(short_help="Let a host that was installed anew read secrets.")
+@config.command(short_help="Let a reinstalled host read secrets.")
 @click.argument("name", metavar="SERVICE")
 @click.argument("host")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def trust(name: str, host: str, detach: bool) -> int:
-    """Let HOST read the secrets of a service again. After it was installed anew it has another key, as somebody else
-    would who only has its password; so nothing is handed to it before you say so.
+    """Let HOST read the secrets of a service again. A reinstalled host has a new key, and so would an impostor with its
+    password, so it gets no secrets until you confirm it.
     """
     return report(name, with_deployments(lambda deployments: deployments.trust(name, host)), detach)
 
 
-@config.command(short_help="The settings of a service.")
+@config.command(short_help="Show the settings of a service.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--version", "number", type=click.IntRange(1), metavar="N", help="[default: the one that runs]")
+@click.option("--version", "number", type=click.IntRange(1), metavar="N", help="[default: the running version]")
 @global_options
 def show(name: str, number: int | None) -> int:
     """Print the settings of a service, but no secret. Exit code 1 if there are none."""
     configuration = _version(name, number)
     if settings().output is Mode.JSON:
-        output.write_json(_shown(configuration))
+        output.write_json(_redacted(configuration))
         return Exit.OK
     for setting, value in configuration.values.items():
         output.write_line(f"{setting}={_SECRET if value.encrypted else visible(value.value)}")
@@ -166,7 +168,7 @@ def show(name: str, number: int | None) -> int:
 
 @config.command(short_help="Print the settings as an env file.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--version", "number", type=click.IntRange(1), metavar="N", help="[default: the one that runs]")
+@click.option("--version", "number", type=click.IntRange(1), metavar="N", help="[default: the running version]")
 @global_options
 def export(name: str, number: int | None) -> None:
     """Print the settings of a service as lines that --env-file, honcho and python-dotenv read. Secrets are named in
@@ -182,7 +184,7 @@ def export(name: str, number: int | None) -> None:
 
 
 def _version(name: str, number: int | None) -> "Configuration":
-    """Raises NotFound."""
+    """Return one version of the settings. Raises NotFound."""
     from kvstore.errors import NotFound
 
     every, runs = with_deployments(lambda deployments: deployments.configurations(name)), number
@@ -193,15 +195,15 @@ def _version(name: str, number: int | None) -> "Configuration":
     return every[runs]
 
 
-def _shown(configuration: "Configuration") -> dict[str, Any]:
-    """Without secrets; sealed ones are nothing to read either."""
+def _redacted(configuration: "Configuration") -> dict[str, Any]:
+    """Return the settings as JSON, without the values of secrets."""
     return {
         name: {"value": None if value.encrypted else value.value, "encrypted": value.encrypted, "file": value.file}
         for name, value in configuration.values.items()
     }
 
 
-@config.command(short_help="All versions of the settings.")
+@config.command(short_help="List all versions of the settings.")
 @click.argument("name", metavar="SERVICE")
 @global_options
 def history(name: str) -> None:
@@ -226,13 +228,15 @@ def history(name: str) -> None:
         output.write_rows(("VERSION", "WHEN", "CHANGED"), cells, settings().output)
 
 
-@config.command(short_help="What differs between two versions.")
+@config.command(short_help="Compare two versions.")
 @click.argument("name", metavar="SERVICE")
 @click.argument("first", type=click.IntRange(1))
 @click.argument("second", type=click.IntRange(1), required=False)
 @global_options
 def diff(name: str, first: int, second: int | None) -> int:
-    """Print what version SECOND, or the one that runs, has otherwise than version FIRST. Exit code 1 if nothing."""
+    """Print how version SECOND, by default the running one, differs from version FIRST. Exit code 1 if they are
+    equal.
+    """
     lines = _difference(_version(name, first).values, _version(name, second).values)
     if settings().output is Mode.JSON:
         output.write_json(lines)
@@ -258,7 +262,7 @@ def _difference(before: "dict[str, Value]", after: "dict[str, Value]") -> list[s
 @config.command(short_help="Go back to an earlier version.")
 @click.argument("name", metavar="SERVICE")
 @click.argument("number", metavar="VERSION", type=click.IntRange(1))
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def rollback(name: str, number: int, detach: bool) -> int:
     """Run a service with an earlier version of its settings again."""

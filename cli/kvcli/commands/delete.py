@@ -78,19 +78,23 @@ def delete(
         raise click.UsageError("--all-types cannot be combined with --level one, --if-revision or --idempotency-key.")
     if key is not None:
         target = key_bytes(key)
-        return _key_of_any_type(target, level) if all_types else _string(target, level, if_revision, idempotency_key)
+        return (
+            _delete_key_of_any_type(target, level)
+            if all_types
+            else _delete_string(target, level, if_revision, idempotency_key)
+        )
     if not (prefix or start or end or dry_run or yes) and sys.stdin.isatty() and not _confirmed(all_types):
         output.message("nothing was deleted.")
         return Exit.REFUSED
     bounds = _Range(*(None if each is None else key_bytes(each) for each in (prefix, start, end)))
     if all_types:
-        run_with_client(lambda client: _in_parts(client, bounds, level, dry_run))
+        run_with_client(lambda client: _delete_in_batches(client, bounds, level, dry_run))
     else:
         run_with_client(lambda client: _strings(client, bounds, level, dry_run, idempotency_key))
     return Exit.OK
 
 
-def _string(key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None) -> int:
+def _delete_string(key: bytes, level: "LevelName", if_revision: int | None, idempotency_key: str | None) -> int:
     async def remove(client: "AsyncClient", name: str | None) -> "WriteResult":
         try:
             return await client.delete(key, level=level, if_revision=if_revision, idempotency_key=name)
@@ -102,11 +106,11 @@ def _string(key: bytes, level: "LevelName", if_revision: int | None, idempotency
 
     with idempotent(key, level, idempotency_key) as name:
         removed = run_with_client(lambda client: remove(client, name))
-    output.write_write(removed, settings().output)
+    output.write_acknowledgement(removed, settings().output)
     return Exit.OK
 
 
-def _key_of_any_type(key: bytes, level: "LevelName") -> int:
+def _delete_key_of_any_type(key: bytes, level: "LevelName") -> int:
     deleted = run_with_client(lambda client: client.delete_keys(key=key, level=level)).deleted
     if not deleted:
         output.message(f"key '{printable(key, 200)}' does not exist.")
@@ -124,7 +128,7 @@ def _confirmed(all_types: bool) -> bool:
     try:
         return not count or click.confirm(f"kv: delete {_all(count)}?", err=True)
     except click.Abort:
-        output.complain("")  # ends the prompt's line
+        output.write_stderr("")  # ends the prompt's line
         return False
 
 
@@ -150,8 +154,8 @@ async def _strings(client: "AsyncClient", bounds: _Range, level: "LevelName", dr
             output.message(f"not removed: {left} in this range. --all-types deletes keys of every type.")
 
 
-async def _in_parts(client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool) -> None:
-    """Deletes as many keys as there were at first, so that it ends even while a client keeps writing."""
+async def _delete_in_batches(client: "AsyncClient", bounds: _Range, level: "LevelName", dry_run: bool) -> None:
+    """Delete at most as many keys as existed at the start, so that it finishes even while a client keeps writing."""
     from kvcli.display.progress import Progress
 
     prefix, start, end = bounds

@@ -1,4 +1,4 @@
-"""`kv deploy` and `kv scale`: new versions of services, without a request that fails."""
+"""`kv deploy` and `kv scale`: roll out new versions of services without failed requests."""
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
@@ -25,12 +25,12 @@ T = TypeVar("T")
 
 _NEW: Final = "new"
 _REPORT_STALL_S: Final = 5.0
-_NO_CONTROLLER: Final = "no agent carries deployments through now; it waits for one whose file names 'services'"
+_NO_CONTROLLER: Final = "no controller is running; waiting for an agent that has 'services' in its configuration file"
 _COLUMNS: Final = ("RELEASE", "VERSION", "STATUS", "WHEN", "BY", "WHY")
 
 
 class _Deploy(Group):
-    """Takes what is none of its commands for that of `new`."""
+    """A group whose default command is `new`."""
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         return super().get_command(ctx, cmd_name) or (None if cmd_name.startswith("-") else self.commands[_NEW])
@@ -41,9 +41,9 @@ class _Deploy(Group):
         return super().parse_args(ctx, args)
 
 
-@group(cls=_Deploy, short_help="Bring out a new version of a service.")
+@group(cls=_Deploy, short_help="Roll out a new version of a service.")
 def deploy() -> None:
-    """Bring out a new version of a service: kv deploy PACKAGE==VERSION, which is short for kv deploy new."""
+    """Roll out a new version of a service: kv deploy PACKAGE==VERSION, which is short for kv deploy new."""
 
 
 deploy.add_command(deploy_kubernetes.kubernetes)
@@ -61,21 +61,21 @@ def with_deployments(action: "Callable[[Deployments], Coroutine[Any, Any, T]]") 
     return run_with_client(run)
 
 
-@deploy.command(_NEW, short_help="A new version; this word may be left out.")
+@deploy.command(_NEW, short_help="Deploy a new version (the default command).")
 @click.argument("what", metavar="[PACKAGE==VERSION|SERVICE]", required=False)
 @click.option("-f", "--file", "path", metavar="FILE", shell_complete=completing.files, help="TOML: [service.NAME].")
 @click.option(
     "--from", "source", metavar="SOURCE", shell_complete=completing.files, help="A folder, a wheel or git+URL@REF."
 )
-@click.option("--command", "program", metavar="COMMAND", help="What it runs; it listens at PORT.")
+@click.option("--command", "program", metavar="COMMAND", help="The command to run; it listens at PORT.")
 @click.option("--python", metavar="VERSION", help="Such as 3.12. [default: the project's, or this one]")
 @click.option("--group", "groups", metavar="NAME", multiple=True, help="A dependency group to install too.")
 @click.option("--include", metavar="PATTERN", multiple=True, help="Files to ship although git ignores them.")
-@click.option("--health", metavar="PATH", help="Healthy if a GET of it is answered well.")
+@click.option("--health", metavar="PATH", help="Path of the HTTP health check.")
 @click.option("--replicas", type=click.IntRange(0), metavar="N", help="How many instances.")
-@click.option("--route", metavar="HOST/PATH", multiple=True, help="Which requests HAProxy gives it; repeatable.")
-@click.option("--name", metavar="NAME", help="The service. [default: as the package is called]")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--route", metavar="HOST/PATH", multiple=True, help="Host or path that HAProxy routes to it; repeatable.")
+@click.option("--name", metavar="NAME", help="Service name. [default: the package's name]")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def new(
     what: str | None,
@@ -100,7 +100,7 @@ def new(
 
 @asynccontextmanager
 async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> AsyncIterator[None]:
-    """While its block takes long, prints what it waits for, so that the user does not learn that at the deadline."""
+    """If the block takes long, print what it is waiting for, so that the user learns it before the deadline."""
     import asyncio
 
     from kvstore.errors import KvError, LocalError
@@ -125,12 +125,12 @@ async def reporting_delays(reasons: Callable[[], Awaitable[list[str]]]) -> Async
 
 
 def report(name: str, number: int, detach: bool, changed_settings: Collection[str] = ()) -> int:
-    """Print what becomes of the release, or of a newer one that includes its change; return the exit code."""
+    """Print the progress of the release, or of a newer one that includes its change. Returns the exit code."""
     from kvfleet.deploy.deployments import deployment_to_json
     from kvfleet.deploy.releases import NEW_KEY, DeploymentStatus
 
     if detach:
-        output.write_answer(
+        output.write_result(
             {"service": name, "release": number}, f"{visible(name)}: release {number} is on its way", settings().output
         )
         return Exit.OK
@@ -173,7 +173,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
     try:
         with_deployments(follow)
     except KeyboardInterrupt:
-        output.message(f"release {number} of {name} goes on; 'kv deploy status' says how far it is")
+        output.message(f"release {number} of {name} continues; 'kv deploy status' shows its progress")
         return Exit.INTERRUPTED
     if settings().output is Mode.JSON:
         output.write_json({"service": name, **deployment_to_json(last[0])})
@@ -183,7 +183,7 @@ def report(name: str, number: int, detach: bool, changed_settings: Collection[st
     return Exit.OK if last[0].status is DeploymentStatus.SUCCESS else Exit.REFUSED
 
 
-@deploy.command(short_help="What is deployed, and how far it is.")
+@deploy.command(short_help="Show services and their rollout status.")
 @global_options
 def status() -> None:
     """Print every deployed service: what serves, how many instances are ready, their restarts, and the state of its
@@ -218,7 +218,7 @@ def _status_row(name: str, service: "ServiceOverview") -> list[str]:
     ]
 
 
-@deploy.command(short_help="The deployments of a service.")
+@deploy.command(short_help="List the deployments of a service.")
 @click.argument("name", metavar="SERVICE")
 @global_options
 def history(name: str) -> None:
@@ -243,8 +243,10 @@ def _row(deployment: "Deployment") -> list[str]:
 
 @deploy.command(short_help="Go back to an earlier release.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--to", "number", type=click.IntRange(1), metavar="RELEASE", help="This one, with its settings.")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option(
+    "--to", "number", type=click.IntRange(1), metavar="RELEASE", help="The release to restore, with its settings."
+)
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def rollback(name: str, number: int | None, detach: bool) -> int:
     """Deploy the last complete release that has other code, with the packages that it had and today's settings. With
@@ -255,7 +257,7 @@ def rollback(name: str, number: int | None, detach: bool) -> int:
 
 @deploy.command(short_help="End the watch of a canary or blue-green release.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def promote(name: str, detach: bool) -> int:
     """Let the release that is on trial replace the old one now, without waiting for the rest of 'watch_s'."""
@@ -276,12 +278,12 @@ def grant(grantee: str, names: tuple[str, ...]) -> None:
     set_up(grantee, lambda client, password: access.grant(client, grantee, names, password))
 
 
-@deploy.command(short_help="Remove a service for good.")
+@deploy.command(short_help="Remove a service permanently.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--detach", is_flag=True, help="Do not wait until its instances have ended.")
+@click.option("--detach", is_flag=True, help="Do not wait until its instances have stopped.")
 @global_options
 def remove(name: str, detach: bool) -> int:
-    """Remove a service with its releases, settings and secrets, and wait until its instances have ended. To only stop
+    """Remove a service with its releases, settings and secrets, and wait until its instances have stopped. To only stop
     it: kv stop SERVICE.
     """
 
@@ -296,14 +298,14 @@ def remove(name: str, detach: bool) -> int:
     try:
         with_deployments(run)
     except KeyboardInterrupt:
-        output.message(f"{name} is removed; its instances go on ending")
+        output.message(f"{name} is removed; its instances are still stopping")
         return Exit.INTERRUPTED
-    state = "is removed, and its instances end" if detach else "is removed"
-    output.write_answer({"service": name}, f"{visible(name)} {state}", settings().output)
+    state = "is removed; its instances are stopping" if detach else "is removed"
+    output.write_result({"service": name}, f"{visible(name)} {state}", settings().output)
     return Exit.OK
 
 
-@command(short_help="Change how many instances run.")
+@command(short_help="Change a service's number of instances.")
 @click.argument("name", metavar="SERVICE")
 @click.argument("replicas", metavar="N|MIN-MAX")
 @global_options
@@ -320,4 +322,4 @@ def scale(name: str, replicas: str) -> None:
         with_deployments(lambda deployments: deployments.autoscale(name, least, most))
         answer |= {"min_replicas": least, "max_replicas": most}
         text = f"{least} to {most} instances, as the load needs"
-    output.write_answer(answer, f"{visible(name)}: {text}", settings().output)
+    output.write_result(answer, f"{visible(name)}: {text}", settings().output)

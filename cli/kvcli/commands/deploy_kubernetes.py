@@ -22,7 +22,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _NEEDS_IMAGE: Final = "{name!r} is built from a project, which pods cannot install: build an image, and give --image"
 
-_detach = click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+_detach = click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 
 
 def _cluster_options(function: F) -> F:
@@ -73,12 +73,12 @@ def rollback(name: str, number: int | None, detach: bool, **at: Any) -> int:
     return _follow(releases, name, releases.rollback(number), detach)
 
 
-@kubernetes.command(short_help="The releases of a service.")
+@kubernetes.command(short_help="List the releases of a service.")
 @click.argument("name", metavar="SERVICE")
 @_cluster_options
 @global_options
 def history(name: str, **at: Any) -> None:
-    """Print the last releases of a service, the newest last, and why those that failed did."""
+    """Print the last releases of a service, the newest last, with the reason for each failure."""
     summaries = [_summary(release) for release in _releases(name, **at).history()]
     if output_mode() is Mode.JSON:
         output.write_json(summaries)
@@ -87,16 +87,16 @@ def history(name: str, **at: Any) -> None:
         output.write_rows(("RELEASE", "VERSION", "STATUS", "WHY"), rows, output_mode())
 
 
-@kubernetes.command(short_help="Remove a service for good.")
+@kubernetes.command(short_help="Remove a service permanently.")
 @click.argument("name", metavar="SERVICE")
 @_cluster_options
 @_detach
 @global_options
 def remove(name: str, detach: bool, **at: Any) -> None:
-    """Delete all objects of a service, with its releases and secrets, and wait until its pods have ended."""
+    """Delete all objects of a service, with its releases and secrets, and wait until its pods have terminated."""
     _releases(name, **at).remove(wait=not detach)
     state = "is being removed" if detach else "is removed"
-    output.write_answer({"service": name}, f"{visible(name)} {state}", output_mode())
+    output.write_result({"service": name}, f"{visible(name)} {state}", output_mode())
 
 
 @command(short_help="Print the Kubernetes objects of a service.")
@@ -119,7 +119,7 @@ def manifest(name: str | None, path: str | None, image: str | None, secrets: str
     if secret:
         workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
     document = as_list([*secret, *render_objects(name, workload)])
-    output.write_answer(document, json.dumps(document, indent=2), output_mode())
+    output.write_result(document, json.dumps(document, indent=2), output_mode())
 
 
 def _releases(name: str, context: str | None, namespace: str | None) -> "Releases":
@@ -218,9 +218,9 @@ def _follow(releases: "Releases", name: str, release: "Release", detach: bool) -
         try:
             release = releases.wait(release)
         except KeyboardInterrupt:
-            output.message(f"release {release.number} of {name!r} goes on, and is not rolled back if it fails")
+            output.message(f"release {release.number} of {name!r} continues, and is not rolled back if it fails")
             return Exit.INTERRUPTED
-    output.write_answer({"service": name, **_summary(release)}, line(), output_mode())
+    output.write_result({"service": name, **_summary(release)}, line(), output_mode())
     return Exit.REFUSED if release.reason else Exit.OK
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from kvcli.metrics.scraping import Scrape
 
 
-@command(short_help="Look for what is wrong, and say what to do.")
+@command(short_help="Diagnose problems and suggest remedies.")
 @click.option("--all", "everything", is_flag=True, help="Show the checks that found nothing, too.")
 @click.option("--production", is_flag=True, help="Fail without auth, TLS, backups, or a member to spare.")
 @global_options

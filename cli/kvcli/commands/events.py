@@ -27,8 +27,8 @@ def _after(text: str | None) -> str | datetime | None:
         return text
     try:
         return parse_past(text, datetime.now())
-    except ValueError as wrong:
-        raise click.UsageError(f"--after takes an event ID, or a time: {wrong}") from wrong
+    except ValueError as error:
+        raise click.UsageError(f"--after takes an event ID, or a time: {error}") from error
 
 
 def pairs(given: tuple[str, ...]) -> dict[str, str]:
@@ -67,7 +67,7 @@ def publish(
     if not values:
         raise click.UsageError("The event is empty. Give DATA or a --field.")
     event = run_with_client(lambda client: client.publish(stream, values, idempotency_key=idempotency_key))
-    output.write_answer({"id": event}, event, settings().output)
+    output.write_result({"id": event}, event, settings().output)
 
 
 @events.command(short_help="Print events as they arrive.")
@@ -176,7 +176,7 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
         raise click.UsageError("Give either event IDs or --after.")
     if begin is not None:
         run_with_client(lambda client: client.move_group(stream, group_name, after=begin))
-        output.write_answer(
+        output.write_result(
             {"group": group_name, "after": str(after)},
             f"group {group_name!r} continues after {after}",
             settings().output,
@@ -185,7 +185,7 @@ def replay(stream: str, group_name: str, ids: tuple[str, ...], after: str | None
     # The events become pending for an idle consumer, so the next consumer that claims idle events gets them.
     given = run_with_client(lambda client: client.consume(stream, group_name, "replay", ids=ids))
     replayed = [event.id for event in given]
-    output.write_answer(
+    output.write_result(
         {"group": group_name, "ids": replayed},
         f"{len(replayed)} of {len(ids)} events will be redelivered",
         settings().output,
@@ -256,7 +256,7 @@ def add_webhook(
     hook, begin = validate_webhook(Webhook(stream, url, structured, secret, tries)), _after(after)
     if run_with_client(lambda client: set_webhook(client, name, hook, begin)).signs_with_text and secret:
         output.message("the secret signs as text, not as base64: give the receiver's library its base64 encoding")
-    output.write_answer(
+    output.write_result(
         {"name": name, "stream": stream, "url": url},
         f"events of stream {stream!r} will be sent to {visible(url)}",
         settings().output,
@@ -311,5 +311,5 @@ def remove_webhook(name: str) -> int:
     if not run_with_client(run):
         output.message(f"webhook {name!r} does not exist.")
         return Exit.ABSENT
-    output.write_answer({"name": name}, f"webhook {name!r} removed", settings().output)
+    output.write_result({"name": name}, f"webhook {name!r} removed", settings().output)
     return Exit.OK

@@ -144,8 +144,8 @@ def _revision_at(at: str, revision: int | None) -> int:
         raise click.UsageError("--at and --revision cannot be combined.")
     try:
         moment = parse_past(at, datetime.now())
-    except ValueError as wrong:
-        raise click.BadParameter(str(wrong), param_hint="'--at'") from wrong
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="'--at'") from error
     revision = run_with_client(lambda client: client.revision_at(moment))
     output.message(f"reading as of {moment:%Y-%m-%d %H:%M:%S %z}, revision {revision}")
     return revision

@@ -35,7 +35,7 @@ def lease() -> None:
 def grant(ttl_seconds: float) -> None:
     """Create a lease and print its ID. It expires SECONDS after the last keep-alive."""
     granted = run_with_client(lambda client: client.grant(ttl_seconds))
-    output.write_answer({"id": granted, "ttl_seconds": ttl_seconds}, str(granted), settings().output)
+    output.write_result({"id": granted, "ttl_seconds": ttl_seconds}, str(granted), settings().output)
 
 
 @lease.command(short_help="Revoke a lease.")
@@ -44,7 +44,7 @@ def grant(ttl_seconds: float) -> None:
 def revoke(lease_id: int) -> None:
     """Revoke the lease ID and delete its keys."""
     deleted = run_with_client(lambda client: client.revoke(lease_id))
-    output.write_answer({"id": lease_id, "deleted": deleted}, f"revoked; {_keys(deleted)} deleted", settings().output)
+    output.write_result({"id": lease_id, "deleted": deleted}, f"revoked; {_keys(deleted)} deleted", settings().output)
 
 
 @lease.command("keep-alive", short_help="Keep a lease alive until interrupted.")

@@ -11,7 +11,7 @@ from kvcli.output import visible
 
 @command(short_help="Replace the instances of a service.")
 @click.argument("name", metavar="SERVICE")
-@click.option("--detach", is_flag=True, help="Do not wait until it is complete.")
+@click.option("--detach", is_flag=True, help="Do not wait for the rollout.")
 @global_options
 def restart(name: str, detach: bool) -> int:
     """Replace every instance of SERVICE, and of the other services of its application, one by one as in a deployment.
@@ -20,16 +20,16 @@ def restart(name: str, detach: bool) -> int:
     return report(name, with_deployments(lambda deployments: deployments.restart(name)), detach)
 
 
-@command(short_help="End the instances of a service.")
+@command(short_help="Stop the instances of a service.")
 @click.argument("name", metavar="SERVICE")
 @global_options
 def stop(name: str) -> None:
-    """End every instance of SERVICE, after the requests that it has. It stays stopped, also through deployments, until
-    kv start or kv scale.
+    """Drain and stop every instance of SERVICE. It stays stopped, also across deployments, until kv start or kv
+    scale.
     """
     with_deployments(lambda deployments: deployments.stop(name))
-    text = f"{name}: its instances are ending; 'kv start {name}' starts it again"
-    output.write_answer({"service": name, "replicas": 0}, visible(text), settings().output)
+    text = f"{name}: its instances are stopping; 'kv start {name}' starts it again"
+    output.write_result({"service": name, "replicas": 0}, visible(text), settings().output)
 
 
 @command(short_help="Start a service that was stopped.")
@@ -39,4 +39,4 @@ def start(name: str) -> None:
     """Run as many instances of SERVICE as before kv stop."""
     replicas = with_deployments(lambda deployments: deployments.start(name))
     text = f"{name}: {replicas} instances are wanted"
-    output.write_answer({"service": name, "replicas": replicas}, visible(text), settings().output)
+    output.write_result({"service": name, "replicas": replicas}, visible(text), settings().output)

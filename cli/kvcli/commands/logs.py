@@ -21,9 +21,9 @@ from kvcli.options import global_options, run_with_client, settings
 @click.option("--checks", is_flag=True, help="With -f: also lines about health checks.")
 @global_options
 def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, checks: bool) -> int:
-    """Print the last lines of what the agent of this host has started: of all services, or those named. Of deployed
-    services that are named, also those on other hosts. Files are read with your own permissions. Exit code 1 if there
-    is nothing.
+    """Print the last log lines of the named services, or of all services of this host. For a named deployed service,
+    the instances on other hosts are included. Files are read with your own permissions. Exit code 1 if there are no
+    logs.
     """
     from kvfleet.process.logs import last_lines
 
@@ -40,7 +40,7 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
         raise click.UsageError("-t needs -f: only new lines get a time")
     tasks, no_agent = _tasks(needed=not names)
     last = {task_id: last_lines(home, lines) for task_id, home in directories(tasks, names).items()}
-    elsewhere = _elsewhere(names, lines) if names else {}
+    elsewhere = _remote_logs(names, lines) if names else {}
     last |= {task_id: [line.encode() for line in each] for task_id, each in elsewhere.items()}
     for task_id, each in sorted(last.items()):
         write(task_id, each, len(last) > 1)
@@ -52,15 +52,17 @@ def logs(names: tuple[str, ...], follow: bool, lines: int, timestamps: bool, che
 
 
 def _tasks(*, needed: bool) -> tuple[list[dict[str, Any]], str]:
-    """What this host runs or has run. Without an agent that is nothing and the reason, unless it is `needed`."""
+    """Return the current and past tasks of this host. Without an agent, raise if `needed`, else return none and the
+    reason.
+    """
     from kvfleet.client import NoAgent
 
     try:
         return _request("/v1/tasks")["tasks"], ""
-    except NoAgent as failed:
+    except NoAgent as error:
         if needed:
             raise
-        return [], str(failed)
+        return [], str(error)
 
 
 def _request(path: str) -> Any:
@@ -75,9 +77,9 @@ def _request(path: str) -> Any:
     return asyncio.run(request())
 
 
-def _elsewhere(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
-    """What instances on other hosts have printed last, by their ids, as far as their hosts respond. The other
-    hosts are named in a message.
+def _remote_logs(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
+    """Return the last lines of the instances on other hosts, by instance id. Hosts that do not respond are named in a
+    message.
     """
     from kvfleet.client import NoAgent
     from kvfleet.deploy.remote_logs import read_logs
@@ -105,10 +107,10 @@ def _elsewhere(names: tuple[str, ...], lines: int) -> dict[str, list[str]]:
                 logs_by_id |= {
                     task_id: each for task_id, each in (response or {}).items() if {name, task_id} & {*names}
                 }
-        except (KvError, LocalError) as failed:
+        except (KvError, LocalError) as error:
             if not silent:
                 raise
-            why = f" ({failed})"
+            why = f" ({error})"
         if silent:
             output.message(f"{name} also runs on {', '.join(sorted(silent))}; read it there: kv logs {name}{why}")
     return logs_by_id

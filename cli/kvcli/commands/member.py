@@ -58,7 +58,7 @@ def add(name: str, peer: str) -> None:
     view = run_with_client(change)
     _print_json({"name": name, "peer": peer})
     output.message(f"added {name}; start it with: kv serve --name {name} {_peer_flags(peer)} --join URL ...")
-    _warn_of_even(len(view.members))
+    _warn_if_even_size(len(view.members))
 
 
 def _peer_flags(peer: str) -> str:
@@ -93,7 +93,7 @@ def remove(name: str, force: bool) -> None:
     lost, left = run_with_client(change)
     _print_json({"name": name, "lost_writes": lost})
     output.message(f"removed {name}{_LOST.get(lost, f'; {lost} acknowledged writes at level one are lost')}")
-    _warn_of_even(left)
+    _warn_if_even_size(left)
 
 
 def _print_json(document: dict[str, Any]) -> None:
@@ -102,7 +102,7 @@ def _print_json(document: dict[str, Any]) -> None:
         output.write_json(document)
 
 
-def _warn_of_even(members: int) -> None:
+def _warn_if_even_size(members: int) -> None:
     if (advice := even_size(members)) is not None:
         output.message(advice)
 

@@ -83,7 +83,7 @@ def put(
                 idempotency_key=name,
             )
         )
-    output.write_write(written, settings().output)
+    output.write_acknowledgement(written, settings().output)
 
 
 def _standard_input() -> bytes:

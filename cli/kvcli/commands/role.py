@@ -71,9 +71,9 @@ def _range_options(command: Any) -> Any:
 
 def _verbs(context: click.Context, parameter: click.Parameter, written: str) -> list[str]:
     verbs = written.split(",")
-    if wrong := [verb for verb in verbs if verb not in VERBS]:
-        meant = did_you_mean(wrong[0], VERBS)
-        raise click.BadParameter(f"{wrong[0]!r} is not one of {', '.join(VERBS)}.{meant}", context, parameter)
+    if unknown := [verb for verb in verbs if verb not in VERBS]:
+        meant = did_you_mean(unknown[0], VERBS)
+        raise click.BadParameter(f"{unknown[0]!r} is not one of {', '.join(VERBS)}.{meant}", context, parameter)
     return verbs
 
 

@@ -1,4 +1,4 @@
-"""`kv run`: one command in the release of a service that serves."""
+"""`kv run`: run a one-off command in the current release of a service."""
 
 from typing import TYPE_CHECKING
 
@@ -17,14 +17,13 @@ if TYPE_CHECKING:
 @click.argument("name", metavar="SERVICE")
 @global_options
 def run(name: str) -> int:
-    """Run the command behind -- once, on a host of SERVICE, in the release that serves: with its packages, files,
-    settings and secrets. Its output is printed, and its exit code is this one's. It has no standard input. Ctrl-C ends
-    it.
+    """Run the command after -- once, on a host of SERVICE, with the packages, files, settings and secrets of its
+    current release. Its output and exit code are passed on. It has no standard input. Ctrl-C stops it.
     """
     from kvfleet.deploy import remote_run
 
     if not (words := child_command()):
-        raise click.UsageError(f"say what to run: kv run {name} -- COMMAND")
+        raise click.UsageError(f"missing command: kv run {name} -- COMMAND")
 
     def write(data: bytes) -> None:
         output.write_bytes(data)

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 @group(short_help="Run commands and publish events at due times.")
 def schedule() -> None:
-    """Schedules: at each due time a command runs on one host, or an event is published, once. Agents do it: one that
-    runs with 'events = true' keeps the time, and those whose 'schedules' name it may run the command ('kv agent').
+    """At each due time, a schedule runs a command on one host or publishes an event, once. This needs agents ('kv
+    agent'): one with 'events = true' is the scheduler, and those whose 'schedules' match the name may run the command.
     """
 
 
@@ -45,8 +45,8 @@ def schedule() -> None:
 def add(
     name: str, cron: str, timezone: str, stream: str, fields: tuple[str, ...], retry: int, user: str, service: str
 ) -> None:
-    """Run the command behind -- whenever CRON is due: minute, hour, day of the month, month, day of the week, as cron
-    has them, or @hourly, @daily, @weekly, @monthly, @yearly.
+    """Run the command after -- whenever CRON is due: minute, hour, day of the month, month, day of the week, as in
+    cron, or @hourly, @daily, @weekly, @monthly, @yearly.
 
     Each due time starts at most once, on one host, whatever fails. A run whose host died is reported, and repeated
     only with --retry: it may have done its work. A due time during the previous run is skipped.
@@ -85,7 +85,7 @@ def add(
     problem, due = run_with_client(run), _shown(next_due_ms(made, wall_ms()))
     text = f"{visible(name)} is added, but {visible(problem)}" if problem else f"{visible(name)} is due at {due}"
     answer = {"name": name, **msgspec.to_builtins(made), "next": due, "problem": problem or None}
-    output.write_answer(answer, text, settings().output)
+    output.write_result(answer, text, settings().output)
 
 
 async def _hosts(client: "AsyncClient") -> "list[Host] | None":
@@ -147,7 +147,7 @@ def list_() -> None:
 @click.argument("name")
 @global_options
 def remove(name: str) -> int:
-    """Remove the schedule NAME. A command of it that runs goes on. Exit code 1 if there is none."""
+    """Remove the schedule NAME. A running command is not stopped. Exit code 1 if there is no such schedule."""
     from kvfleet.events.schedules import last_runs_table, schedules_table
 
     async def run(client: "AsyncClient") -> bool:
@@ -160,5 +160,5 @@ def remove(name: str) -> int:
     if not run_with_client(run):
         output.message(f"there is no schedule {visible(name)}")
         return Exit.ABSENT
-    output.write_answer({"name": name}, f"{visible(name)} is removed", settings().output)
+    output.write_result({"name": name}, f"{visible(name)} is removed", settings().output)
     return Exit.OK

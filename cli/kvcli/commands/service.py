@@ -140,10 +140,10 @@ def deregister(instance_id: str, host: str | None) -> None:
         _with_agent(lambda agent: agent.deregister(instance_id))
     else:
         _edit(host, instance_id, lambda _: None)
-    output.write_answer({"id": instance_id}, f"{visible(instance_id)} is deregistered", settings().output)
+    output.write_result({"id": instance_id}, f"{visible(instance_id)} is deregistered", settings().output)
 
 
-@service.command(short_help="Stop requests to an instance for a while.")
+@service.command(short_help="Take an instance out of service temporarily.")
 @click.argument("instance_id", metavar="ID")
 @click.argument("reason", required=False, default="maintenance")
 @click.option("--end", is_flag=True, help="End the maintenance.")
@@ -174,4 +174,4 @@ def _edit(
 def _print_result(instance: "ServiceInstance", done: str) -> None:
     from kvfleet.registry.rows import row_to_dict
 
-    output.write_answer(row_to_dict(instance), f"{visible(instance.id)} is {done}", settings().output)
+    output.write_result(row_to_dict(instance), f"{visible(instance.id)} is {done}", settings().output)

@@ -50,10 +50,10 @@ def set_(name: str, value: int) -> None:
 async def _change(client: "AsyncClient", name: str, value: int) -> dict[str, Any]:
     try:
         return await client.change_setting(name, value)
-    except BadRequest as refused:
+    except BadRequest as error:
         known = (await client.settings())["settings"]
         if name not in known and (suggestion := did_you_mean(name, known)):
-            refused.add_note(suggestion.strip())
+            error.add_note(suggestion.strip())
         raise
 
 

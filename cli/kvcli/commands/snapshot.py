@@ -38,7 +38,7 @@ _MEMBER: Final = (
 )
 
 
-class Broken(LocalError):
+class TruncatedBackup(LocalError):
     """A streamed backup ended early."""
 
     exit_code = 4
@@ -192,7 +192,7 @@ class _Stream:
 
     def seek(self, offset: int) -> None:
         if self._begun:
-            raise Broken("the node failed during the backup, and the output is incomplete. Try again.")
+            raise TruncatedBackup("the node failed during the backup, and the output is incomplete. Try again.")
 
     def truncate(self) -> None:
         """Nothing follows the written data."""

@@ -101,9 +101,9 @@ async def _picture(client: "AsyncClient") -> "Text":
 
     try:
         document = await _fetch_status(client, settings())
-    except (KvError, LocalError) as failed:
-        lines = advice(settings().endpoints) if isinstance(failed, CannotConnect) else []
-        return Text("\n".join([explain(failed), *lines]), style="red")
+    except (KvError, LocalError) as error:
+        lines = advice(settings().endpoints) if isinstance(error, CannotConnect) else []
+        return Text("\n".join([explain(error), *lines]), style="red")
     return Text("\n".join([_head(document), *output.aligned(_columns(document), _rows(document)), *_alarms(document)]))
 
 

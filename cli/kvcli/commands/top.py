@@ -59,7 +59,7 @@ async def _top(chosen: Settings, interval_s: float, frames: int | None, lines: b
     scraper = Scraper(chosen, chosen.credentials)
     frames_of = _Frames(scraper)
     try:
-        await frames_of.begin()
+        await frames_of.start()
         await asyncio.sleep(first_s)
         if not lines and sys.stdout.isatty() and frames != 1:
 
@@ -95,7 +95,7 @@ class _Frames:
         self._scraper = scraper
         self._before: list[Scrape] = []
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Scrape the first round. Raises an error if no node responds."""
         self._before = await self._scraper.round()
         _require_response(self._before)

@@ -62,10 +62,10 @@ def txn(level: "LevelName", idempotency_key: str | None) -> int:
     try:
         text = without_mark(data).decode("utf-8", "surrogateescape")
         lists = parse_steps(json.loads(text)) if text.lstrip().startswith("{") else parse(text)
-    except json.JSONDecodeError as wrong:
-        raise click.UsageError(f"The input begins with {{ but is not valid JSON: {wrong}") from wrong
-    except (ValueError, TypeError) as wrong:
-        raise click.UsageError(str(wrong)) from wrong
+    except json.JSONDecodeError as error:
+        raise click.UsageError(f"The input begins with {{ but is not valid JSON: {error}") from error
+    except (ValueError, TypeError) as error:
+        raise click.UsageError(str(error)) from error
     name = idempotency_key or secrets.token_hex(16)
     done = run_with_client(lambda client: client.txn(*lists, level=level, idempotency_key=name))
     _show(done, settings().output)

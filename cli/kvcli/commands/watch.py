@@ -104,9 +104,9 @@ async def _run_handler(event: "WatchEvent", handler: Sequence[str], mode: Mode) 
         child = await asyncio.create_subprocess_exec(
             *handler, env={**os.environ, **variables}, stdin=asyncio.subprocess.PIPE
         )
-    except OSError as failed:
-        output.message(f"{handler[0]} could not be run: {failed.strerror}")
-        return 127 if isinstance(failed, FileNotFoundError) else 126
+    except OSError as error:
+        output.message(f"{handler[0]} could not be run: {error.strerror}")
+        return 127 if isinstance(error, FileNotFoundError) else 126
     try:
         await child.communicate(given)
     finally:

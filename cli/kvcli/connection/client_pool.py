@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _KEPT_MAX = 8
-_now: "Kept | None" = None
+_now: "ClientPool | None" = None
 
 
-class Kept:
+class ClientPool:
     """Open clients, on `runner`'s loop. At most _KEPT_MAX: the oldest one is closed for a new one."""
 
     def __init__(self, runner: "asyncio.Runner") -> None:
@@ -31,9 +31,9 @@ class Kept:
         self, chosen: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
     ) -> T:
         """Run `action`. Ctrl-C raises KeyboardInterrupt and leaves the client open."""
-        return self.runner.run(self._go(chosen, credentials, action))
+        return self.runner.run(self._run_with_client(chosen, credentials, action))
 
-    async def _go(
+    async def _run_with_client(
         self, chosen: "Settings", credentials: Credentials, action: "Callable[[AsyncClient], Coroutine[Any, Any, T]]"
     ) -> T:
         place = (chosen.endpoints, chosen.timeout_s, chosen.tls, *credentials)
@@ -50,23 +50,23 @@ class Kept:
         self._clients.clear()
 
     def close(self) -> None:
-        """Close all of them."""
+        """Close all clients."""
         self.runner.run(self._close())
 
 
-def kept_open() -> Kept | None:
+def current_pool() -> ClientPool | None:
     """The clients of the running shell, if any."""
     return _now
 
 
 @contextmanager
-def keep_open() -> "Iterator[Kept]":
-    """Commands that run inside use clients that stay open until the end."""
+def pooled_clients() -> "Iterator[ClientPool]":
+    """Make the commands in the block share clients that stay open until it ends."""
     import asyncio
 
     global _now
     with asyncio.Runner() as runner:
-        kept = _now = Kept(runner)
+        kept = _now = ClientPool(runner)
         try:
             yield kept
         finally:

@@ -32,7 +32,7 @@ _remembered: "dict[Identity, str] | None" = None
 
 
 @contextmanager
-def remembering() -> Iterator[None]:
+def caching_passwords() -> Iterator[None]:
     """Commands that run inside ask for a password once."""
     global _remembered
     _remembered = {}

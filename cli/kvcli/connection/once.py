@@ -48,16 +48,16 @@ def idempotent(key: bytes, level: str, given: str | None) -> Iterator[str]:
         raise
     except (KvError, LocalError) as error:
         if isinstance(error, ConnectionLost) or (isinstance(error, KvError) and error.outcome == "unknown"):
-            error.add_note(_find_out(key, level, name))
+            error.add_note(_unknown_outcome_hint(key, level, name))
         elif isinstance(error, KvError) and error.outcome == "committed":
-            error.add_note(_wait_on(name))
+            error.add_note(_wait_hint(name))
         raise
     except KeyboardInterrupt as interrupt:
-        interrupt.add_note(_find_out(key, level, name))
+        interrupt.add_note(_unknown_outcome_hint(key, level, name))
         raise
 
 
-def _find_out(key: bytes, level: str, name: str) -> str:
+def _unknown_outcome_hint(key: bytes, level: str, name: str) -> str:
     # Only a read at level all is certain to see a write at level one.
     reading = f"kv get {shlex.quote(key_text(key))}" + (" --level all" if level == "one" else "")
     return (
@@ -66,6 +66,6 @@ def _find_out(key: bytes, level: str, name: str) -> str:
     )
 
 
-def _wait_on(name: str) -> str:
+def _wait_hint(name: str) -> str:
     repeated = f"repeat the command with --idempotency-key {shlex.quote(name)}"
     return f"To wait for the other members, {repeated}: nothing is applied twice."

@@ -33,7 +33,7 @@ def interval_option(default_s: float, about: str) -> Callable[[Callable[..., Any
 async def redraw(
     next_picture: Callable[[], Awaitable["RenderableType"]], interval_s: float, frames: int | None = None
 ) -> None:
-    """Draw what `next_picture` gives, every `interval_s`, `frames` times at most; q ends it."""
+    """Draw the result of `next_picture` every `interval_s`, at most `frames` times, or until q is pressed."""
     from rich.live import Live
 
     stop = asyncio.Event()
@@ -51,7 +51,7 @@ async def redraw(
 
 @contextmanager
 def _keys(stop: asyncio.Event) -> Iterator[None]:
-    """Sets `stop` when q is pressed. The terminal is as before afterwards."""
+    """Set `stop` when q is pressed. Restores the terminal afterwards."""
     if not sys.stdin.isatty():
         yield
         return

@@ -107,7 +107,7 @@ def _scales(axes: "Axes", nodes: list[int], top: float) -> None:
 
 
 def _percent(nine: int) -> str:
-    """The share that so many nines are: 90 %, 99 %, 99.9 %."""
+    """Format a number of nines as a percentage: 90 %, 99 %, 99.9 %."""
     if nine > 6:
         return f"{nine} nines"
     return f"{100 - 100 * 10.0**-nine:.{max(0, nine - 2)}f} %"

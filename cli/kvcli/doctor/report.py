@@ -96,7 +96,7 @@ class Report:
 
     @property
     def exit_code(self) -> Exit:
-        """0 fine, 3 nothing reachable, 8 divergence, 4 no quorum, 1 something else is wrong."""
+        """0 healthy, 3 nothing reachable, 8 divergence, 4 no quorum, 1 any other problem."""
         codes = {finding.exit_code for finding in self.findings}
         return next((code for code in _WORST_FIRST if code in codes), Exit.OK)
 
@@ -121,7 +121,7 @@ class Report:
         }
 
 
-def judge(name: str, outcome: Outcome) -> Result:
+def verdict_of(name: str, outcome: Outcome) -> Result:
     """The verdict on the outcome of a check."""
     if outcome.seen is None:
         return Result(name, "skipped", outcome.skipped, ())

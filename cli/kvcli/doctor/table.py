@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvcli.doctor import cluster_checks, node_checks, production_checks
-from kvcli.doctor.report import Check, Evidence, Report, judge
+from kvcli.doctor.report import Check, Evidence, Report, verdict_of
 
 CHECKS: Final[dict[str, Check]] = {
     "endpoints": cluster_checks.endpoints,
@@ -33,7 +33,7 @@ CHECKS: Final[dict[str, Check]] = {
 
 def examine(evidence: Evidence) -> Report:
     """Run all checks."""
-    results = [judge(name, check(evidence)) for name, check in CHECKS.items()]
+    results = [verdict_of(name, check(evidence)) for name, check in CHECKS.items()]
     if evidence.services is not None:
-        results.append(judge("services", evidence.services))
+        results.append(verdict_of("services", evidence.services))
     return Report(results, cluster_checks.summary(evidence))

@@ -1,4 +1,4 @@
-"""What `kv deploy` is asked to deploy, out of its argument, its options, its file and the release before."""
+"""Determines what `kv deploy` deploys from its argument, its options, its file and the previous release."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,8 +16,8 @@ from kvstore.errors import NotFound
 
 
 class Request(NamedTuple):
-    """`name`: the service that `options` are for, and whose progress is shown. `tables`: from the file, by service;
-    without a file there are none, and the release before stands in for it.
+    """`name`: the service that `options` apply to, and whose progress is shown. `tables`: the tables of the file, by
+    service; without a file, the previous release provides them.
     """
 
     name: str
@@ -26,7 +26,7 @@ class Request(NamedTuple):
     is_application: bool
 
     async def submit(self, deployments: Deployments) -> int:
-        """Builds or locks the code, and writes the release; its number."""
+        """Build or lock the code, write the release, and return its number."""
         tables = self.tables or {self.name: await self._previous_table(deployments)}
         shared = {key: value for key, value in self.options.items() if key in (SOURCE, *BUILD_OPTIONS, *SHARED_FIELDS)}
         tables = {
@@ -47,18 +47,18 @@ class Request(NamedTuple):
             table: dict[str, Any] = msgspec.to_builtins(await deployments.spec(self.name))
         except NotFound:
             if "command" not in self.options:
-                raise click.UsageError(f"{self.name} is new: say what it runs, with --command or -f FILE") from None
+                raise click.UsageError(f"{self.name} is new: give its command with --command or -f FILE") from None
             return {}
         if SOURCE in self.options and (bundle := (await deployments.code(self.name)).bundle):
             table |= {option: getattr(bundle, option) for option in BUILD_OPTIONS}
         return table
 
     async def _code(self, deployments: Deployments, spec: ServiceSpec, table: dict[str, Any]) -> projects.Code | None:
-        """None where the spec says it all."""
+        """Return the code to ship; None if the spec needs none."""
         build_options = {option: [*filter(None, table.get(option, ()))] for option in BUILD_OPTIONS}
         if source := table.get(SOURCE):
             if spec.package:
-                raise click.UsageError(f"'package' and {SOURCE!r} both say where the code comes from: keep one")
+                raise click.UsageError(f"'package' and {SOURCE!r} cannot be combined: both name the source of the code")
             code = await projects.build(source, spec.python, **build_options)
             if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
                 names = ", ".join(lock_files.LOCK_FILE_NAMES)
@@ -78,7 +78,7 @@ class Request(NamedTuple):
 
 
 def parse(what: str | None, path: str | None, name: str | None, options: dict[str, Any]) -> Request:
-    """`what`: the argument; a source, a package, or the name of a service. Raises click.UsageError, BadRequest."""
+    """Parse the command line. `what` is a source, a package, or a service name. Raises click.UsageError, BadRequest."""
     if what is not None and projects.is_source(what):
         options = options | {SOURCE: what}
     elif what is not None and any(sign in what for sign in "=<>@~[/"):
@@ -87,13 +87,15 @@ def parse(what: str | None, path: str | None, name: str | None, options: dict[st
         name = name or what
     if path is None:
         if not (name := name or _implied_name(options)):
-            raise click.UsageError("say what: PACKAGE==VERSION, --from FOLDER, the name of a service, or -f FILE")
+            raise click.UsageError(
+                "nothing to deploy: give PACKAGE==VERSION, --from FOLDER, the name of a service, or -f FILE"
+            )
         return Request(name, options, {}, False)
     tables, is_application = service_files.read(Path(path))
     if name is None and tables and (is_application or len(tables) == 1):
         name = next(iter(tables))
     if (name := name or _implied_name(options)) not in tables:
-        remedy = "; say which service, or add a table [app] to deploy all as one application" if tables else ""
+        remedy = "; name one service, or add a table [app] to deploy all as one application" if tables else ""
         raise click.UsageError(f"{path} has {', '.join(tables) or 'no [service.NAME]'}{remedy}")
     return Request(name, options, tables if is_application else {name: tables[name]}, is_application)
 

@@ -23,7 +23,7 @@ _POLLS_BETWEEN_SCANS: Final = 10
 
 
 class Printer:
-    """Prints lines, except those about the health checks that it knows."""
+    """Prints log lines, except those caused by known health checks."""
 
     def __init__(self, *, timestamps: bool, checks: bool) -> None:
         self._timestamps = timestamps
@@ -31,12 +31,12 @@ class Printer:
         self._checks: dict[str, re.Pattern[bytes]] = {}
 
     def hide_check(self, service: str, path: str) -> None:
-        """A check of "/" cannot be told from other requests, and stays."""
+        """Hide the lines of this check, unless its path is "/", which cannot be distinguished from other requests."""
         if path not in ("", "/") and not self._shows_checks:
             self._checks[service] = re.compile(rb"\bGET " + re.escape(path.encode()) + rb"(?![^\s\"'])")
 
     def print(self, service: str, task_id: str, lines: list[bytes], at_ms: int) -> None:
-        """`at_ms`: 0 for lines from before the start."""
+        """Print lines. `at_ms` is 0 for lines written before the command started."""
         check, time = self._checks.get(service), ""
         if self._timestamps and at_ms:
             time = datetime.fromtimestamp(at_ms / 1000).astimezone().isoformat(timespec="seconds")
@@ -62,8 +62,8 @@ async def follow(names: Collection[str], lines: int, *, timestamps: bool, checks
         ]
         try:
             await asyncio.gather(*tasks)
-        except NotFound as missing:
-            output.message(f"{missing}, and {no_agent}" if no_agent else str(missing))
+        except NotFound as error:
+            output.message(f"{error}, and {no_agent}" if no_agent else str(error))
         finally:
             for task in tasks:
                 task.cancel()
@@ -105,8 +105,8 @@ async def _follow_others(service: str, names: Collection[str], lines: int, here:
                 for task_id, each in batch.lines.items():
                     if service in names or task_id in names:
                         printer.print(service, task_id, [line.encode() for line in each], batch.at_ms)
-    except (KvError, LocalError) as failed:
+    except (KvError, LocalError) as error:
         if not here:
             raise
-        if not isinstance(failed, NotFound):
-            output.message(f"other hosts are not followed: {failed}")
+        if not isinstance(error, NotFound):
+            output.message(f"other hosts are not followed: {error}")

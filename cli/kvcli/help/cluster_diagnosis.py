@@ -75,8 +75,8 @@ async def query_all(
         try:
             async with chosen.client((endpoint,), timeout_s=timeout_s, credentials=credentials) as client:
                 return await query(client)
-        except (KvError, LocalError) as failed:
-            return failed
+        except (KvError, LocalError) as error:
+            return error
 
     return dict(zip(chosen.endpoints, await asyncio.gather(*map(one, chosen.endpoints)), strict=True))
 

@@ -47,12 +47,16 @@ def remedy_for(error: BaseException, endpoint: str) -> str:
 def advice(endpoints: Sequence[str]) -> list[str]:
     """Advice for the case that none of `endpoints` responds."""
     try:
-        return _of_their_cluster(endpoints) or _of_the_named_directory(endpoints) or _of_other_endpoints(endpoints)
+        return (
+            _local_cluster_advice(endpoints)
+            or _cluster_directory_advice(endpoints)
+            or _other_endpoints_advice(endpoints)
+        )
     except (LocalError, OSError, ValueError, TypeError):  # a directory that cannot be read
-        return _of_other_endpoints(endpoints)
+        return _other_endpoints_advice(endpoints)
 
 
-def _of_their_cluster(endpoints: Sequence[str]) -> list[str]:
+def _local_cluster_advice(endpoints: Sequence[str]) -> list[str]:
     """Advice if all endpoints belong to one local cluster."""
     owners = {each: _cluster_of(each) for each in endpoints}
     clusters = {cluster.topology.directory: cluster for cluster in owners.values() if cluster is not None}
@@ -76,7 +80,7 @@ def _of_their_cluster(endpoints: Sequence[str]) -> list[str]:
     return lines or [f"The cluster in {where} is running; is it still starting? kv cluster status {argument}"]
 
 
-def _of_the_named_directory(endpoints: Sequence[str]) -> list[str]:
+def _cluster_directory_advice(endpoints: Sequence[str]) -> list[str]:
     """Advice if the endpoints belong to no local cluster, but KV_CLUSTER_DIR or the default directory holds one."""
     named = os.environ.get(CLUSTER_DIR)
     by_default = _by_default(endpoints)
@@ -92,7 +96,7 @@ def _of_the_named_directory(endpoints: Sequence[str]) -> list[str]:
     return [f"The cluster in {directory} is running, and has other endpoints: {then}"]
 
 
-def _of_other_endpoints(endpoints: Sequence[str]) -> list[str]:
+def _other_endpoints_advice(endpoints: Sequence[str]) -> list[str]:
     if _by_default(endpoints):
         up, env = f"kv cluster up --nodes 3 --dir {_DEMO}", f'eval "$(kv cluster env --dir {_DEMO})"'
         return [

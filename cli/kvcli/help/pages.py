@@ -12,7 +12,7 @@ import click
 from kvcli import output
 from kvcli.catalog import CHANGES
 from kvcli.help.examples import EXAMPLES, Example
-from kvcli.help.usage_errors import did_you_mean, no_command, surplus
+from kvcli.help.usage_errors import did_you_mean, extra_arguments_message, unknown_command_message
 from kvcli.options import Common, output_mode
 
 COLUMNS: Final = 80
@@ -56,19 +56,19 @@ class Command(click.Command):
         takes_more, ctx.allow_extra_args = ctx.allow_extra_args, True
         try:
             rest = super().parse_args(ctx, args)
-        except click.UsageError as wrong:
-            wrong.ctx = wrong.ctx or ctx
+        except click.UsageError as error:
+            error.ctx = error.ctx or ctx
             raise
         ctx.allow_extra_args = takes_more
         if rest and not takes_more and not ctx.resilient_parsing:
-            raise click.UsageError(surplus(ctx, rest), ctx)
+            raise click.UsageError(extra_arguments_message(ctx, rest), ctx)
         return rest
 
     def invoke(self, ctx: click.Context) -> Any:
         if " ".join(ctx.command_path.split()[1:]) not in CHANGES:
             return super().invoke(ctx)
         output_mode()  # A usage error means that nothing was done, so it must not come up when the result is printed.
-        with output.expendable():
+        with output.deferring_output_errors():
             return super().invoke(ctx)
 
     def get_help_option_names(self, ctx: click.Context) -> list[str]:
@@ -107,7 +107,7 @@ class Group(Command, click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0]
         if not ctx.resilient_parsing and not name.startswith("-") and self.get_command(ctx, name) is None:
-            raise click.UsageError(no_command(name, self.list_commands(ctx)), ctx)
+            raise click.UsageError(unknown_command_message(name, self.list_commands(ctx)), ctx)
         return super().resolve_command(ctx, args)
 
 

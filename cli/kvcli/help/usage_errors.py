@@ -120,7 +120,7 @@ OPTIONS_ELSEWHERE: Final[dict[str, tuple[str, ...]]] = {
 }
 
 
-def near(word: str, words: Iterable[str]) -> list[str]:
+def similar_words(word: str, words: Iterable[str]) -> list[str]:
     """The `words` that `word` may be a misspelling of, the most similar first."""
     import difflib
 
@@ -129,13 +129,13 @@ def near(word: str, words: Iterable[str]) -> list[str]:
     ratios = {each: difflib.SequenceMatcher(None, each, word.casefold()).ratio() for each in matches}
     matches = [each for each in matches if ratios[each] > ratios[matches[0]] - _AS_NEAR]
     # Similarity is unreliable for short words, so prefixes match too.
-    begun = [each for each in known if len(word) > 1 and each.startswith(word.casefold()) and each not in matches]
-    return [known[each] for each in (*matches, *begun)][:_NAMED_MAX]
+    prefixed = [each for each in known if len(word) > 1 and each.startswith(word.casefold()) and each not in matches]
+    return [known[each] for each in (*matches, *prefixed)][:_NAMED_MAX]
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
     """A suggestion with a leading space, or an empty string."""
-    suggestion = near(word, words)
+    suggestion = similar_words(word, words)
     quoted = [f"'{each}'" for each in suggestion]
     return f" Did you mean {' or '.join(quoted)}?" if suggestion else ""
 
@@ -148,7 +148,7 @@ def suggest_command(name: str, known: Collection[str]) -> str:
 
 
 def suggest_option(name: str, known: Collection[str]) -> str:
-    """The same for an option."""
+    """Like `did_you_mean`, for an option."""
     for each in OPTIONS_ELSEWHERE.get(name, ()):
         if each.split()[0] in known:
             return f' Did you mean "{each}"?' if "'" in each else f" Did you mean '{each}'?"
@@ -158,7 +158,7 @@ def suggest_option(name: str, known: Collection[str]) -> str:
     return did_you_mean(name[2:], [each[2:] for each in known if each.startswith("--")]).replace(" '", " '--")
 
 
-def no_command(name: str, known: Collection[str]) -> str:
+def unknown_command_message(name: str, known: Collection[str]) -> str:
     """The message for an unknown command. An implausible name is not echoed: `kv shell` may have taken part of a
     multi-line value for a command.
     """
@@ -179,34 +179,34 @@ _OF_SHELLS: Final = ("|", ">", ">>", "<", ";", "&", "&&", "||")
 _READ: Final = ("txn", "shell")
 
 
-def restated(wrong: click.UsageError, arguments: Sequence[str] = ()) -> click.UsageError:
+def reworded(error: click.UsageError, arguments: Sequence[str] = ()) -> click.UsageError:
     """Reword one of click's errors. Of the `arguments`, none that is too long to be a name is echoed."""
-    ctx = wrong.ctx
-    if isinstance(wrong, click.NoSuchOption) and ctx is not None:
-        return click.UsageError(_no_option(wrong.option_name, ctx), ctx)
-    if isinstance(wrong, click.BadParameter):
-        if ctx is not None and _is_no_mode(wrong, arguments):
-            return click.UsageError(_no_option("-o", ctx, near=False), ctx)
-        message = _number(wrong) + _instead(wrong, arguments)
-        most = _PATH_CHARS_MAX if isinstance(getattr(wrong.param, "type", None), click.Path) else _ECHOED_CHARS_MAX
+    ctx = error.ctx
+    if isinstance(error, click.NoSuchOption) and ctx is not None:
+        return click.UsageError(_unknown_option_message(error.option_name, ctx), ctx)
+    if isinstance(error, click.BadParameter):
+        if ctx is not None and _was_taken_for_output_mode(error, arguments):
+            return click.UsageError(_unknown_option_message("-o", ctx, near=False), ctx)
+        message = _number_message(error) + _alternative_hint(error, arguments)
+        chars_max = _PATH_CHARS_MAX if isinstance(getattr(error.param, "type", None), click.Path) else _ECHOED_CHARS_MAX
     else:
-        message, most = wrong.message, _ECHOED_CHARS_MAX
+        message, chars_max = error.message, _ECHOED_CHARS_MAX
         if ctx is not None and (match := _TAKES_NONE.fullmatch(message)):
             message += f" Write {ctx.command_path} {match['name']} {' '.join(_arguments(ctx))}".rstrip()
-    return _with(wrong, _without_values(message, arguments, most))
+    return _with_message(error, _without_values(message, arguments, chars_max))
 
 
-def _with(wrong: click.UsageError, message: str) -> click.UsageError:
-    if message == wrong.message:
-        return wrong
-    if isinstance(wrong, click.MissingParameter):
-        return click.MissingParameter(message, wrong.ctx, wrong.param, wrong.param_hint, wrong.param_type)
-    if isinstance(wrong, click.BadParameter):
-        return click.BadParameter(message, wrong.ctx, wrong.param, wrong.param_hint)
-    return click.UsageError(message, wrong.ctx)
+def _with_message(error: click.UsageError, message: str) -> click.UsageError:
+    if message == error.message:
+        return error
+    if isinstance(error, click.MissingParameter):
+        return click.MissingParameter(message, error.ctx, error.param, error.param_hint, error.param_type)
+    if isinstance(error, click.BadParameter):
+        return click.BadParameter(message, error.ctx, error.param, error.param_hint)
+    return click.UsageError(message, error.ctx)
 
 
-def surplus(ctx: click.Context, words: Sequence[str]) -> str:
+def extra_arguments_message(ctx: click.Context, words: Sequence[str]) -> str:
     """The message for extra arguments. They are not echoed, because they may be parts of a value."""
     trailing = getattr(ctx.command, "trailing", "")
     if trailing:
@@ -223,7 +223,7 @@ def surplus(ctx: click.Context, words: Sequence[str]) -> str:
     return message + " Quote a value that contains spaces." * _takes_value(ctx)
 
 
-def _no_option(name: str, ctx: click.Context, *, near: bool = True) -> str:
+def _unknown_option_message(name: str, ctx: click.Context, *, near: bool = True) -> str:
     """The message for an unknown option, with a suggestion or a hint on `--`."""
     suggestion = suggest_option(name, _options(ctx)) if near else ""
     known_elsewhere = bool(suggestion) and name in OPTIONS_ELSEWHERE
@@ -239,7 +239,7 @@ def _no_option(name: str, ctx: click.Context, *, near: bool = True) -> str:
             else f"{message} Put the command to run after --: {path} {_arguments(ctx)[0]} -- {trailing}"
         )
     if _takes_value(ctx) and not known_elsewhere:
-        piped = f"; or read it from standard input: {path} KEY - < FILE" if _reads(ctx) else ""
+        piped = f"; or read it from standard input: {path} KEY - < FILE" if _accepts_stdin(ctx) else ""
         return f"{message} A value that begins with a dash needs -- before it: {path} -- {arguments}{piped}"
     if arguments and not suggestion:
         return f"{message} An argument that begins with a dash needs -- before it: {path} -- {arguments}"
@@ -260,29 +260,29 @@ def _takes_value(ctx: click.Context) -> bool:
     return any(isinstance(each, click.Argument) and each.name == "value" for each in ctx.command.get_params(ctx))
 
 
-def _reads(ctx: click.Context) -> bool:
+def _accepts_stdin(ctx: click.Context) -> bool:
     """Whether a value of - means standard input."""
     return ctx.command.name == "put"
 
 
-def _is_no_mode(wrong: click.BadParameter, arguments: Sequence[str]) -> bool:
+def _was_taken_for_output_mode(error: click.BadParameter, arguments: Sequence[str]) -> bool:
     """Whether a word that begins with -o, as -oh-my-secret does, was taken for an output mode."""
-    name = None if wrong.param is None else wrong.param.name
+    name = None if error.param is None else error.param.name
     return name == "output" and any(each.startswith("-o") and len(each) > 2 for each in arguments)
 
 
-def _instead(wrong: click.BadParameter, arguments: Sequence[str]) -> str:
+def _alternative_hint(error: click.BadParameter, arguments: Sequence[str]) -> str:
     """A hint on another way to write the command, if there is one."""
-    if wrong.ctx is None or wrong.param is None:
+    if error.ctx is None or error.param is None:
         return ""
-    path = wrong.ctx.command_path
-    if isinstance(wrong, click.MissingParameter):
-        if wrong.param.name == "key" and "--prefix" in arguments:
+    path = error.ctx.command_path
+    if isinstance(error, click.MissingParameter):
+        if error.param.name == "key" and "--prefix" in arguments:
             return f"All keys: {path} --prefix ''"
-        piped = wrong.param.name == "value" and _reads(wrong.ctx)
+        piped = error.param.name == "value" and _accepts_stdin(error.ctx)
         return f"To read it from standard input: {path} KEY - < FILE" if piped else ""
-    kind, folder = wrong.param.type, any(map(os.path.isdir, arguments))
-    if isinstance(kind, click.Path) and not kind.dir_okay and folder and "--tree" in _options(wrong.ctx):
+    kind, folder = error.param.type, any(map(os.path.isdir, arguments))
+    if isinstance(kind, click.Path) and not kind.dir_okay and folder and "--tree" in _options(error.ctx):
         return f" To import a directory: {path} --tree DIR"
     return ""
 
@@ -296,25 +296,25 @@ def _without_values(message: str, arguments: Sequence[str], chars_max: int) -> s
     return message
 
 
-def show_usage(wrong: click.UsageError, *, in_shell: bool) -> None:
+def show_usage(error: click.UsageError, *, in_shell: bool) -> None:
     """Print the usage error, and how to get help."""
-    if wrong.ctx is None or isinstance(wrong, click.exceptions.NoArgsIsHelpError):
-        output.complain(wrong.format_message() if wrong.ctx else f"Error: {wrong.format_message()}")
+    if error.ctx is None or isinstance(error, click.exceptions.NoArgsIsHelpError):
+        output.write_stderr(error.format_message() if error.ctx else f"Error: {error.format_message()}")
         return
-    path = wrong.ctx.command_path
+    path = error.ctx.command_path
     typed = " ".join(["help", *path.split()[1:]]) if in_shell else f"{path} --help"
-    output.complain(f"{wrong.ctx.get_usage()}\nTry '{typed}' for help.\n\nError: {wrong.format_message()}")
+    output.write_stderr(f"{error.ctx.get_usage()}\nTry '{typed}' for help.\n\nError: {error.format_message()}")
 
 
-def _number(wrong: click.BadParameter) -> str:
+def _number_message(error: click.BadParameter) -> str:
     """The message, reworded if it is about a number."""
-    kind = None if wrong.param is None else wrong.param.type
+    kind = None if error.param is None else error.param.type
     whole = isinstance(kind, (click.IntRange, type(click.INT)))
     if not whole and not isinstance(kind, (click.FloatRange, type(click.FLOAT))):
-        return wrong.message
-    match = _NO_NUMBER.fullmatch(wrong.message) or _OUT_OF_RANGE.fullmatch(wrong.message)
+        return error.message
+    match = _NO_NUMBER.fullmatch(error.message) or _OUT_OF_RANGE.fullmatch(error.message)
     if match is None:
-        return wrong.message
+        return error.message
     # click echoes the converted number: 0.0 for 0.
     given = match["given"] if match["given"][:1] in "'\"" else f"'{match['given'].removesuffix('.0')}'"
     return f"{given} is not a {'whole ' * whole}number{_bounds(kind)}"

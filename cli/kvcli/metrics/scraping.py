@@ -68,11 +68,11 @@ class Scraper:
             )
         try:
             view = await client.cluster()
-        except (KvError, LocalError) as failed:
-            return Scrape(endpoint, None, failed, failed)
+        except (KvError, LocalError) as error:
+            return Scrape(endpoint, None, error, error)
         try:
             text = await client.metrics()
             at, samples = time.monotonic(), read(text)
-        except (KvError, LocalError, ValueError) as failed:
-            return Scrape(endpoint, view.node, view, failed)
+        except (KvError, LocalError, ValueError) as error:
+            return Scrape(endpoint, view.node, view, error)
         return Scrape(endpoint, view.node, view, samples, at)

@@ -97,8 +97,8 @@ def _unfinished(mark: str) -> str:
 def _at(number: int, parse_line: Any, line: str) -> Any:
     try:
         return parse_line(line)
-    except ValueError as wrong:
-        raise ValueError(f"line {number}: {wrong}") from None
+    except ValueError as error:
+        raise ValueError(f"line {number}: {error}") from None
 
 
 def _unquoted(word: str) -> bytes:

@@ -25,7 +25,7 @@ import click
 from kvcli import output
 from kvcli.exit_codes import Exit
 from kvcli.help.pages import Command
-from kvcli.process.terminal import Terminal, in_pipeline, runs, stop_group
+from kvcli.process.terminal import Terminal, in_pipeline, is_group_running, stop_group
 
 CHILD_GRACE_S_MAX: Final = 10.0
 # The grace period when the lock is lost without warning.
@@ -75,16 +75,16 @@ async def run_while_held(command: Sequence[str], environment: Mapping[str, str],
     """Run `command` until its process group has exited or `held` is lost. Returns the exit code."""
     job = _Job(held)
     handlers = {signal.SIGCHLD: job.on_child_signal, signal.SIGTSTP: job.suspend, signal.SIGCONT: job.on_continue}
-    with _handled(handlers | {number: partial(job.forward, number) for number in _PASSED_ON}):
+    with _handling_signals(handlers | {number: partial(job.forward, number) for number in _PASSED_ON}):
         try:
-            job.begin(command, {**os.environ, **environment})
-        except OSError as failed:
-            output.message(f"{command[0]} could not be run: {failed.strerror}")
-            return _NOT_FOUND if isinstance(failed, FileNotFoundError) else _NOT_RUN
+            job.start(command, {**os.environ, **environment})
+        except OSError as error:
+            output.message(f"{command[0]} could not be run: {error.strerror}")
+            return _NOT_FOUND if isinstance(error, FileNotFoundError) else _NOT_RUN
         ended = asyncio.ensure_future(
             job.wait(f"{command[0]} has exited; {what} is held until its child processes exit")
         )
-        lost = asyncio.ensure_future(_nearly_lost(held))
+        lost = asyncio.ensure_future(_wait_until_nearly_lost(held))
         terminating = asyncio.ensure_future(job.terminating.wait())
         grace_s = CHILD_GRACE_S_MAX
         try:
@@ -94,7 +94,7 @@ async def run_while_held(command: Sequence[str], environment: Mapping[str, str],
                 grace_s = 0.0
             if lost.done() and not ended.done():
                 grace_s = max(held.remaining_seconds, _LOST_GRACE_S)
-                job.end()
+                job.terminate()
                 _message(f"{what} is lost; terminating {command[0]}")
                 return Exit.UNKNOWN
         finally:
@@ -118,29 +118,29 @@ class _Job:
         self._terminal: Terminal | None = None
         self._resumed = False
 
-    def begin(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+    def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         """Raises OSError."""
-        self._first = subprocess.Popen(command, env=environment, process_group=0, preexec_fn=_ended_with_us())
+        self._first = subprocess.Popen(command, env=environment, process_group=0, preexec_fn=_terminate_with_parent())
         self._group = self._first.pid
         self._terminal = Terminal.ours()
-        if self._terminal and self._terminal.belongs_to(os.getpgrp()) and not in_pipeline():
-            self._terminal.give(self._group)
+        if self._terminal and self._terminal.is_foreground(os.getpgrp()) and not in_pipeline():
+            self._terminal.set_foreground(self._group)
 
     async def wait(self, still: str) -> int:
         """The exit code, once the whole group has exited. `still` is printed if the group outlives the command."""
         await self._first_ended.wait()
         code: int = self._first.returncode
         if code < 0:
-            self.end()
+            self.terminate()
         patient_until = time.monotonic() + _PATIENT_S
-        while runs(self._group):
+        while is_group_running(self._group):
             if time.monotonic() > patient_until and not self.terminating.is_set():
                 _message(still)
                 patient_until = float("inf")
             await asyncio.sleep(_POLL_S)
         return code if code >= 0 else 128 - code
 
-    def end(self) -> None:
+    def terminate(self) -> None:
         """Send SIGTERM, but only once: many programs skip their cleanup on a second one."""
         if not self.terminating.is_set():
             self.forward(signal.SIGTERM)
@@ -148,7 +148,7 @@ class _Job:
     async def finish(self, ended: "asyncio.Future[int]", grace_s: float) -> None:
         """Terminate the group and wait for it, so that nothing keeps running without the lock."""
         if not ended.done():
-            self.end()
+            self.terminate()
             await asyncio.wait((ended,), timeout=grace_s)
         if not ended.done():
             self._send(signal.SIGKILL)
@@ -204,16 +204,16 @@ class _Job:
         terminal, ours = self._terminal, os.getpgrp()
         if terminal is None:
             return
-        had = terminal.belongs_to(self._group)
+        had = terminal.is_foreground(self._group)
         wants = number in _WANTS_TERMINAL
-        if wants and (had or terminal.belongs_to(ours)):
-            terminal.give(self._group)  # it needs the terminal
+        if wants and (had or terminal.is_foreground(ours)):
+            terminal.set_foreground(self._group)  # it needs the terminal
         elif had or number != signal.SIGSTOP:  # a manual SIGSTOP is resumed manually
             if had:
-                terminal.give(ours)
+                terminal.set_foreground(ours)
             resumed = self._resumed = stop_group(number if wants else signal.SIGTSTP)
-            if had and terminal.belongs_to(ours):
-                terminal.give(self._group)
+            if had and terminal.is_foreground(ours):
+                terminal.set_foreground(self._group)
             if wants and not resumed:
                 self._send(signal.SIGHUP)  # orphaned: it will never get the terminal
         else:
@@ -222,9 +222,9 @@ class _Job:
 
     def _take_terminal_back(self, number: int) -> None:
         """The command has exited; `number` is the signal that killed it, if any."""
-        if self._terminal is None or not self._terminal.belongs_to(self._group):
+        if self._terminal is None or not self._terminal.is_foreground(self._group):
             return
-        self._terminal.give(os.getpgrp())
+        self._terminal.set_foreground(os.getpgrp())
         if number > 0:
             self._terminal.restore()
         if number in (signal.SIGINT, signal.SIGQUIT) and number not in self._passed_on:
@@ -235,13 +235,13 @@ class _Job:
             os.killpg(self._group, number)
 
 
-def _ended_with_us() -> Callable[[], None] | None:
+def _terminate_with_parent() -> Callable[[], None] | None:
     """A preexec function that makes the child get SIGTERM when this process dies."""
     prctl = getattr(ctypes.CDLL(None), "prctl", None)
     return None if prctl is None else partial(prctl, _PR_SET_PDEATHSIG, int(signal.SIGTERM))
 
 
-async def _nearly_lost(held: Held) -> None:
+async def _wait_until_nearly_lost(held: Held) -> None:
     """Return shortly before `held` expires, leaving time to stop the command."""
     margin_s = min(held.remaining_seconds * _MARGIN, CHILD_GRACE_S_MAX)
     while (left_s := held.remaining_seconds - margin_s) > 0:
@@ -249,7 +249,7 @@ async def _nearly_lost(held: Held) -> None:
 
 
 @contextmanager
-def _handled(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
+def _handling_signals(handlers: Mapping[signal.Signals, Callable[[], None]]) -> Iterator[None]:
     """Handle these signals in the event loop. Signals that were ignored at startup stay ignored, also for the command,
     as nohup requires.
     """

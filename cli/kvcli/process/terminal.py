@@ -34,14 +34,14 @@ class Terminal:
         signal.signal(signal.SIGTTOU, self._before)
         os.close(self._descriptor)
 
-    def belongs_to(self, group: int) -> bool:
+    def is_foreground(self, group: int) -> bool:
         """Whether `group` is in its foreground."""
         try:
             return os.tcgetpgrp(self._descriptor) == group
         except OSError:  # it has been closed
             return False
 
-    def give(self, group: int) -> None:
+    def set_foreground(self, group: int) -> None:
         """Puts `group` into its foreground."""
         with suppress(OSError):
             os.tcsetpgrp(self._descriptor, group)
@@ -70,7 +70,7 @@ def stop_group(number: int) -> bool:
     return bool(resumed)
 
 
-def runs(group: int) -> bool:
+def is_group_running(group: int) -> bool:
     """Whether any process of `group` is running. Zombies do not count: in many containers they are never reaped."""
     try:
         os.killpg(group, 0)

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from typing import IO
 
 from kvcli import limits, output
-from kvcli.connection.client_pool import keep_open
-from kvcli.connection.credentials import remembering
+from kvcli.connection.client_pool import pooled_clients
+from kvcli.connection.credentials import caching_passwords
 from kvcli.exit_codes import Exit
-from kvcli.shell.session import Leave, Session, here_document
+from kvcli.shell.session import ExitShell, Session, here_document
 from kvstore.util.text_files import NotText, without_mark
 
 
@@ -21,7 +21,7 @@ def run_script(session: Session, source: IO[bytes]) -> int:
     set.
     """
     lines = _lines(source)
-    with keep_open(), remembering():
+    with pooled_clients(), caching_passwords():
         try:
             for number, line in lines:
                 code = session.run(*_with_input(line, lines))
@@ -29,10 +29,10 @@ def run_script(session: Session, source: IO[bytes]) -> int:
                 if code and not session.keep_going:
                     output.message(f"line {number} failed with exit code {int(code)}; stopping.")
                     break
-        except Leave:
+        except ExitShell:
             pass
-        except (TooLong, NotText) as wrong:
-            output.message(str(wrong) if isinstance(wrong, TooLong) else f"the script {wrong}")
+        except (TooLong, NotText) as error:
+            output.message(str(error) if isinstance(error, TooLong) else f"the script {error}")
             session.note(Exit.INVALID)
         except KeyboardInterrupt:
             return Exit.INTERRUPTED

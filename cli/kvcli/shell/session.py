@@ -30,7 +30,7 @@ _WORDS: Final = re.compile(r"""\s*(?:(?!#)(?:'[^']*'|"(?:[^"\\]|\\.)*"|\\.|[^\s'
 _SWITCHES: Final = {"on": True, "off": False}
 
 
-class Leave(Exception):
+class ExitShell(Exception):
     """Exit the shell."""
 
 
@@ -55,11 +55,11 @@ class Session:
         return cls(common_flags(ctx), chosen.endpoints, level, chosen.chosen_output, timing)
 
     def run(self, line: str, stdin: IO[bytes] | None = None) -> int:
-        """Run one line and return its exit code. `stdin` is its input, or None for the terminal. Raises Leave."""
+        """Run one line and return its exit code. `stdin` is its input, or None for the terminal. Raises ExitShell."""
         try:
             words = shlex.split(without_comment(line))
-        except ValueError as wrong:
-            output.message(f"{wrong}: quote as in a shell")
+        except ValueError as error:
+            output.message(f"{error}: quote as in a shell")
             return Exit.USAGE
         if words[:1] == ["kv"]:
             del words[0]
@@ -70,10 +70,10 @@ class Session:
         if words[0] == "shell":
             output.message("already in a shell.")
             return Exit.USAGE
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         code = self._command(words, stdin)
         if self.timing:
-            output.message(f"{(time.perf_counter() - began) * 1000:.1f} ms")
+            output.message(f"{(time.perf_counter() - started_at) * 1000:.1f} ms")
         return code
 
     def note(self, code: int) -> None:
@@ -84,8 +84,8 @@ class Session:
         from kvcli import main
 
         if words[0] in ("exit", "quit"):
-            raise Leave
-        with _standard_input(stdin), output.lines_apart():
+            raise ExitShell
+        with _standard_input(stdin), output.separate_values():
             return main.run([*self.arguments(), *words], default_map=self.defaults(words))
 
     def arguments(self) -> list[str]:
@@ -139,8 +139,8 @@ class Session:
             return Exit.USAGE
         try:
             actions[name](values)
-        except ValueError as wrong:
-            output.message(f"{name}: {wrong}")
+        except ValueError as error:
+            output.message(f"{name}: {error}")
             return Exit.USAGE
         return Exit.OK
 
@@ -172,7 +172,7 @@ class Session:
         output.message(f"endpoints {','.join(self.endpoints)}")
 
     def _exit(self, _values: list[str]) -> None:
-        raise Leave
+        raise ExitShell
 
 
 DOTS: Final[dict[str, tuple[str, str]]] = {

@@ -5,12 +5,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvcli import output
-from kvcli.connection.client_pool import keep_open
-from kvcli.connection.credentials import remembering
+from kvcli.connection.client_pool import pooled_clients
+from kvcli.connection.credentials import caching_passwords
 from kvcli.exit_codes import Exit
 from kvcli.help.usage_errors import needs
 from kvcli.shell import history
-from kvcli.shell.session import Leave, Session, as_typed, complete
+from kvcli.shell.session import ExitShell, Session, as_typed, complete
 from kvstore.errors import LocalError
 
 try:
@@ -54,7 +54,7 @@ def run_typed(session: Session) -> int:
         color_depth=ColorDepth.DEPTH_1_BIT if output.colourless() else None,
     )
     output.message("type commands without 'kv'. See 'help' and '.help'; Ctrl-D exits.")
-    with keep_open() as kept, remembering():
+    with pooled_clients() as kept, caching_passwords():
         while True:
             try:
                 line = kept.runner.run(_prompt(prompts, session))
@@ -63,7 +63,7 @@ def run_typed(session: Session) -> int:
                 session.run(line)
             except KeyboardInterrupt:
                 continue
-            except Leave:
+            except ExitShell:
                 return Exit.OK
 
 
@@ -80,8 +80,8 @@ def _history() -> History:
     file = history.path()
     try:
         history.prepare(file)
-    except OSError as failed:
-        output.message(f"no history: {file}: {failed.strerror}")
+    except OSError as error:
+        output.message(f"no history: {file}: {error.strerror}")
         return InMemoryHistory()
     return _History(str(file))
 

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from kvcli import limits, output
 from kvcli.output import printable
-from kvcli.transfer.scanner import Broken, Number, Scanner, TooLong
+from kvcli.transfer.scanner import InputSyntaxError, Number, Scanner, TooLong
 from kvstore import limits as store_limits
 from kvstore.client.results import bytes_field, key_json, value_field
 from kvstore.model.dumps import KeyPart, part_from_json, size_problem, split, whole_number
@@ -57,7 +57,7 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
     """Key and value of an item in format `form`, or in the detected format. Raises ValueError."""
     if not isinstance(item, dict):
         raise ValueError(f"{_KINDS.get(type(item), 'text')} where an object with key and value is expected")
-    form = form or form_of(item)
+    form = form or format_of(item)
     if form == ETCD:
         # etcd omits empty values.
         return _decoded(item, "key", form), _decoded(item, "value", form)
@@ -73,7 +73,7 @@ def decode_item(item: Any, form: str | None = None) -> tuple[bytes, bytes]:
     return _text_field(item, "key"), value_field(item)
 
 
-def form_of(item: dict[str, Any]) -> str:
+def format_of(item: dict[str, Any]) -> str:
     """The export format that has such items."""
     if "key_base64" in item or "value_base64" in item:
         return OURS
@@ -94,7 +94,7 @@ def looks_encoded(item: Any) -> bool:
     return _encoded_text(value) is not False or (_encoded_text(key) is not False and _decode(value) is not None)
 
 
-def whose(items: Sequence[dict[str, Any]]) -> str | None:
+def likely_format(items: Sequence[dict[str, Any]]) -> str | None:
     """The likely format of `items`, which all look encoded; None if that may be a coincidence."""
     keys = [_encoded_text(item["key"]) for item in items]
     if False not in keys and True in keys:
@@ -259,7 +259,7 @@ async def from_file(
                         yield item
         for problem in order.incomplete():
             yield problem
-    except (Broken, NotText, env_files.EnvSyntaxError) as error:
+    except (InputSyntaxError, NotText, env_files.EnvSyntaxError) as error:
         yield Problem(f"{name}:{error.line}", f"{error}; the rest was not read", by_rule=False)
 
 
@@ -329,7 +329,7 @@ async def _text(source: BinaryIO) -> AsyncIterator[str]:
     decoder, first = Decoder(), True
     async for data in pieces(source):
         if first and (reason := next((why for magic, why in _FOREIGN if data.startswith(magic)), None)):
-            raise Broken(1, reason)
+            raise InputSyntaxError(1, reason)
         first = False
         yield decoder.decode(data)
     yield decoder.decode(b"", final=True)
@@ -354,7 +354,7 @@ async def _variables(scanner: Scanner, name: str) -> _Pairs:
 
 
 async def _items(scanner: Scanner, form: str | None) -> _Pairs:
-    """Raises Broken, also if the first item is invalid: the others are likely to be too."""
+    """Raises InputSyntaxError, also if the first item is invalid: the others are likely to be too."""
     held: list[tuple[int, Any]] = []
     undecided, first = form is None, True
     async for line, value in _values(scanner, form):
@@ -368,7 +368,7 @@ async def _items(scanner: Scanner, form: str | None) -> _Pairs:
         for number, each in held:
             found = _pair(each, form)
             if first and isinstance(found, ValueError):
-                raise Broken(number, str(found))
+                raise InputSyntaxError(number, str(found))
             first = False
             yield number, found
         held.clear()
@@ -378,18 +378,18 @@ async def _items(scanner: Scanner, form: str | None) -> _Pairs:
 
 
 def _refuse_encoded(held: Sequence[tuple[int, Any]]) -> None:
-    """Raises Broken if these items, which all look encoded, may come from another program."""
-    if held and (other := whose([value for _, value in held])):
+    """Raises InputSyntaxError if these items, which all look encoded, may come from another program."""
+    if held and (other := likely_format([value for _, value in held])):
         what = "keys and values are" if other == ETCD else "values are"
-        raise Broken(
+        raise InputSyntaxError(
             held[0][0],
             f"all {what} base64. To decode them, use --format {other}; to import them unchanged, use --format ndjson",
         )
 
 
 async def _values(scanner: Scanner, form: str | None) -> AsyncIterator[tuple[int, Any]]:
-    """Yield the line number and each item, from lines or a list: a Member for each key of a plain object, and a Broken
-    for an invalid line.
+    """Yield the line number and each item, from lines or a list: a Member for each key of a plain object, and a
+    InputSyntaxError for an invalid line.
     """
     first = True
     while await scanner.peek():
@@ -398,10 +398,10 @@ async def _values(scanner: Scanner, form: str | None) -> AsyncIterator[tuple[int
             value = await scanner.value(unless=_LIST)
         except TooLong:
             raise
-        except Broken as wrong:
+        except InputSyntaxError as error:
             if first:
                 raise
-            value = wrong
+            value = error
             await scanner.text_line()
         if isinstance(value, re.Match):
             async for found in _elements(scanner):
@@ -421,17 +421,17 @@ async def _end_of_document(scanner: Scanner) -> None:
     scanner.put_back('{"":0')
     rest = await scanner.value()
     if rest.get("more") or rest.get("cursor"):
-        raise Broken(scanner.line, "this is only one page of a longer list")
+        raise InputSyntaxError(scanner.line, "this is only one page of a longer list")
 
 
 async def _elements(scanner: Scanner) -> AsyncIterator[tuple[int, Any]]:
     while (begins := await scanner.peek()) != "]":
         if not begins:
-            raise Broken(scanner.line, "the list is not closed; the file may be truncated")
+            raise InputSyntaxError(scanner.line, "the list is not closed; the file may be truncated")
         line = scanner.line
         yield line, await scanner.value()
         if await scanner.peek() not in ("]", ",", ""):
-            raise Broken(scanner.line, "not JSON: a comma is missing in the list")
+            raise InputSyntaxError(scanner.line, "not JSON: a comma is missing in the list")
         scanner.take(_COMMA)
     scanner.take(_CLOSE)
 
@@ -466,8 +466,8 @@ def _pair(found: Any, form: str | None) -> Pair | ValueError:
             return Pair(part.key, b"", part=part, expires_at_ms=deadline)
         key, value = decode_item(found, OURS if form == JSON else form)
         return Pair(key, value, leased=str(found.get("lease") or found.get("ttl_ms") or 0) != "0")
-    except ValueError as wrong:
-        return ValueError(f"{found.name!r}: {wrong}") if isinstance(found, Member) else wrong
+    except ValueError as error:
+        return ValueError(f"{found.name!r}: {error}") if isinstance(found, Member) else error
 
 
 class Tree:
@@ -495,8 +495,8 @@ class Tree:
     def _walk(self, directory: bytes, relative: bytes) -> None:
         try:
             entries = sorted(os.scandir(directory), key=lambda entry: entry.name)
-        except OSError as failed:
-            self.problems.append(Problem(_shown(directory), failed.strerror or str(failed), by_rule=False))
+        except OSError as error:
+            self.problems.append(Problem(_shown(directory), error.strerror or str(error), by_rule=False))
             return
         # Kubernetes mounts ConfigMaps and Secrets so: app.conf -> ..data/app.conf, ..data -> ..2026_12_18_09_00_00.1
         mounted = any(entry.name == _DATA for entry in entries)
@@ -530,8 +530,8 @@ class Tree:
                 if not stat.S_ISREG(os.fstat(handle).st_mode):
                     return Problem(_shown(path), "not a regular file", by_rule=True)
                 value = file.read(store_limits.VALUE_BYTES_MAX + 1)
-        except OSError as failed:
-            return Problem(_shown(path), failed.strerror or str(failed), by_rule=False)
+        except OSError as error:
+            return Problem(_shown(path), error.strerror or str(error), by_rule=False)
         return _checked(key, value, _shown(path), self._skip_too_large)
 
 

@@ -132,7 +132,7 @@ class Importer:
         return summary
 
     @property
-    def _over(self) -> bool:
+    def _is_finished(self) -> bool:
         """Whether nothing more is to be sent."""
         return self.summary.interrupted or self.summary.fatal is not None or self._fault is not None
 
@@ -142,11 +142,11 @@ class Importer:
                 self.summary.problems.append(item)
                 continue
             size, elements = _size(item), _elements(item)
-            while not self._over and not self._takes(item.key, size, elements):
+            while not self._is_finished and not self._fits_in_batch(item.key, size, elements):
                 await self._send()
-            if self._over:
+            if self._is_finished:
                 return
-            if self._skips(item):
+            if self._should_skip(item):
                 continue
             if not self._batch:
                 asyncio.get_running_loop().call_soon(self._send_small)
@@ -154,10 +154,10 @@ class Importer:
             self._batch_bytes += len(item.key) + size
             self._batch_elements += elements
             self._keys.add(item.key)
-        while self._batch and not self._over:
+        while self._batch and not self._is_finished:
             await self._send()
 
-    def _skips(self, item: Item) -> bool:
+    def _should_skip(self, item: Item) -> bool:
         """Whether the key has expired, or an earlier part of it has failed. Parts that were written expire, too."""
         if item.part is None:
             return False
@@ -167,7 +167,7 @@ class Importer:
         self.summary.expired += expired and item.ends_key
         return expired or item.key in self._failed
 
-    def _takes(self, key: bytes, size: int, elements: int) -> bool:
+    def _fits_in_batch(self, key: bytes, size: int, elements: int) -> bool:
         """Whether an item can go into the next batch."""
         if key in self._keys:
             return False
@@ -191,7 +191,7 @@ class Importer:
 
     def _send_small(self) -> None:
         """Send a partial batch if nothing is in flight: the input is slower than the cluster."""
-        if self._batch and not self._requests and not self._over:
+        if self._batch and not self._requests and not self._is_finished:
             self._begin()
 
     def _begin(self) -> None:
@@ -237,13 +237,13 @@ class Importer:
         failing: dict[bytes, float] = {}  # time of the first failure
         unknown: set[bytes] = set()
         try:
-            while left and not self._over:
+            while left and not self._is_finished:
                 sent = True
                 results = await attempt(left)
                 sent = False
                 tries += 1
                 left = self._not_written(left, results, failing, unknown, tries)
-                if left and not self._over:
+                if left and not self._is_finished:
                     self.summary.retries += len(left)
                     ceiling = min(_BACKOFF_S_MAX, _BACKOFF_S_MIN * 2.0 ** min(tries, 10))
                     await asyncio.sleep(random.uniform(_BACKOFF_S_MIN, ceiling))
@@ -278,7 +278,7 @@ class Importer:
                 if result.exit_code == Exit.NOT_ALLOWED or now - failing.setdefault(item.key, now) >= self._give_up_s:
                     self.summary.fatal = result
                 else:
-                    self._tell(result, tries)
+                    self._report_stall(result, tries)
         if written:
             count, size = sum(item.ends_key for item in written), sum(map(_size, written))
             self.summary.longest_pause_s = max(self.summary.longest_pause_s, now - self._last_write)
@@ -288,7 +288,7 @@ class Importer:
             self._progress.advance(size, count)
         return again
 
-    def _tell(self, error: KvError | LocalError, tries: int) -> None:
+    def _report_stall(self, error: KvError | LocalError, tries: int) -> None:
         """Report each reason for a stall once: immediately if it needs an operator, otherwise if it persists."""
         if type(error) in self._told or (tries < _PATIENT_TRIES and not isinstance(error, StorageFull)):
             return

@@ -18,7 +18,7 @@ class Number(str):
     __slots__ = ()
 
 
-class Broken(ValueError):
+class InputSyntaxError(ValueError):
     """A syntax error in the input, with a message for the user."""
 
     def __init__(self, line: int, problem: str) -> None:
@@ -30,7 +30,7 @@ def _no_number(word: str) -> str:
     raise ValueError(f"{word} is not a number")
 
 
-class TooLong(Broken):
+class TooLong(InputSyntaxError):
     """A line exceeds the limit, so the start of the next one is unknown."""
 
 
@@ -55,7 +55,7 @@ class Scanner:
             self._skip_to(found.end())
             if self._at < len(self._text):
                 return self._text[self._at]
-            if not await self._more():
+            if not await self._read_piece():
                 return ""
 
     def take(self, pattern: re.Pattern[str]) -> re.Match[str] | None:
@@ -66,9 +66,9 @@ class Scanner:
         return found
 
     async def text_line(self) -> str:
-        """The rest of this line, without its end. Raises Broken if it is too long."""
+        """The rest of this line, without its end. Raises InputSyntaxError if it is too long."""
         while (end := self._text.find("\n", self._at)) < 0:
-            if not await self._more():
+            if not await self._read_piece():
                 end = len(self._text)
                 break
         found = self._text[self._at : end]
@@ -82,20 +82,22 @@ class Scanner:
 
     async def value(self, unless: re.Pattern[str] | None = None) -> Any:
         """Consume the next JSON value, or the match of `unless`, which lets callers stream values that are too long to
-        buffer. Raises Broken without consuming anything.
+        buffer. Raises InputSyntaxError without consuming anything.
         """
         while True:
             if unless is not None and (found := self.take(unless)):
                 return found
             try:
                 value, end = _decode(self._text, self._at)
-            except json.JSONDecodeError as wrong:
+            except json.JSONDecodeError as error:
                 # If the value merely continues in the next piece, no newline follows the error position.
-                if self._text.find("\n", wrong.pos) < 0 and await self._much_more():
+                if self._text.find("\n", error.pos) < 0 and await self._grow_buffer():
                     continue
-                raise Broken(self._line_of(wrong.pos), f"not JSON: {wrong.msg}{_hint(self._text, wrong.pos)}") from None
-            except (ValueError, RecursionError) as wrong:
-                raise Broken(self.line, f"not JSON: {wrong}") from None
+                raise InputSyntaxError(
+                    self._line_of(error.pos), f"not JSON: {error.msg}{_hint(self._text, error.pos)}"
+                ) from None
+            except (ValueError, RecursionError) as error:
+                raise InputSyntaxError(self.line, f"not JSON: {error}") from None
             self._skip_to(end)
             return value
 
@@ -111,17 +113,17 @@ class Scanner:
         self.line = self._line_of(place)
         self._at = place
 
-    async def _much_more(self) -> bool:
+    async def _grow_buffer(self) -> bool:
         """Double the buffer, or read to the end of a line, so that long values are not parsed again for each piece."""
         kept = len(self._text) - self._at
-        if not await self._more():
+        if not await self._read_piece():
             return False
-        while len(self._text) < 2 * kept and self._text.find("\n", kept) < 0 and await self._more():
+        while len(self._text) < 2 * kept and self._text.find("\n", kept) < 0 and await self._read_piece():
             pass
         return True
 
-    async def _more(self) -> bool:
-        """Whether there was another piece. Raises Broken if more is kept than a line may have."""
+    async def _read_piece(self) -> bool:
+        """Whether there was another piece. Raises InputSyntaxError if more is kept than a line may have."""
         if self._ended:
             return False
         piece = await anext(self._pieces, None)

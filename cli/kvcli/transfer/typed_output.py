@@ -75,7 +75,7 @@ class TypedOutput:
     async def count(self, prefix: bytes) -> None:
         """Prints the number of keys with `prefix`."""
         counts = await self._source.count_keys(prefix, level=self._level)
-        output.write_answer({"count": sum(counts), **counts._asdict()}, str(sum(counts)), self._mode)
+        output.write_result({"count": sum(counts), **counts._asdict()}, str(sum(counts)), self._mode)
 
     async def listing(self, prefix: bytes, limit: int | None = None, *, keys_only: bool = False) -> None:
         """Prints the type and size of the first `limit` keys with `prefix`; as JSON, their contents."""

@@ -17,7 +17,7 @@ async def test_no_key_is_lost_when_the_leader_dies_in_the_middle_of_an_import(
 ) -> None:
     monkeypatch.setattr(quickstart, "_IMPORT_S_MIN", 0.1)
     cluster = kv_cluster(3)
-    story, ledger = quickstart.Story(), Ledger()
+    story, ledger = quickstart.Report(), Ledger()
     await quickstart.run(cluster, story, ledger)
     print(*(f"{name:<32}{value}" for name, value in quickstart.rows(story, 0)), sep="\n")
     assert story.good

@@ -66,20 +66,20 @@ class TestTally:
     def test_rate_is_reported_for_completed_intervals(self) -> None:
         tally = Tally(["put"])
         for ended in (0.05, 0.06, 0.15, 0.25, 0.32):
-            tally.done("put", 0.0, ended)
+            tally.record_success("put", 0.0, ended)
         tally.seconds = 0.35
         assert tally.rate() == (0.1, [20.0, 10.0, 10.0])
 
     def test_idle_intervals_appear_in_the_rate(self) -> None:
         tally = Tally(["put"])
-        tally.done("put", 0.0, 0.05)
+        tally.record_success("put", 0.0, 0.05)
         tally.seconds = 0.5
         assert tally.rate() == (0.1, [10.0, 0.0, 0.0, 0.0, 0.0])
 
     def test_long_run_is_summarized_in_few_points_that_add_up(self) -> None:
         tally = Tally(["put"])
         for number in range(6_000):
-            tally.done("put", 0.0, number / 10 + 0.05, operations=2)
+            tally.record_success("put", 0.0, number / 10 + 0.05, operations=2)
         tally.seconds = limits.BENCH_S_MAX
         interval_s, rates = tally.rate()
         assert (interval_s, len(rates)) == (10.0, 60)
@@ -108,9 +108,9 @@ class TestTally:
 
     def test_only_headline_operations_are_in_rate_and_total(self) -> None:
         tally = Tally(["event", "put"], headline=["event"])
-        tally.done("put", 0.0, 0.01)
+        tally.record_success("put", 0.0, 0.01)
         for _ in range(3):
-            tally.done("event", 0.0, 0.02)
+            tally.record_success("event", 0.0, 0.02)
         tally.seconds = 0.1
         assert (tally.total, tally.rate(), list(tally.headline_s())) == (3, (0.1, [30.0]), [0.02] * 3)
 
@@ -120,7 +120,7 @@ def sample_run(cpu_s: float = 1.0) -> Run:
     run = Run(Plan("mixed", ENDPOINT, reads_percent=40, seed=7, seconds=2, stem="bench/00000000/"))
     run.nodes, run.leader = 3, "n2"
     for number in range(1, 201):
-        run.tally.done("get" if number % 5 < 2 else "put", 0.0, number / 100)
+        run.tally.record_success("get" if number % 5 < 2 else "put", 0.0, number / 100)
     for error in (NoQuorum("x"), NoQuorum("x"), DeadlineExceeded("x", read=True)):
         run.tally.failed(error)
     run.tally.seconds, run.tally.cpu_s = 2.0, cpu_s
@@ -160,16 +160,16 @@ class TestOutput:
         monkeypatch.setattr("kvcli.bench.live.time.monotonic", lambda: now)
         live, tally = Live(Plan("put", ENDPOINT)), Tally(["put"])
         for _ in range(50):
-            tally.done("put", 0.0, 0.002)
+            tally.record_success("put", 0.0, 0.002)
         now = 101.0
-        assert live.news(tally) == "50/s, p50 2.00 ms, p99 2.00 ms"
+        assert live.progress_line(tally) == "50/s, p50 2.00 ms, p99 2.00 ms"
         for _ in range(10):
-            tally.done("put", 0.0, 0.004)
+            tally.record_success("put", 0.0, 0.004)
         tally.failed(NoQuorum("x"))
         now = 103.0
-        assert live.news(tally) == "5/s, p50 4.00 ms, p99 4.00 ms, 1 errors"
+        assert live.progress_line(tally) == "5/s, p50 4.00 ms, p99 4.00 ms, 1 errors"
         now = 104.0
-        assert live.news(tally) == "0/s, 1 errors"
+        assert live.progress_line(tally) == "0/s, 1 errors"
 
 
 class TestCommand:

@@ -7,7 +7,7 @@ import pytest
 
 from kvcli import main
 from kvcli.connection import profile
-from kvcli.connection.client_pool import keep_open
+from kvcli.connection.client_pool import pooled_clients
 from kvjepsen.odds import clusters
 from kvjepsen.run import runner
 from kvjepsen.run.plan import BadPlan
@@ -102,7 +102,7 @@ def test_commands_that_start_their_own_clusters_refuse_endpoints(
 def test_shell_endpoints_do_not_count_as_command_line_endpoints(
     run_endpoints: list[tuple[str, ...]], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with keep_open():
+    with pooled_clients():
         assert main.run(["--endpoints", ENDPOINT, "chaos", "run"]) == 2
         assert "the cluster of this shell is ignored" in capsys.readouterr().err
         assert main.run(["--endpoints", "http://127.0.0.1:8", "chaos", "run", "--endpoints", ENDPOINT]) == 2

@@ -12,7 +12,7 @@ from kvcli.exit_codes import MEANINGS, Exit
 from kvcli.help.examples import EXAMPLES
 from kvcli.help.pages import COLUMNS, LINES_MAX, Group
 from kvcli.help.shapes import ELSEWHERE, SHAPES, WITHOUT
-from kvcli.help.usage_errors import did_you_mean, near
+from kvcli.help.usage_errors import did_you_mean, similar_words
 from kvcli.options import Common
 from tests.support.cli.command_tree import COMMAND_TREE, kv
 from tests.support.cli.golden_output import check_golden
@@ -167,10 +167,10 @@ class TestTypos:
         assert "Did you mean 'endpoints'?" in capsys.readouterr().err
 
     def test_dissimilar_names_are_not_suggested(self) -> None:
-        assert near("xyzzy", COMMANDS) == []
+        assert similar_words("xyzzy", COMMANDS) == []
         assert did_you_mean("xyzzy", COMMANDS) == ""
-        assert near("mem", COMMANDS) == ["member"]
-        assert near("GET", COMMANDS) == ["get"]
+        assert similar_words("mem", COMMANDS) == ["member"]
+        assert similar_words("GET", COMMANDS) == ["get"]
 
 
 def test_reference_page_matches_the_commands() -> None:

@@ -305,7 +305,7 @@ def test_lost_lock_and_vacuous_run_have_exit_codes() -> None:
 
 def test_write_reports_how_many_acknowledgements_were_required(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     for acked in (2, 3):
-        output.write_write(WriteResult(b"k", 7, 1, Level.QUORUM, 2, acked, "committed", None), Mode.SIMPLE)
+        output.write_acknowledgement(WriteResult(b"k", 7, 1, Level.QUORUM, 2, acked, "committed", None), Mode.SIMPLE)
     output.flush()
     assert capfdbinary.readouterr().out.decode() == (
         "revision 7, level quorum, acknowledged by 2 (2 needed)\n"

@@ -4,9 +4,9 @@ import click
 import pytest
 
 from kvcli import main, reference
-from kvcli.connection.client_pool import keep_open
+from kvcli.connection.client_pool import pooled_clients
 from kvcli.exit_codes import Exit
-from kvcli.help.usage_errors import CALLED_ELSEWHERE, OPTIONS_ELSEWHERE, restated
+from kvcli.help.usage_errors import CALLED_ELSEWHERE, OPTIONS_ELSEWHERE, reworded
 
 Captured = pytest.CaptureFixture[str]
 
@@ -42,14 +42,14 @@ def test_bounds_are_described_in_words(kind: click.ParamType, given: str, messag
     option = click.Option(["--n"], type=kind)
     with pytest.raises(click.BadParameter) as error:
         kind.convert(given, option, None)
-    found = restated(error.value)
+    found = reworded(error.value)
     assert found.message == message
     assert "--n" in found.format_message()
 
 
 def test_usage_errors_raised_by_commands_are_unchanged() -> None:
     error = click.BadParameter("5 is no prime", param=click.Option(["--n"], type=int))
-    assert restated(error) is error
+    assert reworded(error) is error
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_usage_errors_raised_by_commands_are_unchanged() -> None:
     [("nonsense", "help"), ("put", "help put"), ("cluster upp", "help cluster"), ("get k --limt 1", "help get")],
 )
 def test_shell_errors_name_help_in_shell_syntax(line: str, typed: str, capsys: Captured) -> None:
-    with keep_open():
+    with pooled_clients():
         assert main.run(line.split()) == Exit.USAGE
     stderr = capsys.readouterr().err
     assert f"Try '{typed}' for help." in stderr

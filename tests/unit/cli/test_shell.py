@@ -14,7 +14,7 @@ from kvcli.exit_codes import Exit
 from kvcli.output import Mode
 from kvcli.shell import history
 from kvcli.shell.script import run_script
-from kvcli.shell.session import Leave, Session, complete, here_document
+from kvcli.shell.session import ExitShell, Session, complete, here_document
 from kvstore.errors import LocalError
 
 
@@ -160,7 +160,7 @@ class TestBuiltins:
 
     @pytest.mark.parametrize("line", [".exit", "exit", "quit"])
     def test_exit_commands_leave_the_shell(self, line: str, session: Session) -> None:
-        with pytest.raises(Leave):
+        with pytest.raises(ExitShell):
             session.run(line)
 
     @pytest.mark.parametrize(
