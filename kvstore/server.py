@@ -164,6 +164,7 @@ class Server:
         self._protocols: dict[str, protocols.ProtocolServer] = {}
         self._workers: Pool | None = None
         self._node: Node
+        self._transport: PeerTransport
 
     async def start(self) -> None:
         """Opens the data directory, listens, and joins the peers. Raises CorruptData or OSError."""
@@ -305,7 +306,7 @@ class Server:
         )
         if isinstance(redis := self._protocols.get("redis"), RedisServer):
             hello = hello._replace(redis=str(redis.sentinel.address))
-        transport = PeerTransport(
+        transport = self._transport = PeerTransport(
             hello=hello,
             cluster_id=identity.cluster_id,
             events=node,
@@ -326,11 +327,6 @@ class Server:
         self._closers.append(transport.close)
         await peers.start(transport)
         self._closers.append(peers.close)
-        keepalives = BusyKeepalives(
-            self._loop, SystemClock().monotonic, config.heartbeat_ms / 1000, transport.send_keepalives
-        )
-        keepalives.start()
-        self._closers.append(keepalives.close)
 
     def _start_background_work(self, identity: Identity, vault: Vault, tls: CertificateReloader | None) -> None:
         node = self._node
@@ -345,8 +341,6 @@ class Server:
         for job in jobs:
             job.start()
             self._closers.append(job.close)
-        collector = GarbageCollector(self._memory_bytes(), self._used_bytes, lambda: node.failed_write_bytes)
-        self._run_until_closed(collector.run())
         self._run_until_closed(memory.return_free_memory(self._used_bytes))
         if "etcd" in self._protocols:
             from kvstore.etcd.history import raise_history_bounds
@@ -375,6 +369,12 @@ class Server:
         self._loop.add_signal_handler(signal.SIGHUP, self._reload)
         sys.setswitchinterval(SWITCH_S)
         protocols.tune_garbage_collector()
+        collector = GarbageCollector(self._memory_bytes(), self._used_bytes, lambda: self._node.failed_write_bytes)
+        self._run_until_closed(collector.run())
+        heartbeat_s = self._config.heartbeat_ms / 1000
+        keepalives = BusyKeepalives(self._loop, SystemClock().monotonic, heartbeat_s, self._transport.send_keepalives)
+        keepalives.start()
+        self._closers.append(keepalives.close)
 
     def _reload(self) -> None:
         log.info("reads_files_anew", advice="certificates and keys alone; for other settings restart the node")

@@ -97,6 +97,7 @@ class _Process:
         self._loop = loop
         self._connections = connections
         self._link = Link(loop)
+        self._collecting: asyncio.Task[None] | None = None
         self._parameters: asyncio.Future[tuple[Any, ...]] = loop.create_future()
         self._draining = asyncio.Event()
         self._servers: dict[str, protocols.ProtocolServer] = {}
@@ -128,18 +129,12 @@ class _Process:
         structlog.contextvars.bind_contextvars(worker=number)
         metrics = await self._start_protocols(config, replica, cluster_id, addresses)
         await replica.loaded
-        self._loop.add_signal_handler(signal.SIGTERM, link.notify, "terminate")
-        memory_bytes = memory.memory_bytes() // (1 + config.workers)
-        collector = GarbageCollector(
-            memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
-        )
-        collecting = self._loop.create_task(collector.run())
+        self._set_up_process(config, replica)
         self._connections.setblocking(False)
         self._loop.add_reader(self._connections, self._receive_connections)
         link.notify("serving")
         trimming = self._loop.create_task(memory.return_free_memory(lambda: replica.machine.size_bytes))
         await self._draining.wait()
-        collecting.cancel()
         trimming.cancel()
         self._receive_connections()
         await asyncio.gather(*(server.close() for server in self._servers.values()))
@@ -183,3 +178,11 @@ class _Process:
                 self._servers[protocol].listener.adopt(_socket(descriptors[0]), on_closed)
             else:
                 on_closed()  # this process has no free descriptor, so the kernel has closed the connection
+
+    def _set_up_process(self, config: ServerConfig, replica: Replica) -> None:
+        self._loop.add_signal_handler(signal.SIGTERM, self._link.notify, "terminate")
+        memory_bytes = memory.memory_bytes() // (1 + config.workers)
+        collector = GarbageCollector(
+            memory_bytes, lambda: replica.machine.size_bytes, lambda: replica.failed_write_bytes
+        )
+        self._collecting = self._loop.create_task(collector.run())
