@@ -1,8 +1,11 @@
 """Voting, pre-votes, campaigning, and the first election of a new cluster."""
 
+from typing import Any
+
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
+from kvstore.raft.follower import EngineFault
 from kvstore.transport.messages import Peer, VoteReply, VoteRequest
 
 # The first election of a new cluster (rule M6 of membership.py): when a node with an empty directory may vote.
@@ -111,9 +114,23 @@ class Elections:
             self._context.core.expire_election_timeout()
             self._context.core.tick()  # now: an append later in the same step would postpone the election
 
-    def is_transfer_election(self, term: int) -> bool:
-        """Whether the election in `term` is one that the leader requested."""
-        return term == self._transfer_term
+    def on_engine_message(self, peer: str, message: dict[str, Any]) -> None:
+        """Hold the engine's vote requests and grants until the fsync.
+
+        Its only other message, the reply to an append, is noted and not sent: the gate sends its own.
+        """
+        context, kind = self._context, message["type"]
+        if kind == "request_vote":
+            term, last_index, last_term = message["term"], message["last_log_index"], message["last_log_term"]
+            transfer = term == self._transfer_term
+            context.hold(peer, VoteRequest(term, last_index, last_term, pre=False, transfer=transfer))
+        elif kind == "response_vote":
+            context.hold(peer, VoteReply(message["term"], granted=True, pre=False))
+            context.trace("vote_granted", term=message["term"], to=peer)
+        elif kind == "next_node_idx":
+            context.engine_accepted = message["success"]
+        else:
+            raise EngineFault(f"unexpected message from the engine: {kind}")
 
     def run_pre_vote_if_due(self) -> None:
         """When the election deadline passes, start a pre-vote; the engine campaigns only once that is won (R8)."""

@@ -39,7 +39,7 @@ from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
 from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.elections import Elections, FirstElection
-from kvstore.raft.follower import EngineFault, Follower
+from kvstore.raft.follower import Follower
 from kvstore.raft.interfaces import AllDone, Backlog, Host, Loop, Objection, ProposalDone, ReadDone, Status
 from kvstore.raft.journal_sync import JournalSync
 from kvstore.raft.leader import Leadership
@@ -115,7 +115,7 @@ class RaftNode:
         self._core = context.core = Core(
             name=name,
             store=journal,
-            sink=self._on_engine_message,
+            sink=self._elections.on_engine_message,
             rng=random.Random(rng.getrandbits(64)),
             heartbeat_s=settings.heartbeat_s,
             election_s_min=settings.election_s_min,
@@ -696,27 +696,7 @@ class RaftNode:
         self._pending.resolve()
         self._host.failed(error)
 
-    # -- messages from the engine
-
-    def _on_engine_message(self, peer: str, message: dict[str, Any]) -> None:
-        """Vote requests and grants wait for the fsync. The engine's reply to an append is replaced by the gate's."""
-        kind = message["type"]
-        if kind == "request_vote":
-            request = wire.VoteRequest(
-                message["term"],
-                message["last_log_index"],
-                message["last_log_term"],
-                pre=False,
-                transfer=self._elections.is_transfer_election(message["term"]),
-            )
-            self._context.hold(peer, request)
-        elif kind == "response_vote":
-            self._context.hold(peer, wire.VoteReply(message["term"], granted=True, pre=False))
-            self._context.trace("vote_granted", term=message["term"], to=peer)
-        elif kind == "next_node_idx":
-            self._context.engine_accepted = message["success"]
-        else:
-            raise EngineFault(f"the engine sent {kind}, which it should never do here")
+    # -- membership
 
     def _members_changed(self) -> None:
         if self.leadership is not None:

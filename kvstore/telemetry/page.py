@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvstore.telemetry.metrics import AGENT_ROWS, GROUPS
+from kvstore.telemetry.metric_table import AGENT_ROWS, GROUPS
 
 # Metrics that a node exports only with the corresponding setting.
 ONLY_WITH: Final = {
@@ -24,7 +24,7 @@ def page() -> str:
     lines = [
         "# Metrics",
         "",
-        "Made from the table in `kvstore/telemetry/metrics.py` by "
+        "Made from the table in `kvstore/telemetry/metric_table.py` by "
         "`python -m kvstore.telemetry > docs/reference/metrics.md`. "
         "`GET /metrics` on every node, in the text",
         "format of Prometheus, or OpenMetrics on request. Alerts, a dashboard and an example of a "

@@ -13,7 +13,7 @@ from kvfleet.agent.deploy_api import ROUTES as DEPLOYMENT_ROUTES
 from kvstore.config import SETTINGS
 from kvstore.config.loading import FILE_ENV
 from kvstore.http.routes import ROUTES
-from kvstore.telemetry.metrics import ROWS
+from kvstore.telemetry.metric_table import ROWS
 from tests.support.pages import blocks, names, prose, read
 
 SHELLS = {"sh", "console"}

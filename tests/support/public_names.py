@@ -33,7 +33,8 @@ from kvstore.http import openapi
 from kvstore.model.settings import CHANGEABLE
 from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
-from kvstore.telemetry.metrics import ROWS, Metrics
+from kvstore.telemetry.metric_table import ROWS
+from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.memory_store import MemoryStore
 
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "public"

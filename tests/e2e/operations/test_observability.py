@@ -13,7 +13,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvjepsen.programs import fault_agent
 from kvstore.client import Client, traced
-from kvstore.telemetry.metrics import ROWS
+from kvstore.telemetry.metric_table import ROWS
 from tests.support.steady import PATIENCE_S, STEADY, wait_for
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

@@ -15,7 +15,7 @@ from kvstore.etcd.watch import _Stream
 from kvstore.model import commands
 from kvstore.model.primitives import Level
 from kvstore.runtime.early_listener import listen_early
-from kvstore.telemetry.metrics import ROWS
+from kvstore.telemetry.metric_table import ROWS
 from tests.support.request_limits import memory_grows_by_at_most, refuse_all
 from tests.support.servers.etcd_server import EtcdFixture, b64
 from tests.support.servers.http_server import HttpConnection, Reply

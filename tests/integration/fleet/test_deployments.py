@@ -60,7 +60,7 @@ from kvfleet.registry.rows import Check
 from kvstore import limits
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
-from kvstore.telemetry.metrics import AGENT_ROWS
+from kvstore.telemetry.metric_table import AGENT_ROWS
 from tests.support.fleet import wheels
 from tests.support.fleet.in_process_hosts import (
     NEVER_HEALTHY,

@@ -17,7 +17,7 @@ from kvstore import limits
 from kvstore.auth import passwords
 from kvstore.config import load
 from kvstore.server import Server
-from kvstore.telemetry.metrics import ROWS
+from kvstore.telemetry.metric_table import ROWS
 from kvstore.workers import pool, process
 from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import eventually

@@ -18,7 +18,7 @@ from prometheus_client import ProcessCollector
 
 from kvcli.exit_codes import Exit
 from kvstore.config import SETTINGS
-from kvstore.telemetry.metrics import AGENT_ROWS, ROWS
+from kvstore.telemetry.metric_table import AGENT_ROWS, ROWS
 from tests.alerts.rules import DEPLOY, ROOT, RULES, accelerated_rules, duration_s, load_rules
 from tests.alerts.scenarios import SCENARIOS
 
