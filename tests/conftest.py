@@ -12,7 +12,9 @@ import pytest
 import structlog
 
 from kvstore import limits
+from kvstore.auth import passwords
 from kvstore.runtime import protocols
+from tests.support.fork_server import ForkServer
 from tests.support.plugins.stall_proof_loop import StallProofLoop
 
 pytest_plugins = ["kvcluster.pytest_plugin", "tests.support.plugins.early_failures", "tests.support.plugins.stalls"]
@@ -34,6 +36,8 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Tests count requests and refusals. On a slow machine a client's request for the member list would be among them.
     limits.DISCOVERY_S_MIN = 3600.0
+    # Cheap password hashes in this process. A record carries its own cost, and real nodes keep the production cost.
+    passwords._LOG2_N = 4
     # A stalled machine is not a failure. The default run repeats the same examples; other runs draw new ones.
     hypothesis.settings.register_profile(
         "kvstore",
@@ -66,3 +70,11 @@ def _reset_logging() -> Iterator[None]:
     use_plain_logs()
     yield
     structlog.reset_defaults()
+
+
+@pytest.fixture(scope="session")
+def kv_forks() -> Iterator[ForkServer]:
+    """Forks `kv`. It preloads only what most commands import, so each command still has to import its own modules."""
+    server = ForkServer(["kvcli.main", "kvstore.client.http_transport"])
+    yield server
+    server.close()

@@ -30,7 +30,7 @@ def environment_with_kv(directory: Path) -> dict[str, str]:
     """
     programs = directory / "bin"
     programs.mkdir()
-    for name, arguments in (("kv", "-m kvcli.main "), ("python", "")):
+    for name, arguments in (("kv", "-m kvcli "), ("python", "")):
         program = programs / name
         program.write_text(f'#!/bin/sh\nexec "{sys.executable}" {arguments}"$@"\n')
         program.chmod(0o755)

@@ -6,8 +6,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,8 +22,8 @@ from kvstore.model.results import OpResult
 from kvstore.state.machine import Machine
 from kvstore.telemetry.metrics import Metrics
 from tests.support.cli.golden_output import check_golden
-from tests.support.cluster.forked_nodes import ForkServer
 from tests.support.commands import environment
+from tests.support.fork_server import ForkServer
 from tests.support.servers.memory_store import MemoryStore
 
 MODES = ("simple", "table", "json", "raw")
@@ -47,39 +46,9 @@ class Kv:
         self._fork_server = fork_server
 
     async def __call__(self, *arguments: str | bytes, stdin: bytes = b"") -> CommandResult:
-        command = [sys.executable, "-m", "kvcli", *map(os.fsdecode, arguments)]
-        (child_in, to_child), (from_out, child_out), (from_err, child_err) = os.pipe(), os.pipe(), os.pipe()
-        process = self._fork_server.start(command, self.env, self.directory, child_in, child_out, child_err)
-        for descriptor in (child_in, child_out, child_err):
-            os.close(descriptor)
-        try:
-            async with asyncio.timeout(60):
-                _, out, err = await asyncio.gather(
-                    asyncio.to_thread(write_all, to_child, stdin),
-                    asyncio.to_thread(read_all, from_out),
-                    asyncio.to_thread(read_all, from_err),
-                )
-                return CommandResult(await asyncio.to_thread(process.wait), out, err.decode())
-        finally:
-            process.kill()
-
-
-def write_all(descriptor: int, data: bytes) -> None:
-    with suppress(BrokenPipeError), open(descriptor, "wb") as pipe:
-        pipe.write(data)
-
-
-def read_all(descriptor: int) -> bytes:
-    with open(descriptor, "rb") as pipe:
-        return pipe.read()
-
-
-@pytest.fixture(scope="module")
-def fork_server() -> Iterator[ForkServer]:
-    """Preloads only what every command imports, so that each command still has to import its own modules."""
-    server = ForkServer(["kvcli.main", "kvstore.client.http_transport"])
-    yield server
-    server.close()
+        run = self._fork_server.run
+        done = await asyncio.to_thread(run, "kvcli", arguments, env=self.env, cwd=self.directory, stdin=stdin)
+        return CommandResult(done.returncode, done.stdout, done.stderr.decode())
 
 
 @pytest.fixture
@@ -88,11 +57,11 @@ async def store() -> MemoryStore:
 
 
 @pytest.fixture
-async def kv(fork_server: ForkServer, store: MemoryStore, tmp_path: Path) -> AsyncIterator[Kv]:
+async def kv(kv_forks: ForkServer, store: MemoryStore, tmp_path: Path) -> AsyncIterator[Kv]:
     server = HttpServer(store, Metrics(), listen=("127.0.0.1", 0))
     await server.start()
     host, port = server.address
-    yield Kv(fork_server, f"http://{host}:{port}", tmp_path)
+    yield Kv(kv_forks, f"http://{host}:{port}", tmp_path)
     await server.close()
 
 
@@ -377,7 +346,7 @@ async def test_export_ends_quietly_when_its_reader_exits(kv: Kv) -> None:
     read, write = os.pipe()
     os.close(read)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "kvcli.main", "export", stdout=write, stderr=asyncio.subprocess.PIPE, env=kv.env
+        sys.executable, "-m", "kvcli", "export", stdout=write, stderr=asyncio.subprocess.PIPE, env=kv.env
     )
     os.close(write)
     _, err = await process.communicate()

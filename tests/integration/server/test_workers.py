@@ -83,7 +83,6 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)  # leave pytest's signals and GC alone
     monkeypatch.setattr(process._Process, "_set_up_process", lambda *_: None)
     monkeypatch.setattr(process, "set_up_logging", lambda **_: None)
-    monkeypatch.setattr(passwords, "_LOG2_N", 4)
     for name in ("WORKERS_AWAITED_S_MAX", "WORKER_GRACE_S", "WORKER_STOP_S_MAX"):
         monkeypatch.setattr(limits, name, 600.0)
     monkeypatch.setattr(passwords, "_PAIR", passwords._PAIR._replace(every_s=600.0))

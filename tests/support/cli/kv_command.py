@@ -45,7 +45,7 @@ class Kv:
 
     def start(self, *arguments: str, stdin: int | None = None) -> "subprocess.Popen[str]":
         return subprocess.Popen(
-            [sys.executable, "-m", "kvcli.main", *arguments],
+            [sys.executable, "-m", "kvcli", *arguments],
             env=self._env,
             stdin=stdin,
             stdout=subprocess.PIPE,

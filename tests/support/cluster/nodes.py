@@ -46,7 +46,7 @@ class ExtraNodes:
         """Wait until `name` has logged `text`."""
         deadline = time.monotonic() + TIMEOUT_S
         while text not in (self._directory / f"{name}.log").read_text():
-            assert time.monotonic() < deadline, f"{name} never said {text}"
+            assert time.monotonic() < deadline, f"{name} never logged {text}"
             await asyncio.sleep(0.05)
 
     def terminate(self, name: str) -> int:

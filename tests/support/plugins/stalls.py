@@ -20,34 +20,35 @@ class Stalls:
         self._left_s = 0.0
         self._chance = 0.0
 
-    def begin(self) -> None:
+    def reset(self) -> None:
         """Frequent stalls cover the start of a test, rare ones all of it."""
         self._left_s = BUDGET_S
         self._chance = self._random.choice((0.5, 0.2, 0.05))
 
-    def maybe(self) -> None:
+    def maybe_stall(self) -> None:
         if self._left_s > 0 and self._random.random() < self._chance:
             seconds = LONG_S if self._random.random() < 0.02 else SHORT_S
             self._left_s -= seconds
             time.sleep(seconds)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self):
+        run_once = asyncio.BaseEventLoop._run_once
+
+        def stall_and_run_once(loop: asyncio.BaseEventLoop) -> None:
+            self.maybe_stall()
+            run_once(loop)
+
+        self.reset()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(asyncio.SelectorEventLoop, "_run_once", stall_and_run_once)
+            return (yield)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--stalls", action="store_true", help="stall event loops at random, to expose races in tests")
 
 
-@pytest.fixture(autouse=True)
-def _stalls(request: pytest.FixtureRequest):
-    if not request.config.getoption("--stalls"):
-        yield
-        return
-    stalls, run_once = Stalls(), asyncio.BaseEventLoop._run_once
-
-    def stalling(loop: asyncio.BaseEventLoop) -> None:
-        stalls.maybe()
-        run_once(loop)
-
-    stalls.begin()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(asyncio.SelectorEventLoop, "_run_once", stalling)
-        yield
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--stalls"):
+        config.pluginmanager.register(Stalls())

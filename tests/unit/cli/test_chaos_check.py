@@ -56,26 +56,26 @@ def violating_history(tmp_path: Path) -> Path:
 
 
 def test_violation_window_is_printed_as_text(violating_history: Path) -> None:
-    complete = kv("chaos", "check", str(violating_history))
-    assert (complete.returncode, complete.stdout) == (1, "not-linearizable\n")
-    check_golden("chaos_check", complete.stderr)
+    result = kv("chaos", "check", str(violating_history))
+    assert (result.returncode, result.stdout) == (1, "not-linearizable\n")
+    check_golden("chaos_check", result.stderr)
 
 
 def test_violation_window_is_printed_as_a_table(violating_history: Path) -> None:
-    complete = kv("chaos", "check", str(violating_history), "-o", "table")
-    assert complete.returncode == 1
-    check_golden("chaos_check_table", complete.stdout)
+    result = kv("chaos", "check", str(violating_history), "-o", "table")
+    assert result.returncode == 1
+    check_golden("chaos_check_table", result.stdout)
 
 
 def test_result_is_printed_as_json(violating_history: Path) -> None:
-    complete = kv("chaos", "check", str(violating_history), "-o", "json", "--model", "register")
-    assert (complete.returncode, complete.stderr) == (1, "")
-    check_golden("chaos_check_json", complete.stdout)
+    result = kv("chaos", "check", str(violating_history), "-o", "json", "--model", "register")
+    assert (result.returncode, result.stderr) == (1, "")
+    check_golden("chaos_check_json", result.stdout)
 
 
 def test_quiet_output_is_only_the_verdict(violating_history: Path) -> None:
-    complete = kv("chaos", "check", str(violating_history), "-o", "raw")
-    assert (complete.returncode, complete.stdout, complete.stderr) == (1, "not-linearizable\n", "")
+    result = kv("chaos", "check", str(violating_history), "-o", "raw")
+    assert (result.returncode, result.stdout, result.stderr) == (1, "not-linearizable\n", "")
 
 
 def test_linearizable_history_passes(tmp_path: Path) -> None:
@@ -83,8 +83,8 @@ def test_linearizable_history_passes(tmp_path: Path) -> None:
     with path.open("wb") as sink:
         recorder = Recorder(sink)
         recorder.ok(recorder.invoke(1, "write", key="a", value=1), revision=1)
-    complete = kv("chaos", "check", str(path))
-    assert (complete.returncode, complete.stdout, complete.stderr) == (0, "linearizable\n", "")
+    result = kv("chaos", "check", str(path))
+    assert (result.returncode, result.stdout, result.stderr) == (0, "linearizable\n", "")
     document = json.loads(kv("chaos", "check", str(path), "-o", "json").stdout)
     assert document == {"verdict": "linearizable", "model": "kv", "keys": 1, "ops": 1, "witness": None}
 
@@ -102,9 +102,9 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
         last = [recorder.invoke(200 + value, "read", key="hard") for value in range(2)]
         for value in range(2):
             recorder.ok(last[value], value=value)
-    complete = kv("chaos", "check", str(path), "--seconds-per-key", "0.2")
-    assert (complete.returncode, complete.stdout) == (5, "unknown\n")
-    assert complete.stderr == "kv: key hard: not decided within 0.2 s\n"
+    result = kv("chaos", "check", str(path), "--seconds-per-key", "0.2")
+    assert (result.returncode, result.stdout) == (5, "unknown\n")
+    assert result.stderr == "kv: key hard: not decided within 0.2 s\n"
     assert json.loads(kv("chaos", "check", str(path), "--seconds-per-key", "0.2", "-o", "json").stdout) == {
         "verdict": "unknown",
         "model": "kv",
@@ -135,10 +135,10 @@ def test_key_that_exceeds_the_time_limit_gives_unknown(tmp_path: Path) -> None:
     ],
 )
 def test_uncheckable_input_gives_a_message_and_no_traceback(arguments: list[str], code: int, message: str) -> None:
-    complete = kv("chaos", "check", *arguments)
-    assert (complete.returncode, complete.stdout) == (code, "")
-    assert message in complete.stderr
-    assert "Traceback" not in complete.stderr
+    result = kv("chaos", "check", *arguments)
+    assert (result.returncode, result.stdout) == (code, "")
+    assert message in result.stderr
+    assert "Traceback" not in result.stderr
 
 
 class TestWindow:
@@ -157,9 +157,9 @@ class TestWindow:
         operations = history(op("read", "\x1b[31m" + "x" * 100, (0, 1), key=key))
         result = check(operations)
         window = windows.explain(operations, result)
-        read_value = "".join([window.problem or "", *window.rows[0]])
-        assert read_value.isprintable()
-        assert "x" * 50 not in read_value
+        text = "".join([window.problem or "", *window.rows[0]])
+        assert text.isprintable()
+        assert "x" * 50 not in text
         assert windows.to_json(result)["witness"] == {"key_base64": "/wo=", "ops": [0]}
 
     def test_formats_without_times_name_lines(self) -> None:

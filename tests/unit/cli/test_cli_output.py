@@ -24,17 +24,11 @@ from tests.support.cli.golden_output import ROOT, check_golden
 from tests.support.commands import environment
 
 
-def kv(
-    *arguments: str | bytes, env: dict[str, str] | None = None, stdin: bytes = b""
-) -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(
-        [sys.executable, "-m", "kvcli.main", *arguments],
-        env={**environment(), "COLUMNS": "100", **(env or {})},
-        input=stdin,
-        capture_output=True,
-        timeout=60,
-        check=False,
-    )
+@pytest.fixture
+def kv(kv_forks):
+    """Runs `kv` in a process of its own, with an endpoint where nothing listens."""
+    env = {**environment(), "COLUMNS": "100", "KV_ENDPOINTS": "127.0.0.1:1", "KV_TIMEOUT": "1"}
+    return lambda *arguments, stdin=b"": kv_forks.run("kvcli", arguments, env=env, stdin=stdin)
 
 
 class TestHelp:
@@ -146,14 +140,14 @@ class TestExitCodes:
             (["serve", "--heartbeat-ms", "200"], Exit.USAGE, "election_ms_min"),
         ],
     )
-    def test_failure_gives_its_exit_code_and_message(self, arguments: list[str], code: int, message: str) -> None:
-        done = kv(*arguments, env={"KV_ENDPOINTS": "127.0.0.1:1", "KV_TIMEOUT": "1"})
+    def test_failure_gives_its_exit_code_and_message(self, kv, arguments: list[str], code: int, message: str) -> None:
+        done = kv(*arguments)
         assert (done.returncode, done.stdout) == (code, b"")
         assert message in done.stderr.decode()
         assert "Traceback" not in done.stderr.decode()
 
-    def test_oversized_value_on_standard_input_is_refused(self) -> None:
-        done = kv("put", "k", "-", stdin=bytes(limits.VALUE_BYTES_MAX + 1), env={"KV_ENDPOINTS": "127.0.0.1:1"})
+    def test_oversized_value_on_standard_input_is_refused(self, kv) -> None:
+        done = kv("put", "k", "-", stdin=bytes(limits.VALUE_BYTES_MAX + 1))
         assert done.returncode == Exit.INVALID
         assert b"1,048,577 bytes" in done.stderr
 

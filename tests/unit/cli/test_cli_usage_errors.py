@@ -40,9 +40,9 @@ def test_invalid_number_error_lists_the_valid_values(arguments: str, message: st
 )
 def test_bounds_are_described_in_words(kind: click.ParamType, given: str, message: str) -> None:
     option = click.Option(["--n"], type=kind)
-    with pytest.raises(click.BadParameter) as error:
+    with pytest.raises(click.BadParameter) as raised:
         kind.convert(given, option, None)
-    found = reworded(error.value)
+    found = reworded(raised.value)
     assert found.message == message
     assert "--n" in found.format_message()
 

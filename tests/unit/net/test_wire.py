@@ -101,7 +101,7 @@ def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
         pytest.param(frame(b"", flags=2), id="unknown flag"),
         pytest.param(frame(b"", flags=1), id="compressed nothing"),
         pytest.param(frame(b"not lz4 at all" * 9, flags=1), id="not lz4"),
-        pytest.param(frame(lz4.frame.compress(b"a" * 9_000, store_size=False), flags=1), id="size not told"),
+        pytest.param(frame(lz4.frame.compress(b"a" * 9_000, store_size=False), flags=1), id="size not declared"),
         pytest.param(frame(lz4.frame.compress(b"a" * 9_000) + b"more", flags=1), id="bytes after the end"),
         pytest.param(frame(lz4.frame.compress(b"a" * 9_000)[:-5], flags=1), id="cut compression"),
         pytest.param(frame(lz4.frame.compress(b""), flags=1), id="empty compression"),

@@ -176,10 +176,10 @@ def test_nonempty_directory_is_left_alone(tmp_path: Path) -> None:
 def test_empty_volume_is_a_valid_restore_target(tmp_path: Path) -> None:
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     (tmp_path / "empty" / "lost+found").mkdir(parents=True)
-    restored_stream = (tmp_path / "empty").stat().st_ino
+    inode = (tmp_path / "empty").stat().st_ino
     restore_into(path, tmp_path / "empty")
     assert len(open_restored(tmp_path / "empty", "n1").machine) == len(busy_machine())
-    assert (tmp_path / "empty").stat().st_ino == restored_stream, "a volume cannot be put in the place of another"
+    assert (tmp_path / "empty").stat().st_ino == inode, "a volume cannot be put in the place of another"
 
 
 class FullDisk(OsDisk):

@@ -136,8 +136,8 @@ def test_dependencies_page_lists_exactly_the_declared_dependencies(project):
 def test_dependency_is_imported_only_where_documented():
     page = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     known = {
-        name.replace("-", "_"): tuple(re.findall(r"`([^`]+)`", machine_paths))
-        for name, machine_paths in re.findall(r"^\| `([a-z0-9-]+)` \| [^|]+ \| ([^|]+) \|$", page, re.MULTILINE)
+        name.replace("-", "_"): tuple(re.findall(r"`([^`]+)`", allowed))
+        for name, allowed in re.findall(r"^\| `([a-z0-9-]+)` \| [^|]+ \| ([^|]+) \|$", page, re.MULTILINE)
     }
     assert "aiohttp" in known
     misplaced = [

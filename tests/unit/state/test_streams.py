@@ -75,8 +75,8 @@ def ids(result: OpResult) -> list[str]:
 def machine_with_group(*values: bytes, **bounds: int) -> Machine:
     machine = Machine()
     if bounds:
-        event_id = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
-        apply_op(machine, stream(STREAM_BOUND, STREAM, *event_id.values()))
+        settings = {"events": 0, "size": 0, "ms": 0, "discard": 0} | bounds
+        apply_op(machine, stream(STREAM_BOUND, STREAM, *settings.values()))
     assert apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1)).status == APPLIED
     for number, value in enumerate(values):
         assert apply_op(machine, add(value, f"{number + 1}")).status == APPLIED
