@@ -435,8 +435,8 @@ async def _bootstrap(config: ServerConfig, *, joining: bool = False) -> Bootstra
             head = file.read(limits.TOKEN_CHARS_MAX)
         try:
             token = first_line(head).strip()
-        except NotText as wrong:
-            raise ConfigError(f"join_token_file: {config.join_token_file} {wrong}") from None
+        except NotText as error:
+            raise ConfigError(f"join_token_file: {config.join_token_file} {error}") from None
     tls = Tls(config.tls_ca, config.tls_cert, config.tls_key, config.tls_version_min) if config.tls else None
     async with AsyncClient(config.join.split(","), tls=tls, token=token) as client:
         view = await client.cluster()

@@ -179,8 +179,8 @@ class Authenticator:
                 raise BadToken("the token was not issued by this cluster, which accepts no external tokens")
             generation = self._keys.refresh()
             claims = tokens.read_jwt(text, self._keys.keys, self._audience)
-        except BadToken as bad:
-            raise Unauthenticated(str(bad)) from None
+        except BadToken as error:
+            raise Unauthenticated(str(error)) from None
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX
         return self._still_valid(Caller(claims.user, "jwt", expires_s, None, generation))
 
@@ -221,8 +221,8 @@ class Authenticator:
             )
             self._audit_login(user, address, late.code)
             raise late from None
-        except KvError as refused:
-            self._audit_login(user, address, refused.code)
+        except KvError as error:
+            self._audit_login(user, address, error.code)
             raise
         self._audit_login(user, address, None)
         return caller

@@ -135,8 +135,8 @@ def key_of(described: Mapping[str, Any]) -> Key:
         raise BadKey("an EdDSA key must use the curve Ed25519, and must not include its private part (d)")
     try:
         value = jwt.PyJWK(dict(described), algorithm=algorithm).key
-    except Exception as wrong:  # the library's message may show the key
-        raise BadKey(f"the key cannot be read ({type(wrong).__name__})") from None
+    except Exception as error:  # the library's message may show the key
+        raise BadKey(f"the key cannot be read ({type(error).__name__})") from None
     if kind == "oct" and len(value) < _SECRET_BYTES_MIN:
         raise BadKey(f"a secret for HS256 must have at least {_SECRET_BYTES_MIN} bytes")
     return Key(str(algorithm), value)
@@ -164,8 +164,8 @@ def read_jwt(text: str, keys: Mapping[str, Key], audience: str) -> Claims:
             options={"require": ["exp", "aud", "sub"]},
         )
         return Claims(str(claims["sub"]), float(claims["exp"]))  # a number may be larger than any float
-    except jwt.PyJWTError as wrong:
-        raise BadToken(f"the token is not valid ({type(wrong).__name__})") from None
+    except jwt.PyJWTError as error:
+        raise BadToken(f"the token is not valid ({type(error).__name__})") from None
     except (ValueError, TypeError, RecursionError, OverflowError):
         raise BadToken("the token is malformed") from None
 
@@ -211,8 +211,8 @@ class KeyFile:
                 self.generation += 1
                 log.info("token_keys_read", file=self._path, keys=sorted(self.keys))
                 self._warn_if_readable()
-        except BadKeyFile as wrong:
-            log.error("token_keys_kept", file=self._path, error=str(wrong))
+        except BadKeyFile as error:
+            log.error("token_keys_kept", file=self._path, error=str(error))
         return self.generation
 
     def _warn_if_readable(self) -> None:
@@ -223,17 +223,17 @@ class KeyFile:
     def _marks(self) -> tuple[int, int, int]:
         try:
             status = os.stat(self._path)
-        except OSError as failed:
+        except OSError as error:
             self._seen = (0, 0, 0)
-            raise BadKeyFile(f"{self._path}: {failed.strerror}") from None
+            raise BadKeyFile(f"{self._path}: {error.strerror}") from None
         return status.st_mtime_ns, status.st_size, status.st_ino
 
     def _read(self) -> bytes:
         try:
             with open(self._path, "rb") as file:
                 return file.read(limits.TOKEN_KEYS_FILE_BYTES_MAX + 1)
-        except OSError as failed:
-            raise BadKeyFile(f"{self._path}: {failed.strerror}") from None
+        except OSError as error:
+            raise BadKeyFile(f"{self._path}: {error.strerror}") from None
 
 
 def parse(data: bytes) -> dict[str, Key]:
@@ -256,8 +256,8 @@ def parse(data: bytes) -> dict[str, Key]:
                 if not isinstance(kid := row.get("kid"), str) or not kid:
                     raise BadKey("each key must have a unique kid")
                 key = key_of(row)
-            except BadKey as unusable:
-                ignored[position] = unusable
+            except BadKey as error:
+                ignored[position] = error
                 continue
             if keys.setdefault(kid, key) is not key:
                 raise BadKey("each key must have a unique kid")
@@ -265,7 +265,7 @@ def parse(data: bytes) -> dict[str, Key]:
             if not keys:
                 raise reason
             log.warning("token_key_ignored", position=position, reason=str(reason))
-    except (BadKey, ValueError, RecursionError) as wrong:
+    except (BadKey, ValueError, RecursionError) as error:
         # The message about invalid JSON shows only a position.
-        raise BadKeyFile(f"the token key file cannot be used: {wrong}") from None
+        raise BadKeyFile(f"the token key file cannot be used: {error}") from None
     return keys

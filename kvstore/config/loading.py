@@ -273,8 +273,8 @@ def load_some(
         value, source = _pick(setting, given, variables, in_file, path)
         try:
             values[setting.name] = setting.parse(value)
-        except ValueError as wrong:
-            raise ConfigError(f"{setting.name}{source}: {wrong}") from None
+        except ValueError as error:
+            raise ConfigError(f"{setting.name}{source}: {error}") from None
     if values.get("cluster_token_file"):
         values["cluster_token"] = _token_in(values["cluster_token_file"], values["cluster_token"])
     return values
@@ -287,10 +287,10 @@ def _token_in(path: str, other: str) -> str:
     try:
         with open(path, "rb") as file:
             found = token(first_line(file.read(limits.TOKEN_CHARS_MAX)).strip())
-    except OSError as failed:
-        raise ConfigError(f"cluster_token_file: {path}: {failed.strerror or failed}") from None
-    except ValueError as wrong:
-        raise ConfigError(f"cluster_token_file: {path}: {wrong}") from None
+    except OSError as error:
+        raise ConfigError(f"cluster_token_file: {path}: {error.strerror or error}") from None
+    except ValueError as error:
+        raise ConfigError(f"cluster_token_file: {path}: {error}") from None
     if not found:
         raise ConfigError(f"cluster_token_file: {path}: the first line is empty")
     return found
@@ -326,12 +326,12 @@ def read_tables(path: str) -> dict[str, Any]:
     """
     try:
         document = tomllib.loads(text_of(Path(os.path.expanduser(path)).read_bytes()))
-    except OSError as failed:
-        raise ConfigError(f"{path}: {failed.strerror or failed}") from None
-    except NotText as wrong:
-        raise ConfigError(f"{path} {wrong}") from None
-    except tomllib.TOMLDecodeError as wrong:
-        raise ConfigError(f"{path}: not TOML: {wrong}") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror or error}") from None
+    except NotText as error:
+        raise ConfigError(f"{path} {error}") from None
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{path}: not TOML: {error}") from None
     ours = (FILE_TABLE, _CLIENT_TABLE)
     for name, value in document.items():
         if name in ours:

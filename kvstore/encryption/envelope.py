@@ -170,12 +170,12 @@ class KeyReloader(Reloader):
                 return
             ring = await asyncio.to_thread(self._source.parse, content)
             self._check(ring)
-        except BadKeys as wrong:
+        except BadKeys as error:
             if digest != self._refused:
                 self._refused = digest
                 self.reloads["failed"] += 1
-                self._on_problem(f"the node keeps its previous keys, but a restart would fail: {wrong}")
-                _log.error("encryption_keys_not_reloaded", problem=str(wrong), kept=list(self._vault.numbers))
+                self._on_problem(f"the node keeps its previous keys, but a restart would fail: {error}")
+                _log.error("encryption_keys_not_reloaded", problem=str(error), kept=list(self._vault.numbers))
             return
         before = self._vault.active
         self._vault.replace(ring)

@@ -81,8 +81,8 @@ def _change(path: str, changed: Callable[[KeyRing, str], str]) -> KeyRing:
             result = source.parse(new)  # what no node would take is not written
             _replace(place, new, about)
             return result
-    except OSError as failed:
-        raise BadKeys(f"{path} cannot be changed: {failed.strerror or failed}") from None
+    except OSError as error:
+        raise BadKeys(f"{path} cannot be changed: {error.strerror or error}") from None
 
 
 @contextmanager

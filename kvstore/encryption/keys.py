@@ -90,8 +90,8 @@ def _of_file(path: str) -> bytes:
             if about.st_mode & _others(about.st_uid, about.st_gid):
                 raise BadKeys(f"{path} holds keys, but is accessible to other users: chmod 600 {path}")
             content = file.read(_BYTES_MAX + 1)
-    except OSError as failed:
-        raise BadKeys(f"the key file {path} cannot be read: {failed.strerror or failed}") from None
+    except OSError as error:
+        raise BadKeys(f"the key file {path} cannot be read: {error.strerror or error}") from None
     if len(content) > _BYTES_MAX:
         raise BadKeys(f"{path} is longer than {_BYTES_MAX} bytes")
     return content
@@ -111,8 +111,8 @@ def _of_command(command: str) -> bytes:
         process = subprocess.Popen(
             words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True, close_fds=True
         )
-    except (OSError, ValueError, IndexError) as failed:
-        raise BadKeys(f"the key command cannot be started: {failed}") from None
+    except (OSError, ValueError, IndexError) as error:
+        raise BadKeys(f"the key command cannot be started: {error}") from None
     late = threading.Timer(limits.ENCRYPTION_KEY_COMMAND_S_MAX, _kill, (process.pid,))
     late.daemon = True
     late.start()
@@ -147,8 +147,8 @@ def _parse(content: bytes, where: str) -> KeyRing:
     keys: dict[int, bytes] = {}
     try:
         lines = text_of(content).encode().splitlines()
-    except NotText as wrong:
-        raise BadKeys(f"{where} {wrong}") from None
+    except NotText as error:
+        raise BadKeys(f"{where} {error}") from None
     for number, line in enumerate(lines, 1):
         words = line.split(b"#", 1)[0].split()
         if not words:

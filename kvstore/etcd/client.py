@@ -66,8 +66,8 @@ class EtcdClient:
             stub = self._calls[name] = self._made(_BY_NAME[name], "unary_unary")
         try:
             return await stub(request, timeout=timeout_s, metadata=self._metadata)
-        except grpc.aio.AioRpcError as failed:
-            raise _of(failed, read=read) from None
+        except grpc.aio.AioRpcError as error:
+            raise _of(error, read=read) from None
 
     async def watch(self, *requests: Message) -> AsyncGenerator[Any, None]:
         """The responses to requests for watches on one stream, until it is closed. Raises KvError, LocalError."""
@@ -76,8 +76,8 @@ class EtcdClient:
             async for response in stream:
                 yield response
             raise ConnectionLost("the watch has ended")
-        except grpc.aio.AioRpcError as failed:
-            raise _of(failed, read=True) from None
+        except grpc.aio.AioRpcError as error:
+            raise _of(error, read=True) from None
         finally:
             with suppress(Exception):
                 stream.cancel()

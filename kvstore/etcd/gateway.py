@@ -224,15 +224,15 @@ def _documents(body: bytes) -> Iterator[Any]:
             yield document
             while place < len(text) and text[place].isspace():
                 place += 1
-    except (ValueError, RecursionError) as wrong:
-        raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not valid JSON: {wrong}") from None
+    except (ValueError, RecursionError) as error:
+        raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not valid JSON: {error}") from None
 
 
 def _parsed(method: Method, document: Any) -> Message:
     try:
         return json_format.ParseDict(document, method.request(), ignore_unknown_fields=True)
-    except (json_format.ParseError, ValueError, TypeError, AttributeError, RecursionError) as wrong:
-        raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not a valid request for {method.short}: {wrong}") from None
+    except (json_format.ParseError, ValueError, TypeError, AttributeError, RecursionError) as error:
+        raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not a valid request for {method.short}: {error}") from None
 
 
 def _shown(message: Message) -> dict[str, Any]:

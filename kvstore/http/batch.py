@@ -181,8 +181,8 @@ def _decoded(body: bytes, kind: str) -> BatchBody | PackedBatchBody:
             return _from_msgpack(body)
         if kind in (JSON, "application/x-www-form-urlencoded"):  # the default of curl
             return _from_json(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as wrong:
-        raise BadRequest(f"the body is not a batch: {wrong}; nothing was executed") from wrong
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest(f"the body is not a batch: {error}; nothing was executed") from error
     raise BadRequest(f"the Content-Type of a batch must be {JSON} or {MSGPACK}")
 
 
@@ -206,8 +206,8 @@ def _op(item: _Op, batch: BatchBody | PackedBatchBody, default: Level) -> BatchI
         return BatchItem(
             key, level, commands.put(key, value, condition, idempotency_token, item.lease or NO_LEASE, ttl_ms)
         )
-    except (BadRequest, ValueError) as wrong:
-        return BadRequest(str(wrong), read=not isinstance(item, DeleteOp))
+    except (BadRequest, ValueError) as error:
+        return BadRequest(str(error), read=not isinstance(item, DeleteOp))
 
 
 def _bad_key(key: bytes, item: _Op) -> KvError:

@@ -76,8 +76,8 @@ async def add_member(services: Services, request: Request, raw_key: str, query: 
     try:
         parse_name(body.name)
         parse_address(body.peer)
-    except ValueError as wrong:
-        raise BadRequest(str(wrong)) from wrong
+    except ValueError as error:
+        raise BadRequest(str(error)) from error
     return _view(request, await services.store.add_member(body.name, body.peer, timeout_s=timeout_s))
 
 

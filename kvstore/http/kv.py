@@ -160,8 +160,8 @@ class _Write(KeyCall):
                     answer = refused or InternalError("the write has no known result")
             else:
                 answer = self._accepted(result) if isinstance(result, str) else cast(KvError, result)
-        except Exception as failed:
-            answer = failed
+        except Exception as error:
+            answer = error
         self.reply(self, answer)
 
     def _committed(self, result: OpResult, entry: Entry) -> Answer:
@@ -327,8 +327,8 @@ class GetCall(KeyCall):
             answer = await self.services.store.view(
                 query, level=self.level, timeout_s=at - asyncio.get_running_loop().time()
             )
-        except Exception as failed:
-            self.reply(self, failed)
+        except Exception as error:
+            self.reply(self, error)
         else:
             self.on_read(answer)
 
@@ -344,8 +344,8 @@ class GetCall(KeyCall):
     def _respond(self, answer: ReadAnswer) -> None:
         try:
             response = self._answer(answer)
-        except Exception as failed:
-            self.reply(self, failed)
+        except Exception as error:
+            self.reply(self, error)
         else:
             self.reply(self, response)
 
@@ -510,9 +510,9 @@ async def _lines(
         options = options._replace(cursor=_cursor(options, page), limit=left)
         try:
             page = await _page(services, options)
-        except KvError as failed:
-            _log.warning("range_stream_cut", code=failed.code, detail=failed.detail)
-            raise ConnectionAbortedError("the response stream cannot continue") from failed
+        except KvError as error:
+            _log.warning("range_stream_cut", code=error.code, detail=error.detail)
+            raise ConnectionAbortedError("the response stream cannot continue") from error
         held.set(memory_of(page.records, _row_bytes(options)))
 
 

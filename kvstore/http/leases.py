@@ -255,8 +255,8 @@ async def _answers(
                 if line is None:
                     return
                 body = msgspec.json.decode(line, type=KeepAliveBody)
-            except (KvError, msgspec.DecodeError, UnicodeDecodeError) as wrong:
-                error = wrong if isinstance(wrong, KvError) else BadRequest(f"a line is malformed: {wrong}")
+            except (KvError, msgspec.DecodeError, UnicodeDecodeError) as exc:
+                error = exc if isinstance(exc, KvError) else BadRequest(f"a line is malformed: {exc}")
                 yield _refused(error)
                 return
             try:
@@ -264,8 +264,8 @@ async def _answers(
             except (Unauthenticated, Forbidden) as ended:
                 yield _refused(ended)
                 return
-            except KvError as failed:
-                yield _refused(failed)
+            except KvError as exc:
+                yield _refused(exc)
 
 
 def _refused(error: KvError) -> bytes:

@@ -74,8 +74,8 @@ class Reports:
             return await asyncio.to_thread(work)
         except NoSuchReport:
             raise RouteNotFound("there is no such report") from None
-        except OSError as failed:
-            raise RouteNotFound(f"the reports cannot be read: {failed.strerror}") from failed
+        except OSError as error:
+            raise RouteNotFound(f"the reports cannot be read: {error.strerror}") from error
         finally:
             self._reading -= 1
 

@@ -204,8 +204,8 @@ async def read_body(
         if timeout_s < limits.HTTP_BODY_READ_S_MAX:
             raise Overloaded(f"the body was not complete within the {timeout_s:g} s of the request") from None
         raise BadRequest(f"the body was not complete within {limits.HTTP_BODY_READ_S_MAX:g} s") from None
-    except (web.RequestPayloadError, OSError) as broken:
-        raise BadRequest("the body broke off or is malformed") from broken
+    except (web.RequestPayloadError, OSError) as exc:
+        raise BadRequest("the body broke off or is malformed") from exc
     except RuntimeError as closed:
         # aiohttp raises this for a read after the client has disconnected.
         if request.transport is not None:
@@ -474,8 +474,8 @@ async def read_body_as(
         if media_type(request) == MSGPACK:
             return msgspec.convert(msgspec.msgpack.decode(body) if body else {}, shape, builtin_types=(bytes,)), took_s
         return msgspec.json.decode(body or b"{}", type=shape), took_s
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as wrong:
-        raise BadRequest(f"the request body is invalid: {wrong}") from wrong
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest(f"the request body is invalid: {error}") from error
 
 
 def media_type(request: Request) -> str:
@@ -490,8 +490,8 @@ def plain_bytes(name: str, plain: Any, encoded: Any) -> bytes:
     if plain is UNSET and isinstance(encoded, str):
         try:
             return base64.b64decode(encoded, validate=True)
-        except ValueError as wrong:
-            raise BadRequest(f"{name}_base64 is not valid base64") from wrong
+        except ValueError as error:
+            raise BadRequest(f"{name}_base64 is not valid base64") from error
     raise BadRequest(f'give "{name}", which is text, or "{name}_base64"')
 
 

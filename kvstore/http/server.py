@@ -249,8 +249,8 @@ class HttpServer:
         if call.routine and call.services is not self._anonymous:
             try:
                 self._admit(call.endpoint, call)
-            except KvError as refused:
-                return refused
+            except KvError as error:
+                return error
         return None
 
     def _reply(self, call: KeyCall, outcome: Answer | Exception) -> None:

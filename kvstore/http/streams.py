@@ -260,8 +260,8 @@ def event_id_of(text: str | bytes) -> EventId:
     """An id in a request. Raises BadRequest."""
     try:
         return parse_id(text)
-    except BadEventId as wrong:
-        raise BadRequest(str(wrong)) from None
+    except BadEventId as error:
+        raise BadRequest(str(error)) from None
 
 
 def fields_of(fields: dict[str, str], encoded: dict[str, str]) -> bytes:
@@ -314,8 +314,8 @@ async def _cloud_event(services: Services, request: Request, timeout_s: float) -
         body, took_s = await read_body(request, limits.EVENT_BYTES_MAX, held, timeout_s)
     try:
         event = from_binary(request.headers, body) if binary else from_structured(body)
-    except NoCloudEvent as wrong:
-        raise BadRequest(f"no CloudEvent: {wrong}") from None
+    except NoCloudEvent as error:
+        raise BadRequest(f"no CloudEvent: {error}") from None
     fields = [part for name, value in event.fields.items() for part in (name.encode(), value)]
     return _packed(fields), took_s
 

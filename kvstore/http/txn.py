@@ -222,8 +222,8 @@ async def transact(services: Services, request: Request, raw_key: str, query: st
     comparisons, then, otherwise = _lists(body)
     try:
         transactions.check(comparisons, then, otherwise)
-    except transactions.BadTransaction as wrong:
-        raise BadRequest(str(wrong)) from wrong
+    except transactions.BadTransaction as error:
+        raise BadRequest(str(error)) from error
     op = transactions.transaction(comparisons, then, otherwise, idempotency_token)
     answer = await awaited_writes.transact(services.store, op, level=level, timeout_s=timeout_s - took_s)
     taken = then if answer.succeeded else otherwise

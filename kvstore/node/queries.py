@@ -98,8 +98,8 @@ def get(
             return ReadAnswer(state.record(key), machine.revision, machine.applied_index, state.leader, state.stamp)
         try:
             return ReadAnswer(machine.get_at(key, revision), revision, machine.applied_index, state.leader, state.stamp)
-        except NotKept as not_kept:
-            raise _compacted_error(not_kept) from None
+        except NotKept as error:
+            raise _compacted_error(error) from None
 
     wait_for = min_revision if revision is None else revision
     return Query("get", permissions.on_key(READ, key), run, key, wait_for, max_staleness_s)
@@ -125,8 +125,8 @@ def key_range(
         if revision is not None:
             try:
                 overrides = machine.overrides_at(revision, continued=after is not None)
-            except NotKept as not_kept:
-                raise _compacted_error(not_kept) from None
+            except NotKept as error:
+                raise _compacted_error(error) from None
         elif state.overlay:
             overrides = state.overlay.overrides(machine, start, end)
         size = bytes_max or limits.RANGE_PAGE_BYTES_MAX
@@ -158,9 +158,9 @@ def revision_at(ms: int) -> Query[int]:
     def run(state: State) -> int:
         try:
             return state.machine.revision_at(ms)
-        except NotKept as not_kept:
+        except NotKept as error:
             detail = "the history does not reach back to that time; look in a backup: kv snapshot get FILE KEY"
-            raise Compacted.at(not_kept.revision + 1, detail) from None
+            raise Compacted.at(error.revision + 1, detail) from None
 
     return Query("revision_at", permissions.known, run)
 

@@ -48,8 +48,8 @@ def from_command(command: bytes) -> Configuration:
     """The configuration in a log entry of this kind. Raises ValueError for anything malformed."""
     try:
         wire = msgpack.unpackb(command[1:], strict_map_key=True)
-    except (ValueError, msgpack.UnpackException) as broken:
-        raise ValueError(f"not a configuration: {broken}") from broken
+    except (ValueError, msgpack.UnpackException) as error:
+        raise ValueError(f"not a configuration: {error}") from error
     return Configuration.from_wire(wire)
 
 

@@ -68,8 +68,8 @@ class _Waiting(Pending):
             self.batcher.layer.log_slow(took_s, method=self.kind, at_level=level)
         try:
             self.callback(outcome)
-        except Exception as fault:  # one connection's fault must not keep the others waiting
-            _log.error("redis_answer_failed", exc_info=fault)
+        except Exception as error:  # one connection's fault must not keep the others waiting
+            _log.error("redis_answer_failed", exc_info=error)
 
 
 class Batcher:
@@ -107,8 +107,8 @@ class Batcher:
         waiting.level = level
         try:
             self._store.freshen(waiting, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
-        except Exception as fault:
-            _log.error("redis_read_failed", exc_info=fault)
+        except Exception as error:
+            _log.error("redis_read_failed", exc_info=error)
             waiting.on_error(InternalError("the server failed; see its log", read=True))
         waiting.submitting = False
 
@@ -120,8 +120,8 @@ class Batcher:
         waiting.level, waiting.ops, waiting.count = level, ops, len(ops)
         try:
             self._store.submit(waiting, ops, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
-        except Exception as fault:
-            _log.error("redis_write_failed", exc_info=fault)
+        except Exception as error:
+            _log.error("redis_write_failed", exc_info=error)
             waiting.complete([InternalError("the server failed; see its log")] * len(ops))
         waiting.submitting = False
 

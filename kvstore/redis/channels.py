@@ -139,8 +139,8 @@ class Channels:
             if subscription is not None and subscription.first <= published.number:
                 try:
                     subscriber.permit(subscription.need)
-                except CommandError as refused:
-                    subscriber.end(refused.reply)
+                except CommandError as error:
+                    subscriber.end(error.reply)
                 else:
                     subscriber.deliver(message)
 

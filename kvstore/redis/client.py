@@ -91,8 +91,8 @@ class RedisClient:
         try:
             async with asyncio.timeout_at(until):
                 _, line = await loop.create_connection(self._new_line, self._host, self._port, ssl=self._context)
-        except (OSError, TimeoutError) as failed:
-            raise CannotConnect(f"{self._host}:{self._port}: {failed or 'no answer in time'}") from failed
+        except (OSError, TimeoutError) as error:
+            raise CannotConnect(f"{self._host}:{self._port}: {error or 'no answer in time'}") from error
         self._line = line
         if self._first:
             for answer in await line.request(self._first, until):
@@ -176,8 +176,8 @@ class _Line(asyncio.Protocol):
             while (reply := self._reader.gets()) is not False:
                 self._answers.append(reply)
                 self._bytes = 0
-        except hiredis.HiredisError as broken:
-            self.end(f"the server sent an invalid reply: {broken}")
+        except hiredis.HiredisError as error:
+            self.end(f"the server sent an invalid reply: {error}")
             return
         if len(self._answers) > self._wanted:
             self.end("the server sent an unexpected reply")

@@ -445,8 +445,8 @@ class Connection(asyncio.Protocol):
                 _, key, value, _ = plain(op)
                 try:
                     reply = await changes.execute(_SET, [], self.call(_SET, [b"SET", key, value]), self.session)
-                except CommandError as refused:
-                    reply = refused.reply
+                except CommandError as exc:
+                    reply = exc.reply
                 except KvError as failure:
                     reply = error_reply(failure)
                 final[position] = parse_error(reply.decode()) if type(reply) is Error else OpResult(APPLIED, 0, 0)
@@ -558,11 +558,11 @@ class Connection(asyncio.Protocol):
             return NO_REPLY
         try:
             self._check(command, arguments)
-        except CommandError as refused:
+        except CommandError as exc:
             session.abort_transaction()
-            self._count(_STRAY if command is None else command.name, refused.reply)
-            self._access.audit(command, arguments, refused.reply)
-            return refused.reply
+            self._count(_STRAY if command is None else command.name, exc.reply)
+            self._access.audit(command, arguments, exc.reply)
+            return exc.reply
         assert command is not None
         if command.group in COLLECTION_GROUPS or command.name == "PUBLISH":
             session.uses_collections = session.command_uses_collections = True
@@ -590,10 +590,10 @@ class Connection(asyncio.Protocol):
         assert command.local is not None
         try:
             reply = command.local(self, arguments)
-        except CommandError as refused:
-            reply = refused.reply
-        except Exception as fault:
-            reply = _fault(command, fault)
+        except CommandError as exc:
+            reply = exc.reply
+        except Exception as exc:
+            reply = _fault(command, exc)
         self._count(command.name, reply)
         return reply
 
@@ -650,12 +650,12 @@ class Connection(asyncio.Protocol):
             reads = command.only_reads if queued is None else not any(each.writes for each, _ in queued)
             if reads and command.needs != "open" and self.services.batcher.auth_revision != seen:
                 self.permit(need_of(command, arguments))
-        except CommandError as refused:
-            reply = refused.reply
-        except KvError as failed:
-            reply = error_reply(failed, read=command.only_reads)
-        except Exception as fault:
-            reply = _fault(command, fault)
+        except CommandError as exc:
+            reply = exc.reply
+        except KvError as exc:
+            reply = error_reply(exc, read=command.only_reads)
+        except Exception as exc:
+            reply = _fault(command, exc)
         return reply
 
     async def _execute(self, command: Command, arguments: list[bytes]) -> Reply:

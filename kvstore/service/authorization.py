@@ -140,8 +140,8 @@ class AuthorizedWrite(Pending):
             op = authorizer.authorize(ops[0])
         except NotCaughtUp:
             self._start_rounds()
-        except KvError as refused:
-            request.on_result([refused], 0, NO_ENTRY)
+        except KvError as error:
+            request.on_result([error], 0, NO_ENTRY)
         else:
             authorizer.node.submit(self, (op,), level, at)
 
@@ -195,8 +195,8 @@ async def write_in_rounds(
                     caught_up = True
                     op = authorizer.authorize(ops[position], scoped=position not in unscoped, caught_up=True)
                 authorized[position] = op
-            except KvError as refused:
-                results[position] = refused.with_traceback(None)  # this frame holds the values
+            except KvError as error:
+                results[position] = error.with_traceback(None)  # this frame holds the values
         if not authorized:
             break
         outcomes, last_entry = await submit_future(node, list(authorized.values()), level, at)
@@ -229,8 +229,8 @@ class AuthorizedRead(Pending):
         try:
             if self._authorizer.node.auth.revision != self._auth_revision:
                 self._authorizer.check(self._need)
-        except KvError as refused:
-            self._request.on_error(refused)
+        except KvError as error:
+            self._request.on_error(error)
         else:
             self._request.on_read(answer)
 

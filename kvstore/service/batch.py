@@ -102,8 +102,8 @@ class _Batch:
                     if self._store.caller is not None:
                         self._store.check(permissions.on_key(READ, key))
                     self.results[position] = self._result(state.record(key), level, state.leader)
-                except KvError as refused:
-                    self._fail([position], refused)
+                except KvError as error:
+                    self._fail([position], error)
 
         try:
             query = Query("batch", permissions.known, run, items=lambda _: len(positions))

@@ -51,8 +51,8 @@ class GuardedWatch:
         """Whether the caller still has the permission."""
         try:
             self._check()
-        except Exception as refused:  # each protocol has its own exception for it
-            self.refused = refused
+        except Exception as error:  # each protocol has its own exception for it
+            self.refused = error
         return self.refused is None
 
     def recheck(self) -> None:
@@ -123,9 +123,9 @@ class GuardedBackup:
         """The next bytes from `offset` on; none at the end."""
         try:
             self._check()
-        except KvError as refused:
+        except KvError as error:
             # The status has been sent. A broken connection keeps the client from taking a part for the whole.
-            raise ConnectionAbortedError("the caller may no longer read the backup") from refused
+            raise ConnectionAbortedError("the caller may no longer read the backup") from error
         return await self._backup.read(offset)
 
     def close(self) -> None:

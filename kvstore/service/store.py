@@ -72,8 +72,8 @@ class Store:
             need = permissions.on_key(READ, key)
             try:
                 pending = AuthorizedRead(self._authorizer, pending, need, self.check(need))
-            except KvError as refused:
-                pending.on_error(refused)
+            except KvError as error:
+                pending.on_error(error)
                 return
         self._node.read(pending, key, level, at)
 

@@ -112,8 +112,8 @@ class Auth:
         """Apply an operation of `kvstore.model.auth`. The result's revision is the auth revision."""
         try:
             changed = _ACTIONS[action](self, settings, *arguments)
-        except _Refused as refused:
-            return refused.result._replace(revision=self.revision)
+        except _Refused as error:
+            return error.result._replace(revision=self.revision)
         if changed:
             self.revision += 1
             self._refresh()

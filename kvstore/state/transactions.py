@@ -143,8 +143,8 @@ def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPack
     plan = _Plan(contents, read_bytes_max)
     try:
         chosen = plan.choose(*lists)
-    except _Refused as refused:
-        return refused.result
+    except _Refused as error:
+        return error.result
     if plan.streams:
         refusal = contents.streams.refusal(contents.moment(stamp[0]), plan.streams)
         if refusal is not None:

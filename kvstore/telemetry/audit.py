@@ -86,10 +86,10 @@ class AuditLog(AuditSink):
                 self._size += len(line)
                 self.written_total += 1
                 self._failure_logged = False
-            except (OSError, ValueError) as failed:
+            except (OSError, ValueError) as error:
                 self.lost_total += 1
                 if not self._failure_logged:
-                    log.error("audit_log_failed", file=self._path, error=str(failed))
+                    log.error("audit_log_failed", file=self._path, error=str(error))
                     self._failure_logged = True
                 with contextlib.suppress(OSError, ValueError):
                     self._file.close()

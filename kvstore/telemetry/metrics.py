@@ -80,9 +80,9 @@ class _Sources(Collector):
         for row, read in self.by_name.values():
             try:
                 value = read()
-            except Exception as failed:
+            except Exception as error:
                 # One failing metric must not hide the others.
-                _log.warning("metric_unreadable", metric=row.name, error=repr(failed))
+                _log.warning("metric_unreadable", metric=row.name, error=repr(error))
                 continue
             yield (_histogram if row.kind == "histogram" else _family)(row, cast(Any, value))
 

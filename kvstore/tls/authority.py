@@ -220,8 +220,8 @@ def _read_ca(directory: Path) -> "tuple[x509.Certificate, ec.EllipticCurvePrivat
         key = load_pem_private_key(ascii_of(key_path.read_bytes()).encode(), None)
     except FileNotFoundError as missing:
         raise CertError(f"{missing.filename}: there is no CA; make one with: kv cert ca --dir {directory}") from None
-    except (ValueError, TypeError) as wrong:
-        raise CertError(f"{cert_path}, {key_path}: the CA cannot be read: {wrong}") from None
+    except (ValueError, TypeError) as error:
+        raise CertError(f"{cert_path}, {key_path}: the CA cannot be read: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise CertError(f"{key_path}: this CA's key is not an elliptic-curve key, the only kind that kv cert supports")
     if ca.public_key() != key.public_key():

@@ -128,8 +128,8 @@ def read_file(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
             content = file.read(limits.TLS_FILE_BYTES_MAX + 1)
-    except OSError as failed:
-        raise BadCertificates(f"{path}: {failed.strerror or failed}") from None
+    except OSError as error:
+        raise BadCertificates(f"{path}: {error.strerror or error}") from None
     if len(content) > limits.TLS_FILE_BYTES_MAX:
         raise BadCertificates(f"{path}: has more than {limits.TLS_FILE_BYTES_MAX:,} bytes, too many for a certificate")
     return content
@@ -153,23 +153,23 @@ def _show(context: ssl.SSLContext, cert: str, key: str) -> None:
     for path in (cert, key):
         try:
             without_mark(read_file(path))  # reports which one is missing
-        except NotText as wrong:
-            raise BadCertificates(f"{path} {wrong}") from None
+        except NotText as error:
+            raise BadCertificates(f"{path} {error}") from None
     try:
         context.load_cert_chain(cert, key, passphrase)
-    except ssl.SSLError as wrong:
-        if wrong.reason == "KEY_VALUES_MISMATCH":
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
             raise BadCertificates(f"{key}: is not the key of the certificate in {cert}") from None
-        raise BadCertificates(f"{cert}, {key}: no certificate and key in PEM ({_words(wrong)})") from None
-    except (OSError, ValueError) as wrong:
-        raise BadCertificates(f"{cert}, {key}: {wrong}") from None
+        raise BadCertificates(f"{cert}, {key}: no certificate and key in PEM ({_words(error)})") from None
+    except (OSError, ValueError) as error:
+        raise BadCertificates(f"{cert}, {key}: {error}") from None
 
 
 def _trust(context: ssl.SSLContext, ca: str) -> None:
     try:
         context.load_verify_locations(cadata=ascii_of(read_file(ca)))
-    except (ssl.SSLError, ValueError) as wrong:
-        raise BadCertificates(f"{ca}: no certificates of CAs in PEM ({_words(wrong)})") from None
+    except (ssl.SSLError, ValueError) as error:
+        raise BadCertificates(f"{ca}: no certificates of CAs in PEM ({_words(error)})") from None
     if not context.get_ca_certs():
         raise BadCertificates(f"{ca}: holds certificates, but none of a CA")
 
@@ -188,18 +188,18 @@ def _tried_out(server: ssl.SSLContext, client: ssl.SSLContext, files: ServerFile
                 except ssl.SSLWantReadError:
                     continue
                 waiting.remove(side)
-    except ssl.SSLError as wrong:
-        why = f"{REASONS[reason_of(wrong)]} ({_words(wrong)})"
-        if reason_of(wrong) == EXPIRED:
+    except ssl.SSLError as error:
+        why = f"{REASONS[reason_of(error)]} ({_words(error)})"
+        if reason_of(error) == EXPIRED:
             why = explain_pem(read_file(files.cert).decode(errors="replace")) or why
         raise BadCertificates(f"{files.cert}: not accepted by a node that trusts {files.ca}: {why}") from None
     return near.getpeercert() or {}
 
 
-def _words(wrong: Exception) -> str:
-    if isinstance(wrong, ssl.SSLCertVerificationError):
-        return wrong.verify_message
-    return str(getattr(wrong, "reason", None) or wrong).lower().replace("_", " ")
+def _words(error: Exception) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return error.verify_message
+    return str(getattr(error, "reason", None) or error).lower().replace("_", " ")
 
 
 def expires_soon(contexts: Contexts) -> bool:
@@ -255,8 +255,8 @@ class ClientContext:
                 try:
                     self._context = self._tls.context()
                     self._signature = signature
-                except BadCertificates as wrong:
-                    _log.warning("certificates were not reloaded: %s", wrong)
+                except BadCertificates as error:
+                    _log.warning("certificates were not reloaded: %s", error)
         return self._context
 
     def _sign(self) -> tuple[tuple[int, int, int] | None, ...]:

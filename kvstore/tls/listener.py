@@ -287,8 +287,8 @@ class CertificateReloader(Reloader):
             if content == self._refused:
                 return content, ""
             loaded = await asyncio.to_thread(load, self._files, self._node)
-        except BadCertificates as wrong:
-            return content or str(wrong), str(wrong)
+        except BadCertificates as error:
+            return content or str(error), str(error)
         self._now = loaded
         self._well()
         self.counts.reloads["ok"] += 1

@@ -69,32 +69,32 @@ _BY_NAME: Final = {
 _REJECTIONS: Final = ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED")
 
 
-def reason_of(wrong: ssl.SSLError) -> str:
-    """The word for `wrong`, one of REASONS."""
-    if isinstance(wrong, ssl.SSLCertVerificationError):
-        return _BY_VERIFY_CODE.get(wrong.verify_code, BAD_CERTIFICATE)
-    name = wrong.reason or ""
+def reason_of(error: ssl.SSLError) -> str:
+    """The word for `error`, one of REASONS."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return _BY_VERIFY_CODE.get(error.verify_code, BAD_CERTIFICATE)
+    name = error.reason or ""
     known = _BY_NAME.get(name)
     if known is not None:
         return known
-    if is_rejection(wrong):
+    if is_rejection(error):
         return REJECTED
     return GARBLED
 
 
-def is_rejection(wrong: BaseException) -> bool:
-    """Whether the other side reports in `wrong` that it refuses the certificate of this one, or the lack of one.
+def is_rejection(error: BaseException) -> bool:
+    """Whether the other side reports in `error` that it refuses the certificate of this one, or the lack of one.
 
     In TLS 1.3 this may come when the handshake is over for this side already. Nothing that was sent behind it has been
     read then.
     """
-    name = getattr(wrong, "reason", None)
+    name = getattr(error, "reason", None)
     return isinstance(name, str) and "ALERT" in name and any(word in name for word in _REJECTIONS)
 
 
-def sentence(wrong: ssl.SSLError) -> str:
+def sentence(error: ssl.SSLError) -> str:
     """What is wrong, for people."""
-    reason = reason_of(wrong)
-    if isinstance(wrong, ssl.SSLCertVerificationError):
-        return f"{REASONS[reason]} ({wrong.verify_message})"
-    return f"{REASONS[reason]} ({(wrong.reason or str(wrong)).lower().replace('_', ' ')})"
+    reason = reason_of(error)
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{REASONS[reason]} ({error.verify_message})"
+    return f"{REASONS[reason]} ({(error.reason or str(error)).lower().replace('_', ' ')})"

@@ -138,9 +138,9 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             if self._bytes > limits.TLS_HANDSHAKE_BYTES_MAX:
                 self.refuse(GARBLED)
             return
-        except ssl.SSLError as wrong:
+        except ssl.SSLError as error:
             self._flush()  # the alert
-            self._refuse(reason_of(wrong), sentence(wrong))
+            self._refuse(reason_of(error), sentence(error))
             return
         self._in_time()
         self._flush()
@@ -196,8 +196,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             pass
         except ssl.SSLZeroReturnError:
             ended = True
-        except ssl.SSLError as wrong:
-            error = wrong
+        except ssl.SSLError as exc:
+            error = exc
         if pieces:
             self._protocol.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
         if error is not None:
@@ -263,8 +263,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 left = memoryview(data)[sent:]
                 while left:
                     left = left[self._ssl.write(left) :]
-        except ssl.SSLError as wrong:
-            self._break(wrong)
+        except ssl.SSLError as error:
+            self._break(error)
             return
         self._raw.write(self._out.read())
 

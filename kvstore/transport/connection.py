@@ -56,9 +56,9 @@ class PeerTls:
         connected()
         try:
             await dialing.shaken()
-        except HandshakeFailed as failed:
+        except HandshakeFailed as error:
             assert dialing.reason is not None
-            self._counts.refuse("peer_dial", dialing.reason, str(failed), peer=peer, address=str(address))
+            self._counts.refuse("peer_dial", dialing.reason, str(error), peer=peer, address=str(address))
             raise
         self._counts.handshakes["peer_dial"] += 1
 
@@ -362,8 +362,8 @@ class Link(asyncio.Protocol):
             if payload is None:
                 return None
             decoded = messages.decode_greeting(payload)
-        except BadMessage as broken:
-            self.bad(str(broken))
+        except BadMessage as error:
+            self.bad(str(error))
             return None
         self.hub.stats.frames_in += 1
         return decoded
@@ -420,8 +420,8 @@ class Incoming(Link):
                     self._repeat_keepalive()
                     return
                 message = messages.decode_message(payload)
-            except BadMessage as broken:
-                self.bad(str(broken))
+            except BadMessage as error:
+                self.bad(str(error))
                 return
             self.hub.stats.frames_in += 1
             more = decoder.more

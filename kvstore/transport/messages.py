@@ -326,16 +326,16 @@ def decode_message(payload: bytes) -> Message:
     """The message in `payload`, every field checked. Raises BadMessage, also for a tag that is not known."""
     try:
         return _unpack_message(payload)  # type: ignore[no-any-return]
-    except _NO_MESSAGE as broken:
-        raise BadMessage(str(broken)) from broken
+    except _NO_MESSAGE as error:
+        raise BadMessage(str(error)) from error
 
 
 def decode_greeting(payload: bytes) -> Greeting:
     """The handshake message in `payload`. Raises BadMessage."""
     try:
         return _unpack_greeting(payload)  # type: ignore[no-any-return]
-    except _NO_MESSAGE as broken:
-        raise BadMessage(str(broken)) from broken
+    except _NO_MESSAGE as error:
+        raise BadMessage(str(error)) from error
 
 
 class FrameDecoder:
@@ -398,8 +398,8 @@ class FrameDecoder:
         if flags:
             try:
                 payload = _decompress(payload, self.frame_bytes_max)
-            except BadFrame as broken:
-                raise self._bad(str(broken)) from broken
+            except BadFrame as error:
+                raise self._bad(str(error)) from error
         self.more = end < size
         self._data, self._at = (data, end) if self.more else (b"", 0)
         return payload
@@ -430,8 +430,8 @@ def _decompress(packed: bytes, frame_bytes_max: int) -> bytes:
             raise BadFrame(f"{len(packed)} bytes that claim to decompress to {size}")
         decompressor = lz4.frame.LZ4FrameDecompressor()
         payload: bytes = decompressor.decompress(packed, max_length=size)
-    except (RuntimeError, EOFError) as broken:
-        raise BadFrame(f"compression: {broken}") from broken
+    except (RuntimeError, EOFError) as error:
+        raise BadFrame(f"compression: {error}") from error
     if len(payload) != size or not decompressor.eof or decompressor.unused_data:
         raise BadFrame(f"compression: not a frame of {size} bytes")
     return payload

@@ -86,8 +86,8 @@ class Decoder:
             self._decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self.encoding)(), translate=True)
         try:
             text = self._decoder.decode(data, final)
-        except UnicodeDecodeError as wrong:
-            before = wrong.object[: wrong.start].decode(self.encoding, "replace")
+        except UnicodeDecodeError as error:
+            before = error.object[: error.start].decode(self.encoding, "replace")
             raise NotText(_advice(self.encoding), self._lines + before.count("\n")) from None
         self._lines += text.count("\n")
         return text

@@ -127,8 +127,8 @@ class Connection(asyncio.Protocol):
             if not self._greeted:
                 data = self._preface(data)
             self._rest = self._frames(data)
-        except ConnectionFault as fault:
-            self.end(fault.code, fault.text)
+        except ConnectionFault as error:
+            self.end(error.code, error.text)
         if self._new:
             self._answer_new()
         self._receiving = False

@@ -106,8 +106,8 @@ class HeaderDecoder:
         """The fields of any block. Raises ConnectionFault."""
         try:
             return list(self._decoder.decode(block, raw=True))
-        except HPACKError as wrong:
-            why = str(wrong)[:_REASON_CHARS_MAX]  # it may show all of the block
+        except HPACKError as error:
+            why = str(error)[:_REASON_CHARS_MAX]  # it may show all of the block
             raise ConnectionFault(COMPRESSION_ERROR, f"a header block cannot be read: {why}") from None
 
 

@@ -64,8 +64,8 @@ class Forwarder:
                 try:
                     index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
                     await self._until_applied(index)
-                except (KvError, NotSent, PeerGone, NotProposed, Expired) as failed:
-                    log.debug("intents_wait", pending=len(self._hints), why=repr(failed))
+                except (KvError, NotSent, PeerGone, NotProposed, Expired) as error:
+                    log.debug("intents_wait", pending=len(self._hints), why=repr(error))
                     await self._context.leaders.pause()
                 except Exception:
                     log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure

@@ -246,10 +246,10 @@ class HintLog:
             if reserve:
                 self._on_failure(full)
             return
-        except JournalFailed as failed:
+        except JournalFailed as error:
             for _, future in unsynced:
                 future.cancel()  # their outcome is unknown, and the node is about to stop
-            self._on_failure(failed)
+            self._on_failure(error)
             return
         self._synced(self._monotonic() - began)
         self._acknowledge(unsynced)
@@ -359,8 +359,8 @@ class HintLog:
         try:
             self._write_state_record()
             self._journal.compact(self._durable_position, 0)
-        except JournalFailed as failed:
-            self._on_failure(failed)
+        except JournalFailed as error:
+            self._on_failure(error)
 
     def _write_state_record(self) -> None:
         """Write a record with the clock and the retirement flag. Raises StorageFull, with nothing written, and
@@ -400,8 +400,8 @@ class HintLog:
             self.retired = retired
             try:
                 self._write_state_record()
-            except JournalFailed as failed:
-                self._on_failure(failed)
+            except JournalFailed as error:
+                self._on_failure(error)
                 raise
 
     def _start_new_epoch(self, above: int, since: int) -> None:

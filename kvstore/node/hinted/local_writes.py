@@ -104,8 +104,8 @@ class LocalWrites:
         for op in ops:
             try:
                 results.append(self._accept(op))
-            except KvError as refused:
-                results.append(refused)
+            except KvError as error:
+                results.append(error)
         entered = [place for place, each in enumerate(results) if not isinstance(each, KvError)]
         left = len(entered)
         if not left:

@@ -82,8 +82,8 @@ class Backups:
             return await self._compaction.fresh(self._state, at)
         except Expired:
             raise DeadlineExceeded("the backup's snapshot was not written in time; retry shortly", read=True) from None
-        except OSError as failed:
-            raise InternalError(f"the backup's snapshot cannot be written: {failed}", read=True) from failed
+        except OSError as error:
+            raise InternalError(f"the backup's snapshot cannot be written: {error}", read=True) from error
 
     def _release(self) -> None:
         self._open -= 1

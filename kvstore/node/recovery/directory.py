@@ -231,13 +231,13 @@ def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool
         journal_exists = bool(stored["journal_begun"])
         if stored["format"] != FORMAT:
             raise ValueError(f"format {stored['format']!r}")
-    except (ValueError, KeyError, TypeError) as broken:
+    except (ValueError, KeyError, TypeError) as error:
         raise CorruptData(
             path,
             0,
-            f"not an identity file ({broken})",
+            f"not an identity file ({error})",
             "Restore it from a backup, or replace this member by a new one.",
-        ) from broken
+        ) from error
     return known, initial, journal_exists
 
 

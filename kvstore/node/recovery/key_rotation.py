@@ -92,12 +92,12 @@ class KeyRotation:
             while not self.done:
                 try:
                     await self._replace_old_files()
-                except (KvError, OSError, Expired) as failed:
+                except (KvError, OSError, Expired) as error:
                     if not self._warned:
-                        log.warning("renewal_waits", error=str(failed), active=self._vault.active)
+                        log.warning("renewal_waits", error=str(error), active=self._vault.active)
                     self._warned = True
-                except Exception as failed:  # a failed journal, for example, must stop the node
-                    self._on_failure(failed)
+                except Exception as error:  # a failed journal, for example, must stop the node
+                    self._on_failure(error)
                     return
                 # Polled: it may be waiting for disk space, for entries to be applied, or for followers.
                 await asyncio.sleep(limits.ENCRYPTION_RENEWAL_S)

@@ -194,12 +194,12 @@ def _as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
         yield
     except NewerFormat as newer:
         raise NewerFormat(path, newer.offset, newer.problem, _NEWER_VERSION_ADVICE) from newer
-    except CorruptData as broken:
-        raise CorruptData(path, broken.offset, broken.problem, _ADVICE) from broken
-    except CorruptSnapshot as broken:
+    except CorruptData as error:
+        raise CorruptData(path, error.offset, error.problem, _ADVICE) from error
+    except CorruptSnapshot as error:
         if is_newer(next(read_snapshot(disk, path, vault), b"")):
-            raise NewerFormat(path, 0, "an unknown format", _NEWER_VERSION_ADVICE) from broken
-        raise CorruptData(path, 0, str(broken), _ADVICE) from broken
+            raise NewerFormat(path, 0, "an unknown format", _NEWER_VERSION_ADVICE) from error
+        raise CorruptData(path, 0, str(error), _ADVICE) from error
 
 
 def _summary(info: SnapshotInfo, loader: MachineLoader) -> BackupSummary:

@@ -153,10 +153,10 @@ class Listener:
                     client.push(*chain.from_iterable(map(self._messages, part)))
                     if not await client.writable():
                         return
-        except KvError as failed:
-            client.end(error_reply(failed))
-        except Exception as fault:
-            _log.error("redis_subscription_failed", exc_info=fault)
+        except KvError as exc:
+            client.end(error_reply(exc))
+        except Exception as exc:
+            _log.error("redis_subscription_failed", exc_info=exc)
             client.end(error("INTERNAL", "the server failed; see its log"))
         finally:
             self._watch.close()
