@@ -24,7 +24,7 @@ _EXAMPLES: Final = ("shop", "news")
 async def run(settings: Settings, services: dict[str, LocalService], write: Callable[..., None]) -> None:
     """Run until SIGINT or SIGTERM; `write` receives instructions for reaching the services. `settings` apply as for a
     normal agent, except for its directory; the DNS and Consul listeners default to Consul's ports. Raises
-    WrongSettings.
+    InvalidSettings.
     """
     with (
         TemporaryDirectory(prefix="kv-agent-") as directory,

@@ -68,7 +68,7 @@ async def serve(
 ) -> None:
     """Run until SIGINT or SIGTERM; the host's instances then keep running and stay registered. SIGQUIT first stops
     everything that was started here. `ready` receives the agent's name, address and listeners. `client_for_token` makes
-    a client of the store from a caller's token, or from None. Raises WrongSettings.
+    a client of the store from a caller's token, or from None. Raises InvalidSettings.
     """
     stop_requested, stop_tasks_too = asyncio.Event(), asyncio.Event()
 

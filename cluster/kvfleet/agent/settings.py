@@ -99,7 +99,7 @@ class _ConfigFile(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, LocalService]]:
-    """Load the file, if given, and override its settings with the `flags` that are not None. Raises WrongSettings."""
+    """Load the file, if given, and override its settings with the `flags` that are not None. Raises InvalidSettings."""
     file = _ConfigFile()
     if path is not None:
         try:
@@ -124,7 +124,7 @@ def _with_home_expanded(settings: Settings) -> Settings:
 
 
 def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment]:
-    """The instances that this host is to start, by their ids. Raises WrongSettings."""
+    """The instances that this host is to start, by their ids. Raises InvalidSettings."""
     assignments = {}
     for name, service in services.items():
         if not service.command and not service.port:
@@ -166,7 +166,7 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
 
 def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[str, LocalService]:
     """The services of a Procfile, with the variables of the `.env` in its folder, and of `commands`, each of the form
-    NAME=COMMAND. Raises WrongSettings.
+    NAME=COMMAND. Raises InvalidSettings.
     """
     services: dict[str, LocalService] = {}
     try:
@@ -206,7 +206,7 @@ def local_address_for(endpoint: str) -> str:
 
 
 def parse_listener(setting: str, text: str) -> Address | None:
-    """The address of a listener, None for none. Raises WrongSettings."""
+    """The address of a listener, None for none. Raises InvalidSettings."""
     if not text:
         return None
     try:
@@ -216,7 +216,7 @@ def parse_listener(setting: str, text: str) -> Address | None:
 
 
 def frontend_settings(settings: Settings) -> Frontend | None:
-    """The settings of HAProxy's frontend; None if this host runs no HAProxy. Raises WrongSettings."""
+    """The settings of HAProxy's frontend; None if this host runs no HAProxy. Raises InvalidSettings."""
     plain, secure, acme = (
         parse_listener(name, getattr(settings, name)) for name in ("listen_proxy", "listen_proxy_tls", "proxy_acme")
     )

@@ -123,8 +123,8 @@ class AssignmentSync:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, local: Mapping[str, Assignment]) -> None:
-        """Resume from the state on disk. `local`: the instances in the agent's configuration file. Raises WrongSettings
-        if a deployed instance has the id of one of them.
+        """Resume from the state on disk. `local`: the instances in the agent's configuration file. Raises
+        InvalidSettings if a deployed instance has the id of one of them.
         """
         self._local = dict(local)
         if self._status.services:
