@@ -1,6 +1,6 @@
 """Conversations with the HTTP and Redis ports: valid requests and commands that are then damaged.
 
-Every key in them begins with a marker that mutations disconnect intact, and the sending user may touch no other key. So
+Every key in them begins with a marker that mutations leave intact, and the sending user may touch no other key. So
 any change to another key is an unrequested write.
 """
 

@@ -1,7 +1,5 @@
 """Schedules on hosts that have only the permissions of `kv agent admit`."""
 
-import os
-
 import pytest
 
 from kvfleet.agent import access
@@ -11,10 +9,10 @@ from kvfleet.process.program import Program
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.events import SCHEDULES
 from kvstore.client import AsyncClient
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.steady import eventually
 
 PASSWORD = "correct horse battery"
-USER = "root" if os.geteuid() == 0 else ""
 
 
 @pytest.mark.parametrize("controller", [True, pytest.param(False, marks=pytest.mark.long)])
@@ -27,9 +25,9 @@ async def test_admitted_host_runs_schedules_or_reports_the_missing_permission(st
         AsyncClient(endpoints, user="agent-h1", password=PASSWORD) as host,
     ):
         await access.admit(root, "h1", PASSWORD, controller=controller)
-        overdue = Schedule(cron="* * * * *", program=Program(command="true", user=USER), since_ms=wall_ms() - 60_000)
+        overdue = Schedule(cron="* * * * *", program=Program(command="true", user=RUN_AS), since_ms=wall_ms() - 60_000)
         await schedules_table(root).put("backup", overdue)
-        scheduler, runner = Scheduler(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, USER)
+        scheduler, runner = Scheduler(host, "h1"), ScheduledRuns(host, "h1", lambda: "agent", ("*",), tmp_path, RUN_AS)
         for component in (scheduler, runner):
             await component.start()
         try:

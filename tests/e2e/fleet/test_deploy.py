@@ -22,6 +22,7 @@ from kvcluster.topology import free_ports
 from tests.support.cli.json_shapes import shape_of
 from tests.support.fleet import wheels
 from tests.support.fleet.callers import Outcomes, send_requests
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.steady import wait_for
 
 pytestmark = [
@@ -64,7 +65,7 @@ class DeployHost:
         }
         (directory / "agent.toml").write_text(
             f'[agent]\nlisten = "{listen}"\nlisten_proxy = "{self.proxy}"\naddress = "127.0.0.1"\n'
-            f'services = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
+            f'services = ["*"]\nuser = "{RUN_AS}"\n'
         )
         (directory / "quick.toml").write_text(QUICK_STRATEGY)
         self.agent = self.start()
@@ -191,7 +192,7 @@ def test_settings_are_changed_compared_and_rolled_back(host: DeployHost) -> None
 def test_logs_are_read_from_any_host(host: DeployHost) -> None:
     (host.directory / "second.toml").write_text(
         '[agent]\nname = "second"\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\ndata_dir = "second"\n'
-        f'services = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
+        f'services = ["*"]\nuser = "{RUN_AS}"\n'
     )
     second = host.start("second.toml")
     try:

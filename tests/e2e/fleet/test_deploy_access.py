@@ -1,7 +1,6 @@
 """Only users with the documented permissions can make a host run something, through any interface."""
 
 import asyncio
-import os
 import re
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
@@ -33,13 +32,13 @@ from kvfleet.process.runner import Runner
 from kvfleet.registry.agent import Agent
 from kvstore.client import AsyncClient
 from kvstore.errors import Forbidden, KvError, Unauthenticated
+from tests.support.fleet.hosts import RUN_AS
 
 pytestmark = pytest.mark.long
 ROOT_PASSWORD = "a long password of root"
 PASSWORD = "a long password of a user"
-RUN_AS_USER = "root" if os.geteuid() == 0 else ""
 WRITE, LEASE = ["write", "delete"], ["write", "delete", "lease"]
-# (verbs, key) or (verbs, prefix/), as docs/services/deploy.md and docs/services/discovery.md have them.
+# (verbs, key) or (verbs, prefix/), as docs/services/deploy.md and docs/services/discovery.md list them.
 ROLES = {
     "web-1": [
         (LEASE, "fleet/up/web-1"),
@@ -94,18 +93,16 @@ async def test_running_a_service_requires_its_role(kv_cluster: ClusterFactory, t
             clients[name] = await stack.enter_async_context(client)
 
         agent = Agent(clients["web-1"], tmp_path / "agent", name="web-1", address="127.0.0.1")
-        runner = Runner(agent, tmp_path / "agent", user=RUN_AS_USER)
+        runner = Runner(agent, tmp_path / "agent", user=RUN_AS)
         assignments = AssignmentSync(
-            clients["web-1"], agent, runner, tmp_path / "agent", services=("shop",), labels={}, user=RUN_AS_USER
+            clients["web-1"], agent, runner, tmp_path / "agent", services=("shop",), labels={}, user=RUN_AS
         )
         controller = Controller(clients["web-1"], "web-1", agent.registry)
         await agent.start()
         await assignments.start({})
         await controller.start()
         application = AgentApi(agent).application
-        DeployApi(runner, assignments, RUN_AS_USER, lambda token: AsyncClient(endpoints, token=token)).add_to(
-            application
-        )
+        DeployApi(runner, assignments, RUN_AS, lambda token: AsyncClient(endpoints, token=token)).add_to(application)
         http_runner = web.AppRunner(application)
         await http_runner.setup()
         await web.TCPSite(http_runner, "127.0.0.1", 0).start()

@@ -62,7 +62,7 @@ def test_reload_keeps_requests_in_progress_and_closes_idle_connections(host):
         slow = pool.submit(host.curl, "shop", "/sleep/30")
         wait_for(lambda: 'fleet_requests_active{service="shop"} 1.0' in host.metrics())
         host.deploy("other")  # a new route needs a reload
-        assert idle.sock.recv(1) == b""  # its next request would go to the instances of before the reload
+        assert idle.sock.recv(1) == b""  # its next request would reach the instances from before the reload
         assert slow.result()[0] == 200
 
 

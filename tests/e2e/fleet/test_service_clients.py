@@ -16,7 +16,7 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
-from tests.support.fleet.hosts import PATIENCE_S, Host
+from tests.support.fleet.hosts import PATIENCE_S, AgentProcess
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -34,7 +34,7 @@ INSTALL_EXTRAS = Path(__file__).parents[3] / "cluster/install-extras.sh"
 class MovingService:
     """A registered HTTP service that responds with its own address, and can move to another."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: AgentProcess) -> None:
         self._host = host
         self._stack = ExitStack()
         self.port = 0
@@ -83,15 +83,15 @@ def extras(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def agent(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[Host]:
-    host = Host("web", tmp_path, ",".join(kv_cluster(1).endpoints), AGENT_CONFIG)
+def agent(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[AgentProcess]:
+    host = AgentProcess("web", tmp_path, ",".join(kv_cluster(1).endpoints), AGENT_CONFIG)
     host.start()
     yield host
     host.stop()
 
 
 @pytest.fixture
-def shop(agent: Host) -> Iterator[MovingService]:
+def shop(agent: AgentProcess) -> Iterator[MovingService]:
     service = MovingService(agent)
     yield service
     service.close()
@@ -130,7 +130,7 @@ def assert_follows_moves(shop: MovingService, discover: Callable[[], str]) -> No
 
 @pytest.mark.parametrize("name", ["prometheus", "vmagent"])
 def test_monitoring_scrapes_the_registered_instances(
-    extras: Path, agent: Host, shop: MovingService, tmp_path: Path, name: str
+    extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path, name: str
 ) -> None:
     (port,) = free_ports(1)
     discovery = (
@@ -163,7 +163,7 @@ def test_monitoring_scrapes_the_registered_instances(
 
 
 def test_haproxy_routes_requests_to_the_service_instances(
-    extras: Path, agent: Host, shop: MovingService, tmp_path: Path
+    extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path
 ) -> None:
     (port,) = free_ports(1)
     (tmp_path / "haproxy.cfg").write_text(f"""
@@ -188,7 +188,7 @@ backend shop
 
 
 def test_nginx_follows_a_service_that_keeps_its_port(
-    extras: Path, agent: Host, shop: MovingService, tmp_path: Path
+    extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path
 ) -> None:
     """nginx asks only for addresses, and keeps resolving names that it holds in a variable."""
     port, fixed = free_ports(2)
@@ -213,7 +213,7 @@ http {{
             wait_for(lambda location=location: http_get(f"http://127.0.0.1:{port}/") == location)
 
 
-def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: MovingService, tmp_path: Path) -> None:
+def test_traefik_routes_by_the_catalog(extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     arguments = [
         f"--entrypoints.web.address=127.0.0.1:{port}",
@@ -228,7 +228,7 @@ def test_traefik_routes_by_the_catalog(extras: Path, agent: Host, shop: MovingSe
         assert_follows_moves(shop, lambda: http_get(f"http://127.0.0.1:{port}/", host="shop.example"))
 
 
-def test_py_consul_waits_for_changes(extras: Path, agent: Host, shop: MovingService, tmp_path: Path) -> None:
+def test_py_consul_waits_for_changes(extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path) -> None:
     """py-consul loops over blocking queries, each with the index of the previous response."""
     if not (extras / "bin/python").exists():
         pytest.skip("py-consul is not here, and cluster/install-extras.sh --discovery could not install it")

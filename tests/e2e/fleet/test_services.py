@@ -17,7 +17,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import free_ports
 from kvfleet.agent.settings import load
 from tests.support.cli.json_shapes import shape_of
-from tests.support.fleet.hosts import PATIENCE_S, Host
+from tests.support.fleet.hosts import PATIENCE_S, AgentProcess
 from tests.support.pages import blocks, run_commands
 from tests.support.steady import wait_for
 
@@ -32,7 +32,7 @@ check = {{http = "/", interval_s = 0.2, timeout_s = 30, fall = 1, rise = 1}}
 """
 
 
-def service_json(host: Host, *arguments: str) -> Any:
+def service_json(host: AgentProcess, *arguments: str) -> Any:
     """Run `kv service ... -o json`, check that the output has the documented shape, and return it."""
     document = host.json(*arguments)
     # The output of `list` has one member for each service.
@@ -55,8 +55,8 @@ def test_service_is_discovered_from_another_host_until_deregistered(
 ) -> None:
     endpoints = ",".join(kv_cluster(1).endpoints)
     web, other = (
-        Host("web", tmp_path, endpoints, AGENT_CONFIG.format(port=web_server_port)),
-        Host("other", tmp_path, endpoints),
+        AgentProcess("web", tmp_path, endpoints, AGENT_CONFIG.format(port=web_server_port)),
+        AgentProcess("other", tmp_path, endpoints),
     )
     try:
         web.start()

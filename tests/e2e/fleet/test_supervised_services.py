@@ -1,7 +1,6 @@
 """`kv agent` as a supervisor: its services survive it, whenever it is killed."""
 
 import json
-import os
 import random
 import socket
 import subprocess
@@ -14,6 +13,7 @@ import pytest
 
 from kvfleet.agent.settings import load
 from kvfleet.process.logs import log_files
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.pages import blocks, run_commands
 from tests.support.steady import wait_for
 
@@ -24,7 +24,7 @@ AGENT_CONFIG = f"""
 [agent]
 listen = "127.0.0.1:0"
 address = "127.0.0.1"
-user = "{"root" if os.geteuid() == 0 else ""}"
+user = "{RUN_AS}"
 [service.printer]
 command = "echo begins; [ $SERVICE_ID = printer-1 ] || exec sleep 1000; {COUNTER_SCRIPT}"
 log_mib = 1
@@ -64,7 +64,9 @@ def host(tmp_path: Path) -> Iterator[AgentHost]:
 
 @pytest.mark.long
 def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost) -> None:
-    """Each agent has one instance more to start, and is killed about when it does: before, during or after the fork."""
+    """Each new agent has one more instance to start, and is killed at about that moment: before, during or after the
+    fork.
+    """
     rng, rounds = random.Random(7), 20
     for number in range(1, rounds + 1):
         (host.directory / "agent.toml").write_text(f"{AGENT_CONFIG}replicas = {number}\n")

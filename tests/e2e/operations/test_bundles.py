@@ -1,6 +1,6 @@
 """Nodes from bundles, installed below root prefixes and started on loopback addresses: members, applications, restores.
 
-tests/e2e/manual/test_production_page.py has the same with systemd, on separate hosts.
+tests/e2e/manual/test_production_pages.py has the same with systemd, on separate hosts.
 """
 
 import shlex

@@ -12,7 +12,7 @@ import pytest
 from kvcluster.lifecycle import bring_up
 from kvcluster.supervisor import Cluster
 from kvstore.client import Client
-from tests.support.fleet.hosts import PATIENCE_S, Host
+from tests.support.fleet.hosts import PATIENCE_S, AgentProcess
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -141,7 +141,9 @@ class WebhookReceiver(BaseHTTPRequestHandler):
 
 
 def test_cloudevents_reads_what_it_has_sent(extras_python: Path, cluster: Cluster, tmp_path: Path) -> None:
-    host = Host("web", tmp_path, cluster.topology.node("n2").http, '[agent]\nlisten = "127.0.0.1:0"\nevents = true\n')
+    host = AgentProcess(
+        "web", tmp_path, cluster.topology.node("n2").http, '[agent]\nlisten = "127.0.0.1:0"\nevents = true\n'
+    )
     server = HTTPServer(("127.0.0.1", 0), WebhookReceiver)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     host.start()

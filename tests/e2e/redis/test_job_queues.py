@@ -22,15 +22,21 @@ from redis import Redis
 
 from kvcluster.faults import heal, partition
 from kvcluster.lifecycle import bring_up
-from tests.support.programs.job_libraries import APPS, WORKERS, Application, Fault, install, unexplained_repetitions
+from tests.support.programs.job_libraries import (
+    APPS,
+    RQ_LOCKS,
+    WORKERS,
+    Application,
+    Fault,
+    install,
+    unexplained_repetitions,
+)
 
 pytestmark = pytest.mark.long
 
 PATIENCE_S = 300
 FAULT_PHASE_S = float(os.environ.get("KV_TEST_JOBS_SECONDS", "60"))
 NODE_FAULTS = ("kill", "pause", "cut")
-# RQ's workers hold these while they look for abandoned jobs. One that is interrupted leaves them for up to 15 minutes.
-RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 
 
 @pytest.fixture(scope="module")
@@ -120,7 +126,9 @@ class Nemesis:
         self.node_faults.append(Fault(kind, started_at, time.monotonic()))
 
     def finish(self):
-        """Kill dramatiq's worker once more, because jobs whose fetch got no reply wait for its end; await all kills."""
+        """Kill dramatiq's worker once more, since a job whose fetch got no reply is requeued only when its worker dies.
+        Then wait for all kills.
+        """
         self.apps["dramatiq"].hang("in-job")
         poll_until(lambda: not any((app.folder / "in-job").exists() for app in self.apps.values()), self.supervise)
         self.wait(2)

@@ -26,7 +26,7 @@ from redis.retry import Retry
 from kvcluster.faults import heal, partition
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
-from tests.support.programs.job_libraries import ROOT, install
+from tests.support.programs.job_libraries import ROOT, RQ_LOCKS, install
 from tests.support.programs.sentinel_fleet import WORKERS, SentinelApplication, write_guide_files
 from tests.support.steady import wait_for
 
@@ -39,8 +39,6 @@ CACHE_BYTES_MAX = 500_000  # ten of Django's pages
 PASSWORD = "a-password-for-the-test"
 RETRY = Retry(ConstantBackoff(0.1), 1_000)
 HAPROXY = shutil.which("haproxy", path=f"{os.environ['PATH']}{os.pathsep}/usr/sbin")
-# RQ's workers hold these while they look for abandoned jobs. One that is interrupted leaves them for up to 15 minutes.
-RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 
 
 @pytest.fixture(scope="module")

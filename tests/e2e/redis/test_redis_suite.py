@@ -22,7 +22,7 @@ pytestmark = [
 
 UNITS = ["type/list", "type/hash", "type/set", "type/zset", "multi", "pubsub", "scripting"]
 
-# Between tests the suite tunes encodings, resets statistics and measures memory. That is not sent.
+# Between tests the suite tunes encodings, resets statistics and measures memory. Those commands are skipped.
 SKIP_TUNING_SCRIPT = """
 rename ::redis::__dispatch__ ::redis::__send__
 proc ::redis::__dispatch__ {id method args} {

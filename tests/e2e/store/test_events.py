@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
-from tests.support.fleet.hosts import Host
+from tests.support.fleet.hosts import RUN_AS, AgentProcess
 from tests.support.pages import blocks
 from tests.support.steady import wait_for
 
@@ -47,10 +47,9 @@ def webhook_url() -> Iterator[str]:
 @pytest.fixture
 def endpoints(kv_cluster: ClusterFactory, tmp_path: Path) -> Iterator[str]:
     (table,) = (block.text for block in blocks(PAGE) if block.language == "toml")
-    user = "root" if os.geteuid() == 0 else ""
-    config = table.replace("[agent]", f'[agent]\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\nuser = "{user}"')
+    config = table.replace("[agent]", f'[agent]\nlisten = "127.0.0.1:0"\naddress = "127.0.0.1"\nuser = "{RUN_AS}"')
     endpoints = ",".join(kv_cluster(1).endpoints)
-    host = Host("web", tmp_path, endpoints, config)
+    host = AgentProcess("web", tmp_path, endpoints, config)
     host.start()
     yield endpoints
     host.stop()

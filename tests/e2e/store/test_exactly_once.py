@@ -138,7 +138,7 @@ async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes
         shutil.rmtree(directory)
         copy.rename(directory)
         await asyncio.to_thread(cluster.start, name)
-        # At once, while the node knows nothing of what it did since the copy was made.
+        # Write immediately, before the node learns what it did after the copy was made.
         await write_at_one(cluster, name, ledger, f"restored {number}", 5)
         await asyncio.to_thread(cluster.wait_ready, [name], PATIENCE_S)
         await write_at_one(cluster, name, ledger, f"caught up {number}", 5)

@@ -39,7 +39,7 @@ async def collect_events(watch: AsyncWatch, seen: list[WatchEvent]) -> None:
 
 
 async def disconnect(watch: AsyncWatch, times: int, done: asyncio.Event) -> int:
-    """Cuts the connection of the watch at random moments, until `times` or `done`."""
+    """Cut the connection of the watch at random moments, `times` times or until `done` is set."""
     rng = random.Random(7)
     cut = 0
     while cut < times and not done.is_set():

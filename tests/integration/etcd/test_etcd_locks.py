@@ -10,7 +10,7 @@ from kvstore.etcd.proto import lock_pb2
 from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from tests.support.programs.etcd import Stub, channel
-from tests.support.programs.etcdctl import ETCDCTL, Ctl
+from tests.support.programs.etcdctl import ETCDCTL, AsyncEtcdctl
 from tests.support.servers.etcd_server import EtcdFixture
 
 
@@ -41,7 +41,7 @@ async def is_held_by_another(client: AsyncClient) -> bool:
 @pytest.mark.skipif(ETCDCTL is None, reason="etcdctl is not here: cluster/install-extras.sh")
 async def test_kv_lock_and_etcdctl_lock_exclude_each_other(endpoints: tuple[AsyncClient, str]) -> None:
     client, etcd_address = endpoints
-    ctl = Ctl(etcd_address)
+    ctl = AsyncEtcdctl(etcd_address)
     async with client.lock("job"):
         waiting = asyncio.create_task(ctl("lock", "job", "echo", "mine"))
         await asyncio.wait([waiting], timeout=0.3)

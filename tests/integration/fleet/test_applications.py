@@ -23,7 +23,8 @@ from kvfleet.events.schedules import Run, RunState, Schedule, last_runs_table, s
 from kvfleet.process.program import Program
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, NotFound
-from tests.support.fleet.in_process_hosts import NEVER_HEALTHY, RUN_AS, SLEEPER, client, final_status, hosts
+from tests.support.fleet.hosts import RUN_AS
+from tests.support.fleet.in_process_hosts import NEVER_HEALTHY, SLEEPER, client, final_status, hosts
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 

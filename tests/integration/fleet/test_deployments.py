@@ -62,11 +62,11 @@ from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, MembershipRefused, NotFound, PreconditionFailed, Unavailable
 from kvstore.telemetry.metric_table import AGENT_ROWS
 from tests.support.fleet import wheels
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.fleet.in_process_hosts import (
     NEVER_HEALTHY,
-    RUN_AS,
     SLEEPER,
-    Host,
+    InProcessHost,
     client,
     final_status,
     hosts,
@@ -334,7 +334,7 @@ async def test_settings_and_secrets_reach_only_the_hosts_of_a_service(
     assert one.assignments._preparer.redact(f"shop/{release}", "hunter2") == "***"
 
 
-async def reinstall(client: AsyncClient, hosts: Callable, host: Host) -> Host:
+async def reinstall(client: AsyncClient, hosts: Callable, host: InProcessHost) -> InProcessHost:
     """Starts a host with the same name and an empty disk, once the previous one no longer counts as alive."""
     name, home = host.agent.name, host.runner.supervisor.task_dir("x").parents[1]
     await host.stack.aclose()

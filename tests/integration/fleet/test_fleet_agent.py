@@ -15,22 +15,16 @@ from kvfleet.registry.checks import HealthChecker
 from kvfleet.registry.rows import Check, HealthState, ServiceInstance, edit_instance, instances_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest, Forbidden, KvError, NotFound, RouteNotFound, StreamFull, UpgradeIncomplete
-from tests.support.fleet.in_process_hosts import wait_until_connected
-from tests.support.servers.http_server import HttpFixture
+from tests.support.fleet.in_process_hosts import client, wait_until_connected
 from tests.support.steady import eventually
+
+__all__ = ["client"]
 
 FAST_CHECK = Check(tcp=True, interval_s=0.1, timeout_s=60.0, rise=1, fall=2)
 
 
 def instance(name: str, port: int, **more: object) -> ServiceInstance:
     return ServiceInstance(f"{name}-{port}", name, "127.0.0.1", port, 0, **{"check": FAST_CHECK} | more)
-
-
-@pytest.fixture
-async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
-    host, port = node.server.address
-    async with AsyncClient([f"http://{host}:{port}"]) as client:
-        yield client
 
 
 @pytest.fixture

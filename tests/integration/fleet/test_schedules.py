@@ -1,7 +1,6 @@
 """Schedules: their due times, and that each run starts once; against the HTTP server with a store in memory."""
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -32,10 +31,9 @@ from kvfleet.process.program import Program
 from kvfleet.registry.rows import Host, Roles, hosts_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
-
-USER = "root" if os.geteuid() == 0 else ""
 
 
 def ms(text: str, zone: str = "UTC") -> int:
@@ -142,10 +140,10 @@ async def has_ticks(client: AsyncClient, count: int) -> bool:
 
 async def test_command_runs_on_one_host_and_its_result_is_published(client: AsyncClient, tmp_path: Path) -> None:
     clock = Clock()
-    program = Program(command=f"echo $SCHEDULE_DUE >> {tmp_path}/ran; exit 3", user=USER)
+    program = Program(command=f"echo $SCHEDULE_DUE >> {tmp_path}/ran; exit 3", user=RUN_AS)
     await schedules_table(client).put("backup", Schedule(cron="1 0 * * *", program=program, since_ms=clock.now_ms))
     hosts = [
-        ScheduledRuns(client, name, lambda name=name: f"agent-{name}", allowed, tmp_path / name, USER)
+        ScheduledRuns(client, name, lambda name=name: f"agent-{name}", allowed, tmp_path / name, RUN_AS)
         for name, allowed in (("h1", ("back*",)), ("h2", ("*",)), ("h3", ("other",)))
     ]
     leader = Scheduler(client, "h1", clock)
@@ -171,7 +169,7 @@ async def test_no_command_runs_for_a_world_writable_store(
     cluster_mock = AsyncMock(return_value=members)
     program = Program(command=f"touch {tmp_path}/ran")
     await schedules_table(client).put("backup", Schedule(cron="* * * * *", program=program))
-    host = ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER)
+    host = ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", RUN_AS)
     if already_running:
         await host.start()
         async with asyncio.timeout(60):
@@ -307,7 +305,7 @@ async def test_the_next_agent_adopts_a_running_command(
     program, trace = Program(command=script, directory=str(tmp_path)), tmp_path / "trace"
     await schedules_table(client).put("backup", Schedule(cron="* * * * *", program=program))
     await last_runs_table(client).put("backup", Run(1))
-    first, second = (ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", USER) for _ in range(2))
+    first, second = (ScheduledRuns(client, "h1", lambda: "agent", ("*",), tmp_path / "h1", RUN_AS) for _ in range(2))
     await first.start()
     await eventually(AsyncMock(side_effect=trace.exists))
     await first.stop()

@@ -23,9 +23,9 @@ from kvfleet.process.procfiles import ReleaseFailed, run_release
 from kvfleet.process.program import Program, build_task, read_procfile
 from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import BadRequest
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.steady import wait_for
 
-ME = "root" if os.geteuid() == 0 else ""
 PATIENCE_S = 60.0
 PYTHONPATH_ENV = {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}
 
@@ -40,7 +40,7 @@ def supervisor(tmp_path: Path) -> Iterator[Supervisor]:
 
 
 def start(supervisor: Supervisor, task_id: str, command: str, **more: object) -> None:
-    supervisor.start(task_id, build_task(Program(command=command, **more), {"PORT": "7"}, user=ME))
+    supervisor.start(task_id, build_task(Program(command=command, **more), {"PORT": "7"}, user=RUN_AS))
 
 
 def test_process_is_restarted_and_its_output_kept(supervisor: Supervisor) -> None:
@@ -104,7 +104,7 @@ def count_shims(home: Path) -> int:
 @pytest.mark.parametrize("when", ["before the task is sent", "at once"])
 def test_agent_killed_during_a_start_starts_the_task_once(supervisor: Supervisor, tmp_path: Path, when: str) -> None:
     result = subprocess.run(
-        [sys.executable, "-c", CRASHING_AGENT_SCRIPT, tmp_path / "tasks", ME, when], env=os.environ | PYTHONPATH_ENV
+        [sys.executable, "-c", CRASHING_AGENT_SCRIPT, tmp_path / "tasks", RUN_AS, when], env=os.environ | PYTHONPATH_ENV
     )
     assert result.returncode == -signal.SIGKILL
     start(supervisor, "a", "echo begins; exec sleep 100")  # by the next agent, which cannot know of it
@@ -196,7 +196,9 @@ def test_task_ignoring_the_stop_signal_is_killed_with_its_descendants(supervisor
 def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
     import msgspec
 
-    task = msgspec.structs.replace(build_task(Program(command="exec sleep 99", stop_s=0.2), {}, user=ME), lease=True)
+    task = msgspec.structs.replace(
+        build_task(Program(command="exec sleep 99", stop_s=0.2), {}, user=RUN_AS), lease=True
+    )
     supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 2 * PATIENCE_S)
     supervisor.start("a", task)
     wait_for(lambda: supervisor.status("a").state == "running")
@@ -207,7 +209,7 @@ def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
 
 def test_program_inherits_none_of_the_agents_own_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KV_PASSWORD", "secret")
-    task = build_task(Program(command="env", env={"A": "b"}), {"PORT": "7"}, user=ME)
+    task = build_task(Program(command="env", env={"A": "b"}), {"PORT": "7"}, user=RUN_AS)
     assert "KV_PASSWORD" not in task.env
     assert (task.env["A"], task.env["PORT"]) == ("b", "7")
 
@@ -315,12 +317,12 @@ async def test_procfile_release_line_runs_once_with_its_env_file(supervisor: Sup
     (tmp_path / ".env").write_text("LEVEL=debug\nCODE=0\nPORT=5000\n")
     lines = services_from_commands(str(tmp_path / "Procfile"), ())
     assert [(each.port, each.env["PORT"]) for each in (lines["web"], lines["mail"])] == [(5000, "5000"), (0, "5100")]
-    await run_release(lines["release"], ["web-1"], tmp_path, ME)
+    await run_release(lines["release"], ["web-1"], tmp_path, RUN_AS)
     with pytest.raises(ReleaseFailed, match="ended with status 3, so nothing was started\nwhy"):
-        await run_release(Program(command="echo why; exit 3"), ["web-1"], tmp_path, ME)
+        await run_release(Program(command="echo why; exit 3"), ["web-1"], tmp_path, RUN_AS)
     start(supervisor, "web-1", "echo runs; exec sleep 100")
     first_line(supervisor, "web-1")
-    await run_release(lines["release"], ["web-1"], tmp_path, ME)  # only the agent restarts
+    await run_release(lines["release"], ["web-1"], tmp_path, RUN_AS)  # only the agent restarts
     assert (tmp_path / "migrations").read_text() == "debug\n"
 
 

@@ -80,14 +80,6 @@ async def receiver() -> AsyncIterator[Receiver]:
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[HttpFixture]:
-    node = HttpFixture()
-    await node.server.start()
-    yield node
-    await node.server.close()
-
-
-@pytest.fixture
 async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(fleet_limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
     monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)

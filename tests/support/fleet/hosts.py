@@ -1,6 +1,7 @@
 """Host agents as processes for tests: started, killed, and queried with `kv service`."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,10 +10,12 @@ from typing import Any
 from tests.support.steady import wait_for
 
 PATIENCE_S = 60.0
+# An agent that runs as root needs an explicit user for its services.
+RUN_AS = "root" if os.geteuid() == 0 else ""
 
 
-class Host:
-    """A host's agent, which tests start, kill and query."""
+class AgentProcess:
+    """The agent of one host as a subprocess, and `kv` commands on that host."""
 
     def __init__(self, name: str, directory: Path, endpoints: str, config: str = "") -> None:
         self.name = name
@@ -42,7 +45,7 @@ class Host:
         return self.run("service", *arguments)
 
     def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Any command of kv, on this host."""
+        """Run any `kv` command on this host."""
         command = [sys.executable, "-m", "kvcli", *arguments]
         return subprocess.run(command, env=self._env, capture_output=True, text=True, timeout=PATIENCE_S)
 

@@ -1,7 +1,6 @@
 """Hosts that run deployments inside the process of a test, and their fixtures."""
 
 import asyncio
-import os
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack
@@ -24,18 +23,18 @@ from kvfleet.registry.agent import Agent
 from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
 from kvstore.state.records import record_of
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
-RUN_AS = "root" if os.geteuid() == 0 else ""
 QUICK_STRATEGY = DeploymentStrategy(min_ready_s=0.0, deadline_s=60.0)
 SLEEPER = ServiceSpec(command="echo begins; exec sleep 1000", drain_s=0.0, strategy=QUICK_STRATEGY)
 # For a command that crashes: without a check it would count as healthy if the machine stalls before it has ended.
 NEVER_HEALTHY = Check(tcp=True)
 
 
-class Host:
-    """An agent with everything that it runs."""
+class InProcessHost:
+    """An agent with its runner, its assignments and a controller."""
 
     def __init__(self, client: AsyncClient, directory: Path, name: str, services: tuple[str, ...]) -> None:
         self.agent = Agent(client, directory / name, name=name, address="127.0.0.1")
@@ -87,12 +86,12 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(limits, name, value)
     monkeypatch.setattr(limits, "FLEET_CRASHES_MAX", 1)
     monkeypatch.setattr("kvfleet.host.assignments._KEY_SHARING_INTERVAL_S", 0.1)
-    running: list[Host] = []
+    running: list[InProcessHost] = []
 
     async def start(
         name: str, services: tuple[str, ...] = ("*",), local: Mapping[str, Assignment] | None = None
-    ) -> Host:
-        host = Host(client, tmp_path, name, services)
+    ) -> InProcessHost:
+        host = InProcessHost(client, tmp_path, name, services)
         running.append(host)
         await host.start(local or {})
         return host
@@ -104,7 +103,7 @@ async def hosts(client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyP
         await asyncio.gather(*(host.runner.supervisor.stop(task) for task in host.pids()))
 
 
-async def wait_until_placeable(*hosts: Host) -> None:
+async def wait_until_placeable(*hosts: InProcessHost) -> None:
     """Waits until the controller, which is one of `hosts`, can place instances on all of them."""
     names = {host.agent.name for host in hosts}
     await eventually(

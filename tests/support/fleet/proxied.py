@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from kvcluster.topology import free_ports
+from tests.support.fleet.hosts import RUN_AS
 from tests.support.steady import wait_for
 
 needs_haproxy = pytest.mark.skipif(shutil.which("haproxy", path="/usr/sbin:/usr/bin") is None, reason="needs haproxy")
@@ -79,8 +80,7 @@ class ProxiedHost:
         (directory / "app.py").write_text(APPLICATION)
         (directory / "agent.toml").write_text(
             f'[agent]\nname = "{name}"\nlisten = "127.0.0.1:{self.api}"\nlisten_proxy = "127.0.0.1:{self.port}"\n'
-            f'address = "127.0.0.1"\nservices = ["*"]\nuser = "{"root" if os.geteuid() == 0 else ""}"\n'
-            + settings.format(tls_port=self.tls_port)
+            f'address = "127.0.0.1"\nservices = ["*"]\nuser = "{RUN_AS}"\n' + settings.format(tls_port=self.tls_port)
         )
 
     def kv(self, *arguments: str, code: int = 0) -> str:

@@ -1,4 +1,4 @@
-"""A store with TLS and auth, agents and HAProxy on hosts of their own, set up with the commands of the pages."""
+"""A store with TLS and auth, agents and HAProxy on separate hosts, set up with the commands of the manual."""
 
 import json
 import shutil

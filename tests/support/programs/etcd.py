@@ -27,7 +27,7 @@ class Etcd:
         self.address = f"{HOST}:{client}"
         self._log = directory / "etcd.log"
         urls = [f"http://{self.address}", f"http://{HOST}:{peer}"]
-        program = PROGRAM or "etcd"  # it may have been installed since
+        program = PROGRAM or "etcd"  # it may have been installed after this module was imported
         self._command = [program, "--data-dir", str(directory / "etcd"), "--initial-cluster", f"default={urls[1]}"]
         for kind, url in (("client", urls[0]), ("peer", urls[1])):
             advertised = "advertise-client-urls" if kind == "client" else "initial-advertise-peer-urls"

@@ -7,7 +7,7 @@ import shutil
 ETCDCTL = shutil.which("etcdctl")
 
 
-class Ctl:
+class AsyncEtcdctl:
     """Runs etcdctl against one etcd endpoint."""
 
     def __init__(self, endpoint: str) -> None:

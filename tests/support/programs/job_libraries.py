@@ -20,6 +20,8 @@ WORKERS = {
 }
 # A job's acknowledgement follows its end within this time.
 ACKNOWLEDGED_WITHIN_S = 2.0
+# RQ's workers hold these while they look for abandoned jobs. One that is interrupted leaves them for up to 15 minutes.
+RQ_LOCKS = ("rq:clean_registries:default", "rq:clean_started_registry:default")
 
 
 def install(folder):
@@ -44,8 +46,9 @@ class Fault(NamedTuple):
 
 
 def unexplained_repetitions(events, faults):
-    """The jobs that ran more often than faults explain. A fault explains one repetition of each job that was in flight:
-    between its enqueuing and the acknowledgement of its last run but one."""
+    """Return the jobs that ran more often than faults explain. A fault explains one repetition of each job that was in
+    flight, that is, between its enqueuing and the acknowledgement of its second-to-last run.
+    """
     sent, runs = {}, defaultdict(list)
     for event in events:
         if event.kind == "sent":

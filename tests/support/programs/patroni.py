@@ -34,7 +34,7 @@ class Server:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Starts Patroni, which does the rest."""
+        """Start Patroni, which starts PostgreSQL."""
         if not self._home.exists():
             self._home.mkdir()
             cluster = self._cluster
@@ -89,7 +89,7 @@ class Server:
 
 
 class PatroniCluster:
-    """Two servers. `etcd`: Patroni's settings of that name."""
+    """Two servers. `etcd`: the `etcd3` section of Patroni's configuration."""
 
     def __init__(self, directory: Path, postgres: Path, patroni: Path, etcd: dict[str, Any]) -> None:
         self.directory = directory

@@ -1,4 +1,6 @@
-"""Celery pops a job, and then records it as unacknowledged. In between only the worker has it."""
+"""Records the jobs that Celery drops. It pops a job before it stores it as unacknowledged; in between, only the worker
+has it.
+"""
 
 import ledger
 from kombu.transport.redis import QoS
