@@ -311,7 +311,7 @@ class Server:
             cluster_id=identity.cluster_id,
             events=node,
             authorize=peers.authorize,
-            stranger=peers.accept_non_member,
+            admits_unknown=peers.accept_non_member,
             has_log=lambda: node.engine.has_log,
             tls=None if tls is None else PeerTls(tls),
             on_incoming=peers.peer_connected,

@@ -77,8 +77,8 @@ class Caller(NamedTuple):
 
 
 class Authenticator:
-    """One for each node. `keys` and `audience` verify JWTs, if any are accepted. `token_s`: the lifetime
-    of its tokens. `required`: admit no client until auth has been enabled (`kvstore.auth.first_start`).
+    """Authenticates the callers of one node. `keys` and `audience` verify JWTs, if any are accepted. `token_s`: the
+    lifetime of its tokens. `required`: admit no client until auth has been enabled (`kvstore.auth.first_start`).
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class Authenticator:
         self._tries = LoginThrottle(self.monotonic)
         self.known: dict[str, Caller] = {}
         """The caller of each verified Authorization header. The token may have expired since."""
-        store.on_auth_changed(self._changed)
+        store.on_auth_changed(self._on_auth_changed)
 
     def _needs_credentials(self) -> bool:
         return self.store.auth.enabled or self._is_closed()
@@ -124,11 +124,13 @@ class Authenticator:
         return self._required and awaits_auth(self.store.auth)
 
     def _check_open(self) -> None:
-        """Not Unauthenticated: the credentials may be right, and the client should try another node."""
+        """Raises Unavailable until required auth is enabled; not Unauthenticated, so that the client tries another
+        node.
+        """
         if self._is_closed():
             raise Unavailable(f"this node does not accept clients yet: {self.not_ready()}")
 
-    def _changed(self) -> None:
+    def _on_auth_changed(self) -> None:
         was_enabled, self.enabled = self.enabled, self._needs_credentials()
         self.known.clear()
         if self.enabled and not was_enabled:
@@ -157,24 +159,24 @@ class Authenticator:
                 raise Unauthenticated(
                     "auth is enabled and the request has no credentials; send a token (Authorization: Bearer TOKEN)"
                 )
-            return self._still_valid(Caller(user, "certificate"))
+            return self._require_valid(Caller(user, "certificate"))
         caller = self.known.get(authorization)
         if caller is None:
             if authorization[: len(_SCHEME)].lower() != _SCHEME:
                 raise Unauthenticated("the Authorization header must have the form Bearer TOKEN")
-            caller = self.of_token(authorization[len(_SCHEME) :].strip())
+            caller = self.authenticate_token(authorization[len(_SCHEME) :].strip())
             if len(self.known) >= limits.TOKENS_CACHED_MAX:
                 del self.known[next(iter(self.known))]
             self.known[authorization] = caller
-        return self._still_valid(caller)
+        return self._require_valid(caller)
 
-    def of_token(self, text: str) -> Caller:
-        """The holder of a token. Raises Unauthenticated, Unavailable."""
+    def authenticate_token(self, text: str) -> Caller:
+        """The caller that a token identifies. Raises Unauthenticated, Unavailable."""
         self._check_open()
         try:
             if text.startswith(tokens.PREFIX):
                 short = tokens.read_token(text, self.store.auth.keys)
-                return self._still_valid(Caller(short.user, "token", short.expires_s, short.since, key=short.key))
+                return self._require_valid(Caller(short.user, "token", short.expires_s, short.since, key=short.key))
             if self._keys is None:
                 raise BadToken("the token was not issued by this cluster, which accepts no external tokens")
             generation = self._keys.refresh()
@@ -182,9 +184,9 @@ class Authenticator:
         except BadToken as error:
             raise Unauthenticated(str(error)) from None
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX
-        return self._still_valid(Caller(claims.user, "jwt", expires_s, None, generation))
+        return self._require_valid(Caller(claims.user, "jwt", expires_s, None, generation))
 
-    def _still_valid(self, caller: Caller) -> Caller:
+    def _require_valid(self, caller: Caller) -> Caller:
         """Returns `caller` if its credentials are still valid."""
         auth = self.store.auth
         known = auth.users.get(caller.user)
@@ -202,19 +204,19 @@ class Authenticator:
 
     def rights(self, caller: Caller) -> Rights:
         """The present rights of `caller`. Raises Unauthenticated if its credentials are no longer valid."""
-        self._still_valid(caller)
+        self._require_valid(caller)
         return self.store.auth.rights(caller.user)
 
     # -- passwords
 
-    async def of_password(self, user: str, password: str, address: str, timeout_s: float) -> Caller:
+    async def authenticate_password(self, user: str, password: str, address: str, timeout_s: float) -> Caller:
         """The caller with this password. Raises Unauthenticated, TooManyTries, Overloaded. A password that is still
         queued after `timeout_s` is not checked: its client has moved to another node by then.
         """
         self._check_open()
         try:
             async with asyncio.timeout(timeout_s):
-                caller = await self._of_password(user, password, address)
+                caller = await self._throttled_check(user, password, address)
         except TimeoutError:
             late = Overloaded(
                 "the password could not be checked in time: too many logins are in progress", retry_after_s=1.0
@@ -234,25 +236,25 @@ class Authenticator:
             shown = user if user in self.store.auth.users else None
             self.audit.note(user=shown, source="password", address=address, kind="auth", what="login", code=code)
 
-    async def _of_password(self, user: str, password: str, address: str) -> Caller:
+    async def _throttled_check(self, user: str, password: str, address: str) -> Caller:
         await self._tries.acquire(user, address)
         valid = False
         try:
-            caller = await self._checked(user, password)
+            caller = await self._check_password(user, password)
             valid = True
             return caller
         finally:
             self._tries.end(user, address, counts=not valid)
 
-    async def _checked(self, user: str, password: str) -> Caller:
+    async def _check_password(self, user: str, password: str) -> Caller:
         record, since = self._record(user)
-        valid = await self.passwords.is_of(record, password)
+        valid = await self.passwords.verify_password(record, password)
         if not valid or self._record(user) != (record, since):
             # The password may be a new one that this node has not applied yet.
             with suppress(KvError):
                 await self.store.view(queries.revision(), timeout_s=_CATCH_UP_S)
             newer = self._record(user)
-            valid = newer != (record, since) and await self.passwords.is_of(newer[0], password)
+            valid = newer != (record, since) and await self.passwords.verify_password(newer[0], password)
             record, since = newer
         if not valid or self._record(user) != (record, since):
             raise Unauthenticated("the user or the password is wrong")
@@ -266,23 +268,23 @@ class Authenticator:
         if password is None:
             return b""
         if caller is None or not self.enabled:
-            return await self.passwords.record_of(password)
+            return await self.passwords.hash_password(password)
         rights = self.rights(caller)
         try:
-            self.need_of_password(caller, user, given=True)(rights)
+            self.permission_to_set_password(caller, user, given=True)(rights)
         except Forbidden:
             self.denied_total += 1
             raise
         if rights.anywhere(ADMIN):
-            return await self.passwords.record_of(password)
+            return await self.passwords.hash_password(password)
         self._tries.take(user, address)
         try:
-            return await self.passwords.record_of(password)
+            return await self.passwords.hash_password(password)
         finally:
             self._tries.end(user, address, counts=True)
 
-    def need_of_password(self, caller: Caller, user: str, *, given: bool) -> Need:
-        """What `caller` needs to set or remove the password of `user`."""
+    def permission_to_set_password(self, caller: Caller, user: str, *, given: bool) -> Need:
+        """The permission that `caller` needs to set or remove the password of `user`."""
         return permissions.set_password(caller.user, user, has_password=bool(self._record(user)[0]), removing=not given)
 
     def _record(self, user: str) -> tuple[bytes, int]:
@@ -293,12 +295,12 @@ class Authenticator:
         """A token for a password, and its lifetime in seconds. Raises AuthRefused if auth is disabled."""
         if not self.enabled:
             raise AuthRefused("auth is not enabled: no token is needed, and none is issued")
-        caller = await self.of_password(user, password, address, timeout_s)
-        await self._with_key(timeout_s)
+        caller = await self.authenticate_password(user, password, address, timeout_s)
+        await self._ensure_signing_key(timeout_s)
         token = ShortToken(user, caller.since or 0, self.now_s() + self._token_s)
         return tokens.sign(token, self.store.auth.keys), self._token_s
 
-    async def _with_key(self, timeout_s: float) -> None:
+    async def _ensure_signing_key(self, timeout_s: float) -> None:
         """Makes sure that there is a signing key: a cluster that was restored from a backup has none yet."""
         while not self.store.auth.keys:
             at = self.store.auth.revision

@@ -67,6 +67,6 @@ async def _enable(gate: Authenticator, password: str | None, users: Sequence[str
         password = secrets.token_urlsafe()  # root must have one; it logs in by certificate, and can set another
     for user in sorted(set(users) - auth.users.keys()):
         await store.write(commands.auth(USER_ADD, user, b""), timeout_s=_TIMEOUT_S)
-    record = b"" if password is None else await gate.passwords.record_of(password)
+    record = b"" if password is None else await gate.passwords.hash_password(password)
     await store.write(commands.auth(AUTH_ENABLE, signing_key(), record), timeout_s=_TIMEOUT_S)
     log.info("auth_enabled")

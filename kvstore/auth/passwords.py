@@ -29,8 +29,8 @@ _FORM: Final = Struct(f"<BBBB{_SALT_BYTES}s{_HASH_BYTES}s")
 _UNKNOWN_USER: Final = _FORM.pack(_VERSION, _LOG2_N, _R, _P, bytes(_SALT_BYTES), bytes(_HASH_BYTES))
 
 
-def record_of(password: str) -> bytes:
-    """A new record of `password`. Slow. Raises BadRequest for one that is too short or too long."""
+def hash_password(password: str) -> bytes:
+    """A new salted hash record of `password`. Slow. Raises BadRequest if it is too short or too long."""
     data = password.encode()
     if not limits.PASSWORD_BYTES_MIN <= len(data) <= limits.PASSWORD_BYTES_MAX:
         raise BadRequest(f"a password must have {limits.PASSWORD_BYTES_MIN} to {limits.PASSWORD_BYTES_MAX} bytes")
@@ -38,7 +38,7 @@ def record_of(password: str) -> bytes:
     return _FORM.pack(_VERSION, _LOG2_N, _R, _P, salt, _hash(data, salt, _LOG2_N, _R, _P))
 
 
-def is_of(record: bytes, password: str) -> bool:
+def verify_password(record: bytes, password: str) -> bool:
     """Whether `password` matches `record`; an empty record matches nothing. Always slow."""
     data = password.encode("utf-8", "surrogatepass")[: limits.PASSWORD_BYTES_MAX + 1]
     valid = len(record) == _FORM.size and record[0] == _VERSION
@@ -52,7 +52,7 @@ def _hash(data: bytes, salt: bytes, log2_n: int, r: int, p: int) -> bytes:
 
 
 class Passwords:
-    """Runs these functions in a few threads."""
+    """Hashes and verifies passwords in a small thread pool."""
 
     def __init__(self) -> None:
         self._workers: ThreadPoolExecutor | None = None
@@ -60,12 +60,12 @@ class Passwords:
         self._key = secrets.token_bytes(_HASH_BYTES)
         self._verified: dict[bytes, bytes] = {}
 
-    async def record_of(self, password: str) -> bytes:
-        """See the function. Raises Overloaded, too."""
-        return await self._run(lambda: record_of(password))
+    async def hash_password(self, password: str) -> bytes:
+        """Run `hash_password` in the pool. Also raises Overloaded."""
+        return await self._run(lambda: hash_password(password))
 
-    async def is_of(self, record: bytes, password: str) -> bool:
-        """See the function. Raises Overloaded.
+    async def verify_password(self, record: bytes, password: str) -> bool:
+        """Run `verify_password` in the pool. Raises Overloaded.
 
         Redis clients log in on every connection, and all at once after a failover. So a password that has matched is
         recognized by its HMAC under a key of this process. Any other one is hashed.
@@ -73,7 +73,7 @@ class Passwords:
         digest = hmac.digest(self._key, password.encode("utf-8", "surrogatepass"), "sha256")
         if hmac.compare_digest(self._verified.get(record, b""), digest):
             return True
-        if not await self._run(lambda: is_of(record, password)):
+        if not await self._run(lambda: verify_password(record, password)):
             return False
         self._verified[record] = digest
         if len(self._verified) > limits.TOKENS_CACHED_MAX:
@@ -114,7 +114,7 @@ _ADDRESS = _Bucket(limits.LOGIN_ADDRESS_TRIES_MAX, limits.LOGIN_ADDRESS_TRY_EVER
 
 
 class LoginThrottle:
-    """`now`: monotonic seconds."""
+    """Limits the rate of login attempts by user and address. `now` returns monotonic seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -129,7 +129,7 @@ class LoginThrottle:
         """Like `take`, but waits while the limit is reached by attempts in progress: they may succeed, and then they do
         not count. So no more wrong passwords are checked than with `take`.
         """
-        while self._may_get_a_try(user, address):
+        while self._should_wait(user, address):
             queued = self._queued.setdefault(address, [])
             if len(queued) >= limits.LOGINS_QUEUED_PER_ADDRESS_MAX:
                 raise Overloaded("too many logins from this address are waiting", retry_after_s=1.0)
@@ -137,11 +137,11 @@ class LoginThrottle:
             await queued[-1]
         self.take(user, address)
 
-    def _may_get_a_try(self, user: str, address: str) -> bool:
+    def _should_wait(self, user: str, address: str) -> bool:
         """Whether `take` would refuse now, but might not once the attempts in progress have ended."""
-        under_way = self._open[user, address]
-        if self._wait_s((user, address), _PAIR) > 0 or under_way >= limits.PASSWORDS_USER_WAITING_MAX:
-            return under_way > 0
+        in_progress = self._open[user, address]
+        if self._wait_s((user, address), _PAIR) > 0 or in_progress >= limits.PASSWORDS_USER_WAITING_MAX:
+            return in_progress > 0
         return self._wait_s(("", address), _ADDRESS) > 0 and any(each == address for _, each in self._open)
 
     def take(self, user: str, address: str) -> None:

@@ -45,8 +45,8 @@ class ShortToken(NamedTuple):
 def sign(token: ShortToken, keys: Sequence[tuple[int, bytes]]) -> str:
     """`token`, signed with the newest of `keys`, which must not be empty."""
     number, secret = keys[-1]
-    body = PREFIX + _text(json.dumps([number, token.user, token.since, int(token.expires_s)]).encode())
-    return f"{body}.{_text(_mac(secret, body))}"
+    body = PREFIX + _encode_base64(json.dumps([number, token.user, token.since, int(token.expires_s)]).encode())
+    return f"{body}.{_encode_base64(_mac(secret, body))}"
 
 
 def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
@@ -55,8 +55,8 @@ def read_token(text: str, keys: Sequence[tuple[int, bytes]]) -> ShortToken:
         raise BadToken("the token is malformed")
     body, _, mac = text.rpartition(".")
     try:
-        number, user, since, expires_s = json.loads(_bytes(body.removeprefix(PREFIX)))
-        presented = _bytes(mac)
+        number, user, since, expires_s = json.loads(_decode_base64(body.removeprefix(PREFIX)))
+        presented = _decode_base64(mac)
     except (ValueError, binascii.Error, RecursionError, TypeError):
         raise BadToken("the token is malformed") from None
     if not (type(number) is type(since) is type(expires_s) is int and type(user) is str):
@@ -71,11 +71,11 @@ def _mac(secret: bytes, body: str) -> bytes:
     return hmac.digest(secret, body.encode(), "sha256")
 
 
-def _text(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
-def _bytes(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
 
 
@@ -194,7 +194,7 @@ class KeyFile:
         self._path = path
         self._now = now
         self._checked_at = now()
-        self._seen = self._marks()
+        self._seen = self._file_signature()
         self.keys = parse(self._read())
         self._warn_if_readable()
 
@@ -204,7 +204,7 @@ class KeyFile:
             return self.generation
         self._checked_at = self._now()
         try:
-            marks = self._marks()
+            marks = self._file_signature()
             if marks != self._seen:
                 self._seen = marks
                 self.keys = parse(self._read())
@@ -220,7 +220,7 @@ class KeyFile:
         if any(key.is_secret for key in self.keys.values()) and read_by_everybody(self._path):
             log.warning("key_readable_by_everybody", key=self._path, advice="chmod 600")
 
-    def _marks(self) -> tuple[int, int, int]:
+    def _file_signature(self) -> tuple[int, int, int]:
         try:
             status = os.stat(self._path)
         except OSError as error:

@@ -40,7 +40,7 @@ from kvstore.client.transport import (
 )
 from kvstore.tls.certificates import ClientContext, Tls
 from kvstore.tls.expiry import explain_server
-from kvstore.tls.reasons import EXPIRED, NOT_TLS, NOT_YET_VALID, REJECTED, is_rejection, reason_of, sentence
+from kvstore.tls.reasons import EXPIRED, NOT_TLS, NOT_YET_VALID, REJECTED, describe_error, is_rejection, reason_of
 
 _log: Final = logging.getLogger("kvstore.client")
 _FORGOTTEN: Final = (
@@ -574,7 +574,7 @@ def _distrust(error: ssl.SSLError) -> str:
 
 
 def _tls_reason(error: ssl.SSLError) -> str:
-    reason = f"no TLS: {sentence(error)}"
+    reason = f"no TLS: {describe_error(error)}"
     if reason_of(error) == NOT_TLS:
         return reason + "; is this a port for http://?"
     if reason_of(error) == REJECTED and "EXPIRED" in error.reason:

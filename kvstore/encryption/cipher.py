@@ -1,4 +1,4 @@
-"""AES-256-GCM: the one file that knows the library `cryptography`, an optional extra."""
+"""AES-256-GCM. The only module that imports `cryptography` for encryption at rest; it is an optional extra."""
 
 from functools import cache
 from importlib.util import find_spec
@@ -10,11 +10,11 @@ TAG_BYTES: Final = 16
 
 
 class BrokenSeal(Exception):
-    """What is to be opened was not sealed with this key, this nonce and this context, or has changed since."""
+    """Decryption failed: the key, nonce or context is wrong, or the data was modified."""
 
 
 def installed() -> bool:
-    """Whether the library is there."""
+    """Whether `cryptography` is installed."""
     return find_spec("cryptography") is not None
 
 
@@ -39,12 +39,12 @@ class Cipher:
         self._aead = aead(key)
 
     def seal(self, nonce: bytes, plain: bytes, context: bytes) -> bytes:
-        """`plain`, encrypted, and 16 bytes behind it that vouch for it and for `context`."""
+        """Encrypt `plain` and append a 16-byte tag that authenticates it and `context`."""
         sealed: bytes = self._aead.encrypt(nonce, plain, context)
         return sealed
 
     def open(self, nonce: bytes, sealed: bytes, context: bytes) -> bytes:
-        """What was sealed. Raises BrokenSeal."""
+        """Verify and decrypt `sealed`. Raises BrokenSeal."""
         try:
             plain: bytes = self._aead.decrypt(nonce, sealed, context)
         except (self._invalid, ValueError):

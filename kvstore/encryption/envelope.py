@@ -1,4 +1,4 @@
-"""Data keys, wrapped by master keys; and master keys that are read anew while the node runs."""
+"""Envelope encryption: per-file data keys wrapped by master keys, which are reloaded while the node runs."""
 
 import asyncio
 import hashlib
@@ -32,8 +32,9 @@ _CHANGED: Final = (
 
 
 class WrongKey(LocalError):
-    """A file is encrypted with a key that is not at hand, or not under that number. Nothing was read of it, and nothing
-    was changed. `key_id`: the number of the key that is needed.
+    """A file is encrypted with a key that is missing, or configured under another number.
+
+    The file was neither read nor changed. `key_id` is the number of the key that it needs.
     """
 
     exit_code = 7
@@ -45,7 +46,7 @@ class WrongKey(LocalError):
 
 
 class Vault:
-    """The keys of a node, by which files are begun and opened. Without any: `NO_KEYS`. May be used by all threads."""
+    """A node's master keys, which wrap and unwrap the data keys of files. Thread-safe. `NO_KEYS` has none."""
 
     def __init__(self, ring: KeyRing, entropy: Callable[[int], bytes] = os.urandom) -> None:
         self._ring = ring
@@ -68,7 +69,7 @@ class Vault:
         self._ring = ring
 
     def changed(self, ring: KeyRing) -> tuple[int, ...]:
-        """Numbers under which `ring` has another key than is here."""
+        """The numbers whose key in `ring` differs from the current one."""
         return tuple(sorted(n for n, key in ring.keys.items() if self._ring.keys.get(n, key) != key))
 
     def wrap(self, key_id: int, context: bytes) -> tuple[bytes, Cipher]:
@@ -79,12 +80,12 @@ class Vault:
         return _fingerprint(master) + nonce + wrapped, Cipher(data_key)
 
     def unwrap(self, path: str, key_id: int, wrapped: bytes, context: bytes) -> Cipher:
-        """The data key of the file at `path`. Raises WrongKey, and CorruptData if `context` or `wrapped` was changed by
-        somebody who took care of the checksums.
+        """The data key of the file at `path`. Raises WrongKey, and CorruptData if `context` or `wrapped` was modified
+        although the checksums match.
         """
         master = self._ring.keys.get(key_id)
         if master is None:
-            given = f"only {_listed(self.numbers)} are there" if self.numbers else "no keys were given"
+            given = f"only {_join_numbers(self.numbers)} are there" if self.numbers else "no keys were given"
             raise WrongKey(
                 path,
                 key_id,
@@ -107,7 +108,7 @@ def _fingerprint(master: bytes) -> bytes:
     return hashlib.blake2b(b"kvstore", digest_size=_FINGERPRINT_BYTES, key=master, person=b"kv-at-rest").digest()
 
 
-def _listed(numbers: tuple[int, ...]) -> str:
+def _join_numbers(numbers: tuple[int, ...]) -> str:
     return ", ".join(str(number) for number in numbers)
 
 
@@ -128,7 +129,7 @@ def open_vault(source: KeySource) -> tuple[Vault, bytes]:
 
 
 class KeyReloader(Reloader):
-    """Of one node. `in_use`: how many files there are by each key; `rotated` is called when another key is active;
+    """Reloads a node's keys. `in_use` counts the files by key; `rotated` is called when the active key changes;
     `on_problem` receives the problem with the current keys, or None if there is none.
     """
 
@@ -154,7 +155,7 @@ class KeyReloader(Reloader):
         self._refused = b""
 
     def refresh_now(self) -> None:
-        """Do not wait for the next time."""
+        """Reload the keys now, without waiting for the next interval."""
         _log.info("encryption_keys_looked_at")
         super().refresh_now()
 

@@ -1,5 +1,5 @@
-"""Changes of a key file that cannot lose a key: the new content is written beside it, as FILE.new, synced, and takes
-its place by one rename. Whatever fails, and wherever a process ends, the old file is there or the new one, whole.
+"""Changes of a key file that cannot lose a key: the new content is written to FILE.new, synced, and renamed over it.
+Whatever fails, and wherever a process ends, the old file is there or the new one, whole.
 
 Who changes it at the same time waits. Owner, group and mode stay as they are, so that the node goes on reading it.
 """
@@ -23,8 +23,9 @@ PLAIN_WORD: Final = "plain"
 
 
 def add_key(path: str, number: int | None = None) -> KeyRing:
-    """Put a new key in front, which makes it the active one; without a file, make one. `number` is the day's date if it
-    is not given, or the next one that is free. Raises BadKeys, and has changed nothing then.
+    """Insert a new key as the first, and so the active, one; create the file if needed.
+
+    `number` defaults to today's date, or the next free number. Raises BadKeys, leaving the file unchanged.
     """
 
     def changed(ring: KeyRing, text: str) -> str:
@@ -40,9 +41,7 @@ def add_key(path: str, number: int | None = None) -> KeyRing:
 
 
 def move_key(path: str, number: int, to: str) -> KeyRing:
-    """Take a key that is not the active one out of `path`, once it is in the file `to`. Done twice it is as done once.
-    Raises BadKeys.
-    """
+    """Move an inactive key from `path` to the file `to`, which is written first. Idempotent. Raises BadKeys."""
     if os.path.realpath(path) == os.path.realpath(to):
         raise BadKeys(f"{path} and {to} are one file")
     ring = KeySource(path).load()
@@ -68,10 +67,12 @@ def move_key(path: str, number: int, to: str) -> KeyRing:
 
 
 def _change(path: str, changed: Callable[[KeyRing, str], str]) -> KeyRing:
-    """`changed` gets the keys and the text of the file, none where there is no file yet, and gives the new text."""
+    """Rewrite the key file. `changed` receives its keys and text (empty if there is no file) and returns
+    the new text.
+    """
     place = os.path.realpath(path)
     try:
-        with _alone(os.path.dirname(place)):
+        with _lock_directory(os.path.dirname(place)):
             source, ring, text = KeySource(place), KeyRing(PLAIN, {}), ""
             about = os.stat(place) if os.path.lexists(place) else None
             if about is not None:
@@ -86,7 +87,7 @@ def _change(path: str, changed: Callable[[KeyRing, str], str]) -> KeyRing:
 
 
 @contextmanager
-def _alone(directory: str) -> Iterator[None]:
+def _lock_directory(directory: str) -> Iterator[None]:
     """Lock `directory` against other changes of key files."""
     opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -39,7 +39,7 @@ _EXTRA: Final = "encryption needs the library cryptography: pip install cryptogr
 
 
 class BadKeys(LocalError):
-    """The key file or the key command cannot be used; says why."""
+    """The key file or the key command is unusable."""
 
     exit_code = 7
 
@@ -58,7 +58,7 @@ class KeyRing:
 
 
 class KeySource(NamedTuple):
-    """Where the keys are: in `file`, or printed by `command`; nowhere, if both are empty."""
+    """The source of the keys: `file`, or the output of `command`. Both are empty if there are no keys."""
 
     file: str = ""
     command: str = ""
@@ -67,27 +67,27 @@ class KeySource(NamedTuple):
         return bool(self.file or self.command)
 
     def read(self) -> bytes:
-        """What stands there now. Blocks. Raises BadKeys."""
-        return _of_file(self.file) if self.file else _of_command(self.command)
+        """The raw content of the source. Blocks. Raises BadKeys."""
+        return _read_file(self.file) if self.file else _run_command(self.command)
 
     def load(self) -> KeyRing:
-        """The keys as they are now. Blocks. Raises BadKeys."""
+        """Read and parse the keys. Blocks. Raises BadKeys."""
         return self.parse(self.read())
 
     def parse(self, content: bytes) -> KeyRing:
-        """The keys in what was read. Raises BadKeys."""
+        """Parse the result of `read`. Raises BadKeys."""
         if not installed():
             raise BadKeys(_EXTRA)
         return _parse(content, self.file or "the output of the key command")
 
 
-def _of_file(path: str) -> bytes:
+def _read_file(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
             about = os.fstat(file.fileno())
             if not stat.S_ISREG(about.st_mode):
                 raise BadKeys(f"{path} is not a regular file")
-            if about.st_mode & _others(about.st_uid, about.st_gid):
+            if about.st_mode & _forbidden_mode_bits(about.st_uid, about.st_gid):
                 raise BadKeys(f"{path} holds keys, but is accessible to other users: chmod 600 {path}")
             content = file.read(_BYTES_MAX + 1)
     except OSError as error:
@@ -97,15 +97,16 @@ def _of_file(path: str) -> bytes:
     return content
 
 
-def _others(owner: int, group: int) -> int:
-    """What nobody but the node may do with the file. One of root's that a group may read is for the node: a Secret of
-    Kubernetes is mounted so.
+def _forbidden_mode_bits(owner: int, group: int) -> int:
+    """The permission bits that a key file must not have.
+
+    A file owned by root may be group-readable, because Kubernetes mounts Secrets that way.
     """
     return 0o037 if owner == 0 and (os.geteuid() != 0 or group != 0) else 0o077
 
 
-def _of_command(command: str) -> bytes:
-    """What `command` prints. It runs without a shell, for a bounded time, and what it says otherwise is not caught."""
+def _run_command(command: str) -> bytes:
+    """The standard output of `command`. It runs without a shell and with a timeout; its stderr is not captured."""
     try:
         words = shlex.split(command)
         process = subprocess.Popen(
@@ -142,7 +143,7 @@ def _kill(group: int) -> None:
 
 
 def _parse(content: bytes, where: str) -> KeyRing:
-    """A line that cannot be used is named by its number only: it may hold a key."""
+    """Parse a key file. Errors cite an invalid line only by its number, because it may contain a key."""
     active: int | None = None
     keys: dict[int, bytes] = {}
     try:

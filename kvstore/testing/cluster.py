@@ -313,7 +313,7 @@ class SimCluster:
                 cluster_id=identity.cluster_id,
                 events=node,
                 authorize=connections.authorize,
-                stranger=connections.accept_non_member,
+                admits_unknown=connections.accept_non_member,
                 has_log=lambda: node.engine.has_log,
                 on_incoming=connections.peer_connected,
                 rng=rng,

@@ -45,8 +45,8 @@ class CertError(LocalError):
     exit_code: ClassVar[int] = 2
 
 
-class Made(NamedTuple):
-    """What was written, and until when it is valid."""
+class IssuedCertificate(NamedTuple):
+    """The paths of a new certificate and its key, and its expiry."""
 
     cert: Path
     key: Path
@@ -54,9 +54,9 @@ class Made(NamedTuple):
     hosts: tuple[str, ...] = ()
 
 
-def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Made:
-    """A new CA in `directory`, which is made if it is not there. Raises CertError, OSError."""
-    _needs_library()
+def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> IssuedCertificate:
+    """Create a CA in `directory`, and the directory if needed. Raises CertError, OSError."""
+    _require_library()
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 
@@ -65,7 +65,7 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Mad
     _refuse_to_overwrite(force, cert_path, key_path)
     key = _new_key()
     # Every CA has a name of its own: two of one name in a bundle would be ambiguous.
-    name = _named(f"kvstore CA {secrets.token_hex(4)}")
+    name = _x509_name(f"kvstore CA {secrets.token_hex(4)}")
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
     builder = (
         _builder(name, name, key.public_key(), days)
@@ -78,11 +78,11 @@ def make_ca(directory: Path, *, days: int = CA_DAYS, force: bool = False) -> Mad
 
 def make_node(
     directory: Path, name: str, hosts: Sequence[str] = DEFAULT_HOSTS, *, days: int = LEAF_DAYS, force: bool = False
-) -> Made:
+) -> IssuedCertificate:
     """A certificate of the CA in `directory` for the node called `name`, which clients reach by `hosts`: names and
     addresses. Raises CertError, OSError.
     """
-    _needs_library()
+    _require_library()
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -95,9 +95,9 @@ def make_node(
     return made._replace(hosts=tuple(names))
 
 
-def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, force: bool = False) -> Made:
+def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, force: bool = False) -> IssuedCertificate:
     """A certificate of the CA in `directory` for a client called `name`. Raises CertError, OSError."""
-    _needs_library()
+    _require_library()
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -119,7 +119,7 @@ def _make_leaf(
     *,
     days: int,
     force: bool,
-) -> Made:
+) -> IssuedCertificate:
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes
 
@@ -130,7 +130,7 @@ def _make_leaf(
     key = _new_key()
     signing = x509.KeyUsage(True, False, False, False, False, False, False, False, False)
     builder = (
-        _builder(_named(name), ca.subject, key.public_key(), days, ca.not_valid_after_utc)
+        _builder(_x509_name(name), ca.subject, key.public_key(), days, ca.not_valid_after_utc)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(signing, critical=True)
         .add_extension(usage, critical=False)
@@ -142,8 +142,8 @@ def _make_leaf(
     return _write(cert_path, key_path, builder.sign(ca_key, hashes.SHA256()), key)
 
 
-def _needs_library() -> None:
-    """Raises CertError without it."""
+def _require_library() -> None:
+    """Raises CertError if `cryptography` is not installed."""
     try:
         import cryptography  # noqa: F401
     except ImportError:
@@ -159,7 +159,7 @@ def _new_key() -> "ec.EllipticCurvePrivateKey":
     return ec.generate_private_key(ec.SECP256R1())
 
 
-def _named(name: str) -> "x509.Name":
+def _x509_name(name: str) -> "x509.Name":
     from cryptography import x509
     from cryptography.x509.oid import NameOID
 
@@ -240,10 +240,12 @@ def _refuse_to_overwrite(force: bool, *files: Path) -> None:
         raise CertError(f"{' and '.join(there)} are there already; --force replaces them")
 
 
-def _write(cert_path: Path, key_path: Path, cert: "x509.Certificate", key: "ec.EllipticCurvePrivateKey") -> Made:
+def _write(
+    cert_path: Path, key_path: Path, cert: "x509.Certificate", key: "ec.EllipticCurvePrivateKey"
+) -> IssuedCertificate:
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     cert_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), mode=_KEY_MODE)
     write_atomically(cert_path, cert.public_bytes(Encoding.PEM), mode=_CERT_MODE)
-    return Made(cert_path, key_path, cert.not_valid_after_utc)
+    return IssuedCertificate(cert_path, key_path, cert.not_valid_after_utc)

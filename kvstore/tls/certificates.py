@@ -1,4 +1,4 @@
-"""Certificates and keys from files, and the TLS contexts made of them: of servers, and of clients."""
+"""Loads certificates and keys from files into TLS contexts for servers and clients."""
 
 import hashlib
 import logging
@@ -37,15 +37,15 @@ VERSIONS: Final[dict[str, ssl.TLSVersion]] = {"1.2": ssl.TLSVersion.TLSv1_2, "1.
 
 
 class BadCertificates(LocalError):
-    """Files that cannot be used: the message has the file, the fault and a remedy. Wrong usage: exit 2."""
+    """Unusable certificate files. The message names the file, the problem and a remedy. Exit code 2."""
 
     exit_code: ClassVar[int] = 2
 
 
 class ServerFiles(NamedTuple):
-    """What a node is given: paths of PEM files, and what it requires of its clients.
+    """A node's TLS settings: the paths of PEM files, and its requirements for clients.
 
-    `cert` may hold intermediate certificates behind the node's own. `ca` holds the CAs of the other nodes; those of
+    `cert` may hold intermediate certificates after the node's own. `ca` holds the CAs of the other nodes; those of
     clients too, unless `client_ca` names another file.
     """
 
@@ -57,7 +57,7 @@ class ServerFiles(NamedTuple):
     version_min: str
 
     def read(self) -> bytes:
-        """What identifies their content. Raises BadCertificates for a file that cannot be read."""
+        """A value that changes whenever the files' content does. Raises BadCertificates for an unreadable file."""
         digest = hashlib.sha256()
         for path in (self.cert, self.key, self.ca, self.client_ca):
             if path:
@@ -67,7 +67,7 @@ class ServerFiles(NamedTuple):
 
 
 class Contexts(NamedTuple):
-    """Ready for use: for client ports, for the one that also speaks HTTP/2, for the peer port, and for dialing
+    """A node's TLS contexts: for client ports, for the port that also serves HTTP/2, for the peer port, and for dialing
     peers.
     """
 
@@ -77,19 +77,19 @@ class Contexts(NamedTuple):
     dialing: ssl.SSLContext
     names: tuple[str, ...]
     expires_s: float
-    """Since 1970: when the node's own certificate ends."""
+    """The expiry of the node's own certificate, as Unix time."""
     content: bytes
 
 
 def load(files: ServerFiles, node: str) -> Contexts:
-    """Contexts from `files`, tried out. Raises BadCertificates. Blocks for some milliseconds."""
+    """Build the contexts from `files` and test them. Raises BadCertificates. Blocks for a few milliseconds."""
     before = files.read()
-    clients, http2 = (_server(files, files.client_ca or files.ca, _VERIFY[files.client_auth]) for _ in range(2))
+    clients, http2 = (_server_context(files, files.client_ca or files.ca, _VERIFY[files.client_auth]) for _ in range(2))
     http2.set_alpn_protocols(["h2", "http/1.1"])  # gRPC's clients refuse a server that does not offer h2
-    peers = _server(files, files.ca, ssl.CERT_REQUIRED)
+    peers = _server_context(files, files.ca, ssl.CERT_REQUIRED)
     dialing = client_context(files.ca, files.cert, files.key, version_min=files.version_min)
     dialing.check_hostname = False  # a peer's name is not that of its host; kvstore.transport.connection checks it
-    shown = _tried_out(peers, dialing, files)
+    shown = _verify_by_handshake(peers, dialing, files)
     names = names_of(shown)
     if node not in names:
         raise BadCertificates(
@@ -102,19 +102,19 @@ def load(files: ServerFiles, node: str) -> Contexts:
 
 
 def client_context(ca: str, cert: str, key: str, *, version_min: str = "1.3") -> ssl.SSLContext:
-    """For a client. Without `ca` the CAs of the system are trusted; without `cert` none is shown.
+    """A client's TLS context. Raises BadCertificates.
 
-    Raises BadCertificates.
+    Without `ca` the system's CAs are trusted; without `cert` no certificate is presented.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = VERSIONS[version_min]
     context.options |= ssl.OP_NO_RENEGOTIATION
     if ca:
-        _trust(context, ca)
+        _load_cas(context, ca)
     else:
         context.load_default_certs(ssl.Purpose.SERVER_AUTH)
     if cert:
-        _show(context, cert, key)
+        _load_own_certificate(context, cert, key)
     return context
 
 
@@ -135,18 +135,18 @@ def read_file(path: str) -> bytes:
     return content
 
 
-def _server(files: ServerFiles, ca: str, verify: ssl.VerifyMode) -> ssl.SSLContext:
+def _server_context(files: ServerFiles, ca: str, verify: ssl.VerifyMode) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = VERSIONS[files.version_min]
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0
     context.verify_mode = verify
-    _show(context, files.cert, files.key)
-    _trust(context, ca)
+    _load_own_certificate(context, files.cert, files.key)
+    _load_cas(context, ca)
     return context
 
 
-def _show(context: ssl.SSLContext, cert: str, key: str) -> None:
+def _load_own_certificate(context: ssl.SSLContext, cert: str, key: str) -> None:
     def passphrase() -> str:
         raise BadCertificates(f"{key}: the key is encrypted; give one without a passphrase, readable by its owner only")
 
@@ -160,21 +160,21 @@ def _show(context: ssl.SSLContext, cert: str, key: str) -> None:
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise BadCertificates(f"{key}: is not the key of the certificate in {cert}") from None
-        raise BadCertificates(f"{cert}, {key}: no certificate and key in PEM ({_words(error)})") from None
+        raise BadCertificates(f"{cert}, {key}: no certificate and key in PEM ({_error_text(error)})") from None
     except (OSError, ValueError) as error:
         raise BadCertificates(f"{cert}, {key}: {error}") from None
 
 
-def _trust(context: ssl.SSLContext, ca: str) -> None:
+def _load_cas(context: ssl.SSLContext, ca: str) -> None:
     try:
         context.load_verify_locations(cadata=ascii_of(read_file(ca)))
     except (ssl.SSLError, ValueError) as error:
-        raise BadCertificates(f"{ca}: no certificates of CAs in PEM ({_words(error)})") from None
+        raise BadCertificates(f"{ca}: no certificates of CAs in PEM ({_error_text(error)})") from None
     if not context.get_ca_certs():
         raise BadCertificates(f"{ca}: holds certificates, but none of a CA")
 
 
-def _tried_out(server: ssl.SSLContext, client: ssl.SSLContext, files: ServerFiles) -> Mapping[str, Any]:
+def _verify_by_handshake(server: ssl.SSLContext, client: ssl.SSLContext, files: ServerFiles) -> Mapping[str, Any]:
     """The node's own certificate, as the other nodes will see it."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     near = client.wrap_bio(down, up)
@@ -189,21 +189,21 @@ def _tried_out(server: ssl.SSLContext, client: ssl.SSLContext, files: ServerFile
                     continue
                 waiting.remove(side)
     except ssl.SSLError as error:
-        why = f"{REASONS[reason_of(error)]} ({_words(error)})"
+        why = f"{REASONS[reason_of(error)]} ({_error_text(error)})"
         if reason_of(error) == EXPIRED:
             why = explain_pem(read_file(files.cert).decode(errors="replace")) or why
         raise BadCertificates(f"{files.cert}: not accepted by a node that trusts {files.ca}: {why}") from None
     return near.getpeercert() or {}
 
 
-def _words(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message
     return str(getattr(error, "reason", None) or error).lower().replace("_", " ")
 
 
 def expires_soon(contexts: Contexts) -> bool:
-    """Whether it is time to put another certificate in its place."""
+    """Whether the node's certificate is due for renewal."""
     return contexts.expires_s - time.time() < limits.TLS_EXPIRY_WARNING_S
 
 
@@ -236,21 +236,21 @@ class Tls:
 
 
 class ClientContext:
-    """The context of one client. What it gives changes when the files do; new connections then use the new one."""
+    """A client's TLS context, rebuilt when its files change. New connections then use the new context."""
 
     def __init__(self, tls: Tls) -> None:
         """Raises BadCertificates."""
         self._tls = tls
-        self._signature = self._sign()
+        self._signature = self._file_signature()
         self._context = tls.context()
         self._checked_at = time.monotonic()
 
     def now(self) -> ssl.SSLContext:
-        """The present one. Files that cannot be used change nothing."""
+        """The current context. If the files have become unusable, the previous one."""
         now = time.monotonic()
         if now - self._checked_at >= limits.TLS_FILES_CHECK_S:
             self._checked_at = now
-            signature = self._sign()
+            signature = self._file_signature()
             if signature != self._signature:
                 try:
                     self._context = self._tls.context()
@@ -259,8 +259,8 @@ class ClientContext:
                     _log.warning("certificates were not reloaded: %s", error)
         return self._context
 
-    def _sign(self) -> tuple[tuple[int, int, int] | None, ...]:
-        """What changes when a file does."""
+    def _file_signature(self) -> tuple[tuple[int, int, int] | None, ...]:
+        """A value that changes whenever one of the files does."""
         found: list[tuple[int, int, int] | None] = []
         for path in (self._tls.cacert, self._tls.cert, self._tls.key):
             try:

@@ -1,6 +1,4 @@
-"""TLS at one listener: its handshakes, what was refused and why, and certificates that are taken anew when their files
-change.
-"""
+"""TLS for one listener: handshakes, counts of refusals, and reloading of certificates when their files change."""
 
 import asyncio
 import ssl
@@ -106,13 +104,13 @@ class TlsListener:
         self._counts = counts
         self._plain_answer = plain_answer
         self._pending: dict[TlsStream, None] = {}  # oldest first; refused ones too, until they are closed
-        self._none_left = asyncio.Event()
+        self._idle = asyncio.Event()
 
     def __call__(self) -> TlsStream:
         """The protocol of a new connection."""
         return TlsStream(self._context, self, server_side=True, plain_answer=self._plain_answer)
 
-    def begun(self, stream: TlsStream) -> None:
+    def started(self, stream: TlsStream) -> None:
         """See Handshakes."""
         if not self._may_hold(stream):
             stream.refuse(CROWDED)
@@ -144,33 +142,33 @@ class TlsListener:
         self._pending.pop(stream, None)
         self._counts.pending[self._listener] = len(self._pending)
         if not self._pending:
-            self._none_left.set()
+            self._idle.set()
 
     async def close(self) -> None:
-        """Ends what is not done. Returns once nothing of it is left."""
+        """Abort the pending handshakes and wait until their connections are closed."""
         for stream in list(self._pending):
             stream.abort()
         while self._pending:
-            self._none_left.clear()
-            await self._none_left.wait()
+            self._idle.clear()
+            await self._idle.wait()
 
 
-class Dialing:
-    """One handshake of this process with a server that it dialed. `accept` makes the protocol above it."""
+class ClientHandshake:
+    """The client side of one TLS handshake. `accept` creates the application protocol once it succeeds."""
 
     def __init__(self, context: Callable[[], ssl.SSLContext], accept: Callable[[], asyncio.BaseProtocol]) -> None:
         self._accept = accept
-        self._shaken = asyncio.Event()
+        self._finished = asyncio.Event()
         self._closed = asyncio.Event()
         self._problem = ""
         self.stream = TlsStream(context, self, server_side=False)
         self.reason: str | None = None
         """Why it failed, one of kvstore.tls.reasons."""
 
-    async def shaken(self) -> None:
-        """Returns once it is done. Raises HandshakeFailed. If it is cancelled, nothing is left of the connection."""
+    async def wait_finished(self) -> None:
+        """Wait for the handshake. Raises HandshakeFailed. Cancelling aborts the connection."""
         try:
-            await self._shaken.wait()
+            await self._finished.wait()
             if self.reason is not None:
                 await self._closed.wait()  # the other side has received the alert, or has had the time to
                 raise HandshakeFailed(self._problem)
@@ -178,18 +176,18 @@ class Dialing:
             self.stream.abort()
             raise
 
-    def begun(self, stream: TlsStream) -> None:
+    def started(self, stream: TlsStream) -> None:
         """See Handshakes."""
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:
         """See Handshakes."""
-        self._shaken.set()
+        self._finished.set()
         return self._accept()
 
     def failed(self, stream: TlsStream, reason: str, detail: str) -> None:
         """See Handshakes."""
         self.reason, self._problem = reason, detail
-        self._shaken.set()
+        self._finished.set()
 
     def closed(self, stream: TlsStream) -> None:
         """See Handshakes."""
@@ -204,13 +202,13 @@ def address_of(stream: TlsStream) -> str:
 
 # The certificates of a node while it runs: checked every few seconds, by content, and reloaded when they change.
 #
-# New handshakes use the new ones; connections that stand go on. Files that cannot be used change nothing but a counter
-# and the log: the certificates that were good stay. Files that are replaced one after the other do not fit together for
-# a moment, so that what cannot be used is checked once more before it is reported.
+# New handshakes use the new ones; established connections are unaffected. Files that cannot be used change nothing but
+# a counter and the log: the certificates that were good stay. Files that are replaced one after the other do not fit
+# together for a moment, so unusable files are checked once more before they are reported.
 
 
 class CertificateReloader(Reloader):
-    """Of one node. `check_s`: how often the files are checked."""
+    """Holds a node's TLS contexts, and reloads them when the files change; checks every `check_s` seconds."""
 
     def __init__(
         self,
@@ -226,44 +224,44 @@ class CertificateReloader(Reloader):
         self._files = files
         self._node = node
         self._settle_s = settle_s
-        self._now = load(files, node)
-        # Gets what is wrong with the files as they are now, None if nothing is.
+        self._contexts = load(files, node)
+        # Called with the files' current problem, or None once it is resolved.
         self.on_problem: Callable[[str | None], None] = lambda _problem: None
-        self._refused: bytes | str | None = None  # the content, or the problem, that was complained about last
-        self._say_what_is_odd()
+        self._refused: bytes | str | None = None  # the content, or the problem, that was logged last
+        self._log_warnings()
 
     @property
     def contexts(self) -> Contexts:
-        """Those of now."""
-        return self._now
+        """The current contexts."""
+        return self._contexts
 
     def clients(self) -> ssl.SSLContext:
-        """For clients, now."""
-        return self._now.clients
+        """The current context for client ports."""
+        return self._contexts.clients
 
     def http2(self) -> ssl.SSLContext:
-        """For clients that may speak HTTP/2, now."""
-        return self._now.http2
+        """The current context for the client port that offers HTTP/2."""
+        return self._contexts.http2
 
     def peers(self) -> ssl.SSLContext:
-        """For the peer port, now."""
-        return self._now.peers
+        """The current context for the peer port."""
+        return self._contexts.peers
 
     def dialing(self) -> ssl.SSLContext:
-        """For dialing peers, now."""
-        return self._now.dialing
+        """The current context for dialing peers."""
+        return self._contexts.dialing
 
     def refresh_now(self) -> None:
-        """Do not wait for the next time."""
+        """Check the files now, without waiting for the next interval."""
         _log.info("certificates_looked_at", node=self._node)
         super().refresh_now()
 
     async def refresh(self) -> None:
-        problem = await self._take()
+        problem = await self._reload()
         if problem is None:
             return
         await asyncio.sleep(self._settle_s)  # there is no event to wait for: another process writes the files
-        problem = await self._take()
+        problem = await self._reload()
         if problem is None or problem[0] == self._refused:
             return
         self._refused = problem[0]
@@ -273,40 +271,40 @@ class CertificateReloader(Reloader):
             "certificates_not_reloaded",
             node=self._node,
             problem=problem[1],
-            kept="the former ones, " + _until(self._now.expires_s),
+            kept="the former ones, " + _validity_text(self._contexts.expires_s),
         )
 
-    async def _take(self) -> tuple[bytes | str, str] | None:
-        """The content and what is wrong with it; None if it is in use now."""
+    async def _reload(self) -> tuple[bytes | str, str] | None:
+        """Load the files if they have changed. Returns None on success, otherwise their content and the problem."""
         content: bytes | str = ""
         try:
             content = await asyncio.to_thread(self._files.read)
-            if content == self._now.content:
-                self._well()
+            if content == self._contexts.content:
+                self._clear_problem()
                 return None
             if content == self._refused:
                 return content, ""
             loaded = await asyncio.to_thread(load, self._files, self._node)
         except BadCertificates as error:
             return content or str(error), str(error)
-        self._now = loaded
-        self._well()
+        self._contexts = loaded
+        self._clear_problem()
         self.counts.reloads["ok"] += 1
-        _log.info("certificates_reloaded", node=self._node, names=loaded.names, valid=_until(loaded.expires_s))
-        self._say_what_is_odd()
+        _log.info("certificates_reloaded", node=self._node, names=loaded.names, valid=_validity_text(loaded.expires_s))
+        self._log_warnings()
         return None
 
-    def _well(self) -> None:
+    def _clear_problem(self) -> None:
         if self._refused is not None:
             self._refused = None
             self.on_problem(None)
 
-    def _say_what_is_odd(self) -> None:
-        if expires_soon(self._now):
-            _log.warning("certificate_ends_soon", node=self._node, valid=_until(self._now.expires_s))
+    def _log_warnings(self) -> None:
+        if expires_soon(self._contexts):
+            _log.warning("certificate_ends_soon", node=self._node, valid=_validity_text(self._contexts.expires_s))
         if read_by_everybody(self._files.key):
             _log.warning("key_readable_by_everybody", key=self._files.key, advice="chmod 600")
 
 
-def _until(expires_s: float) -> str:
+def _validity_text(expires_s: float) -> str:
     return time.strftime("valid until %Y-%m-%dT%H:%M:%SZ", time.gmtime(expires_s))

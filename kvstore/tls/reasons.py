@@ -1,4 +1,4 @@
-"""Why a TLS connection did not come about: a word from a small set, for metrics, and a sentence for people. Pure.
+"""Classifies failed TLS handshakes: a label from a small set for metrics, and a message for people. Pure.
 
 OpenSSL reports errors as numbers for the faults of a certificate, and as names for all else; names that end in ALERT
 something were sent by the other side.
@@ -70,7 +70,7 @@ _REJECTIONS: Final = ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED")
 
 
 def reason_of(error: ssl.SSLError) -> str:
-    """The word for `error`, one of REASONS."""
+    """The label for `error`, one of REASONS."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _BY_VERIFY_CODE.get(error.verify_code, BAD_CERTIFICATE)
     name = error.reason or ""
@@ -85,15 +85,15 @@ def reason_of(error: ssl.SSLError) -> str:
 def is_rejection(error: BaseException) -> bool:
     """Whether the other side reports in `error` that it refuses the certificate of this one, or the lack of one.
 
-    In TLS 1.3 this may come when the handshake is over for this side already. Nothing that was sent behind it has been
-    read then.
+    In TLS 1.3 this may come when the handshake is over for this side already. The other side has then read nothing that
+    was sent after the handshake.
     """
     name = getattr(error, "reason", None)
     return isinstance(name, str) and "ALERT" in name and any(word in name for word in _REJECTIONS)
 
 
-def sentence(error: ssl.SSLError) -> str:
-    """What is wrong, for people."""
+def describe_error(error: ssl.SSLError) -> str:
+    """A readable description of `error`."""
     reason = reason_of(error)
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"{REASONS[reason]} ({error.verify_message})"

@@ -22,7 +22,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
 from kvstore import limits
-from kvstore.tls.reasons import CLOSED, GARBLED, NOT_TLS, REASONS, TIMEOUT, reason_of, sentence
+from kvstore.tls.reasons import CLOSED, GARBLED, NOT_TLS, REASONS, TIMEOUT, describe_error, reason_of
 
 _HANDSHAKE_RECORD: Final = 0x16
 
@@ -30,11 +30,11 @@ _HANDSHAKE_RECORD: Final = 0x16
 class Handshakes(Protocol):
     """The observer of handshakes."""
 
-    def begun(self, stream: "TlsStream") -> None:
-        """One is under way."""
+    def started(self, stream: "TlsStream") -> None:
+        """A handshake has started."""
 
     def done(self, stream: "TlsStream") -> asyncio.BaseProtocol:
-        """It is done; what goes on above it."""
+        """The handshake has succeeded. Returns the application protocol for the connection."""
 
     def failed(self, stream: "TlsStream", reason: str, detail: str) -> None:
         """The handshake has failed: one of REASONS, and a message. `closed` follows."""
@@ -44,7 +44,7 @@ class Handshakes(Protocol):
 
 
 class TlsStream(asyncio.Transport, asyncio.Protocol):
-    """One connection. Give it to the loop as a protocol; what `done` makes gets it as its transport."""
+    """One TLS connection: a protocol for the event loop, and a transport for the protocol that `done` returns."""
 
     def __init__(
         self,
@@ -65,11 +65,11 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._bytes = 0  # that have come before the handshake was done
-        self._over = False  # refused: what still comes is thrown away
+        self._aborted = False  # or refused; further input is discarded
         self._closing = False
         self._paused = False
         self._choked = False
-        self._ended = False
+        self._eof_seen = False
         self._error: Exception | None = None
 
     # -- for the loop
@@ -78,19 +78,19 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._raw = cast(asyncio.Transport, transport)
         self._timer = self._loop.call_later(limits.TLS_HANDSHAKE_S_MAX, self.refuse, TIMEOUT)
         self._ssl = self._context().wrap_bio(self._in, self._out, server_side=self._server_side)
-        self._handshakes.begun(self)
-        if not self._server_side and not self._over:
-            self._shake()
+        self._handshakes.started(self)
+        if not self._server_side and not self._aborted:
+            self._continue_handshake()
 
     def data_received(self, data: bytes) -> None:
-        if self._over:
+        if self._aborted:
             return
         if self._protocol is not None:
             self._in.write(data)
             if self._closing:
-                self._throw_away()
+                self._discard_input()
             else:
-                self._pump()
+                self._deliver()
             return
         if self._server_side and not self._bytes and data[0] != _HANDSHAKE_RECORD:
             self._raw.write(self._plain_answer())
@@ -98,7 +98,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return
         self._bytes += len(data)
         self._in.write(data)
-        self._shake()
+        self._continue_handshake()
 
     def eof_received(self) -> bool:
         if self._protocol is None or self._closing:
@@ -118,19 +118,19 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._closing = True
-        self._in_time()
+        self._cancel_deadline()
         try:
             if self._protocol is not None:
                 self._protocol.connection_lost(self._error or exc)
-            elif not self._over:
-                self._over = True
+            elif not self._aborted:
+                self._aborted = True
                 self._handshakes.failed(self, CLOSED, f"{REASONS[CLOSED]}{f' ({exc})' if exc else ''}")
         finally:
             self._handshakes.closed(self)
 
     # -- the handshake
 
-    def _shake(self) -> None:
+    def _continue_handshake(self) -> None:
         try:
             self._ssl.do_handshake()
         except ssl.SSLWantReadError:
@@ -140,28 +140,28 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return
         except ssl.SSLError as error:
             self._flush()  # the alert
-            self._refuse(reason_of(error), sentence(error))
+            self._refuse(reason_of(error), describe_error(error))
             return
-        self._in_time()
+        self._cancel_deadline()
         self._flush()
         protocol = self._protocol = cast(asyncio.Protocol, self._handshakes.done(self))
         protocol.connection_made(self)
         if self._choked:
             protocol.pause_writing()
-        self._pump()
+        self._deliver()
 
     def refuse(self, reason: str) -> None:
-        """Give up a handshake that is not done."""
+        """Reject a handshake that is still in progress."""
         self._refuse(reason, REASONS[reason])
 
     def _refuse(self, reason: str, detail: str) -> None:
         """Reports the refusal, and waits briefly for the other side to read the alert: closing a socket with unread
         input resets it, which discards what was sent last.
         """
-        if self._over or self._protocol is not None:
+        if self._aborted or self._protocol is not None:
             return
-        self._over = True
-        self._in_time()
+        self._aborted = True
+        self._cancel_deadline()
         self._handshakes.failed(self, reason, detail)
         if reason == TIMEOUT or not self._raw.can_write_eof():
             self._raw.abort()
@@ -169,15 +169,15 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._raw.write_eof()
         self._timer = self._loop.call_later(limits.TLS_REFUSAL_S_MAX, self._raw.abort)
 
-    def _in_time(self) -> None:
+    def _cancel_deadline(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     # -- in
 
-    def _pump(self) -> None:
-        """Hand up what is there."""
+    def _deliver(self) -> None:
+        """Decrypt the received data and pass it to the application protocol."""
         if self._paused or self._closing or self._protocol is None:
             return
         pieces: list[bytes] = []
@@ -201,14 +201,14 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         if pieces:
             self._protocol.data_received(pieces[0] if len(pieces) == 1 else b"".join(pieces))
         if error is not None:
-            self._break(error)
+            self._fail(error)
         elif ended:
             self._end()
         elif self._out.pending:  # an answer of TLS itself: to a change of keys
             self._flush()
 
-    def _throw_away(self) -> None:
-        """This side has closed; what counts of what comes is the end."""
+    def _discard_input(self) -> None:
+        """After this side has closed, discard incoming data until the other side closes too."""
         try:
             while self._in.pending or self._ssl.pending():
                 if not self._ssl.read(limits.TLS_RECORD_BYTES):
@@ -223,14 +223,14 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _end(self) -> None:
         """The other side sends no more."""
-        if self._ended or self._protocol is None:
+        if self._eof_seen or self._protocol is None:
             return
-        self._ended = True
+        self._eof_seen = True
         if not self._protocol.eof_received():
             self.close()
 
-    def _break(self, error: Exception) -> None:
-        """Nothing that comes on this connection can be read any more."""
+    def _fail(self, error: Exception) -> None:
+        """Close the connection after an error that makes further input unreadable."""
         if self._error is None:
             self._error = error
             self._flush()
@@ -264,7 +264,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 while left:
                     left = left[self._ssl.write(left) :]
         except ssl.SSLError as error:
-            self._break(error)
+            self._fail(error)
             return
         self._raw.write(self._out.read())
 
@@ -272,23 +272,23 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return self._raw.can_write_eof()
 
     def write_eof(self) -> None:
-        self._notify()
+        self._send_close_notify()
         self._raw.write_eof()
 
     def close(self) -> None:
         if self._closing:
             return
         self._closing = True
-        if self._protocol is None or self._ended or self._error is not None:
-            self._notify()
+        if self._protocol is None or self._eof_seen or self._error is not None:
+            self._send_close_notify()
             self._raw.close()
             return
-        self._notify()
+        self._send_close_notify()
         self._raw.resume_reading()
         self._timer = self._loop.call_later(limits.TLS_CLOSE_S_MAX, self._raw.close)
 
     def abort(self) -> None:
-        self._closing = self._over = True
+        self._closing = self._aborted = True
         self._raw.abort()
 
     def is_closing(self) -> bool:
@@ -304,7 +304,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._paused = False
             self._raw.resume_reading()
             if self._in.pending:
-                self._loop.call_soon(self._pump)
+                self._loop.call_soon(self._deliver)
 
     def is_reading(self) -> bool:
         return not self._paused and not self._closing
@@ -320,8 +320,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     # -- out
 
-    def _notify(self) -> None:
-        """Our close_notify."""
+    def _send_close_notify(self) -> None:
+        """Send the close_notify alert."""
         with suppress(ssl.SSLError, ValueError):  # the other side's has not arrived yet, or the connection is broken
             self._ssl.unwrap()
         self._flush()

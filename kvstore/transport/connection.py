@@ -1,4 +1,4 @@
-"""One connection between two peers: its certificate, its handshake, its frames, its end."""
+"""One connection between two peers: certificate check, handshake and frames."""
 
 import asyncio
 import math
@@ -14,7 +14,7 @@ import structlog
 from kvstore import limits
 from kvstore.config import Address
 from kvstore.tls.certificates import names_of
-from kvstore.tls.listener import CertificateReloader, Dialing, HandshakeFailed, ListenerName, TlsListener
+from kvstore.tls.listener import CertificateReloader, ClientHandshake, HandshakeFailed, ListenerName, TlsListener
 from kvstore.tls.reasons import REASONS, REJECTED, WRONG_NAME, is_rejection
 from kvstore.transport import messages
 from kvstore.transport.messages import BadMessage, Peer, TransportEvents
@@ -29,15 +29,15 @@ _NAMES_SHOWN_MAX: Final = 4
 
 
 class PeerTls:
-    """Mutual TLS between peers, by the certificates of a keeper."""
+    """Mutual TLS between peers, with the node's current certificates."""
 
-    def __init__(self, keeper: CertificateReloader) -> None:
-        self._keeper = keeper
-        self._counts = keeper.counts
+    def __init__(self, certificates: CertificateReloader) -> None:
+        self._certificates = certificates
+        self._counts = certificates.counts
 
-    def gate(self, accept: Callable[[], asyncio.BaseProtocol]) -> TlsListener:
-        """For the peer port."""
-        return TlsListener("peer", self._keeper.peers, accept, self._counts)
+    def listener(self, accept: Callable[[], asyncio.BaseProtocol]) -> TlsListener:
+        """The TLS listener for the peer port."""
+        return TlsListener("peer", self._certificates.peers, accept, self._counts)
 
     async def dial(
         self,
@@ -47,15 +47,15 @@ class PeerTls:
         connected: Callable[[], None],
         peer: str,
     ) -> None:
-        """A connection on which `accept`'s protocol goes on. `connected`: the host has answered, TLS has not.
+        """Open a TLS connection for the protocol that `accept` creates. Raises OSError, HandshakeFailed.
 
-        Raises OSError, HandshakeFailed.
+        `connected` is called once TCP is established, before the TLS handshake.
         """
-        dialing = Dialing(self._keeper.dialing, accept)
+        dialing = ClientHandshake(self._certificates.dialing, accept)
         await connector.connect(lambda: dialing.stream)
         connected()
         try:
-            await dialing.shaken()
+            await dialing.wait_finished()
         except HandshakeFailed as error:
             assert dialing.reason is not None
             self._counts.refuse("peer_dial", dialing.reason, str(error), peer=peer, address=str(address))
@@ -104,7 +104,7 @@ ANOTHER_CLUSTER: Final = (
 
 
 class Timer(Protocol):
-    """A call that can still be called off."""
+    """A scheduled call that can be cancelled."""
 
     def cancel(self) -> None: ...
 
@@ -138,12 +138,12 @@ class RepeatLog:
         self._refusals: dict[str, tuple[float, str]] = {}  # by peer: when, and why, one of both refused the other last
 
     def change(self, event: str, peer: str, **details: Any) -> None:
-        """A change of state is always logged."""
+        """Log a change of state; these are never suppressed."""
         self._refusals.pop(peer, None)
         self._log.info(event, peer=peer, **details)
 
-    def trouble(self, event: str, peer: str, **details: Any) -> None:
-        """`peer` is the name of a known peer, or '' for any other, which bounds the number of counters."""
+    def warn(self, event: str, peer: str, **details: Any) -> None:
+        """Log a recurring problem. `peer` is a known peer's name, or '' for any other, which bounds the counters."""
         if peer and "reason" in details:
             self._refusals[peer] = asyncio.get_running_loop().time(), str(details["reason"])
         self._counts[event, peer] += 1
@@ -156,8 +156,8 @@ class RepeatLog:
         at, reason = self._refusals.get(peer, (-math.inf, ""))
         return reason if asyncio.get_running_loop().time() - at < 3 * limits.PEER_REDIAL_S_MAX else None
 
-    def well(self, event: str, peer: str) -> None:
-        """The trouble is over; its next occurrence is a first one."""
+    def reset(self, event: str, peer: str) -> None:
+        """Reset the count of `event`, so that its next occurrence is logged."""
         self._counts.pop((event, peer), None)
 
 
@@ -176,12 +176,12 @@ class Dialer(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Registry:
-    """What the links of one node share. `ready` and `incoming` hold one link a peer, after its handshake."""
+    """The state shared by a node's links. `ready` and `incoming` hold one link per peer, after its handshake."""
 
     hello: messages.Hello
     events: TransportEvents
     authorize: Callable[[Peer], str | None]
-    stranger: Callable[[Peer], bool]
+    admits_unknown: Callable[[Peer], bool]
     has_log: Callable[[], bool]
     call_later: CallLater
     log: RepeatLog
@@ -203,26 +203,26 @@ class Registry:
         """Why the sender of `hello` is refused, or None. `expected` is the name that was dialed."""
         if hello.cluster_id != self.hello.cluster_id:
             return ANOTHER_CLUSTER
-        if not messages.speaks(hello.protocol):
+        if not messages.supports_protocol(hello.protocol):
             return f"protocol version {hello.protocol} is not supported"
         if expected is not None and hello.name != expected:
             return f"{expected} was dialed, but {hello.name} answered"
-        if hello.name not in self.known and not self.stranger(peer_of(hello)):
+        if hello.name not in self.known and not self.admits_unknown(peer_of(hello)):
             return f"{hello.name} is not a peer of {self.hello.name}"
         return self.authorize(peer_of(hello))
 
-    def misnamed(self, link: "Link", name: str, *, dialed: bool) -> str | None:
+    def certificate_mismatch(self, link: "Link", name: str, *, dialed: bool) -> str | None:
         """Why the certificate at the other end of `link` is not that of `name`, or None."""
         return None if self.tls is None else self.tls.objection(link.transport, name, dialed=dialed)
 
     def outdated(self, peer: Peer) -> str | None:
-        """Why `peer` is no more the process that acts for its directory, or None: a later start is connected now.
+        """The reason to refuse `peer` if a later start of its data directory is connected; otherwise None.
 
         An earlier start than one seen before is admitted once the later one has disconnected: that is how a directory
         restored from a copy appears. Replayed handshakes are left to TLS.
         """
         for link in (self.incoming.get(peer.name), self.ready.get(peer.name)):
-            other = None if link is None or link.over else link.peer
+            other = None if link is None or link.ended else link.peer
             if other is not None and other.outdates(peer):
                 return (
                     f"{peer.name} runs twice, on a data directory and a copy of it: start {peer.incarnation} at "
@@ -231,31 +231,33 @@ class Registry:
                 )
         return None
 
-    def take_over(self, link: "Incoming", peer: Peer) -> str | None:
-        """Make `link` the incoming one of `peer`, ending a former one first. The reason if it may not be, or None."""
+    def replace_incoming(self, link: "Incoming", peer: Peer) -> str | None:
+        """Make `link` the incoming link of `peer`, aborting any earlier one. Returns the reason if refused,
+        else None.
+        """
         former = self.incoming.get(peer.name)
-        if former is not None and not former.over:
+        if former is not None and not former.ended:
             if former.peer is not None and former.peer.identity != peer.identity:
                 return f"{peer.name} is connected with another identity"
-            former.cut()
+            former.abort()
         self.incoming[peer.name] = link
         dialed = self.ready.get(peer.name)
         if dialed is not None and dialed.peer is not None and peer.outdates(dialed.peer):
-            dialed.cut()  # to the process before this one
+            dialed.abort()  # to the process before this one
         self.on_incoming(peer)
         return None
 
     def refuse(self, hello: messages.Hello, reason: str) -> None:
-        """Count and log a handshake that this node does not want."""
+        """Count and log a rejected handshake."""
         self.stats.handshakes_refused += 1
         name = hello.name if hello.name in self.known else ""
-        self.log.trouble("peer_handshake_refused", name, said=hello.name, reason=reason)
+        self.log.warn("peer_handshake_refused", name, said=hello.name, reason=reason)
 
-    def make_room(self) -> None:
+    def limit_pending_handshakes(self) -> None:
         """Drops the oldest pending handshake if there are too many."""
-        strangers = [link for link in self.links if isinstance(link, Incoming) and link.peer is None and not link.over]
-        if len(strangers) > limits.HANDSHAKES_PENDING_MAX:
-            strangers[0].late()
+        pending = [link for link in self.links if isinstance(link, Incoming) and link.peer is None and not link.ended]
+        if len(pending) > limits.HANDSHAKES_PENDING_MAX:
+            pending[0].on_handshake_timeout()
 
     def closed(self, link: "Link") -> None:
         """The socket of `link` is closed."""
@@ -265,15 +267,15 @@ class Registry:
 
 
 class Link(asyncio.Protocol):
-    """What both roles share: the handshake's deadline, decoding, the end."""
+    """The base of incoming and outgoing connections: handshake deadline, decoding and closing."""
 
     transport: asyncio.Transport
 
-    def __init__(self, hub: Registry, name: str) -> None:
-        self.hub = hub
+    def __init__(self, registry: Registry, name: str) -> None:
+        self.registry = registry
         self.name = name  # '' until the handshake has named it
         self.peer: Peer | None = None  # set once the handshake is done
-        self.over = False  # nothing is sent or delivered any more
+        self.ended = False  # nothing is sent or delivered any more
         self._decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         self._deadline: Timer | None = None
 
@@ -281,12 +283,12 @@ class Link(asyncio.Protocol):
         """The connection is established; nothing has been sent yet."""
         raise NotImplementedError
 
-    def greeted(self, greeting: messages.Greeting) -> None:
-        """The first frame is here. Calls `shaken`, or ends the connection."""
+    def on_greeting(self, greeting: messages.Greeting) -> None:
+        """Handle the first frame: call `complete_handshake`, or close the connection."""
         raise NotImplementedError
 
-    def listen(self, peer: Peer) -> None:
-        """There may be more frames, after the handshake."""
+    def read_messages(self, peer: Peer) -> None:
+        """Handle the frames that have arrived after the handshake."""
         raise NotImplementedError
 
     def lost(self, exc: Exception | None, unexpected: bool) -> None:
@@ -295,77 +297,77 @@ class Link(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.hub.links[self] = None
-        if self.hub.closing:
-            self.cut()
+        self.registry.links[self] = None
+        if self.registry.closing:
+            self.abort()
             return
         tune(transport.get_extra_info("socket"))
-        self._deadline = self.hub.call_later(limits.HANDSHAKE_S_MAX, self.late)
+        self._deadline = self.registry.call_later(limits.HANDSHAKE_S_MAX, self.on_handshake_timeout)
         self.opened()
 
     def data_received(self, data: bytes) -> None:
-        if self.over:
+        if self.ended:
             return
-        self.hub.stats.bytes_in += len(data)
+        self.registry.stats.bytes_in += len(data)
         self._decoder.feed(data)
         if self.peer is None and (greeting := self._first_frame()) is not None:
-            self.greeted(greeting)
+            self.on_greeting(greeting)
         if self.peer is not None:
-            self.listen(self.peer)
+            self.read_messages(self.peer)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._in_time()
-        unexpected, self.over = not self.over, True
+        self._cancel_deadline()
+        unexpected, self.ended = not self.ended, True
         if unexpected and self._decoder.pending:
-            self.hub.stats.truncated_frames += 1
+            self.registry.stats.truncated_frames += 1
         try:
-            if not self.hub.closing:
+            if not self.registry.closing:
                 self.lost(exc, unexpected)
         finally:
-            self.hub.closed(self)
+            self.registry.closed(self)
 
-    def cut(self) -> None:
-        """End the connection now, with everything that is on it. `lost` follows from the event loop."""
-        self.over = True
+    def abort(self) -> None:
+        """Close the connection at once, dropping buffered data. The event loop calls `lost` later."""
+        self.ended = True
         self.transport.abort()
 
-    def bad(self, problem: str) -> None:
-        """The other side sent what it must not send."""
-        self.hub.stats.bad_frames += 1
-        self.hub.log.trouble("peer_bad_frame", self.name, problem=problem)
-        self.cut()
+    def on_bad_frame(self, problem: str) -> None:
+        """Count and log a protocol violation by the peer, and abort the connection."""
+        self.registry.stats.bad_frames += 1
+        self.registry.log.warn("peer_bad_frame", self.name, problem=problem)
+        self.abort()
 
-    def late(self) -> None:
-        """The handshake took too long."""
-        self._in_time()
-        self.hub.stats.handshakes_late += 1
-        self.hub.log.trouble("peer_handshake_late", self.name)
-        self.cut()
+    def on_handshake_timeout(self) -> None:
+        """Count and log a handshake that took too long, and abort the connection."""
+        self._cancel_deadline()
+        self.registry.stats.handshakes_late += 1
+        self.registry.log.warn("peer_handshake_late", self.name)
+        self.abort()
 
-    def shaken(self, peer: Peer) -> None:
-        """The handshake is done."""
-        self._in_time()
+    def complete_handshake(self, peer: Peer) -> None:
+        """Record `peer` as the other end, and accept full-size frames from now on."""
+        self._cancel_deadline()
         self.name, self.peer = peer.name, peer
         self._decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
 
     def send_greeting(self, greeting: messages.Greeting) -> None:
         """Send a handshake message."""
         frame = messages.encode_greeting(greeting)
-        self.hub.stats.frames_out += 1
-        self.hub.stats.bytes_out += len(frame)
+        self.registry.stats.frames_out += 1
+        self.registry.stats.bytes_out += len(frame)
         self.transport.write(frame)
 
     def _first_frame(self) -> messages.Greeting | None:
-        """The first, decoded; None when it is not here as a whole, or was a bad one and has ended the connection."""
+        """The decoded first frame; None if it is incomplete, or invalid, which aborts the connection."""
         try:
             payload = self._decoder.next_payload()
             if payload is None:
                 return None
             decoded = messages.decode_greeting(payload)
         except BadMessage as error:
-            self.bad(str(error))
+            self.on_bad_frame(str(error))
             return None
-        self.hub.stats.frames_in += 1
+        self.registry.stats.frames_in += 1
         return decoded
 
     @property
@@ -373,7 +375,7 @@ class Link(asyncio.Protocol):
         """Bytes that have arrived and were not read."""
         return self._decoder.pending
 
-    def _in_time(self) -> None:
+    def _cancel_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
@@ -382,38 +384,38 @@ class Link(asyncio.Protocol):
 class Incoming(Link):
     """An accepted connection: receives a Hello, responds to it, then delivers messages."""
 
-    def __init__(self, hub: Registry, name: str) -> None:
-        super().__init__(hub, name)
+    def __init__(self, registry: Registry, name: str) -> None:
+        super().__init__(registry, name)
         self._keepalive: messages.Message | None = None  # the last message, if it was one
         self._repeated_at_bytes = 0  # of the frame that follows it
 
     def opened(self) -> None:
-        self.hub.make_room()
+        self.registry.limit_pending_handshakes()
 
-    def greeted(self, greeting: messages.Greeting) -> None:
+    def on_greeting(self, greeting: messages.Greeting) -> None:
         if isinstance(greeting, messages.Refusal):
-            self.bad("received a refusal instead of a hello")
+            self.on_bad_frame("received a refusal instead of a hello")
             return
         peer = peer_of(greeting)
-        reason = self.hub.misnamed(self, peer.name, dialed=False) or self.hub.objection(greeting)
-        outdated = None if reason is not None else self.hub.outdated(peer)
-        reason = reason or outdated or self.hub.take_over(self, peer)
+        reason = self.registry.certificate_mismatch(self, peer.name, dialed=False) or self.registry.objection(greeting)
+        outdated = None if reason is not None else self.registry.outdated(peer)
+        reason = reason or outdated or self.registry.replace_incoming(self, peer)
         if reason is None:
-            self.send_greeting(self.hub.greeting())
-            self.shaken(peer)
+            self.send_greeting(self.registry.greeting())
+            self.complete_handshake(peer)
             return
-        self.hub.refuse(greeting, reason)
-        self.over = True
+        self.registry.refuse(greeting, reason)
+        self.ended = True
         if outdated is not None:
-            self.hub.events.peer_runs_twice(peer.name, outdated)
+            self.registry.events.peer_runs_twice(peer.name, outdated)
         self.send_greeting(messages.Refusal(reason[: limits.HANDSHAKE_TEXT_CHARS_MAX], outdated is not None))
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
         self.transport.close()
 
-    def listen(self, peer: Peer) -> None:
-        name, deliver, decoder = peer.name, self.hub.events.peer_message, self._decoder
+    def read_messages(self, peer: Peer) -> None:
+        name, deliver, decoder = peer.name, self.registry.events.peer_message, self._decoder
         more = True
-        while more and not self.over:
+        while more and not self.ended:
             try:
                 payload = decoder.next_payload()
                 if payload is None:
@@ -421,34 +423,34 @@ class Incoming(Link):
                     return
                 message = messages.decode_message(payload)
             except BadMessage as error:
-                self.bad(str(error))
+                self.on_bad_frame(str(error))
                 return
-            self.hub.stats.frames_in += 1
+            self.registry.stats.frames_in += 1
             more = decoder.more
             self._keepalive = message if messages.is_keepalive(message) else None
             self._repeated_at_bytes = 0
             deliver(name, message, more)
 
     def _repeat_keepalive(self) -> None:
-        """Deliver the keepalive again if enough of the incomplete frame behind it has arrived since the last time."""
+        """Deliver the keepalive again if enough of the incomplete frame after it has arrived since the last time."""
         if self._keepalive is not None and self.bytes_pending - self._repeated_at_bytes >= limits.KEEPALIVE_EVERY_BYTES:
             self._repeated_at_bytes = self.bytes_pending
-            self.hub.events.peer_message(self.name, self._keepalive)
+            self.registry.events.peer_message(self.name, self._keepalive)
 
     def lost(self, exc: Exception | None, unexpected: bool) -> None:
-        if self.hub.incoming.get(self.name) is not self:
+        if self.registry.incoming.get(self.name) is not self:
             return
-        del self.hub.incoming[self.name]
+        del self.registry.incoming[self.name]
         # A timeout is no evidence that the peer's process has ended.
         if unexpected and (exc is None or isinstance(exc, ConnectionError)):
-            self.hub.events.peer_lost(self.name)
+            self.registry.events.peer_lost(self.name)
 
 
 class Outgoing(Link):
     """A connection that this node dialed: sends a Hello, receives the response, then only sends."""
 
-    def __init__(self, hub: Registry, dialer: Dialer) -> None:
-        super().__init__(hub, dialer.name)
+    def __init__(self, registry: Registry, dialer: Dialer) -> None:
+        super().__init__(registry, dialer.name)
         self._dialer = dialer
         self._deferred: list[bytes] = []
         self.bulk_bytes = 0  # sent since the last keepalive, append or response to one
@@ -472,53 +474,57 @@ class Outgoing(Link):
     def opened(self) -> None:
         self._dialer.opened(self)
         if self._dialer.stopped:
-            self.cut()
-        elif reason := self.hub.misnamed(self, self.name, dialed=True):
-            self.hub.stats.handshakes_refused += 1
-            self.hub.log.trouble("peer_handshake_refused", self.name, reason=reason)
-            self.cut()
+            self.abort()
+        elif reason := self.registry.certificate_mismatch(self, self.name, dialed=True):
+            self.registry.stats.handshakes_refused += 1
+            self.registry.log.warn("peer_handshake_refused", self.name, reason=reason)
+            self.abort()
         else:
-            self.send_greeting(self.hub.greeting())
+            self.send_greeting(self.registry.greeting())
 
-    def greeted(self, greeting: messages.Greeting) -> None:
+    def on_greeting(self, greeting: messages.Greeting) -> None:
         if isinstance(greeting, messages.Refusal):
-            self.hub.log.trouble("peer_refuses_us", self.name, reason=greeting.reason)
-            self.cut()
+            self.registry.log.warn("peer_refuses_us", self.name, reason=greeting.reason)
+            self.abort()
             if greeting.outdated:
-                self.hub.events.peer_refuses_start(self.name, greeting.reason)
+                self.registry.events.peer_refuses_start(self.name, greeting.reason)
             return
         peer = peer_of(greeting)
-        reason = self.hub.objection(greeting, expected=self.name) or self.hub.outdated(peer)
+        reason = self.registry.objection(greeting, expected=self.name) or self.registry.outdated(peer)
         if reason is not None:
-            self.hub.refuse(greeting, reason)
-            self.cut()
+            self.registry.refuse(greeting, reason)
+            self.abort()
             return
         if peer.address == str(Address(*self._dialer.address)):
             peer = peer._replace(found=True)
-        self.shaken(peer)
-        self.hub.ready[self.name] = self
+        self.complete_handshake(peer)
+        self.registry.ready[self.name] = self
         self._dialer.connected(self, peer)
 
-    def listen(self, peer: Peer) -> None:
-        if not self.over and self.bytes_pending:
-            self.bad("received unexpected data after the handshake")
+    def read_messages(self, peer: Peer) -> None:
+        if not self.ended and self.bytes_pending:
+            self.on_bad_frame("received unexpected data after the handshake")
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         self._not_ready()
-        super().cut()
+        super().abort()
 
     def lost(self, exc: Exception | None, unexpected: bool) -> None:
         self._not_ready()
-        if self.peer is None and self.hub.tls is not None and (reason := self.hub.tls.rejected(exc, self.name)):
-            self.hub.log.trouble("peer_refuses_us", self.name, reason=reason)
+        if (
+            self.peer is None
+            and self.registry.tls is not None
+            and (reason := self.registry.tls.rejected(exc, self.name))
+        ):
+            self.registry.log.warn("peer_refuses_us", self.name, reason=reason)
         if self.peer is not None:
-            self.hub.log.change("peer_disconnected", self.name, problem=str(exc) if exc else None)
-            self.hub.events.peer_disconnected(self.name)
+            self.registry.log.change("peer_disconnected", self.name, problem=str(exc) if exc else None)
+            self.registry.events.peer_disconnected(self.name)
         self._dialer.lost(self)
 
     def _not_ready(self) -> None:
-        if self.hub.ready.get(self.name) is self:
-            del self.hub.ready[self.name]
+        if self.registry.ready.get(self.name) is self:
+            del self.registry.ready[self.name]
 
 
 def peer_of(hello: messages.Hello) -> Peer:
@@ -540,9 +546,9 @@ def peer_of(hello: messages.Hello) -> Peer:
 
 
 def tune(sock: socket.socket) -> None:
-    """No delay; and an end to a connection whose other side has been silent for PEER_SILENCE_S_MAX.
+    """Set TCP_NODELAY, and make the kernel close a connection that has been silent for PEER_SILENCE_S_MAX.
 
-    Without that end, a link through a partition would first wait for the kernel's retransmission timer, which doubles
+    Otherwise a link through a partition would first wait for the kernel's retransmission timer, which doubles
     up to two minutes, long after the partition has healed.
     """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -36,7 +36,7 @@ class _Message(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_un
 class Append(_Message, frozen=True, tag=1):
     """AppendEntries. `entries` are (term, command) from `prev_index + 1` on.
 
-    `echo` and `majority_age_us`: see kvstore.raft.reads. `sync_commit`: make the commit index durable before
+    `echo` and `majority_age_us`: see kvstore.raft.staleness. `sync_commit`: make the commit index durable before
     answering (level ALL). `reserve`: a majority lacks room, so
     these entries are ones that free some, and may use the room held in reserve.
 
@@ -78,9 +78,7 @@ class AppendReply(_Message, frozen=True, tag=2):
 
 
 class VoteRequest(_Message, frozen=True, tag=3):
-    """RequestVote; `pre` asks whether a vote would be given (dissertation 9.6), `transfer` that the leader wishes
-    it.
-    """
+    """RequestVote. `pre`: a pre-vote (dissertation 9.6). `transfer`: the leader requested this election."""
 
     term: Index
     last_index: Index
@@ -186,12 +184,12 @@ Message = (
 
 
 def is_keepalive(message: Message) -> bool:
-    """See KEEPALIVE."""
+    """Whether `message` is a keepalive; see KEEPALIVE."""
     return (type(message) is ReadRound or type(message) is ReadRoundReply) and message.round == KEEPALIVE
 
 
 class BadMessage(ValueError):
-    """Bytes from a peer that are not one of the messages above."""
+    """Bytes from a peer that are not a valid message."""
 
 
 # Frames and handshakes as bytes: what peers put on a connection. Pure, no I/O.
@@ -225,11 +223,11 @@ _NodeName = Annotated[str, msgspec.Meta(min_length=1, max_length=limits.NAME_CHA
 
 
 class BadFrame(BadMessage):
-    """Bytes from a peer that are no frame: length, checksum, flags or compression are wrong."""
+    """Bytes from a peer that are not a valid frame: the length, checksum, flags or compression are wrong."""
 
 
 class FrameTooLong(ValueError):
-    """A message of our own that no peer would accept. It was not sent."""
+    """An outgoing message is larger than any peer accepts. It was not sent."""
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
@@ -255,8 +253,9 @@ class Hello(msgspec.Struct, array_like=True, frozen=True, tag="hello"):
 
 
 class Refusal(msgspec.Struct, array_like=True, frozen=True, tag="refused"):
-    """The acceptor's answer to a Hello that it does not want, and why. `outdated`: a later start of the same directory
-    is connected.
+    """The acceptor's reply to a Hello that it rejects, with the reason.
+
+    `outdated`: a later start of the same data directory is already connected.
     """
 
     reason: _Text
@@ -267,7 +266,7 @@ Greeting = Hello | Refusal
 
 
 def with_log_state(hello: Hello, *, has_log: bool) -> Hello:
-    """The same, with what may change from one handshake to the next."""
+    """A copy of `hello` with the current `has_log`, which may change between handshakes."""
     return msgspec.structs.replace(hello, has_log=has_log)
 
 
@@ -281,8 +280,8 @@ _NO_MESSAGE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _unpack_message: Final = msgspec.msgpack.Decoder(Message, ext_hook=_reject_extension).decode
 
 
-def speaks(protocol: int) -> bool:
-    """Whether a peer whose highest version is `protocol` and this build have one in common: the lower of the two."""
+def supports_protocol(protocol: int) -> bool:
+    """Whether this build shares a protocol version with a peer whose highest is `protocol`. The lower one is used."""
     return min(protocol, PROTOCOL_VERSION) >= PROTOCOL_VERSION_MIN
 
 
@@ -303,13 +302,13 @@ def encode_greeting(greeting: Greeting) -> bytes:
     return frame
 
 
-def checked(hello: Hello) -> Hello:
-    """`hello` as a peer will read it. Raises ValueError where it breaks a bound that the peer would refuse it for."""
+def validate_hello(hello: Hello) -> Hello:
+    """`hello` as a peer will decode it. Raises ValueError if it exceeds a limit that the peer enforces."""
     return msgspec.convert(msgspec.to_builtins(hello), Hello)
 
 
 def encode_frame(payload: bytes) -> bytes:
-    """The frame of `payload`, compressed where that is worth it. Raises FrameTooLong."""
+    """The frame of `payload`, compressed if that saves enough. Raises FrameTooLong."""
     flags = 0
     if len(payload) > limits.FRAME_COMPRESS_BYTES_MIN:
         if len(payload) > limits.DECOMPRESSED_BYTES_MAX:
@@ -339,7 +338,7 @@ def decode_greeting(payload: bytes) -> Greeting:
 
 
 class FrameDecoder:
-    """Cuts a stream of bytes into payloads, whatever the pieces it arrives in.
+    """Splits a byte stream into payloads, however it is fragmented.
 
     `feed` a piece, then call `next_payload` until it gives None, or there is nothing `more`. Keeps at most one
     incomplete frame, and nothing for bytes that have not arrived. Every byte is copied a bounded number of times,
@@ -384,22 +383,22 @@ class FrameDecoder:
             return None
         length, crc = _unpack_prefix(data, at)
         if not 0 < length <= self.frame_bytes_max:
-            raise self._bad(f"a frame of {length} bytes, where 1 to {self.frame_bytes_max} are allowed")
+            raise self._fail(f"a frame of {length} bytes, where 1 to {self.frame_bytes_max} are allowed")
         end = at + _PREFIX.size + length
         if end > size:
             self._keep(_PREFIX.size + length)
             return None
         flags = data[at + _PREFIX.size]
         if flags > _FLAG_LZ4:
-            raise self._bad(f"flags {flags:#x}")
+            raise self._fail(f"flags {flags:#x}")
         payload = data[at + _HEAD.size : end]
         if _extend(_FLAG_CRCS[flags], payload) != crc:
-            raise self._bad("checksum")
+            raise self._fail("checksum")
         if flags:
             try:
                 payload = _decompress(payload, self.frame_bytes_max)
             except BadFrame as error:
-                raise self._bad(str(error)) from error
+                raise self._fail(str(error)) from error
         self.more = end < size
         self._data, self._at = (data, end) if self.more else (b"", 0)
         return payload
@@ -409,7 +408,7 @@ class FrameDecoder:
         """Bytes that were fed and not yet handed out."""
         return len(self._data) - self._at + len(self._partial)
 
-    def _bad(self, problem: str) -> BadFrame:
+    def _fail(self, problem: str) -> BadFrame:
         self._broken = problem
         self._data, self._at, self._partial = b"", 0, bytearray()
         return BadFrame(problem)
@@ -460,8 +459,9 @@ class Peer(NamedTuple):
     priority: int = limits.LEADER_PRIORITY_DEFAULT
 
     def outdates(self, other: "Peer") -> bool:
-        """Whether this is a later start of the same data directory. Where copies of it were started as often, chance
-        decides, for all alike.
+        """Whether this is a later start of the same data directory than `other`.
+
+        If two copies were started equally often, the random `start` breaks the tie, the same way on every node.
         """
         return self.identity == other.identity and (self.incarnation, self.start) > (other.incarnation, other.start)
 
@@ -470,15 +470,13 @@ class Transport(Protocol):
     """Sends to peers. One connection for each direction; FIFO within a connection; nothing survives a reconnect."""
 
     def send(self, peer: str, message: Message) -> bool:
-        """Hand over `message`. False if there is no connection, or its bounded buffer is full and it was therefore
-        cut.
-        """
+        """Queue `message`. Returns False if there is no connection, or if its buffer is full, which aborts it."""
 
     def peer(self, name: str) -> Peer | None:
         """The handshake of the present outgoing connection to `name`, or None while there is none."""
 
     def refusal(self, name: str) -> str | None:
-        """Why there is no connection to `name` although its process runs: one of both refuses the other."""
+        """Why the handshake with `name` was rejected by either side, or None."""
 
 
 class TransportEvents(Protocol):
@@ -500,6 +498,6 @@ class TransportEvents(Protocol):
         """This node has refused an earlier start of the directory of `name`, while a later one is connected."""
 
     def peer_message(self, name: str, message: Message, more: bool = False) -> None:
-        """A validated message, in the order in which it was sent on its connection. `more`: it did not come alone, and
-        what it begins may wait for the end of the loop's turn.
+        """A validated message, in the order in which it was sent on its connection. `more`: other messages arrived with
+        it, so the work that it triggers may wait for the end of the loop iteration.
         """

@@ -53,7 +53,7 @@ class PeerTransport:
         authorize: Callable[[Peer], str | None],
         listen: Address | None = None,
         peers: Mapping[str, Address] = _NO_PEERS,
-        stranger: Callable[[Peer], bool] = lambda _peer: False,
+        admits_unknown: Callable[[Peer], bool] = lambda _peer: False,
         has_log: Callable[[], bool] = lambda: True,
         call_later: CallLater | None = None,
         rng: random.Random | None = None,
@@ -65,8 +65,8 @@ class PeerTransport:
         """`listen` may name port 0 (see `address`), or be None for a node that is not dialed before `listen` is called.
         `peers` are the others.
 
-        `authorize` returns why a peer is refused, or None, for incoming and outgoing connections. `stranger` returns
-        whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` is sent in every
+        `authorize` returns why a peer is refused, or None, for incoming and outgoing connections. `admits_unknown`
+        returns whether to admit an unknown node of this cluster, and may add it as a peer. `has_log` is sent in every
         handshake. `call_later` replaces the loop's own, `rng` the jitter of dialing. With `tls`, every connection uses
         it. `on_incoming` is called for each peer that has connected. `connector` opens the connections to a host and
         port. `keepalive` returns the keepalive for a peer, if there is one now. Raises ValueError if `hello` exceeds
@@ -76,7 +76,7 @@ class PeerTransport:
         # Cached, so that a name's lookup and its result outlast a change of the peer's other addresses.
         self._connector = lru_cache(limits.PEERS_MAX)(connector)
         self._rng = rng or random.Random()
-        greeting = messages.checked(
+        greeting = messages.validate_hello(
             messages.Hello(
                 messages.PROTOCOL_VERSION,
                 cluster_id,
@@ -95,9 +95,9 @@ class PeerTransport:
         )
         later = call_later or _loop_call_later
         log = RepeatLog(hello.name)
-        self._hub = Registry(greeting, events, authorize, stranger, has_log, later, log, on_incoming, tls)
-        self._gate = None if tls is None else tls.gate(self._accept)
-        self._ready = self._hub.ready
+        self._registry = Registry(greeting, events, authorize, admits_unknown, has_log, later, log, on_incoming, tls)
+        self._tls_listener = None if tls is None else tls.listener(self._accept)
+        self._ready = self._registry.ready
         self._listen = listen
         self._server: asyncio.Server | None = None
         self._dialers: dict[str, _Dialer] = {}
@@ -109,7 +109,7 @@ class PeerTransport:
     @property
     def stats(self) -> TransportStats:
         """Counters since the start."""
-        return self._hub.stats
+        return self._registry.stats
 
     @property
     def address(self) -> Address | None:
@@ -125,20 +125,20 @@ class PeerTransport:
         return self._server is not None
 
     async def listen(self, host: str, port: int) -> None:
-        """Let peers in at this address from now on, unless they are already. Raises OSError if it cannot be had."""
-        if self._server is not None or self._hub.closing:
+        """Accept peers at this address, unless already listening. Raises OSError if it cannot be bound."""
+        if self._server is not None or self._registry.closing:
             return
-        server = await asyncio.get_running_loop().create_server(self._gate or self._accept, host, port)
-        if self._hub.closing:
+        server = await asyncio.get_running_loop().create_server(self._tls_listener or self._accept, host, port)
+        if self._registry.closing:
             server.close()
         else:
             self._server = server
 
     def _accept(self) -> Incoming:
-        return Incoming(self._hub, "")
+        return Incoming(self._registry, "")
 
     async def start(self) -> None:
-        """Listen and begin to dial. Raises OSError if the port cannot be had."""
+        """Listen and start dialing. Raises OSError if the port cannot be bound."""
         if self._listen is not None:
             await self.listen(*self._listen)
         self._started = True
@@ -146,55 +146,56 @@ class PeerTransport:
             dialer.dial()
 
     async def close(self) -> None:
-        """Stop listening and dialing and cut every connection; no task, timer or socket is left. May be repeated."""
-        self._hub.closing = True
+        """Stop listening and dialing and abort every connection, leaving no task, timer or socket. Idempotent."""
+        self._registry.closing = True
         server, self._server = self._server, None
         if server is not None:
             server.close()
-        if self._gate is not None:
-            await self._gate.close()
+        if self._tls_listener is not None:
+            await self._tls_listener.close()
         for dialer in self._dialers.values():
             dialer.stop()
         self._dialers.clear()
-        for link in list(self._hub.links):
-            link.cut()
+        for link in list(self._registry.links):
+            link.abort()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._hub.links:
-            await self._hub.drained.wait()
+        if self._registry.links:
+            await self._registry.drained.wait()
         if server is not None:
             await server.wait_closed()
 
     def add_peer(self, name: str, address: Address, *others: Address) -> None:
-        """Let `name` in, and dial it from now on, in place of any former addresses: at `address`, and while it is not
-        to be had there, at the `others` in turn. A connection to one of them stays.
+        """Admit `name` and dial it at `address`, then at each of `others` in turn while it is unreachable.
+
+        These replace any earlier addresses. An existing connection to one of them is kept.
         """
-        if name == self._hub.hello.name:
+        if name == self._registry.hello.name:
             raise ValueError(f"{name} is this node itself")
-        places = (address, *others)
+        addresses = (address, *others)
         former = self._dialers.get(name)
         if former is not None:
-            if former.stays(places):
+            if former.keeps_addresses(addresses):
                 return
             former.stop()
-        self._hub.known.add(name)
-        dialer = self._dialers[name] = _Dialer(self._hub, name, places, self._connector, self._tasks, self._rng)
-        if self._started and not self._hub.closing:
+        self._registry.known.add(name)
+        dialer = self._dialers[name] = _Dialer(self._registry, name, addresses, self._connector, self._tasks, self._rng)
+        if self._started and not self._registry.closing:
             dialer.dial()
 
     def dial_back(self, name: str) -> None:
-        """`name` has just come in, so it can be dialed now, without a pause."""
+        """Dial `name` without waiting for the backoff: it has just connected, so it is up."""
         if (dialer := self._dialers.get(name)) is not None:
-            dialer.hurry()
+            dialer.dial_now()
 
     def drop_peer(self, name: str) -> None:
-        """Cut both connections of `name` and let it in no more."""
-        self._hub.known.discard(name)
+        """Abort both connections with `name`, and stop admitting it."""
+        self._registry.known.discard(name)
         dialer = self._dialers.pop(name, None)
         if dialer is not None:
             dialer.stop()
-        incoming = self._hub.incoming.get(name)
+        incoming = self._registry.incoming.get(name)
         if incoming is not None:
-            incoming.cut()
+            incoming.abort()
 
     def send(self, peer: str, message: Message) -> bool:
         """See Transport.send. Raises wire.FrameTooLong for a message that no peer would accept."""
@@ -206,11 +207,11 @@ class PeerTransport:
         if transport.is_closing():
             return False
         size = len(frame)
-        stats = self._hub.stats
+        stats = self._registry.stats
         if transport.get_write_buffer_size() + size > limits.PEER_BUFFER_BYTES_MAX:
             stats.buffers_overrun += 1
-            self._hub.log.trouble("peer_buffer_overrun", peer)
-            link.cut()
+            self._registry.log.warn("peer_buffer_overrun", peer)
+            link.abort()
             return False
         notice = type(message) is messages.Append and message.seq == messages.NO_MESSAGE
         if type(message) in _CONTACTS and not notice and size <= limits.KEEPALIVE_EVERY_BYTES:
@@ -242,30 +243,28 @@ class PeerTransport:
         return None if link is None else link.peer
 
     def refusal(self, name: str) -> str | None:
-        return self._hub.log.refusal(name)
+        return self._registry.log.refusal(name)
 
 
 class _Dialer:
-    """Keeps one outgoing connection to one peer for ever: dials, waits a little longer after each failure, dials, at
-    each of the `places` where it may be.
-    """
+    """Maintains the outgoing connection to one peer. After a failure it backs off and tries the next of `addresses`."""
 
     def __init__(
         self,
-        hub: Registry,
+        registry: Registry,
         name: str,
-        places: tuple[Address, ...],
+        addresses: tuple[Address, ...],
         connector: Callable[[str, int], Connector],
         tasks: set[asyncio.Task[None]],
         rng: random.Random,
     ) -> None:
         self.name = name
         self._rng = rng
-        self._places = places
+        self._addresses = addresses
         self._connector = connector
-        self.address = places[0]
+        self.address = addresses[0]
         self.stopped = False
-        self._hub = hub
+        self._registry = registry
         self._tasks = tasks
         self._link: Outgoing | None = None
         self._task: asyncio.Task[None] | None = None
@@ -274,57 +273,61 @@ class _Dialer:
         self._connected_at: float | None = None
 
     def dial(self) -> None:
-        """Try once. Whatever comes of it ends in `_dialed`, and in `lost` if there was a connection."""
+        """Make one attempt. It ends in `_on_dial_finished`, and also in `lost` if a connection was established."""
         self._task = asyncio.get_running_loop().create_task(self._connect())
         self._tasks.add(self._task)
-        self._task.add_done_callback(self._dialed)
+        self._task.add_done_callback(self._on_dial_finished)
 
-    def hurry(self) -> None:
-        """End a pause."""
+    def dial_now(self) -> None:
+        """Skip the rest of the backoff."""
         if self._timer is not None and self._task is None and self._link is None:
             self._cancel_timer()
             self._pause_s = limits.PEER_REDIAL_S_MIN
             self.dial()
 
-    def stays(self, places: tuple[Address, ...]) -> bool:
-        """Whether this is the one to go on with for `places`."""
-        connected = self._link is not None and not self._link.over and self.address in places
+    def keeps_addresses(self, addresses: tuple[Address, ...]) -> bool:
+        """Whether this dialer can serve `addresses`: they are unchanged, or it is connected to one (and
+        adopts them).
+        """
+        connected = self._link is not None and not self._link.ended and self.address in addresses
         if connected:
-            self._places = places
-        return connected or places == self._places
+            self._addresses = addresses
+        return connected or addresses == self._addresses
 
-    def _not_there(self) -> None:
-        """It was not found where it was dialed: it may be at the next of its places."""
-        at = self._places.index(self.address) if self.address in self._places else -1
-        self.address = self._places[(at + 1) % len(self._places)]
+    def _next_address(self) -> None:
+        """Move on to the peer's next address."""
+        at = self._addresses.index(self.address) if self.address in self._addresses else -1
+        self.address = self._addresses[(at + 1) % len(self._addresses)]
 
     async def _connect(self) -> None:
         connector = self._connector(*self.address)
         within_s = await connector.resolve()
         assert self._task is not None
-        self._timer = self._hub.call_later(within_s, self._task.cancel)
-        if self._hub.tls is None:
+        self._timer = self._registry.call_later(within_s, self._task.cancel)
+        if self._registry.tls is None:
             await connector.connect(self._outgoing)
         else:
             # The handshake, in which the peer's process has to do something, has a bound of its own.
             address = config.Address(*self.address)
-            await self._hub.tls.dial(connector, address, self._outgoing, self._cancel_timer, self.name)
+            await self._registry.tls.dial(connector, address, self._outgoing, self._cancel_timer, self.name)
 
     def _outgoing(self) -> Outgoing:
-        return Outgoing(self._hub, self)
+        return Outgoing(self._registry, self)
 
-    def _dialed(self, task: asyncio.Task[Any]) -> None:
+    def _on_dial_finished(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         self._task = None
         self._cancel_timer()
         problem = "timed out" if task.cancelled() else task.exception()
         if problem is None:
-            self._hub.log.well("peer_dial_failed", self.name)
+            self._registry.log.reset("peer_dial_failed", self.name)
         elif not self.stopped:
             # A running process whose certificate is refused counts like one that sends a refusal.
             refused = {"reason": str(problem)} if isinstance(problem, ssl.SSLError) else {}
-            self._hub.log.trouble("peer_dial_failed", self.name, address=self.address, problem=str(problem), **refused)
-            self._not_there()
+            self._registry.log.warn(
+                "peer_dial_failed", self.name, address=self.address, problem=str(problem), **refused
+            )
+            self._next_address()
         if self._link is None:
             self._pause()
 
@@ -332,12 +335,12 @@ class _Dialer:
         self._link = link
 
     def connected(self, link: Outgoing, peer: Peer) -> None:
-        self._hub.stats.reconnects += self._connected_at is not None
+        self._registry.stats.reconnects += self._connected_at is not None
         self._connected_at = asyncio.get_running_loop().time()
         for trouble in ("peer_refuses_us", "peer_handshake_refused", "peer_handshake_late"):
-            self._hub.log.well(trouble, self.name)
-        self._hub.log.change("peer_connected", self.name, incarnation=peer.incarnation)
-        self._hub.events.peer_connected(peer)
+            self._registry.log.reset(trouble, self.name)
+        self._registry.log.change("peer_connected", self.name, incarnation=peer.incarnation)
+        self._registry.events.peer_connected(peer)
 
     def lost(self, link: Outgoing) -> None:
         self._link = None
@@ -347,24 +350,24 @@ class _Dialer:
             if lasted_s > limits.PEER_REDIAL_S_MAX:
                 self._pause_s = limits.PEER_REDIAL_S_MIN
         if link.peer is None:
-            self._not_there()
+            self._next_address()
         self._pause()
 
     def stop(self) -> None:
-        """Never dial again, and cut what there is."""
+        """Stop dialing and abort the connection, if any."""
         self.stopped = True
         self._cancel_timer()
         if self._task is not None:
             self._task.cancel()
         if self._link is not None:
-            self._link.cut()
+            self._link.abort()
 
     def _pause(self) -> None:
         if self.stopped or self._timer is not None or self._task is not None:
             return
         pause_s = self._pause_s * self._rng.uniform(0.5, 1.0)
         self._pause_s = min(self._pause_s * 2, limits.PEER_REDIAL_S_MAX)
-        self._timer = self._hub.call_later(pause_s, self._resume)
+        self._timer = self._registry.call_later(pause_s, self._resume)
 
     def _resume(self) -> None:
         self._timer = None

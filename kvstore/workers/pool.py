@@ -206,7 +206,7 @@ class Pool:
             drained=drained,
             audit=self._audit,
         )
-        link.serve(check_password=self._authenticator.of_password, hash_password=self._hash_password)
+        link.serve(check_password=self._authenticator.authenticate_password, hash_password=self._hash_password)
         self._metrics.serve(link)
         settings = {field.name: getattr(config, field.name) for field in fields(config)} | _NOT_FOR_WORKERS
         addresses = {protocol: listener.address for protocol, listener in self._listeners.items()}

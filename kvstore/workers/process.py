@@ -56,7 +56,7 @@ class WorkerAuthenticator(Authenticator):
 
     store: Replica
 
-    async def of_password(self, user: str, password: str, address: str, timeout_s: float) -> Caller:
+    async def authenticate_password(self, user: str, password: str, address: str, timeout_s: float) -> Caller:
         link = self.store.link
         return Caller(*await link.call("check_password", user, password, address, timeout_s, timeout_s=timeout_s))
 

@@ -99,7 +99,7 @@ def predict_outcome(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
 
 def _is_accepted(greeting: messages.Hello, facts: Facts) -> bool:
     """Whether a node that already knows the stranger and its address accepts this hello."""
-    if greeting.cluster_id != facts.cluster_id or not messages.speaks(greeting.protocol):
+    if greeting.cluster_id != facts.cluster_id or not messages.supports_protocol(greeting.protocol):
         return False
     if greeting.name in facts.members:
         return greeting.name != facts.target and greeting.identity == facts.members[greeting.name]

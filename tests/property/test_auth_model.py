@@ -252,14 +252,14 @@ def test_certificate_names_a_user_or_none(certificate: Any) -> None:
 
 
 def test_a_password_out_of_bounds_is_refused() -> None:
-    from kvstore.auth.passwords import is_of, record_of
+    from kvstore.auth.passwords import hash_password, verify_password
 
     for wrong in ("", "short", "x" * 257):
         with pytest.raises(BadRequest):
-            record_of(wrong)
-    record = record_of("long enough")
-    assert record != record_of("long enough")
-    assert is_of(record, "long enough")
-    assert not is_of(record, "long enougH")
-    assert not is_of(b"", "long enough")
-    assert not is_of(record[:-1], "long enough")
+            hash_password(wrong)
+    record = hash_password("long enough")
+    assert record != hash_password("long enough")
+    assert verify_password(record, "long enough")
+    assert not verify_password(record, "long enougH")
+    assert not verify_password(b"", "long enough")
+    assert not verify_password(record[:-1], "long enough")

@@ -348,7 +348,7 @@ def test_re_added_member_is_bound_to_its_new_directory(cluster):
     assert members(cluster, leader).member(lost).identity == "", "the new member has not responded"
     cluster.start(lost)
     cluster.run_for(8.0)
-    assert members(cluster, leader).member(lost).identity == cluster.processes[lost].transport._hub.hello.identity
+    assert members(cluster, leader).member(lost).identity == cluster.processes[lost].transport._registry.hello.identity
     assert lost in members(cluster, leader).voters
     assert cluster.converged()
 

@@ -13,7 +13,7 @@ from kvcli.output import Mode
 from kvstore import limits
 
 if TYPE_CHECKING:
-    from kvstore.tls.authority import Made
+    from kvstore.tls.authority import IssuedCertificate
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -108,7 +108,7 @@ def _node_name(name: str) -> str:
         raise click.UsageError(str(error)) from None
 
 
-def _print_files(issued: "Made") -> None:
+def _print_files(issued: "IssuedCertificate") -> None:
     mode = output_mode()
     expires = issued.expires.strftime("%Y-%m-%dT%H:%M:%SZ")
     if mode is Mode.JSON:

@@ -115,7 +115,7 @@ def apply_changes(
 
 def secrets_fingerprint(configuration: Configuration, changes: Mapping[str, Value | None]) -> str:
     """A salted hash of the secrets in `changes`, after they were applied to give `configuration`. Slow (scrypt)."""
-    return passwords.record_of(_secrets_digest(configuration, changes)).hex()
+    return passwords.hash_password(_secrets_digest(configuration, changes)).hex()
 
 
 def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | None]) -> bool:
@@ -126,7 +126,9 @@ def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | 
     if len(plain) == len(changes):
         return True
     try:
-        return passwords.is_of(bytes.fromhex(configuration.fingerprint), _secrets_digest(configuration, changes))
+        return passwords.verify_password(
+            bytes.fromhex(configuration.fingerprint), _secrets_digest(configuration, changes)
+        )
     except ValueError:  # any deployer may have written the row
         return False
 

@@ -99,7 +99,7 @@ async def _caller(client: Client, user: str, secret: str) -> Caller:
     gate = client.services.gate
     if user == _DEFAULT_USER or secret.startswith(tokens.PREFIX):
         try:
-            caller = gate.of_token(secret)
+            caller = gate.authenticate_token(secret)
         except Unauthenticated:
             if user != _DEFAULT_USER or user not in gate.store.auth.users:
                 raise
@@ -108,7 +108,7 @@ async def _caller(client: Client, user: str, secret: str) -> Caller:
                 raise Unauthenticated("the token belongs to another user")
             return caller
     address = client.session.address.rpartition(":")[0]
-    return await gate.of_password(user, secret, address, limits.REDIS_COMMAND_S_MAX)
+    return await gate.authenticate_password(user, secret, address, limits.REDIS_COMMAND_S_MAX)
 
 
 def select(client: Client, arguments: list[bytes]) -> Reply:

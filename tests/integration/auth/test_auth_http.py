@@ -111,11 +111,11 @@ async def test_password_is_not_verified_after_the_deadline(
 ) -> None:
     busy, checked = threading.Event(), []
 
-    def is_of(_record: bytes, password: str) -> bool:
+    def verify_password(_record: bytes, password: str) -> bool:
         checked.append(password)
         return busy.wait(10)
 
-    monkeypatch.setattr(passwords, "is_of", is_of)
+    monkeypatch.setattr(passwords, "verify_password", verify_password)
     attempts = [
         asyncio.create_task(node.gate.login("root", f"worker {number}", f"10.0.0.{number}", 10))
         for number in range(limits.PASSWORD_WORKERS_MAX)
@@ -158,11 +158,11 @@ async def test_unauthorized_password_change_is_not_hashed(
 ) -> None:
     hashed: list[str] = []
 
-    async def record_of(password: str) -> bytes:
+    async def hash_password(password: str) -> bytes:
         hashed.append(password)
         return ROOT_PASSWORD_RECORD
 
-    monkeypatch.setattr(node.gate.passwords, "record_of", record_of)
+    monkeypatch.setattr(node.gate.passwords, "hash_password", hash_password)
     new = json_body(password="long enough")
     for method, target, data in (
         ("PUT", f"/v1/auth/users/{ROOT}/password", new),

@@ -102,8 +102,10 @@ async def test_a_login_from_before_auth_is_enabled_stays_valid(node: AuthRedisFi
 async def test_only_the_first_login_with_a_password_is_hashed(
     node: AuthRedisFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hashed, is_of = [], passwords.is_of
-    monkeypatch.setattr(passwords, "is_of", lambda record, text: hashed.append(text) or is_of(record, text))
+    hashed, verify_password = [], passwords.verify_password
+    monkeypatch.setattr(
+        passwords, "verify_password", lambda record, text: hashed.append(text) or verify_password(record, text)
+    )
     conn = await node.connect()
     replies = [await conn.call("AUTH", "root", text) for text in (ROOT_PASSWORD, "wrong wrong") * 2]
     assert [reply[:9] for reply in replies] == ["OK", "WRONGPASS"] * 2

@@ -54,7 +54,7 @@ async def pair():
             cluster_id="c1",
             events=Mock(),
             authorize=lambda _peer: None,
-            stranger=lambda _peer: True,
+            admits_unknown=lambda _peer: True,
             listen=("127.0.0.1", 0),
         )
         for name in "ab"
@@ -67,7 +67,7 @@ async def pair():
 
 
 def failed_dials(transport, name):
-    return transport._hub.log._counts["peer_dial_failed", name]
+    return transport._registry.log._counts["peer_dial_failed", name]
 
 
 async def test_hanging_lookups_do_not_delay_another_name(dns, pair):

@@ -49,7 +49,7 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
         cluster_id=CLUSTER,
         events=IgnoredEvents(),
         authorize=connections.authorize,
-        stranger=connections.accept_non_member,
+        admits_unknown=connections.accept_non_member,
     )
     await connections.start(transport)
     try:

@@ -9,7 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvstore import limits
-from kvstore.tls.listener import Dialing, TlsCounts, TlsListener
+from kvstore.tls.listener import ClientHandshake, TlsCounts, TlsListener
 from tests.support.security.pki import Pki
 from tests.support.store.peers import on_every_loop
 
@@ -158,9 +158,9 @@ async def test_either_stream_may_half_close_first() -> None:
         loop = asyncio.get_running_loop()
         listener = TlsListener("peer", far_side.peers, lambda: far, TlsCounts())
         server = await loop.create_server(listener, "127.0.0.1", 0)
-        dialing = Dialing(near_side.dialing, lambda: near)
+        dialing = ClientHandshake(near_side.dialing, lambda: near)
         await loop.create_connection(lambda: dialing.stream, *server.sockets[0].getsockname()[:2])
-        await dialing.shaken()
+        await dialing.wait_finished()
         await far.connected.wait()
         for here, there in ((near, far), (far, near)):
             here.transport.write(LARGE_PAYLOAD)

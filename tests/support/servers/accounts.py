@@ -11,7 +11,7 @@ from kvstore.model.primitives import prefix_end
 from tests.support.servers.memory_store import MemoryStore
 
 ROOT_PASSWORD = "correct horse battery"
-ROOT_PASSWORD_RECORD = passwords.record_of(ROOT_PASSWORD)
+ROOT_PASSWORD_RECORD = passwords.hash_password(ROOT_PASSWORD)
 SIGNING_KEY = bytes(range(32))
 
 

@@ -231,9 +231,9 @@ def test_hello_with_extra_fields_is_accepted() -> None:
     assert messages.decode_greeting(msgpack.packb(released)) == known(redis="")
     later = [*released, "n1:6379", 10, {"new": [1]}]
     assert messages.decode_greeting(msgpack.packb(later)) == known(redis="n1:6379", priority=10)
-    assert messages.speaks(3)
-    assert messages.speaks(1)
-    assert not messages.speaks(messages.PROTOCOL_VERSION_MIN - 1)
+    assert messages.supports_protocol(3)
+    assert messages.supports_protocol(1)
+    assert not messages.supports_protocol(messages.PROTOCOL_VERSION_MIN - 1)
 
 
 @pytest.mark.parametrize(
@@ -257,6 +257,6 @@ def test_invalid_greeting_is_a_bad_message(hello: Any) -> None:
 
 
 def test_invalid_hello_is_rejected_before_sending() -> None:
-    assert messages.checked(HELLO) == HELLO
+    assert messages.validate_hello(HELLO) == HELLO
     with pytest.raises(ValueError, match="length"):
-        messages.checked(messages.Hello(1, "c", "n" * 65, "i", 1, ""))
+        messages.validate_hello(messages.Hello(1, "c", "n" * 65, "i", 1, ""))
