@@ -5,12 +5,16 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore.http import connection
+from kvstore.http.server import HttpServer
+from kvstore.telemetry.metrics import Metrics
 from tests.support.servers.etcd_server import EtcdFixture
 from tests.support.servers.http_server import HttpFixture
+from tests.support.servers.memory_store import MemoryStore
 
 
 @pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[HttpFixture]:
+    """An HTTP server with an in-memory store."""
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "lingering_time", 0.05)
     node = HttpFixture()
     await node.server.start()
@@ -22,9 +26,24 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[HttpFixture]:
 
 @pytest.fixture
 async def etcd() -> AsyncIterator[EtcdFixture]:
+    """An etcd server with an in-memory store."""
     node = EtcdFixture()
     await node.server.start()
     yield node
     for conn in node.connections:
         conn.writer.close()
     await node.server.close()
+
+
+@pytest.fixture
+async def store() -> MemoryStore:
+    return MemoryStore()
+
+
+@pytest.fixture
+async def endpoint(store: MemoryStore) -> AsyncIterator[str]:
+    """The URL of an HTTP server for `store`."""
+    server = HttpServer(store, Metrics(), listen=("127.0.0.1", 0))
+    await server.start()
+    yield "http://{}:{}".format(*server.address)
+    await server.close()

@@ -28,7 +28,8 @@ from kvstore.node.hinted.hints import Hint
 from kvstore.storage.journal import JournalFailed
 from kvstore.testing.cluster import silence_logs
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss
-from tests.support.store.hint_logs import HintLogFixture, ManualClock, key_and_value, node_disk
+from tests.support.store.hint_logs import HintLogFixture, ManualClock, key_and_value
+from tests.support.store.journal_model import node_disk
 
 UNLIMITED = 1 << 40
 

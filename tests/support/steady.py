@@ -52,3 +52,8 @@ async def put_everywhere(client: AsyncClient, key: bytes, value: bytes) -> None:
             await asyncio.sleep(_POLL_S)
         else:
             return
+
+
+def deadline_in(seconds: float) -> float:
+    """The time of the running event loop `seconds` from now."""
+    return asyncio.get_running_loop().time() + seconds

@@ -201,7 +201,7 @@ def test_surviving_member_becomes_a_cluster_that_others_join(
     try:
         joiners.start("n1")
         endpoint_flags = ("--endpoints", joiners.http["n1"])
-        wait_for(lambda: kv.code("get", "color", *endpoint_flags) == 0)
+        wait_for(lambda: kv.exit_code("get", "color", *endpoint_flags) == 0)
         assert kv("get", "color", *endpoint_flags) == "red"
         assert kv("get", "mine", *endpoint_flags) == "pending"
         receipt = kv.json("receipt", pending_receipt, "--wait", *endpoint_flags)

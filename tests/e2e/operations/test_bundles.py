@@ -44,7 +44,7 @@ class InstalledNodes:
     def wait_until_healthy(self) -> None:
         profile._read.cache_clear()  # a process reads its profile once, and the members may have changed
         with suppress(AssertionError):  # the next line fails with the doctor's findings
-            wait_for(lambda: self.kv.code("doctor", "--production") == 0)
+            wait_for(lambda: self.kv.exit_code("doctor", "--production") == 0)
         self.kv("doctor", "--production")
         wait_for(lambda: all(member["voter"] for member in self.kv.json("status")["members"]))
         assert {member["name"] for member in self.kv.json("status")["members"]} == self.running.keys()
@@ -80,7 +80,7 @@ def test_members_are_added_removed_and_replaced_and_a_survivor_is_restored(nodes
 
     kv("cluster", "replace", "n4", code=4)
     nodes.kill("n4")
-    wait_for(lambda: kv.code("cluster", "replace", "n4") == 0)
+    wait_for(lambda: kv.exit_code("cluster", "replace", "n4") == 0)
     nodes.install("n4", "--replace-data")
     nodes.wait_until_healthy()
     assert [user["name"] for user in kv.json("user", "list")["users"]] == ["n4", "prometheus", "root"]

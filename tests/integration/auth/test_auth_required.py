@@ -48,7 +48,7 @@ async def exchange(server: Server, protocol: str, request: bytes) -> bytes:
         conn.writer.close()
 
 
-def http(method: str, path: str, body: str = "") -> bytes:
+def http_request(method: str, path: str, body: str = "") -> bytes:
     headers = f"Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
     return f"{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{body}".encode()
 
@@ -60,11 +60,11 @@ async def test_no_protocol_admits_a_client_before_or_after_the_first_election(st
         "n1", listen_peer=peers["n1"], peers=members, listen_redis="127.0.0.1:0", listen_etcd="127.0.0.1:0"
     )
     requests = [
-        ("http", http("GET", "/v1/cluster")),
-        ("http", http("POST", "/v1/auth/enable", '{"password": "of an intruder"}')),
-        ("etcd", http("POST", "/v3/cluster/member/list", "{}")),
+        ("http", http_request("GET", "/v1/cluster")),
+        ("http", http_request("POST", "/v1/auth/enable", '{"password": "of an intruder"}')),
+        ("etcd", http_request("POST", "/v3/cluster/member/list", "{}")),
     ]
-    for protocol, request in [*requests, ("http", http("GET", "/readyz"))]:
+    for protocol, request in [*requests, ("http", http_request("GET", "/readyz"))]:
         assert b" 503 " in await exchange(first, protocol, request), request
     for command in (b"INFO\r\n", b"AUTH root wrong-password\r\n"):
         assert b"admits no client yet: the first election" in await exchange(first, "redis", command)
@@ -76,7 +76,7 @@ async def test_no_protocol_admits_a_client_before_or_after_the_first_election(st
         with pytest.raises(Unauthenticated):
             await anonymous.get("k", level="one")
     assert (await exchange(first, "redis", b"INFO\r\n")).startswith(b"-NOAUTH")
-    assert b" 200 " in await exchange(first, "http", http("GET", "/readyz"))
+    assert b" 200 " in await exchange(first, "http", http_request("GET", "/readyz"))
 
 
 async def test_auth_disabled_by_an_administrator_stays_disabled_after_restart(start: Start) -> None:

@@ -192,7 +192,7 @@ async def test_a_request_needs_exactly_its_verbs_on_its_keys(operation: Operatio
     accounts.gate.close()
 
 
-def requests(kind: type) -> list[Any]:
+def requests_of_kind(kind: type) -> list[Any]:
     return [request for operation in OPERATIONS for request in operation.requests if isinstance(request, kind)]
 
 
@@ -200,14 +200,16 @@ def test_every_http_route_is_in_the_table() -> None:
     for route in ROUTES:
         assert route.permission.about
         assert (route.permission.of in ("open", "metrics")) == (route.path in OPEN_ROUTES)
-    listed = {(request.method, request.route.path) for request in requests(Http)}
+    listed = {(request.method, request.route.path) for request in requests_of_kind(Http)}
     missing = {route.path for route in ROUTES if (route.method, route.path) not in listed} - OPEN_ROUTES
     # A batch is checked operation by operation: test_auth_http.py.
     assert missing == {"/v1/batch"}
 
 
 def test_every_redis_command_is_in_the_table() -> None:
-    assert {command.name for command in COMMANDS if command.needs != "open"} == {r.words[0] for r in requests(Redis)}
+    assert {command.name for command in COMMANDS if command.needs != "open"} == {
+        r.words[0] for r in requests_of_kind(Redis)
+    }
     assert {command.name for command in COMMANDS if command.needs == "open"} == {"AUTH", "HELLO", "QUIT", "RESET"}
     for command in COMMANDS:
         needs = command.needs.split()
@@ -220,4 +222,4 @@ def test_every_redis_command_is_in_the_table() -> None:
 
 def test_every_etcd_method_is_in_the_table() -> None:
     unimplemented, open_to_all = {"Downgrade"}, {"Authenticate", "Check"}
-    assert set(ETCD_METHODS) - {request.method for request in requests(Etcd)} == unimplemented | open_to_all
+    assert set(ETCD_METHODS) - {request.method for request in requests_of_kind(Etcd)} == unimplemented | open_to_all

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,12 +14,10 @@ import pytest
 from kvcli import main
 from kvcli.output import printable
 from kvstore.errors import DeadlineExceeded, Divergence, MembersUnreachable, NoQuorum
-from kvstore.http.server import HttpServer
 from kvstore.model.commands import Op
 from kvstore.model.primitives import Level
 from kvstore.model.results import OpResult
 from kvstore.state.machine import Machine
-from kvstore.telemetry.metrics import Metrics
 from tests.support.cli.golden_output import check_golden
 from tests.support.commands import environment
 from tests.support.fork_server import ForkServer
@@ -52,17 +49,8 @@ class Kv:
 
 
 @pytest.fixture
-async def store() -> MemoryStore:
-    return MemoryStore()
-
-
-@pytest.fixture
-async def kv(kv_forks: ForkServer, store: MemoryStore, tmp_path: Path) -> AsyncIterator[Kv]:
-    server = HttpServer(store, Metrics(), listen=("127.0.0.1", 0))
-    await server.start()
-    host, port = server.address
-    yield Kv(kv_forks, f"http://{host}:{port}", tmp_path)
-    await server.close()
+def kv(kv_forks: ForkServer, endpoint: str, tmp_path: Path) -> Kv:
+    return Kv(kv_forks, endpoint, tmp_path)
 
 
 def run_in_process(arguments: list[str]) -> tuple[int, bytes]:

@@ -70,7 +70,7 @@ async def kv(store: MemoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         yield kv
 
 
-def values(store: MemoryStore, prefix: bytes = b"") -> dict:
+def typed_values(store: MemoryStore, prefix: bytes = b"") -> dict:
     """The contents of the keys with `prefix`, without it, and their times to live in hours."""
     return {
         (name.removeprefix(prefix), kind): (value, ttl and round(ttl / HOUR_MS))
@@ -118,12 +118,12 @@ async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
 @pytest.mark.parametrize("file_format", ["%016x", "%x"])
 async def test_an_export_has_everything_but_held_locks(kv, store: MemoryStore, file_format: str) -> None:
     apply(store, commands.put(b"leased", b"x", None, None, 0, 5 * HOUR_MS))
-    expected = values(store)
+    expected = typed_values(store)
     lease = apply(store, commands.grant(HOUR_MS)).revision
     apply(store, commands.put(b"nightly/" + file_format.encode() % lease, b"", None, None, lease))
     assert "left out 1 key of held locks or elections, such as 'nightly/" in (await kv("export --strict file"))[1]
     await kv("import file --prefix copy/")
-    assert values(store, b"copy/") == expected
+    assert typed_values(store, b"copy/") == expected
 
 
 async def test_importers_that_know_only_strings_refuse_the_new_records(kv) -> None:
@@ -184,10 +184,10 @@ async def test_an_import_replaces_other_types_and_skips_expired_keys(kv, store: 
 async def test_a_file_with_an_invalid_record_imports_nothing(
     kv, store: MemoryStore, record: dict, message: str
 ) -> None:
-    before = values(store)
+    before = typed_values(store)
     write_lines({"key": "first", "value": "1"}, {"key": "k", **record})
     assert message in (await kv("import file", code=7))[1]
-    assert values(store) == before
+    assert typed_values(store) == before
 
 
 async def test_a_part_with_an_unknown_outcome_is_not_appended_twice(
@@ -238,7 +238,7 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
 
 async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: MemoryStore, tmp_path: Path) -> None:
     store.advance_log_time(4_000_000_000_000)  # the backup's deadlines lie in the future
-    store.backup_bytes, expected = backup_of(store.machine.snapshot(), tmp_path), values(store)
+    store.backup_bytes, expected = backup_of(store.machine.snapshot(), tmp_path), typed_values(store)
     for command in ("save", "verify"):
         assert "7 keys (2 strings, 4 collections and 1 stream)" in (await kv(f"snapshot {command} backup"))[0]
     assert (await kv("snapshot get backup ranking"))[0] == "ada\t1.5\nbob\t2\n"
@@ -246,7 +246,7 @@ async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: M
     assert "the time to live of 1 string is not included" in (await kv("snapshot get backup session -o json"))[1]
     Path("file").write_text((await kv("snapshot get backup '' --prefix --all-types -o json"))[0])
     await kv("import file --prefix copy/")
-    assert {key: (value, bool(ttl)) for key, (value, ttl) in values(store, b"copy/").items()} == {
+    assert {key: (value, bool(ttl)) for key, (value, ttl) in typed_values(store, b"copy/").items()} == {
         key: (value, bool(ttl)) for key, (value, ttl) in expected.items()
     }
 
@@ -280,7 +280,7 @@ XGROUP CREATE events g 0, XREADGROUP GROUP g c COUNT 2 STREAMS events >, XDEL ev
 XGROUP CREATE empty g $ MKSTREAM"""
 
 
-async def send(address: str, lines: str) -> list:
+async def send_commands(address: str, lines: str) -> list:
     async with RedisClient(address, (b"SELECT", b"1")) as redis:
         replies = await redis.request(*(tuple(line.encode().split()) for line in lines.split(",")), timeout_s=60)
     assert not any(isinstance(reply, Exception) for reply in replies), replies
@@ -293,7 +293,7 @@ async def redis(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     if request.param == "kvstore":
         server = RedisServer(MemoryStore(), Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
         await server.start()
-        await send(address := f"127.0.0.1:{server.address[1]}", REDIS_WRITES)
+        await send_commands(address := f"127.0.0.1:{server.address[1]}", REDIS_WRITES)
         yield address
         await server.close()
         return
@@ -304,7 +304,7 @@ async def redis(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=tmp_path) as process:
         try:
             assert any(b"Ready to accept" in line for line in process.stdout)
-            await send(address := f"127.0.0.1:{port}", REDIS_WRITES)
+            await send_commands(address := f"127.0.0.1:{port}", REDIS_WRITES)
             yield address
         finally:
             process.kill()
@@ -316,15 +316,15 @@ async def test_an_import_from_redis_copies_all_types(
 ) -> None:
     monkeypatch.setattr(cli_limits, "IMPORT_REDIS_ELEMENTS_MAX", chunk)
     assert "verified: 8 keys are equal" in (await kv(f"import redis://{redis}/1"))[1]
-    copied = values(store, b"__db1__:")
+    copied = typed_values(store, b"__db1__:")
     assert copied[b"session", "string"] == (b"ada", 10)
     assert copied[b"queue", "List"] == ([repr(each) for each in b"a b c d e".split()], 10)
     assert copied[b"ranking", "SortedSet"] == (["b'c'", "-inf", "b'a'", "0.1", "b'd'", "3.0", "b'b'", "inf"], None)
     server = RedisServer(store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await server.start()
-    await send(redis, "XACK events g 1-1")  # a deleted event is not pending in the copy
+    await send_commands(redis, "XACK events g 1-1")  # a deleted event is not pending in the copy
     reads = "GET plain, HMGET user a d, SMISMEMBER tags 1 z, XRANGE events - +, XPENDING events g, XADD events 3-* f v"
-    assert await send(f"127.0.0.1:{server.address[1]}", reads) == await send(redis, reads)
+    assert await send_commands(f"127.0.0.1:{server.address[1]}", reads) == await send_commands(redis, reads)
     await server.close()
 
 
@@ -334,7 +334,9 @@ async def test_verification_finds_every_kind_of_difference(
     compare = verification.compare
 
     async def compare_after_changes(*arguments):
-        await send(redis, "SET new 1, DEL plain, PERSIST session, LMOVE queue queue LEFT RIGHT, XACK events g 2-1")
+        await send_commands(
+            redis, "SET new 1, DEL plain, PERSIST session, LMOVE queue queue LEFT RIGHT, XACK events g 2-1"
+        )
         run(store, (steps.REMOVE, (b"__db1__:tags",), steps.SET, (b"x",)))
         return await compare(*arguments)
 

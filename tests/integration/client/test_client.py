@@ -21,26 +21,10 @@ from kvstore.errors import (
     PreconditionFailed,
     Unavailable,
 )
-from kvstore.http.server import HttpServer
-from kvstore.telemetry.metrics import Metrics
 from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_server, read_request
 from tests.support.servers.memory_store import MemoryStore
 
 UNUSUAL_KEYS = [b"a//b", b".", b"..", b"a/../b", b"/", b"%2F", b"a b+c", b"?x=1&y#z", b"\xff\xfe\x00", "Tür".encode()]
-
-
-@pytest.fixture
-async def store() -> MemoryStore:
-    return MemoryStore()
-
-
-@pytest.fixture
-async def endpoint(store: MemoryStore) -> AsyncIterator[str]:
-    server = HttpServer(store, Metrics(), listen=("127.0.0.1", 0))
-    await server.start()
-    host, port = server.address
-    yield f"http://{host}:{port}"
-    await server.close()
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ async def client(node: HttpFixture) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-def values(events: list[Event]) -> list[str]:
+def event_numbers(events: list[Event]) -> list[str]:
     return [event.text("n") for event in events]
 
 
@@ -35,8 +35,8 @@ async def test_events_are_read_in_order_from_a_position_or_time(client: AsyncCli
     found = await client.events("orders/eu")
     assert [event.id for event in found] == ids
     assert found[0].fields == {"n": b"0", "raw": b"\xff"}
-    assert values(await client.events("orders/eu", after=ids[1], limit=1)) == ["2"]
-    assert values(await client.events("orders/eu", after=ids[3], reverse=True)) == ["2", "1", "0"]
+    assert event_numbers(await client.events("orders/eu", after=ids[1], limit=1)) == ["2"]
+    assert event_numbers(await client.events("orders/eu", after=ids[3], reverse=True)) == ["2", "1", "0"]
     first = datetime.fromtimestamp(int(ids[0].split("-")[0]) / 1_000 - 1, UTC)
     assert len(await client.events("orders/eu", after=first)) == 4
     assert await client.events("nothing", wait_s=0.01) == []
@@ -64,16 +64,16 @@ async def test_group_delivers_each_event_once_and_redelivers_unacknowledged_ones
     for number in range(3):
         await client.publish("s", {"n": str(number)})
     (first,) = await client.consume("s", "g", "a", limit=1)
-    assert values(await client.consume("s", "g", "b")) == ["1", "2"]
+    assert event_numbers(await client.consume("s", "g", "b")) == ["1", "2"]
     assert await client.consume("s", "g", "b", wait_s=0.01) == []
     assert await client.acknowledge("s", "g", [first]) == 1
     again = await client.consume("s", "g", "c", ids=[first.id])
-    assert (values(again), again[0].deliveries) == (["0"], 2)
+    assert (event_numbers(again), again[0].deliveries) == (["0"], 2)
     info = await client.stream("s")
     (group,) = info["groups"]
     assert (info["events"], group["pending"], group["lag"], group["missed"]) == (3, 3, 0, 0)
     await client.move_group("s", "g", after="0")
-    assert values(await client.consume("s", "g", "d")) == ["0", "1", "2"]
+    assert event_numbers(await client.consume("s", "g", "d")) == ["0", "1", "2"]
     assert await client.delete_group("s", "g")
     assert not await client.delete_group("s", "g")
 
@@ -99,7 +99,7 @@ async def test_event_is_processed_exactly_once_in_a_transaction(client: AsyncCli
     assert [type(each).__name__ for each in result.results] == ["PutDone", "AcknowledgeDone", "AppendDone"]
     with pytest.raises(EventNotPending):
         await client.txn(then=done)
-    assert values(await client.events("s")) == ["1", "2"]
+    assert event_numbers(await client.events("s")) == ["1", "2"]
 
 
 async def test_blocking_client_supports_streams(node: HttpFixture) -> None:

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import random
-from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -25,10 +24,8 @@ from kvstore.errors import (
     PreconditionFailed,
     TooLarge,
 )
-from kvstore.http.server import HttpServer
 from kvstore.model.results import Record
 from kvstore.service.batch import execute_batch
-from kvstore.telemetry.metrics import Metrics
 from tests.support.fakes.faulty_servers import flaky_proxy, never_respond, raw_server, read_request
 from tests.support.servers.http_server import HttpFixture, check_golden
 from tests.support.servers.memory_store import MemoryStore
@@ -188,20 +185,6 @@ class TestRoute:
         reply = await node.request("POST", "/v1/batch", f"Content-Length: {limits.BATCH_BODY_BYTES_MAX + 1}")
         assert (reply.status, reply.json["outcome"]) == (413, "not_applied")
         assert await post_batch(node, []) == []
-
-
-@pytest.fixture
-async def store() -> MemoryStore:
-    return MemoryStore()
-
-
-@pytest.fixture
-async def endpoint(store: MemoryStore) -> AsyncIterator[str]:
-    server = HttpServer(store, Metrics(), listen=("127.0.0.1", 0))
-    await server.start()
-    host, port = server.address
-    yield f"http://{host}:{port}"
-    await server.close()
 
 
 @pytest.fixture

@@ -32,7 +32,7 @@ async def client(store: MemoryStore) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-async def page(client: AsyncClient, path: str, **parameters) -> dict:
+async def fetch_page(client: AsyncClient, path: str, **parameters) -> dict:
     request = Request("GET", path, query(parameters.items()), JSON, None, write=False)
     return json.loads((await client._send(request, None)).body)
 
@@ -56,14 +56,14 @@ async def test_another_node_continues_a_large_key_only_while_it_is_unchanged(
 ) -> None:
     elements = ELEMENTS if kind == "list" else [EVENT._replace(id=f"1-{number}") for number in range(25)]
     fill(store, KeyPart(b"q", kind, elements))
-    cursor = (await page(client, "/v1/dump"))["cursor"]
-    expected = await page(client, "/v1/dump", cursor=cursor)
+    cursor = (await fetch_page(client, "/v1/dump"))["cursor"]
+    expected = await fetch_page(client, "/v1/dump", cursor=cursor)
     async with serving(store) as other:
-        assert await page(other, "/v1/dump", cursor=cursor) == expected
+        assert await fetch_page(other, "/v1/dump", cursor=cursor) == expected
     fill(store, KeyPart(b"q", kind, elements[1:]))
     async with serving(store) as other:
         with pytest.raises(Compacted, match="'q' has changed"):
-            await page(other, "/v1/dump", cursor=cursor)
+            await fetch_page(other, "/v1/dump", cursor=cursor)
 
 
 async def test_a_page_of_a_dump_is_bounded_in_bytes(store: MemoryStore, client: AsyncClient) -> None:
@@ -72,7 +72,7 @@ async def test_a_page_of_a_dump_is_bounded_in_bytes(store: MemoryStore, client: 
     fill(store, *keys)
     parts = [part async for part in client.dump()]
     assert [len(part.elements) for part in parts] == [1, 1, 1]
-    assert len((await page(client, "/v1/dump"))["parts"]) == 1
+    assert len((await fetch_page(client, "/v1/dump"))["parts"]) == 1
     before = contents(store.machine)
     for part in parts:
         assert await client.restore([part]) == [None]
@@ -93,10 +93,10 @@ async def test_a_dump_at_level_one_has_pending_writes(store: MemoryStore, client
 @pytest.mark.parametrize("path", ["/v1/keys", "/v1/dump", "/v1/usage"])
 async def test_a_cursor_is_valid_only_in_its_range(store: MemoryStore, client: AsyncClient, path: str) -> None:
     fill(store, *(KeyPart(b"a/" + name, "set", [b"x"]) for name in ELEMENTS))
-    cursor = (await page(client, path, prefix="a/"))["cursor"]
+    cursor = (await fetch_page(client, path, prefix="a/"))["cursor"]
     for other in ({"prefix": "b/", "cursor": cursor}, {"cursor": "x"}, {"cursor": "ü"}):
         with pytest.raises(BadRequest, match="cursor"):
-            await page(client, path, **other)
+            await fetch_page(client, path, **other)
 
 
 async def test_usage_adds_up_to_the_stored_data(store: MemoryStore, client: AsyncClient) -> None:

@@ -11,3 +11,9 @@ from tests.support.servers.redis_server import RedisFixture
 async def node() -> AsyncIterator[RedisFixture]:
     async with RedisFixture(shutdown_s=2.0, drain_s=0.1) as node:
         yield node
+
+
+@pytest.fixture
+async def redis(server):
+    """A text connection to the module's `server` fixture."""
+    return await server.connect()

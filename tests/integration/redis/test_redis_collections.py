@@ -1,6 +1,6 @@
-"""Collections, databases, channels and script idioms over a real socket, with a store in memory.
+"""Collections, databases, channels and common scripts over a real socket, with an in-memory store.
 
-That replies equal those of Redis is tested in test_redis_oracle.py.
+test_redis_oracle.py compares the replies with those of Redis.
 """
 
 import asyncio
@@ -21,11 +21,6 @@ from tests.support.steady import eventually
 async def server(request):
     async with TextRedisFixture(getattr(request, "param", 7)) as server:
         yield server
-
-
-@pytest.fixture
-async def redis(server):
-    return await server.connect()
 
 
 before_and_after_upgrade = pytest.mark.parametrize("server", [6, 7], indirect=True)
@@ -57,7 +52,7 @@ async def test_a_client_that_disconnects_while_blocked_takes_nothing(server, red
 
 
 @pytest.mark.parametrize("sign", ["command", "close", "time"])
-async def test_an_element_that_was_received_is_released(server, redis, sign, monkeypatch):
+async def test_popped_element_is_released_once_the_client_has_received_it(server, redis, sign, monkeypatch):
     monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 0.01 if sign == "time" else 600)
     monkeypatch.setattr(limits, "REDIS_RESET_WAIT_S", 0.01)
     await redis("RPUSH q a")
@@ -72,7 +67,7 @@ async def test_an_element_that_was_received_is_released(server, redis, sign, mon
     assert await redis("EXISTS q") == 0
 
 
-async def test_an_element_returns_if_the_connection_is_reset(server, redis, monkeypatch):
+async def test_popped_element_is_requeued_if_the_connection_is_reset(server, redis, monkeypatch):
     monkeypatch.setattr(limits, "REDIS_RECEIVED_AFTER_S", 600)
     await redis("RPUSH q a b")
     worker = await server.connect()
@@ -102,7 +97,7 @@ async def test_an_element_is_not_released_by_a_node_that_was_cut_off(server, red
     assert len(server.handouts) == held
 
 
-async def test_an_element_returns_if_the_client_closes_while_it_is_popped(server, redis):
+async def test_popped_element_is_requeued_if_the_client_closes_during_the_pop(server, redis):
     await redis("RPUSH q a")
     worker = await server.connect()
     server.store.gate, server.store.entered = asyncio.Event(), asyncio.Event()

@@ -24,11 +24,6 @@ async def server(monkeypatch):
 
 
 @pytest.fixture
-async def redis(server):
-    return await server.connect()
-
-
-@pytest.fixture
 async def remote_client(server, redis, monkeypatch):
     """A client of a second node. Before each of its writes arrives, `redis` sends INCR n, and has 50 ms for it."""
     other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)

@@ -29,11 +29,6 @@ async def server():
 
 
 @pytest.fixture
-async def redis(server):
-    return await server.connect()
-
-
-@pytest.fixture
 def small_slices(monkeypatch):
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 16)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 64)

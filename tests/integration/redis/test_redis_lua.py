@@ -29,11 +29,6 @@ async def server():
         yield server
 
 
-@pytest.fixture
-async def redis(server):
-    return await server.connect()
-
-
 async def test_values_are_converted_as_in_redis(redis):
     await redis.transaction("HSET h f v", "ZADD z 1.5 m", "SET text x EX 100")
     for script, expected in {

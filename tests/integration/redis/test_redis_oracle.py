@@ -69,7 +69,7 @@ def random_command(rng, forms):
 
 
 class TypedConnection:
-    """Keeps the type of every part of a reply."""
+    """A connection whose replies keep the RESP type of every element."""
 
     def __init__(self, reader, writer):
         self.reader, self.writer = reader, writer
@@ -90,7 +90,8 @@ class TypedConnection:
         return line
 
 
-def comparable(words, reply):
+def normalize(words, reply):
+    """The reply with its elements sorted, if Redis does not define their order."""
     if words[0] == "TTL" and reply[0] == ":":
         return round(int(reply[1:]) / 1_000) or reply
     return [reply[0], *sorted(reply[1:])] if words[0] in UNORDERED_REPLIES and isinstance(reply, list) else reply
@@ -151,7 +152,7 @@ async def replies_of(connection, commands):
         for words in (["MULTI"], *commands):
             await connection.send(*words)
         replies = (await connection.send("EXEC"))[1:]
-    return [comparable(words, reply) for words, reply in zip(commands, replies, strict=True)]
+    return [normalize(words, reply) for words, reply in zip(commands, replies, strict=True)]
 
 
 SCRIPTS = (Path(__file__).parents[2] / "golden" / "redis_scripts.lua").read_text().splitlines()

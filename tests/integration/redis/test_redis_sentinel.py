@@ -46,7 +46,7 @@ async def client(server):
     return await server.connect()
 
 
-def fields(flat):
+def to_dict(flat):
     return dict(zip(flat[::2], flat[1::2], strict=True))
 
 
@@ -54,7 +54,7 @@ async def test_the_master_is_the_leader(server, view, client):
     own = ["127.0.0.1", str(server.server.address[1])]
     for view.leader, address in (("n2", ["redis2", "6379"]), ("n3", ["host3", "6380"]), ("n1", own)):
         assert await client("SENTINEL get-master-addr-by-name Cache") == address
-        master = fields(await client("SENTINEL MASTER mymaster"))
+        master = to_dict(await client("SENTINEL MASTER mymaster"))
         assert [master[name] for name in ("ip", "port", "flags", "quorum")] == [*address, "master", "2"]
     assert (await client("ROLE"))[::2] == ["master", []]
 
@@ -92,7 +92,7 @@ async def test_discovery_waits_for_an_election(view, client, monkeypatch):
 async def test_a_disconnected_member_stays_in_the_list_of_sentinels(view, client):
     await client("SENTINEL SENTINELS mymaster")
     del view.addresses["n3"]
-    listed = [(each["ip"], each["flags"]) for each in map(fields, await client("SENTINEL SENTINELS mymaster"))]
+    listed = [(each["ip"], each["flags"]) for each in map(to_dict, await client("SENTINEL SENTINELS mymaster"))]
     assert listed == [("redis2", "sentinel"), ("host3", "s_down,sentinel,disconnected")]
 
 

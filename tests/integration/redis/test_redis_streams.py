@@ -83,7 +83,7 @@ def to_json(reply: Any) -> Any:
     return [to_json(each) for each in reply] if isinstance(reply, list) else reply
 
 
-def comparable(words: list[str], reply: Any) -> Any:
+def normalize(words: list[str], reply: Any) -> Any:
     """The reply without times and without details of how Redis stores streams."""
     if not isinstance(reply, list):
         return reply
@@ -111,11 +111,6 @@ def without_volatile_fields(reply: Any) -> Any:
         else:
             found.append(without_volatile_fields(each))
     return found
-
-
-@pytest.fixture
-def store() -> MemoryStore:
-    return MemoryStore()
 
 
 @pytest.fixture
@@ -203,12 +198,12 @@ async def redis_server(folder: Path) -> AsyncIterator[JsonConnection]:
         await process.wait()
 
 
-def script() -> list[list[str]]:
+def script_commands() -> list[list[str]]:
     return [command.split() for line in SCRIPT.strip().splitlines() for command in line.split("|")]
 
 
 async def script_replies(conn: JsonConnection) -> list[Any]:
-    return [[" ".join(words), comparable(words, await conn.call(*words))] for words in script()]
+    return [[" ".join(words), normalize(words, await conn.call(*words))] for words in script_commands()]
 
 
 async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection, tmp_path: Path) -> None:
@@ -290,7 +285,7 @@ async def test_any_command_sequence_gets_the_replies_of_redis(redis: JsonConnect
         for _ in range(2_000):
             words = random_command(rng)
             sent.append(" ".join(words))
-            expected, actual = [comparable(words, await conn.call(*words)) for conn in (real, redis)]
+            expected, actual = [normalize(words, await conn.call(*words)) for conn in (real, redis)]
             assert actual == expected, sent[-30:]
 
 

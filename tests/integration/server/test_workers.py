@@ -50,7 +50,7 @@ class InProcessWorker:
         return self._task.result() or 0 if self._task.done() else None
 
 
-class Node:
+class NodeWithWorker:
     def __init__(self, server: Server) -> None:
         self.server = server
         self.connections: list[HttpConnection] = []
@@ -86,13 +86,13 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     for name in ("WORKERS_AWAITED_S_MAX", "WORKER_GRACE_S", "WORKER_STOP_S_MAX"):
         monkeypatch.setattr(limits, name, 600.0)
     monkeypatch.setattr(passwords, "_PAIR", passwords._PAIR._replace(every_s=600.0))
-    nodes: list[Node] = []
+    nodes: list[NodeWithWorker] = []
 
-    async def start(*, wait: bool = True, **settings: Any) -> Node:
+    async def start(*, wait: bool = True, **settings: Any) -> NodeWithWorker:
         listeners = ("listen", "listen_peer", "listen_redis", "listen_etcd")
         addresses = {name: f"127.0.0.1:{port}" for name, port in zip(listeners, free_ports(4), strict=True)}
         config = load({"name": "n1", "data_dir": str(tmp_path / "data"), "workers": 1, **addresses, **settings})
-        nodes.append(node := Node(Server(config)))
+        nodes.append(node := NodeWithWorker(Server(config)))
         await node.server.start()
         if wait:
             await eventually(lambda: node.worker is not None and node.worker.accepts and not node.server._node.ready())
@@ -105,12 +105,12 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await node.server.close()
 
 
-async def metric(conn: HttpConnection, sample: str) -> float:
+async def metric_value(conn: HttpConnection, sample: str) -> float:
     text = (await conn.request("GET", "/metrics")).body.decode()
     return float(re.search(rf"^{re.escape(sample)} (\S+)$", text, re.MULTILINE)[1])
 
 
-async def redis(conn: HttpConnection, *command: str) -> bytes:
+async def call_redis(conn: HttpConnection, *command: str) -> bytes:
     await conn.send(hiredis.pack_command(command))
     return await conn.reader.readline()
 
@@ -121,7 +121,7 @@ async def test_worker_serves_every_protocol_from_the_first_connection(start) -> 
     assert (await http.request("GET", "/livez")).status == 200
     await eventually(lambda: not node.server._node.ready())
     assert (await http.request("PUT", "/v1/kv/n", body=b"41")).status == 200
-    assert await redis(redis_conn, "INCR", "n") == b":42\r\n"
+    assert await call_redis(redis_conn, "INCR", "n") == b":42\r\n"
     ranged = json.loads((await etcd.request("POST", "/v3/kv/range", body=b'{"key":"bg=="}')).body)
     members = json.loads((await etcd.request("POST", "/v3/cluster/member/list", body=b"{}")).body)["members"]
     assert ranged["kvs"][0]["value"] == "NDI="
@@ -132,7 +132,7 @@ async def test_worker_serves_every_protocol_from_the_first_connection(start) -> 
 async def test_the_redis_connections_of_one_address_stay_in_one_process(start) -> None:
     node = await start()
     for _ in range(3):
-        assert await redis(await node.connect("redis"), "PING") == b"+PONG\r\n"
+        assert await call_redis(await node.connect("redis"), "PING") == b"+PONG\r\n"
     assert node.connection_counts("redis") == (3, 0)
 
 
@@ -152,7 +152,7 @@ async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
     for conn in conns:
         await conn.request("PUT", "/v1/kv/k", body=b"v")
     for conn in (*conns, await node.connect("etcd")):
-        assert [await metric(conn, name) for name in (puts, "kv_http_connections", "kv_store_keys")] == [2, 2, 1]
+        assert [await metric_value(conn, name) for name in (puts, "kv_http_connections", "kv_store_keys")] == [2, 2, 1]
     exported = re.findall(
         r"^(kv_worker\w+)[ {]", (await conns[0].request("GET", "/metrics")).body.decode(), re.MULTILINE
     )
@@ -163,7 +163,7 @@ async def test_metrics_are_node_wide_and_outlive_a_worker(start) -> None:
     assert await conns[0].reader.read() == b""
     await eventually(lambda: node.worker not in (None, first) and node.worker.accepts)
     samples = puts, "kv_http_connections", "kv_worker_restarts_total", 'kv_worker_connections{worker="1"}'
-    assert [await metric(conns[1], name) for name in samples] == [2, 1, 1, 0]
+    assert [await metric_value(conns[1], name) for name in samples] == [2, 1, 1, 0]
     assert (await (await node.connect()).request("GET", "/v1/kv/k")).body == b"v"
     assert node.connection_counts() == (1, 1)
 

@@ -34,7 +34,7 @@ class Kv:
         assert exit_code == code, (arguments, captured)
         return captured.out.decode()
 
-    def code(self, *arguments: str) -> int:
+    def exit_code(self, *arguments: str) -> int:
         """Run a command and return its exit code without checking it."""
         exit_code = run(arguments)
         self._captured.readouterr()

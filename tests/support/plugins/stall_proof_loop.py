@@ -1,8 +1,8 @@
-"""An event loop for tests whose clock does not count the time in which the process is busy or stalled.
+"""An event loop whose clock does not advance while the process is busy or stalled.
 
-Tests with server and client in one process use short timeouts for what must not arrive. On the system's clock, one long
-garbage collection or a busy machine makes such a timeout fire for what does arrive. Here time passes while the loop
-waits, so everything that is ready runs before a timer does. Sockets, threads and waiting are real.
+In-process tests use short timeouts to show that a response does not arrive. On the system clock, a long garbage
+collection or a busy machine could fire such a timeout although the response is ready. This clock advances only while
+the loop waits, so ready callbacks run before timers. Sockets, threads and waiting are real.
 """
 
 import asyncio

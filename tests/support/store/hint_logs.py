@@ -76,15 +76,6 @@ class FakeMachine:
         return key in self.keys
 
 
-def node_disk() -> SimDisk:
-    """A disk on which the data directory is durable."""
-    disk = SimDisk()
-    disk.mkdir("data")
-    disk.sync_dir("")
-    disk.operations = 0
-    return disk
-
-
 class HintLogFixture:
     """A hint log from one start of a node. `failures` holds its fatal errors, and `wakes` counts its signals that hints
     are ready to forward.

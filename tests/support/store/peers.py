@@ -42,7 +42,7 @@ def on_every_loop(test: Callable[[], Awaitable[None]]) -> Callable[[Any], None]:
 
 
 def open_sockets() -> set[str]:
-    """The sockets that this process holds. Those that earlier tests left may be collected at any time."""
+    """The open sockets of this process. Sockets leaked by earlier tests may be collected at any time."""
     files = set()
     for fd in os.listdir("/proc/self/fd"):
         with suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""`kv` with a mistake in its environment, on a narrow terminal, and behind the scripts in cluster/."""
+"""`kv` with invalid environment variables, on a narrow terminal, and when run by the scripts in cluster/."""
 
 import asyncio
 import io

@@ -100,7 +100,7 @@ def cluster(overrides: Mapping[str, Samples] | None = None, members: list[Member
     return [scrape_of(view(name, "n1", members), (overrides or {}).get(name)) for name in NAMES]
 
 
-def codes(report: Report) -> list[str]:
+def finding_codes(report: Report) -> list[str]:
     return [finding.code for finding in report.findings]
 
 
@@ -115,14 +115,14 @@ def unreachable_scrape(endpoint: str = "http://e:1", *, given: bool = True) -> S
 
 def test_healthy_cluster_has_no_findings() -> None:
     report = diagnose(*cluster())
-    assert (report.exit_code, codes(report)) == (Exit.OK, [])
+    assert (report.exit_code, finding_codes(report)) == (Exit.OK, [])
     assert {result.verdict for result in report.results} == {"ok"}
     assert [result.name for result in report.results] == list(CHECKS)
 
 
 def test_unresponsive_endpoints_are_a_problem() -> None:
     report = diagnose(unreachable_scrape())
-    assert (report.exit_code, codes(report)) == (Exit.CANNOT_CONNECT, ["endpoint_unreachable"])
+    assert (report.exit_code, finding_codes(report)) == (Exit.CANNOT_CONNECT, ["endpoint_unreachable"])
     assert [result.verdict for result in report.results].count("skipped") == len(CHECKS) - 1
 
 
@@ -148,14 +148,14 @@ class TestProduction:
         scrapes = cluster(dict.fromkeys(NAMES, metrics(**changes)))
         for production, exit_code in ((False, Exit.OK), (True, Exit.ABSENT)):
             report = examine(Evidence(scrapes, now_s=NOW_S, production=production))
-            assert (codes(report), report.exit_code) == ([code], exit_code)
+            assert (finding_codes(report), report.exit_code) == ([code], exit_code)
 
     def test_a_cluster_on_loopback_is_checked_only_for_production(self) -> None:
         alone = view("n1", "n1", [member("n1", "leader")._replace(http="http://127.0.0.1:1")])
         scrapes = [
             Scrape("http://localhost:1", "n1", alone, metrics(kv_auth_enabled=0, kv_backup_interval_seconds=None))
         ]
-        assert codes(diagnose(*scrapes)) == ["single_node"]
+        assert finding_codes(diagnose(*scrapes)) == ["single_node"]
         report = examine(Evidence(scrapes, now_s=NOW_S, production=True))
         assert [each.code for each in report.findings if each.exit_code] == [
             "single_node",
@@ -173,7 +173,7 @@ class TestCluster:
     def test_down_node_is_reported(self) -> None:
         members = [member("n1", "leader"), member("n2"), member("n3", reachable=False)]
         report = diagnose(*[each for each in cluster(members=members) if each.name != "n3"], unreachable_scrape())
-        assert (report.exit_code, codes(report)) == (
+        assert (report.exit_code, finding_codes(report)) == (
             Exit.ABSENT,
             ["endpoint_unreachable", "member_unreachable", "no_margin"],
         )
@@ -187,7 +187,7 @@ class TestCluster:
             seen = [scrape_of(view(name, "n1", members)) for name in ("n1", "n2")]
             report = diagnose(*seen, *([] if own is None else [scrape_of(own)]))
             (problem,) = (each for each in report.findings if each.code == "member_unreachable")
-            assert "leader_not_agreed" not in codes(report)
+            assert "leader_not_agreed" not in finding_codes(report)
             return problem
 
         assert found(None, None).todo.startswith("start it, with the directory that it had")
@@ -210,68 +210,68 @@ class TestCluster:
         report = diagnose(
             scrape_of(view("n3", None, THREE_MEMBERS)), *[scrape_of(view(name, "n1", two)) for name in ("n1", "n2")]
         )
-        assert codes(report)[0] == "no_member"
-        assert "leader_not_agreed" not in codes(report)
+        assert finding_codes(report)[0] == "no_member"
+        assert "leader_not_agreed" not in finding_codes(report)
 
     def test_unreachable_member_outside_the_given_endpoints_is_advice(self) -> None:
         report = diagnose(cluster()[0], unreachable_scrape(given=False))
-        assert (report.exit_code, codes(report)) == (Exit.OK, ["nodes_unseen"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["nodes_unseen"])
         assert "n2, n3" in report.findings[0].detail
 
     def test_lost_quorum_is_reported(self) -> None:
         members = [member("n1"), member("n2", reachable=False), member("n3", reachable=False)]
         report = diagnose(scrape_of(view("n1", None, members)))
         assert report.exit_code == Exit.REFUSED
-        assert {"no_leader", "no_quorum"} <= set(codes(report))
+        assert {"no_leader", "no_quorum"} <= set(finding_codes(report))
 
     def test_isolated_nodes_view_does_not_override_the_majority(self) -> None:
         alone = [member("n1", reachable=False), member("n2", reachable=False), member("n3", "candidate")]
         report = diagnose(*cluster()[:2], scrape_of(view("n3", None, alone, term=7)))
-        assert (report.exit_code, codes(report)) == (Exit.ABSENT, ["leader_not_agreed"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.ABSENT, ["leader_not_agreed"])
 
     def test_two_leaders_in_one_term_are_reported(self) -> None:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
-        assert (report.exit_code, codes(report)) == (Exit.INTERNAL, ["two_leaders"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["two_leaders"])
 
     def test_even_size_is_advice(self) -> None:
         four = [*THREE_MEMBERS, member("n4")]
         report = diagnose(*[scrape_of(view(name, "n1", four)) for name in (*NAMES, "n4")])
-        assert (report.exit_code, codes(report)) == (Exit.OK, ["even_size"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["even_size"])
 
     def test_a_single_node_is_advice(self) -> None:
         report = diagnose(scrape_of(view("n1", "n1", [member("n1", "leader")])))
-        assert (report.exit_code, codes(report)) == (Exit.OK, ["single_node"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["single_node"])
 
     def test_digests_are_compared_at_equal_indices_only(self) -> None:
         lagging = [member("n1", "leader", digest=(20, 1)), member("n2", digest=(10, 2)), member("n3")]
         differing = [member("n1", "leader", digest=(20, 1)), member("n2", digest=(20, 2)), member("n3")]
-        assert codes(diagnose(*cluster(members=lagging))) == []
+        assert finding_codes(diagnose(*cluster(members=lagging))) == []
         report = diagnose(*cluster(members=differing))
-        assert (report.exit_code, codes(report)) == (Exit.INTERNAL, ["divergence"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["divergence"])
 
     def test_differing_cluster_ids_are_reported(self) -> None:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n1", THREE_MEMBERS, cluster_id="c2")))
-        assert (report.exit_code, codes(report)) == (Exit.ABSENT, ["different_clusters"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.ABSENT, ["different_clusters"])
 
     def test_pending_handoff_writes_are_advice(self) -> None:
         members = [member("n1", "leader"), member("n2")._replace(intents_pending=1_200), member("n3")]
         report = diagnose(*cluster(members=members))
-        assert (report.exit_code, codes(report)) == (Exit.OK, ["writes_pending"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["writes_pending"])
         gone = [member("n1", "leader"), member("n2", reachable=False)._replace(intents_pending=9), member("n3")]
-        assert "writes_pending" not in codes(diagnose(*cluster(members=gone)))
+        assert "writes_pending" not in finding_codes(diagnose(*cluster(members=gone)))
 
     @pytest.mark.parametrize(("code", "expected"), [("divergence", Exit.INTERNAL), ("clock_drift", Exit.ABSENT)])
     def test_an_alarm_is_a_problem(self, code: str, expected: Exit) -> None:
         alarms = [{"code": code, "node": "n2", "detail": "so far"}]
         report = diagnose(*[scrape_of(view(name, "n1", THREE_MEMBERS, alarms=alarms)) for name in NAMES])
-        assert (report.exit_code, codes(report)) == (expected, ["alarm"])
+        assert (report.exit_code, finding_codes(report)) == (expected, ["alarm"])
         assert report.findings[0].todo
 
     def test_lagging_member_is_reported(self) -> None:
         members = [member("n1", "leader")._replace(applied_index=50_000), member("n2"), member("n3")]
         behind = [members[0], members[1]._replace(applied_index=10), members[2]._replace(applied_index=49_999)]
         report = diagnose(*[scrape_of(view(name, "n1", behind, commit_index=50_000)) for name in NAMES])
-        assert (report.exit_code, codes(report)) == (Exit.OK, ["lag"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["lag"])
         assert "n2 is 49,990 entries behind" in report.findings[0].detail
 
 
@@ -302,28 +302,28 @@ class TestNodes:
         self, changes: dict[str, Any], code: str, expected: Exit
     ) -> None:
         report = diagnose(*cluster({"n2": metrics(**changes)}))
-        assert (report.exit_code, codes(report)) == (expected, [code])
+        assert (report.exit_code, finding_codes(report)) == (expected, [code])
         (found,) = report.findings
         assert found.todo
         assert "n2" in found.detail or code in ("growth", "bound_reached", "versions_differ")
 
     def test_usage_is_compared_with_the_replicated_limits(self) -> None:
         busy = cluster({"n1": metrics(kv_leases=4_900.0)})
-        assert codes(diagnose(*busy)) == []
-        assert codes(diagnose(*busy, leases_max=5_000)) == ["growth"]
+        assert finding_codes(diagnose(*busy)) == []
+        assert finding_codes(diagnose(*busy, leases_max=5_000)) == ["growth"]
         full = diagnose(*busy, leases_max=4_900)
-        assert (codes(full), full.exit_code) == (["bound_reached"], Exit.ABSENT)
+        assert (finding_codes(full), full.exit_code) == (["bound_reached"], Exit.ABSENT)
 
     def test_metrics_that_cannot_be_read_are_advice(self) -> None:
         private = errors.Unauthenticated("a token is needed", read=True)
         report = diagnose(*cluster()[:2], scrape_of(view("n3", "n1", THREE_MEMBERS), private))
-        assert (report.exit_code, codes(report)) == (Exit.OK, ["metrics_unreadable"])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["metrics_unreadable"])
         assert "token" in report.findings[0].todo
 
     def test_data_missing_from_an_older_node_is_skipped(self) -> None:
         old = read("# TYPE kv_raft_term gauge\nkv_raft_term 3\n")
         report = diagnose(*cluster(dict.fromkeys(NAMES, old)))
-        assert (report.exit_code, codes(report)) == (Exit.OK, [])
+        assert (report.exit_code, finding_codes(report)) == (Exit.OK, [])
         skipped = {result.name for result in report.results if result.verdict == "skipped"}
         assert skipped == {
             "disk",
@@ -380,7 +380,7 @@ def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> 
 def test_the_progress_of_a_snapshot_is_shown_and_a_second_one_is_a_problem(installed, code, exit_code) -> None:
     catch_up = Backlog(100 << 20, 25 << 20, 3 << 20, installed)._asdict()
     report = diagnose(*cluster(members=[*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(catch_up=catch_up)]))
-    assert (report.exit_code, codes(report)) == (exit_code, [code])
+    assert (report.exit_code, finding_codes(report)) == (exit_code, [code])
     assert "n3 is catching up: it has received 25.0 MiB of a snapshot of 100.0 MiB" in report.findings[0].detail
 
 

@@ -25,7 +25,7 @@ from kvstore.util import env_files
 KEYS = {b"shop/host": b"db1.internal", b"shop/port": b"5432", b"shop/motd": "Grüße,\nKäthe".encode()}
 
 
-def encoded(data: bytes) -> str:
+def b64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
@@ -36,15 +36,15 @@ def text(data: bytes) -> str:
 def etcd_export(**overrides: Any) -> dict[str, Any]:
     """The keys as `etcdctl get --prefix '' -w json` prints them."""
     rows = [
-        {"key": encoded(key), "create_revision": 2, "mod_revision": 2, "version": 1, "value": encoded(value)}
+        {"key": b64(key), "create_revision": 2, "mod_revision": 2, "version": 1, "value": b64(value)}
         for key, value in KEYS.items()
     ]
     return {"header": {"cluster_id": 14841639068965178418, "revision": 4}, "kvs": rows, "count": len(rows), **overrides}
 
 
-CONSUL_EXPORT = [{"key": text(key), "flags": 0, "value": encoded(value)} for key, value in KEYS.items()]
+CONSUL_EXPORT = [{"key": text(key), "flags": 0, "value": b64(value)} for key, value in KEYS.items()]
 CONSUL_API = [
-    {"LockIndex": 0, "Key": text(key), "Flags": 0, "Value": encoded(value), "CreateIndex": 13, "ModifyIndex": 13}
+    {"LockIndex": 0, "Key": text(key), "Flags": 0, "Value": b64(value), "CreateIndex": 13, "ModifyIndex": 13}
     for key, value in KEYS.items()
 ]
 KV_EXPORT = [{"key": text(key), "value": text(value)} for key, value in KEYS.items()]
@@ -52,14 +52,14 @@ RECORDS = {
     "revision": 4,
     "count": 3,
     "records": [
-        {"key": text(key), "value_base64": encoded(value), "create_revision": 1, "mod_revision": 1, "stamp": "1.0.n1.0"}
+        {"key": text(key), "value_base64": b64(value), "create_revision": 1, "mod_revision": 1, "stamp": "1.0.n1.0"}
         for key, value in KEYS.items()
     ],
     "cursor": None,
 }
 
 
-def lines(rows: list[Any]) -> str:
+def ndjson(rows: list[Any]) -> str:
     return "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows)
 
 
@@ -73,11 +73,11 @@ Käthe'
 SOURCES = {
     "etcd": json.dumps(etcd_export()),
     "etcd, laid out by jq": json.dumps(etcd_export(), indent=2),
-    "etcd, lines made by jq": lines(etcd_export()["kvs"]),
+    "etcd, lines made by jq": ndjson(etcd_export()["kvs"]),
     "Consul": json.dumps(CONSUL_EXPORT, indent="\t"),
-    "Consul, lines made by jq": lines(CONSUL_EXPORT),
+    "Consul, lines made by jq": ndjson(CONSUL_EXPORT),
     "Consul's HTTP API": json.dumps(CONSUL_API),
-    "lines": lines(KV_EXPORT),
+    "lines": ndjson(KV_EXPORT),
     "a list": json.dumps(KV_EXPORT, ensure_ascii=False, indent=2),
     "an object": json.dumps({text(key): text(value) for key, value in KEYS.items()}, ensure_ascii=False),
     "an object with a number": json.dumps(
@@ -125,11 +125,11 @@ async def test_sources_are_read_in_pieces_of_any_size(source: str, monkeypatch: 
     ("data", "message"),
     [
         (
-            lines([{"key": encoded(key), "value": encoded(value)} for key, value in KEYS.items()]),
+            ndjson([{"key": b64(key), "value": b64(value)} for key, value in KEYS.items()]),
             "1: all keys and values are base64. To decode them, use --format etcd",
         ),
         (
-            lines(
+            ndjson(
                 [{"key": "web/", "value": ""}, *({"key": row["key"], "value": row["value"]} for row in CONSUL_EXPORT)]
             ),
             "1: all values are base64. To decode them, use --format consul",
@@ -171,23 +171,23 @@ async def test_ambiguous_or_unreadable_source_is_reported_once(data: bytes | str
 @pytest.mark.parametrize(
     "values",
     [
-        [encoded(b"green")],
+        [b64(b"green")],
         ["", ""],
         ["5432", "prod"],
         ["List", "byte"],
         ["1500", "findings"],
-        [encoded(b"a b"), "plain"],
+        [b64(b"a b"), "plain"],
     ],
 )
 async def test_text_that_only_looks_encoded_stays_text(values: list[str]) -> None:
     rows = [{"key": f"k{number}", "value": value} for number, value in enumerate(values)]
-    assert await read(lines(rows)) == ({row["key"].encode(): row["value"].encode() for row in rows}, [])
+    assert await read(ndjson(rows)) == ({row["key"].encode(): row["value"].encode() for row in rows}, [])
 
 
 async def test_explicit_format_is_honoured() -> None:
-    bare = lines([{"key": encoded(key), "value": encoded(value)} for key, value in KEYS.items()])
+    bare = ndjson([{"key": b64(key), "value": b64(value)} for key, value in KEYS.items()])
     assert await read(bare, "etcd") == (KEYS, [])
-    assert (await read(bare, "ndjson"))[0][encoded(b"shop/port").encode()] == encoded(b"5432").encode()
+    assert (await read(bare, "ndjson"))[0][b64(b"shop/port").encode()] == b64(b"5432").encode()
     assert await read('{"key": "x", "host": "y"}', "json") == ({b"key": b"x", b"host": b"y"}, [])
     assert await read('{"A"=1\n', "env") == (
         {},
@@ -228,7 +228,7 @@ async def test_an_empty_source_has_no_keys() -> None:
 
 async def test_keys_are_renamed() -> None:
     renaming = Renaming(b"shop/", b"copy/")
-    keys, _ = await read(lines([*KV_EXPORT, {"key": "other", "value": "1"}]), renaming=renaming)
+    keys, _ = await read(ndjson([*KV_EXPORT, {"key": "other", "value": "1"}]), renaming=renaming)
     assert keys == {b"copy/" + key.removeprefix(b"shop/"): value for key, value in KEYS.items()}
 
 
@@ -246,7 +246,7 @@ async def test_leased_keys_are_marked_or_skipped() -> None:
 async def test_values_above_the_limit_are_named_or_skipped() -> None:
     row = [{"key": "a", "value": "x" * (limits.VALUE_BYTES_MAX + 1)}]
     for allowed in (False, True):
-        found = [item async for item in from_file(io.BytesIO(lines(row).encode()), "f", skip_too_large=allowed)]
+        found = [item async for item in from_file(io.BytesIO(ndjson(row).encode()), "f", skip_too_large=allowed)]
         assert [item.by_rule for item in found if isinstance(item, Problem)] == [allowed]
 
 
@@ -311,7 +311,7 @@ class TestNdjson:
         assert await read(json.dumps(RECORDS | {"count": 1, "records": [record]}).encode()) == ({b"k": value}, [])
 
     async def test_base64_only_export_is_not_mistaken_for_etcd(self) -> None:
-        key, value = encoded(b"shop/host").encode(), encoded(b"db1").encode()
+        key, value = b64(b"shop/host").encode(), b64(b"db1").encode()
         assert await read(encode_line(key, value)) == ({key: value}, [])
         assert await read(encode_line(b"a", value) + encode_line(b"b", value)) == ({b"a": value, b"b": value}, [])
 

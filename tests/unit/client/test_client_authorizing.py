@@ -1,4 +1,4 @@
-"""The client fetches, renews and replaces its tokens automatically (rules A1 to A4 of authorizing.py)."""
+"""The client fetches, renews and replaces its tokens automatically (rules A1 to A4 of kvstore/client/transport.py)."""
 
 import asyncio
 import json

@@ -87,26 +87,26 @@ class WatchTransport:
         return client.watch(prefix=b"", start=start, patience_s=patience_s)
 
 
-def put(key: str, revision: int, *, last: bool = True) -> bytes:
+def put_event(key: str, revision: int, *, last: bool = True) -> bytes:
     record = {"key": key, "value_base64": "dg==", "create_revision": revision, "mod_revision": revision}
     record |= {"version": 1, "lease": 0, "stamp": "1.0.n1.0"}
     mark = f"id: {revision}\n" if last else ""
     return f"{mark}event: put\ndata: {json.dumps(record)}\n\n".encode()
 
 
-def control(name: str, revision: int) -> bytes:
+def control_event(name: str, revision: int) -> bytes:
     return f'event: {name}\ndata: {{"revision":{revision}}}\n\n'.encode()
 
 
-async def take(watch: AsyncWatch, count: int) -> list[tuple[str, int]]:
+async def take_events(watch: AsyncWatch, count: int) -> list[tuple[str, int]]:
     events: list[WatchEvent] = [await anext(watch) for _ in range(count)]
     return [(event.key.decode(), event.revision) for event in events]
 
 
 async def test_watch_resumes_elsewhere_after_last_delivered_revision() -> None:
-    net = WatchTransport([put("a", 5), put("b", 6), Broken("reset")], [put("c", 7)])
+    net = WatchTransport([put_event("a", 5), put_event("b", 6), Broken("reset")], [put_event("c", 7)])
     watch = net.watch()
-    assert await take(watch, 3) == [("a", 5), ("b", 6), ("c", 7)]
+    assert await take_events(watch, 3) == [("a", 5), ("b", 6), ("c", 7)]
     assert net.connections == [(A, None), (B, 7)]
     assert watch.revision == 7
     assert net.lines[0].closed
@@ -114,19 +114,20 @@ async def test_watch_resumes_elsewhere_after_last_delivered_revision() -> None:
 
 async def test_partial_revision_is_dropped_and_received_again() -> None:
     net = WatchTransport(
-        [put("a", 5, last=False), put("b", 5, last=False), END], [put("a", 5, last=False), put("b", 5)]
+        [put_event("a", 5, last=False), put_event("b", 5, last=False), END],
+        [put_event("a", 5, last=False), put_event("b", 5)],
     )
-    assert await take(net.watch(), 2) == [("a", 5), ("b", 5)]
+    assert await take_events(net.watch(), 2) == [("a", 5), ("b", 5)]
     assert net.connections == [(A, None), (B, 5)]
 
 
 async def test_duplicate_event_is_delivered_once() -> None:
-    net = WatchTransport([put("a", 5), END], [put("a", 5), put("b", 6)])
-    assert await take(net.watch(), 2) == [("a", 5), ("b", 6)]
+    net = WatchTransport([put_event("a", 5), END], [put_event("a", 5), put_event("b", 6)])
+    assert await take_events(net.watch(), 2) == [("a", 5), ("b", 6)]
 
 
 async def test_revision_advances_only_when_fully_delivered() -> None:
-    net = WatchTransport([put("a", 5, last=False) + put("b", 5)])
+    net = WatchTransport([put_event("a", 5, last=False) + put_event("b", 5)])
     watch = net.watch()
     await anext(watch)
     assert watch.revision == 4
@@ -135,13 +136,13 @@ async def test_revision_advances_only_when_fully_delivered() -> None:
 
 
 async def test_progress_advances_the_resume_revision() -> None:
-    net = WatchTransport([control("progress", 90), END], [put("a", 91)])
-    assert await take(net.watch(start=5), 1) == [("a", 91)]
+    net = WatchTransport([control_event("progress", 90), END], [put_event("a", 91)])
+    assert await take_events(net.watch(start=5), 1) == [("a", 91)]
     assert net.connections == [(A, 5), (B, 91)]
 
 
 async def test_progress_does_not_skip_queued_events() -> None:
-    net = WatchTransport([put("a", 5) + control("progress", 9)])
+    net = WatchTransport([put_event("a", 5) + control_event("progress", 9)])
     watch = net.watch()
     await anext(watch)
     assert watch.revision == 5
@@ -149,12 +150,12 @@ async def test_progress_does_not_skip_queued_events() -> None:
 
 @pytest.mark.parametrize("reason", ["lagged", "closed"])
 async def test_watch_ended_by_a_node_resumes_on_another(reason: str) -> None:
-    net = WatchTransport([put("a", 5), control(reason, 6)], [put("b", 6)])
-    assert await take(net.watch(), 2) == [("a", 5), ("b", 6)]
+    net = WatchTransport([put_event("a", 5), control_event(reason, 6)], [put_event("b", 6)])
+    assert await take_events(net.watch(), 2) == [("a", 5), ("b", 6)]
     assert net.connections == [(A, None), (B, 6)]
 
 
-@pytest.mark.parametrize("script", [Compacted.at(8, "gone"), [control("compacted", 8)]])
+@pytest.mark.parametrize("script", [Compacted.at(8, "gone"), [control_event("compacted", 8)]])
 async def test_compacted_error_carries_the_first_available_revision(script: Script) -> None:
     net = WatchTransport(script)
     with pytest.raises(Compacted) as raised:
@@ -164,8 +165,10 @@ async def test_compacted_error_carries_the_first_available_revision(script: Scri
 
 
 async def test_watch_reconnects_after_timeouts_and_transient_errors() -> None:
-    net = WatchTransport([TimedOut("silence")], Overloaded("full"), NotSent("refused"), NoQuorum("lost"), [put("a", 5)])
-    assert await take(net.watch(), 1) == [("a", 5)]
+    net = WatchTransport(
+        [TimedOut("silence")], Overloaded("full"), NotSent("refused"), NoQuorum("lost"), [put_event("a", 5)]
+    )
+    assert await take_events(net.watch(), 1) == [("a", 5)]
     assert [endpoint for endpoint, _ in net.connections] == [A, B, A, B, A]
     assert net.pauses == 2
 
@@ -180,9 +183,9 @@ async def test_bad_request_ends_the_watch() -> None:
 async def test_only_an_established_watch_retries_indefinitely() -> None:
     with pytest.raises(NoQuorum):
         await anext(WatchTransport(NoQuorum("lost")).watch())
-    patient = WatchTransport([put("a", 5), END], *[NoQuorum("lost")] * 500, [put("b", 6)])
-    assert await take(patient.watch(), 2) == [("a", 5), ("b", 6)]
-    impatient = WatchTransport([put("a", 5), END], NoQuorum("lost"))
+    patient = WatchTransport([put_event("a", 5), END], *[NoQuorum("lost")] * 500, [put_event("b", 6)])
+    assert await take_events(patient.watch(), 2) == [("a", 5), ("b", 6)]
+    impatient = WatchTransport([put_event("a", 5), END], NoQuorum("lost"))
     watch = impatient.watch(patience_s=3.0)
     await anext(watch)
     with pytest.raises(NoQuorum):
@@ -191,8 +194,8 @@ async def test_only_an_established_watch_retries_indefinitely() -> None:
 
 
 async def test_empty_connections_are_retried_with_backoff() -> None:
-    net = WatchTransport(*[[END]] * 40, [put("a", 5)])
-    assert await take(net.watch(), 1) == [("a", 5)]
+    net = WatchTransport(*[[END]] * 40, [put_event("a", 5)])
+    assert await take_events(net.watch(), 1) == [("a", 5)]
     assert net.pauses >= 19
 
 
@@ -203,7 +206,7 @@ async def test_malformed_event_is_an_internal_error(garbage: bytes) -> None:
 
 
 async def test_closed_watch_stops_iterating() -> None:
-    net = WatchTransport([put("a", 5), put("b", 6)])
+    net = WatchTransport([put_event("a", 5), put_event("b", 6)])
     watch = net.watch()
     await anext(watch)
     watch.close()

@@ -21,7 +21,7 @@ def fill_disk(node: LabNode) -> None:
     node.disk.capacity_bytes = (1 << 40) - node.disk.free_bytes("/")
 
 
-def others(lab: Lab, node: LabNode) -> list[LabNode]:
+def other_nodes(lab: Lab, node: LabNode) -> list[LabNode]:
     return [each for each in lab.nodes.values() if each is not node]
 
 
@@ -36,7 +36,7 @@ def write(lab: Lab, count: int, command: bytes = PUT) -> list[list[object]]:
 
 def test_one_full_follower_is_left_behind_and_catches_up_when_it_has_room(lab: Lab) -> None:
     leader = lab.elect()
-    full = others(lab, leader)[0]
+    full = other_nodes(lab, leader)[0]
     fill_disk(full)
     outcomes = write(lab, 60)
     assert all(outcome == [PUT] for outcome in outcomes)
@@ -60,7 +60,7 @@ def test_a_full_leader_hands_over_to_one_with_room(lab: Lab) -> None:
 
 def test_full_majority_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
     leader = lab.elect()
-    for node in others(lab, leader):
+    for node in other_nodes(lab, leader):
         fill_disk(node)
     outcomes = write(lab, 60)
     (leader,) = lab.leaders()
@@ -158,7 +158,7 @@ def test_elections_wait_for_space_once_their_reserve_is_exhausted(lab: Lab) -> N
 
 def test_follower_with_an_exhausted_reserve_does_not_block_deletes(lab: Lab) -> None:
     leader = lab.elect()
-    for node in others(lab, leader):
+    for node in other_nodes(lab, leader):
         fill_disk(node)
     outcomes = write(lab, 80, DELETE)
     assert outcomes[0] == [DELETE]
@@ -182,14 +182,14 @@ def test_group_larger_than_a_segment_needs_free_disk_space(lab: Lab) -> None:
 
 def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = lab.elect()
-    for node in others(lab, leader):
+    for node in other_nodes(lab, leader):
         monkeypatch.setattr(node.journal, "fits_current_segment", lambda _size: False)
         monkeypatch.setattr(node.journal, "room", lambda _size: False)
         monkeypatch.setattr(node.journal, "fits", lambda _size, kept=False: False)
     leader.propose(PUT)
     sent = 0
     for _ in range(50):
-        for node in others(lab, leader):
+        for node in other_nodes(lab, leader):
             wires = lab.wires[leader.name, node.name]
             sent += sum(isinstance(message, wire.Append) and bool(message.entries) for message in wires)
         if not lab.deliver():
@@ -197,7 +197,7 @@ def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: py
     assert leader.member.storage_full()
     assert sent <= 2, "once to each of them, and no time has passed"
     lab.advance(0.2)
-    assert others(lab, leader)[0].journal.entries[-1][1] < leader.journal.entries[-1][1]
+    assert other_nodes(lab, leader)[0].journal.entries[-1][1] < leader.journal.entries[-1][1]
     monkeypatch.undo()
     lab.advance(0.2)
     assert len(leader.log) == 1
@@ -206,7 +206,7 @@ def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: py
 def test_follower_without_snapshot_space_refuses_it_and_sends_other_replies(lab: Lab) -> None:
     leader = lab.elect()
     write(lab, 1)
-    follower = others(lab, leader)[0]
+    follower = other_nodes(lab, leader)[0]
     fill_disk(follower)
     term, index = leader.member.term, leader.journal.entries[-1][1]
     chunk = wire.SnapshotChunk(term, 501, 50, term, 0, 1 << 30, bytes(100))
@@ -244,7 +244,7 @@ def test_equal_disks_that_fill_up_together_keep_their_leader_and_take_deletes(
 
 def test_puts_in_flight_beyond_the_reserve_cause_no_stall(lab: Lab) -> None:
     leader = lab.elect()
-    for node in others(lab, leader):
+    for node in other_nodes(lab, leader):
         fill_disk(node)
     for _ in range(45):
         leader.propose(PUT)  # all are proposed before the first result

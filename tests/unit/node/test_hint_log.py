@@ -18,8 +18,8 @@ from tests.support.store.hint_logs import (
     HintLogFixture,
     ManualClock,
     key_and_value,
-    node_disk,
 )
+from tests.support.store.journal_model import node_disk
 
 
 def used_bytes(disk: SimDisk) -> int:

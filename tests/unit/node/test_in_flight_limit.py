@@ -17,7 +17,7 @@ def new_limit(bytes_max: int) -> tuple[InFlightLimit, asyncio.AbstractEventLoop]
     return InFlightLimit(cast(NodeContext, context), bytes_max), loop
 
 
-async def settle() -> None:
+async def run_ready_tasks() -> None:
     for _ in range(5):
         await asyncio.sleep(0)
 
@@ -33,10 +33,10 @@ async def test_waiters_are_admitted_in_order_regardless_of_size() -> None:
         order.append(size)
 
     tasks = [asyncio.create_task(wait(size)) for size in (8, 1, 2)]
-    await settle()
+    await run_ready_tasks()
     assert order == []
     limit.leave(6)
-    await settle()
+    await run_ready_tasks()
     assert order == [8, 1]
     limit.leave(8)
     await asyncio.gather(*tasks)
@@ -60,7 +60,7 @@ async def test_cancelled_waiter_does_not_block_or_displace_others() -> None:
     gone = asyncio.create_task(limit.enter(10, loop.time() + 60))
     late = asyncio.create_task(limit.enter(10, loop.time() + 0.005))
     patient = asyncio.create_task(limit.enter(4, loop.time() + 60))
-    await settle()
+    await run_ready_tasks()
     gone.cancel()
     with pytest.raises(Expired):
         await late
@@ -73,7 +73,7 @@ async def test_slot_granted_to_a_cancelled_waiter_is_released() -> None:
     limit, loop = new_limit(10)
     await limit.enter(10, loop.time() + 60)
     waiting = asyncio.create_task(limit.enter(10, loop.time() + 60))
-    await settle()
+    await run_ready_tasks()
     limit.leave(10)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):

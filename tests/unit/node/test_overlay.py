@@ -10,14 +10,14 @@ from kvstore.state.machine import Machine
 from tests.support.store.machines import apply, apply_hints, hint_delete, hint_put, small_machine
 
 
-def pending(position: int, ms: int, value: bytes | None = b"mine", node: str = "n1") -> OverlayEntry:
+def pending_write(position: int, ms: int, value: bytes | None = b"mine", node: str = "n1") -> OverlayEntry:
     return OverlayEntry(position, Stamp(ms, 0, node, position), value)
 
 
 def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others() -> None:
     overlay, machine = Overlay(), Machine()
-    overlay.add(b"k", pending(2, 10, b"first"))
-    overlay.add(b"k", pending(3, 11, b"second"))
+    overlay.add(b"k", pending_write(2, 10, b"first"))
+    overlay.add(b"k", pending_write(3, 11, b"second"))
     assert overlay.visible_entry(machine, b"k").value == b"second"
     assert overlay.visible_entry(machine, b"other") is None
     assert len(overlay) == 1
@@ -25,8 +25,8 @@ def test_a_read_shows_the_newest_pending_write_of_a_key_and_nothing_for_others()
 
 def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
     overlay, machine = Overlay(), Machine()
-    overlay.add(b"k", pending(2, 10))
-    overlay.add(b"k", pending(3, 11))
+    overlay.add(b"k", pending_write(2, 10))
+    overlay.add(b"k", pending_write(3, 11))
     overlay.remove(b"k", 2)
     assert overlay.visible_entry(machine, b"k").position == 3
     overlay.remove(b"k", 3)
@@ -38,9 +38,9 @@ def test_removing_an_applied_write_keeps_a_newer_pending_one_visible() -> None:
 def test_pending_write_older_than_the_record_is_hidden() -> None:
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"k", b"theirs"), at=50)
-    overlay.add(b"k", pending(2, 49))
+    overlay.add(b"k", pending_write(2, 49))
     assert overlay.visible_entry(machine, b"k") is None
-    overlay.add(b"k", pending(3, 51))
+    overlay.add(b"k", pending_write(3, 51))
     assert overlay.visible_entry(machine, b"k").value == b"mine"
 
 
@@ -48,7 +48,7 @@ def test_pending_write_older_than_a_tombstone_is_hidden() -> None:
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"k", b"theirs"), at=50)
     apply(machine, delete(b"k"), at=60)
-    overlay.add(b"k", pending(2, 55))
+    overlay.add(b"k", pending_write(2, 55))
     assert overlay.visible_entry(machine, b"k") is None
 
 
@@ -58,9 +58,9 @@ def test_pending_write_below_the_tombstone_floor_is_hidden() -> None:
     apply(machine, delete(b"a"), at=60)
     apply(machine, delete(b"b"), at=70)
     assert machine.stamp_floor.ms == 60
-    overlay.add(b"a", pending(2, 55))
-    overlay.add(b"never there", pending(3, 55))
-    overlay.add(b"later", pending(4, 65))
+    overlay.add(b"a", pending_write(2, 55))
+    overlay.add(b"never there", pending_write(3, 55))
+    overlay.add(b"later", pending_write(4, 65))
     assert [overlay.visible_entry(machine, key) is not None for key in (b"a", b"never there", b"later")] == [
         False,
         False,
@@ -83,7 +83,7 @@ def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
 def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
     """n2's delete was applied, so n1's delete with the same idempotency key has no effect and n1's put is shown."""
     machine, overlay = Machine(), Overlay()
-    overlay.add(b"k", pending(2, 10, b"mine"))
+    overlay.add(b"k", pending_write(2, 10, b"mine"))
     overlay.add(b"k", OverlayEntry(3, Stamp(12, 0, "n1", 3), None, b"once"))
     assert overlay.visible_entry(machine, b"k").value is None
     apply_hints(machine, Origin("n2", 1, 0, 1), hint_delete(b"k", 9, idempotency_key=b"once"), at=20)
@@ -113,10 +113,10 @@ def test_range_shows_winning_pending_writes_in_order_within_bounds(start, end, e
     overlay, machine = Overlay(), Machine()
     apply(machine, put(b"c", b"theirs"), at=50)
     for position, key in enumerate((b"d", b"b", b"c", b"a")):
-        overlay.add(key, pending(position, 40))
+        overlay.add(key, pending_write(position, 40))
     assert list(overlay.overrides(machine, start, end)) == expected
 
 
 def test_a_pending_write_has_no_revision_yet_and_a_pending_delete_no_record() -> None:
-    assert to_record(pending(2, 10)) == Record(b"mine", 0, 0, 0, 0, Stamp(10, 0, "n1", 2))
-    assert to_record(pending(2, 10, None)) is None
+    assert to_record(pending_write(2, 10)) == Record(b"mine", 0, 0, 0, 0, Stamp(10, 0, "n1", 2))
+    assert to_record(pending_write(2, 10, None)) is None

@@ -19,6 +19,7 @@ from kvstore.node.read_index import QuorumReads
 from kvstore.node.reads import AwaitedFreshness, Reads
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
+from tests.support.steady import deadline_in
 
 
 class _FakeFollower:
@@ -35,10 +36,6 @@ class _FailingCalls(Calls):
     async def call(self, *_: Any, **__: Any) -> Any:
         await asyncio.sleep(0)
         raise ZeroDivisionError("a fault")
-
-
-def deadline_in(seconds: float) -> float:
-    return asyncio.get_running_loop().time() + seconds
 
 
 @pytest.fixture

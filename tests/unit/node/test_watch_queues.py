@@ -8,12 +8,8 @@ from kvstore.node.deadlines import Deadlines
 from kvstore.node.watches import WatchEnd, Watches, WatchTarget
 from kvstore.state.machine import Machine
 from kvstore.util.memory_budget import MemoryBudget
-from tests.support.steady import eventually
+from tests.support.steady import deadline_in, eventually
 from tests.support.store.machines import apply
-
-
-def deadline_in(seconds: float) -> float:
-    return asyncio.get_running_loop().time() + seconds
 
 
 def watches_of(machine: Machine) -> Watches:

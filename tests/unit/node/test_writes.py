@@ -35,6 +35,7 @@ from kvstore.node.proposals import Features, Proposals
 from kvstore.node.writes import Writes
 from kvstore.raft.interfaces import Engine
 from kvstore.state.machine import Machine
+from tests.support.steady import deadline_in
 
 
 class _StalledEngine:
@@ -72,10 +73,6 @@ async def submit_and_wait(
 ) -> Sequence[Any]:
     """The result of each of `ops`, which are submitted together."""
     return (await submit_future(writes, ops, level, at))[0]
-
-
-def deadline_in(seconds: float) -> float:
-    return asyncio.get_running_loop().time() + seconds
 
 
 async def test_abandoned_writes_do_not_stay_queued() -> None:

@@ -39,22 +39,22 @@ RECORDED = (
 )
 
 
-def talk(count: int) -> list[tuple[str, int, bytes]]:
+def conversations(count: int) -> list[tuple[str, int, bytes]]:
     generator = ConversationGenerator(RECORDED, FACTS)
     made = [generator.conversation(random.Random(number)) for number in range(count)]
     return [(each.ends, each.mutated, each.data) for each in made]
 
 
 def test_conversations_are_deterministic_and_cover_every_ending() -> None:
-    made = talk(400)
-    assert made[:50] == talk(50)
+    made = conversations(400)
+    assert made[:50] == conversations(50)
     assert {ends for ends, _, _ in made} >= {BAD, TRUNCATED, REFUSED, CLOSED}
     assert all(ends in ENDS for ends, _, _ in made)
     assert sum(count for _, count, _ in made) > 5 * len(made)
 
 
 def test_no_generated_message_is_dangerous() -> None:
-    received = [message for _, _, data in talk(400) for message in predict_outcome(data, FACTS)[1]]
+    received = [message for _, _, data in conversations(400) for message in predict_outcome(data, FACTS)[1]]
     assert len(received) > 1_000
     assert not [message for message in received if can_change_state(message, FACTS.min_term)]
     assert {type(message) for message in received} > {m.Append, m.AppendReply, m.Call, m.Return, m.SnapshotChunk}

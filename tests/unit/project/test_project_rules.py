@@ -203,6 +203,12 @@ def test_every_folder_with_tests_is_run():
     assert existing - run == set()
 
 
+def test_no_test_module_imports_another() -> None:
+    imports_a_test = re.compile(r"(?m)^\s*(?:from tests\S* import .*\btest_|(?:from|import) tests\S*\.test_)")
+    modules = (ROOT / "tests").rglob("*.py")
+    assert [path for path in modules if imports_a_test.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_scripts_can_be_executed():
     scripts = [path for path in _project_files() if path.suffix == ".sh" or path.parent.name == ".ci"]
     assert scripts

@@ -1,7 +1,7 @@
 """Code written against a released version keeps working: every public name still exists and is used the same way.
 
-`tests/golden/public/` has the names of the released version, one a line, with words that say how each is used. New
-names may come, and new words; what was there stays. A name that is no longer liked stays as an alias of the new one.
+`tests/golden/public/` lists the released names, one per line, with words that describe each one's use. Names may be
+added but not removed. A renamed name stays as an alias of the new one.
 """
 
 import ast

@@ -4,17 +4,10 @@ import asyncio
 import errno
 import threading
 
-import pytest
-
 from kvstore.storage.disk import DiskThread
 from kvstore.storage.journal import JournalFailed
 from kvstore.transport import messages as wire
 from tests.support.store.lab import Lab, LabNode
-
-
-@pytest.fixture
-def lab() -> Lab:
-    return Lab("n1", "n2", "n3")
 
 
 def slow_leader(lab: Lab) -> tuple[LabNode, LabNode, LabNode]:

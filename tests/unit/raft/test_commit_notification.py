@@ -1,16 +1,9 @@
 """When followers learn of a commit: with the next entries, after a delay, or at once."""
 
-import pytest
-
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.leader import COMMIT_DELAY_S_MAX
 from kvstore.transport.messages import NO_MESSAGE, Append
 from tests.support.store.lab import Lab, LabNode
-
-
-@pytest.fixture
-def lab() -> Lab:
-    return Lab("n1", "n2", "n3")
 
 
 def commit_on_leader_only(lab: Lab, leader: LabNode) -> LabNode:

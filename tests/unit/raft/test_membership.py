@@ -60,11 +60,6 @@ def test_identities_are_bound_once() -> None:
     assert membership.with_identities(Configuration(2, bound), {"a": "9", "c": "3"})[0].identity == "1"
 
 
-@pytest.fixture
-def lab() -> Lab:
-    return Lab("n1", "n2", "n3")
-
-
 def change(node: LabNode, new: tuple[Member, ...]) -> list[object]:
     outcome: list[object] = []
     objection = node.member.change(new, lambda _result, _index, error: outcome.append(error))

@@ -14,18 +14,13 @@ from kvstore.transport.messages import Peer
 from tests.support.store.lab import Lab, LabNode
 
 
-@pytest.fixture
-def lab() -> Lab:
-    return Lab("n1", "n2", "n3")
-
-
-def others(lab: Lab, leader: LabNode) -> list[LabNode]:
+def followers(lab: Lab, leader: LabNode) -> list[LabNode]:
     return [node for node in lab.nodes.values() if node is not leader]
 
 
 def test_a_proposal_is_answered_once_a_majority_has_it_on_disk(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     outcome = leader.propose(b"x")
     assert outcome == []
     lab.deliver((leader.name, follower.name))
@@ -44,7 +39,7 @@ def test_isolated_leader_steps_down_within_one_election_timeout(lab: Lab) -> Non
 
 def test_isolated_node_rejoins_without_raising_the_term(lab: Lab) -> None:
     leader = lab.elect()
-    isolated = others(lab, leader)[0]
+    isolated = followers(lab, leader)[0]
     term = leader.member.term
     lab.advance(20.0, isolated.name, step=0.05)
     lab.advance(1.0)
@@ -54,7 +49,7 @@ def test_isolated_node_rejoins_without_raising_the_term(lab: Lab) -> None:
 
 def test_a_read_is_confirmed_only_by_a_round_that_began_after_it(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     confirmed: list[int] = []
     leader.member.read_index(lambda index, _error: confirmed.append(index))
     leader.run()
@@ -83,7 +78,7 @@ def test_a_deposed_leader_confirms_no_read(lab: Lab) -> None:
 
 def test_replies_from_an_older_term_are_dropped(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     leader.propose(b"x")
     before = leader.member.dropped_total
     forged = wire.AppendReply(leader.member.term - 1, 1, True, leader.journal.entries[-1][1], 0, 0, 0)
@@ -96,7 +91,7 @@ def test_replies_from_an_older_term_are_dropped(lab: Lab) -> None:
 def test_repeated_votes_of_one_voter_count_once(lab: Lab) -> None:
     lab = Lab("n1", "n2", "n3", "n4", "n5")
     leader = lab.elect()
-    candidate = others(lab, leader)[0]
+    candidate = followers(lab, leader)[0]
     alone = [node.name for node in lab.nodes.values() if node is not candidate]
     candidate.member.peer_lost(leader.name)
     lab.advance(0.3, *alone)
@@ -110,7 +105,7 @@ def test_repeated_votes_of_one_voter_count_once(lab: Lab) -> None:
 
 def test_failed_fsync_stops_node_without_sending_held_replies(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     leader.propose(b"x")
     follower.disk.failing["sync"] = errno.EIO
     lab.deliver((leader.name, follower.name))
@@ -120,7 +115,7 @@ def test_failed_fsync_stops_node_without_sending_held_replies(lab: Lab) -> None:
 
 def test_pickled_entry_kinds_from_peers_are_refused(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     leader.propose(b"x")
     message = lab.wires[leader.name, follower.name].popleft()
     assert isinstance(message, wire.Append)
@@ -162,7 +157,7 @@ def test_overwritten_proposal_is_discarded(lab: Lab) -> None:
 
 def test_level_all_waits_for_durable_commit_on_every_voter(lab: Lab) -> None:
     leader = lab.elect()
-    second = others(lab, leader)[1]
+    second = followers(lab, leader)[1]
     leader.propose(b"x")
     lab.settle(second.name)
     index = leader.journal.commit_index
@@ -217,7 +212,7 @@ def test_leadership_transfer_is_prompt_and_keeps_proposals(lab: Lab) -> None:
 
 def test_transfer_to_silent_node_aborts_and_proposals_resume(lab: Lab) -> None:
     leader = lab.elect()
-    silent = others(lab, leader)[0]
+    silent = followers(lab, leader)[0]
     leader.propose(b"x")
     outcomes: list[object] = []
     leader.member.transfer(silent.name, outcomes.append)
@@ -231,7 +226,7 @@ def test_transfer_to_silent_node_aborts_and_proposals_resume(lab: Lab) -> None:
 
 def test_reply_to_stale_append_is_not_a_rejection(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     leader.propose(b"x")
     lab.settle()
     behind = wire.Append(leader.member.term - 1, 7, 1, 0, 1, False, False, [])
@@ -252,7 +247,7 @@ def test_append_with_impossible_terms_is_dropped(lab: Lab, terms: tuple[int, ...
     leader = lab.elect()
     leader.propose(b"x")
     lab.settle()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     before = list(follower.journal.entries)
     _, index, term = before[-1]
     assert term == 1
@@ -265,7 +260,7 @@ def test_append_with_impossible_terms_is_dropped(lab: Lab, terms: tuple[int, ...
 
 def test_a_chunk_beyond_the_size_of_its_snapshot_is_dropped(lab: Lab) -> None:
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     chunk = wire.SnapshotChunk(leader.member.term, 1, 50, 1, 0, 10, bytes(20))
     dropped = follower.member.dropped_total
     follower.member.peer_message(leader.name, chunk)
@@ -307,7 +302,7 @@ def test_compaction_keeps_unapplied_entries() -> None:
     """A received snapshot may have replaced the local one of this name, and not be installed yet."""
     lab = Lab("n1", "n2", "n3", segment_bytes=32 << 10)
     leader = lab.elect()
-    follower = others(lab, leader)[0]
+    follower = followers(lab, leader)[0]
     lab.settle()
     _, before, term = follower.journal.entries[-1]
     for index in range(before, before + 20):
@@ -325,7 +320,7 @@ def test_compaction_keeps_unapplied_entries() -> None:
 
 def test_member_with_rolled_back_disk_gets_its_entries_again(lab: Lab) -> None:
     leader = lab.elect()
-    follower, third = others(lab, leader)
+    follower, third = followers(lab, leader)
     leader.propose(b"before")
     lab.advance(0.2)
     image = copy.deepcopy(follower.disk)
@@ -361,5 +356,5 @@ def test_calls_of_every_kind_go_to_the_service_layer(lab: Lab, monkeypatch: pyte
     monkeypatch.setattr(leader, "call", lambda _peer, message: received.append(message))
     calls = [wire.Call(1, "write", []), wire.TracedCall(2, "write", [], "request", ""), wire.Return(1, [], None)]
     for message in calls:
-        leader.member.peer_message(others(lab, leader)[0].name, message)
+        leader.member.peer_message(followers(lab, leader)[0].name, message)
     assert received == calls

@@ -21,7 +21,7 @@ ALL_INTERFACES = {
 }
 
 
-def others(name):
+def other_members(name):
     return [member for member in MEMBERS if not member.startswith(name)]
 
 
@@ -38,7 +38,7 @@ def cluster_id(settings):
         ({"advertise_peer": "a:1", "advertise_redis": "b", "advertise_etcd": "c:3"}, "a:8480 a:1 b:6379 c:3"),
         ({"peers": MEMBERS, "listen_redis": "127.0.0.1:6379"}, "kv1:8480 kv1:8481 127.0.0.1:6379 kv1:2379"),
         ({"listen": "10.0.0.1:80", "listen_peer": "10.0.0.1:81", "advertise": "nat"}, "nat:80 nat:81"),
-        ({"listen_peer": "kv1:8481", "peers": others("n1")}, "kv1:8480 kv1:8481"),
+        ({"listen_peer": "kv1:8481", "peers": other_members("n1")}, "kv1:8480 kv1:8481"),
         ({"listen_peer": "127.0.0.1:8481"}, "0.0.0.0:8480 127.0.0.1:8481"),
     ],
 )
@@ -60,12 +60,12 @@ def test_an_address_that_cannot_be_dialed_is_not_advertised(value):
 
 def test_shared_member_list_gives_the_same_cluster_id_as_separate_lists():
     shared = {cluster_id(ALL_INTERFACES | {"name": name, "peers": MEMBERS}) for name in NAMES}
-    assert shared == {cluster_id({"listen_peer": "kv1:8481", "peers": others("n1"), "insecure_bind": True})}
+    assert shared == {cluster_id({"listen_peer": "kv1:8481", "peers": other_members("n1"), "insecure_bind": True})}
     assert list(load(ALL_INTERFACES | {"name": "n2", "peers": [",".join(MEMBERS)]}).peers) == ["n1", "n3"]
 
 
 def test_nodes_listening_on_every_interface_form_one_cluster():
-    assert len({cluster_id(ALL_INTERFACES | {"name": name, "peers": others(name)}) for name in NAMES}) == 1
+    assert len({cluster_id(ALL_INTERFACES | {"name": name, "peers": other_members(name)}) for name in NAMES}) == 1
 
 
 def test_nodes_behind_tunnels_form_one_cluster():
@@ -94,7 +94,7 @@ def debian_hosts(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "members", [{"peers": MEMBERS}, {"peers": others("n1")}, {"join": "http://kv3:1,http://kv2:1"}]
+    "members", [{"peers": MEMBERS}, {"peers": other_members("n1")}, {"join": "http://kv3:1,http://kv2:1"}]
 )
 async def test_a_peer_port_on_a_loopback_name_is_refused_if_members_are_remote(debian_hosts, members):
     with pytest.raises(ConfigError, match=r"kv1 is 127\.0\.1\.1 .*/etc/hosts.* 0\.0\.0\.0:8481"):
@@ -109,7 +109,7 @@ async def test_a_peer_port_on_a_loopback_name_is_refused_if_members_are_remote(d
         ({"listen": "kv1:8480"}, ["listens_on_loopback"]),
         ({"listen_peer": "kv1:8481", "peers": ["n2=local:8481"]}, ["listens_on_loopback"]),
         ({"peers": MEMBERS}, ["listens_on_loopback"]),
-        (ALL_INTERFACES | {"peers": others("n1")}, ["own_address_unknown"]),
+        (ALL_INTERFACES | {"peers": other_members("n1")}, ["own_address_unknown"]),
     ],
 )
 async def test_addresses_that_may_work_get_a_warning(debian_hosts, settings, warnings):

@@ -7,7 +7,7 @@ import pytest
 from kvstore.workers.dispatch import Dispatcher
 
 
-class Node:
+class DispatcherFixture:
     def __init__(self, workers: int) -> None:
         self.listeners = {"http": mock.Mock(), "redis": mock.Mock()}
         self.dispatcher = Dispatcher(self.listeners)
@@ -17,7 +17,7 @@ class Node:
         self.dispatcher.open()
 
     def connect(self, count: int, protocol: str = "http", address: str = "10.0.0.1") -> list[int]:
-        """How many of `count` new connections the main process gets, and each worker."""
+        """Open `count` connections. Return how many went to the main process and to each worker."""
         receivers = [self.listeners[protocol].adopt, *(worker.pass_connection for worker in self.workers)]
         for receiver in receivers:
             receiver.reset_mock()
@@ -28,11 +28,11 @@ class Node:
 
 @pytest.mark.parametrize(("workers", "shares"), [(1, [3, 3]), (2, [0, 3, 3]), (3, [0, 2, 2, 2])])
 async def test_main_process_takes_connections_only_with_a_single_worker(workers: int, shares: list[int]) -> None:
-    assert Node(workers).connect(6) == shares
+    assert DispatcherFixture(workers).connect(6) == shares
 
 
 async def test_a_worker_that_does_not_respond_gets_nothing_and_catches_up_later() -> None:
-    node = Node(2)
+    node = DispatcherFixture(2)
     node.workers[0].accepts = False
     assert node.connect(4) == [2, 0, 2]
     node.workers[0].accepts = True
@@ -40,14 +40,14 @@ async def test_a_worker_that_does_not_respond_gets_nothing_and_catches_up_later(
 
 
 async def test_a_connection_that_cannot_be_passed_is_served_by_the_main_process() -> None:
-    node = Node(1)
+    node = DispatcherFixture(1)
     node.workers[0].pass_connection.return_value = False
     assert node.connect(2)[0] == 2
     assert node.dispatcher.connections(node.workers[0]) == 0
 
 
 async def test_redis_client_stays_with_its_process_while_that_process_accepts() -> None:
-    node = Node(2)
+    node = DispatcherFixture(2)
     assert [node.connect(3, "redis", address) for address in ("a", "b", "a")] == [[0, 3, 0], [0, 0, 3], [0, 3, 0]]
     node.dispatcher.remove(node.workers[0])
     assert node.connect(2, "redis", "a") == [2, 0, 0]

@@ -16,7 +16,7 @@ def items(kind, numbers):
     return {b"m%d" % number: b"v%d" % number if kind is Hash else float(number % 700) for number in numbers}
 
 
-def filled(kind):
+def filled_collection(kind):
     container = kind()
     container.put_all(items(kind, range(COUNT)))
     return container
@@ -34,7 +34,7 @@ def observable_state(container):
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [20, 1_200, 4_000])
 def test_puts_and_removals_equal_single_ones(kind, count):
-    rng, bulk, singly = random.Random(count), filled(kind), filled(kind)
+    rng, bulk, singly = random.Random(count), filled_collection(kind), filled_collection(kind)
     added = items(kind, rng.sample(range(3 * COUNT), count))
     removed = rng.choices(list(items(kind, range(3 * COUNT))), k=count)
     bulk.put_all(added)
@@ -47,7 +47,7 @@ def test_puts_and_removals_equal_single_ones(kind, count):
 
 @pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(COUNT)])
 def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(ranks):
-    bulk, singly = filled(SortedSet), filled(SortedSet)
+    bulk, singly = filled_collection(SortedSet), filled_collection(SortedSet)
     for _, member in singly.slice(ranks):
         singly.discard_all([member])
     with mock.patch.object(collection, "_new_hash", side_effect=collection._new_hash) as hashed:
@@ -58,7 +58,7 @@ def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(rank
 
 def test_the_scan_index_is_not_searched_for_each_of_many_members():
     with mock.patch.object(scan_index, "insort") as inserted, mock.patch.object(scan_index, "bisect_left") as searched:
-        filled(Hash).discard_all(items(Hash, range(COUNT // 2)))
+        filled_collection(Hash).discard_all(items(Hash, range(COUNT // 2)))
     assert inserted.call_count == searched.call_count == 0
 
 

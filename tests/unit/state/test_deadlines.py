@@ -32,11 +32,11 @@ def batch_op(*to_apply):
     return commands.atomic_batch((), to_apply)
 
 
-def put(key, ttl_ms):
+def put_step(key, ttl_ms):
     return (steps.PUT, (key,), b"v", ttl_ms)
 
 
-def expire(key, ttl_ms, condition=steps.ALWAYS):
+def expire_step(key, ttl_ms, condition=steps.ALWAYS):
     return (steps.EXPIRE, (key,), ttl_ms, condition)
 
 
@@ -54,8 +54,10 @@ def restore_copy(machine):
 @pytest.mark.parametrize("kind", CREATE_STEPS)
 def test_key_of_any_type_expires_even_after_rename(kind):
     machine = Machine()
-    apply(machine, batch_op(CREATE_STEPS[kind], expire(b"k", 300), (steps.RENAME, (b"k", b"new"), 0)), clock_ms=1_000)
-    apply(machine, batch_op(expire(b"new", 9_000, steps.IF_PERSISTENT)), clock_ms=1_100)
+    apply(
+        machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300), (steps.RENAME, (b"k", b"new"), 0)), clock_ms=1_000
+    )
+    apply(machine, batch_op(expire_step(b"new", 9_000, steps.IF_PERSISTENT)), clock_ms=1_100)
     machine = restore_copy(machine)
     assert (machine.remaining_ms(b"new"), machine.remaining_ms(b"new", 1_250)) == (200, 50)
     assert (machine.remaining_ms(b"k"), len(machine.leases)) == (None, 0)
@@ -71,25 +73,25 @@ def test_key_of_any_type_expires_even_after_rename(kind):
         ("string", commands.put(b"k", b"w", ttl_ms=5_000)),
         ("string", commands.delete(b"k")),
         ("string", commands.delete_range(b"", None)),
-        ("string", batch_op((steps.DELETE, (b"k",)), put(b"k", steps.KEEP_TTL))),
+        ("string", batch_op((steps.DELETE, (b"k",)), put_step(b"k", steps.KEEP_TTL))),
         ("list", batch_op((steps.POP, (b"k",), steps.LIST, 0, 1, 0), CREATE_STEPS["list"])),
-        ("list", batch_op(put(b"k", steps.KEEP_TTL))),
+        ("list", batch_op(put_step(b"k", steps.KEEP_TTL))),
         ("stream", commands.stream(STREAM_REMOVE, b"k")),
-        *((kind, batch_op(expire(b"k", 0))) for kind in CREATE_STEPS),
-        *((kind, batch_op(put(b"other", 0), (steps.RENAME, (b"other", b"k"), 0))) for kind in CREATE_STEPS),
+        *((kind, batch_op(expire_step(b"k", 0))) for kind in CREATE_STEPS),
+        *((kind, batch_op(put_step(b"other", 0), (steps.RENAME, (b"other", b"k"), 0))) for kind in CREATE_STEPS),
     ],
 )
 def test_deadline_is_removed(kind, op):
     machine = Machine()
-    apply(machine, batch_op(CREATE_STEPS[kind], expire(b"k", 300)), clock_ms=0)
+    apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300)), clock_ms=0)
     apply(machine, op, clock_ms=1)
     assert not len(restore_copy(machine).deadlines)
 
 
 def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
     machine = Machine()
-    apply(machine, batch_op(put(b"k", 300)), clock_ms=0)
-    apply(machine, commands.put(b"k", b"w", lease=KEEP_LEASE), batch_op(put(b"k", steps.KEEP_TTL)), clock_ms=100)
+    apply(machine, batch_op(put_step(b"k", 300)), clock_ms=0)
+    apply(machine, commands.put(b"k", b"w", lease=KEEP_LEASE), batch_op(put_step(b"k", steps.KEEP_TTL)), clock_ms=100)
     assert machine.remaining_ms(b"k") == 200
     apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"x", 500))
     assert machine.remaining_ms(b"k") is None
@@ -97,8 +99,8 @@ def test_put_keeps_the_deadline_only_if_it_keeps_the_lease():
 
 def test_string_and_stream_of_one_name_have_their_own_deadlines():
     machine = Machine()
-    apply(machine, batch_op(CREATE_STEPS["stream"], expire(b"k", 500)), commands.put(b"k", b"v"), clock_ms=0)
-    apply(machine, batch_op(expire(b"k", 900)), clock_ms=0)
+    apply(machine, batch_op(CREATE_STEPS["stream"], expire_step(b"k", 500)), commands.put(b"k", b"v"), clock_ms=0)
+    apply(machine, batch_op(expire_step(b"k", 900)), clock_ms=0)
     assert (machine.remaining_ms(b"k"), machine.remaining_ms(b"k", stream=True)) == (900, 500)
     assert expire_due(machine, 501) == 1
     assert (machine.kind_of(b"k"), machine.streams.get(b"k")) == (steps.STRING, None)
@@ -106,7 +108,7 @@ def test_string_and_stream_of_one_name_have_their_own_deadlines():
 
 def test_expiry_is_bounded_and_takes_the_nearest_deadlines_at_one_revision():
     machine = Machine()
-    apply(machine, batch_op(*(put(b"%d" % number, 100 - number) for number in range(10))), clock_ms=0)
+    apply(machine, batch_op(*(put_step(b"%d" % number, 100 - number) for number in range(10))), clock_ms=0)
     assert expire_due(machine, 200, count=4) == 4
     assert [(revision, key) for revision, key, *_ in machine.changes(1, 100)] == [(2, b"%d" % n) for n in (6, 7, 8, 9)]
 
@@ -115,7 +117,7 @@ def test_deadlines_count_in_the_digest_and_not_against_leases_max():
     first, second = Machine(), Machine()
     for machine, ttl_ms in ((first, 500), (second, 501)):
         apply(machine, commands.set_setting("leases_max", 1_000), clock_ms=0)
-        apply(machine, batch_op(*(put(b"%d" % number, ttl_ms) for number in range(1_001))), clock_ms=0)
+        apply(machine, batch_op(*(put_step(b"%d" % number, ttl_ms) for number in range(1_001))), clock_ms=0)
         assert len(machine) == 1_001
     assert first.digest != second.digest
 
@@ -126,7 +128,7 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
         machine = Machine()
         tracemalloc.start()
         for number in range(5_000):
-            apply(machine, batch_op(put(b"session:%09d" % number, ttl_ms)), clock_ms=number)
+            apply(machine, batch_op(put_step(b"session:%09d" % number, ttl_ms)), clock_ms=number)
         size = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
         return size, machine.data_bytes
@@ -138,16 +140,16 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
 
 def test_snapshot_has_the_deadlines_of_its_beginning():
     machine = Machine()
-    apply(machine, batch_op(put(b"a", 100), put(b"b", 200)), clock_ms=0)
+    apply(machine, batch_op(put_step(b"a", 100), put_step(b"b", 200)), clock_ms=0)
     digest, frames = machine.digest, machine.snapshot()
-    apply(machine, batch_op(put(b"b", 0), put(b"c", 300)), commands.expire_keys(10), clock_ms=150)
+    apply(machine, batch_op(put_step(b"b", 0), put_step(b"c", 300)), commands.expire_keys(10), clock_ms=150)
     copy = load(frames)
     assert (copy.digest, copy.remaining_ms(b"a"), copy.remaining_ms(b"b")) == (digest, 100, 200)
 
 
 def test_snapshot_has_format_4_only_once_the_clock_runs():
     machine = Machine()
-    apply(machine, batch_op(put(b"k", 5_000)))
+    apply(machine, batch_op(put_step(b"k", 5_000)))
     assert (header_of(list(machine.snapshot()))["format"], len(machine.leases)) == (3, 1)
     apply(machine, clock_ms=0)
     assert (header_of(list(machine.snapshot()))["format"], machine.feature_level) == (4, 8)
@@ -167,7 +169,7 @@ def test_snapshot_has_format_4_only_once_the_clock_runs():
 )
 def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
     machine = Machine()
-    apply(machine, batch_op(put(b"k", 100)), clock_ms=0)
+    apply(machine, batch_op(put_step(b"k", 100)), clock_ms=0)
     with pytest.raises(CorruptSnapshot):
         load([*list(machine.snapshot())[:-1], msgpack.packb((12, rows))])
 
@@ -188,8 +190,8 @@ def resume(machine, *ops, at, clock_ms):
 
 def test_downtime_is_credited_after_ten_minutes_and_only_to_earlier_deadlines():
     machine, delay = Machine(), DOWNTIME_CREDIT_DELAY_MS
-    apply(machine, batch_op(put(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
-    resume(machine, batch_op(put(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
+    apply(machine, batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
+    resume(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
     machine = restore_copy(machine)
     apply(machine, at=2 * HOUR_MS + delay - 1, clock_ms=999 + delay)
     assert machine.remaining_ms(b"old") == 10 * HOUR_MS - delay + 1
@@ -201,8 +203,8 @@ def test_downtime_is_credited_after_ten_minutes_and_only_to_earlier_deadlines():
 
 def test_downtimes_in_quick_succession_add_up():
     machine = Machine()
-    apply(machine, batch_op(put(b"first", 10 * HOUR_MS)), at=0, clock_ms=0)
-    resume(machine, batch_op(put(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
+    apply(machine, batch_op(put_step(b"first", 10 * HOUR_MS)), at=0, clock_ms=0)
+    resume(machine, batch_op(put_step(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
     resume(machine, at=3 * HOUR_MS, clock_ms=0)
     apply(machine, at=4 * HOUR_MS, clock_ms=HOUR_MS)
     assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [6, 7]
@@ -240,8 +242,8 @@ def test_upgrade_converts_only_leases_that_are_certainly_of_redis_keys():
     names = (cached, shared, renewed, b"database 0")
     apply(
         machine,
-        *(batch_op(put(name, HOUR_MS)) for name in names),
-        batch_op(CREATE_STEPS["list"], expire(b"k", HOUR_MS)),
+        *(batch_op(put_step(name, HOUR_MS)) for name in names),
+        batch_op(CREATE_STEPS["list"], expire_step(b"k", HOUR_MS)),
     )
     apply(machine, commands.put(b"sharer", b"v", lease=2))
     before, revision = machine.get(cached), machine.revision

@@ -14,7 +14,7 @@ def write(machine, *to_apply, guarded=()):
     apply(machine, commands.atomic_batch([machine.guard_of(name) for name in guarded], to_apply), clock_ms=0)
 
 
-def put(key, ttl_ms=0):
+def put_step(key, ttl_ms=0):
     return (steps.PUT, (key,), bytes(1_000), ttl_ms)
 
 
@@ -26,7 +26,7 @@ def bounded_machine(bytes_max, evict=1):
     return machine
 
 
-def names(machine):
+def stored_keys(machine):
     return [name.removeprefix(b"__db2__:") for name in machine.names(b"", None)]
 
 
@@ -60,31 +60,31 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
 
 def test_nearest_deadlines_are_evicted_until_the_database_is_below_its_bound():
     machine = load(bounded_machine(6_000).snapshot())
-    write(machine, put(b"__db1__:other", 1), put(b"__db2__:persistent"), put(b"__db2__:a", 3_000))
+    write(machine, put_step(b"__db1__:other", 1), put_step(b"__db2__:persistent"), put_step(b"__db2__:a", 3_000))
     write(machine, (steps.PUSH, (b"__db2__:list",), 1, (bytes(600),), 0), (steps.EXPIRE, (b"__db2__:list",), 1_000, 0))
-    write(machine, put(b"__db2__:b", 2_000))
+    write(machine, put_step(b"__db2__:b", 2_000))
     assert not machine.deadlines.evicted_total
-    write(machine, put(b"__db2__:c", 4_000), put(b"__db2__:d", 5_000))
-    assert names(machine) == [b"__db1__:other", b"a", b"c", b"d", b"persistent"]
+    write(machine, put_step(b"__db2__:c", 4_000), put_step(b"__db2__:d", 5_000))
+    assert stored_keys(machine) == [b"__db1__:other", b"a", b"c", b"d", b"persistent"]
     assert (machine.deadlines.evicted_total, machine.full_databases()) == (2, {})
 
 
 def test_lock_is_never_evicted_even_after_it_was_extended():
     machine, lock = bounded_machine(1_000), b"__db2__:lock"
-    write(machine, put(lock, 1), guarded=[lock])
-    write(machine, put(lock, 2), guarded=[lock])
+    write(machine, put_step(lock, 1), guarded=[lock])
+    write(machine, put_step(lock, 2), guarded=[lock])
     write(machine, (steps.EXPIRE, (lock,), 3, steps.ALWAYS))
     machine = load(machine.snapshot())
-    write(machine, put(b"__db2__:cached", 9_000))
-    assert (names(machine), list(machine.full_databases())) == ([b"lock"], [2])
-    write(machine, put(lock, 9_000))  # unconditionally
-    assert names(machine) == []
+    write(machine, put_step(b"__db2__:cached", 9_000))
+    assert (stored_keys(machine), list(machine.full_databases())) == ([b"lock"], [2])
+    write(machine, put_step(lock, 9_000))  # unconditionally
+    assert stored_keys(machine) == []
 
 
 def test_lowered_bound_is_reached_in_bounded_entries(monkeypatch):
     monkeypatch.setattr(expiry, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
     machine = bounded_machine(1_000, evict=0)
-    write(machine, *(put(b"__db2__:%d" % number, 1_000) for number in range(10)))
+    write(machine, *(put_step(b"__db2__:%d" % number, 1_000) for number in range(10)))
     assert (list(machine.full_databases()), machine.eviction_pending) == ([2], False)
     apply(machine, commands.set_setting("db2_evict", 1), clock_ms=0)
     assert (len(machine), machine.eviction_pending) == (6, True)

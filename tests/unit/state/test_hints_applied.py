@@ -1,4 +1,4 @@
-"""Applying level ONE writes (hints): the newer stamp wins (rules 5 and 8 of kvstore/state/machine.py)."""
+"""Applying level ONE writes (hints): the newer stamp wins, whatever the order of arrival."""
 
 from typing import Any
 

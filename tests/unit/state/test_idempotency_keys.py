@@ -1,4 +1,4 @@
-"""Opaque idempotency keys, tested through the state machine (rules I1 to I4 of kvstore/state/sessions.py)."""
+"""Idempotency keys, tested through the state machine (rules I1 to I4 of kvstore/state/idempotency_keys.py)."""
 
 import pytest
 

@@ -11,7 +11,7 @@ from kvstore.state.collection import Hash, SortedSet
 from kvstore.state.scan_index import ScanIndex
 
 
-def filled(kind, count):
+def filled_collection(kind, count):
     collection = kind()
     collection.put_all({b"m%d" % number: b"" if kind is Hash else float(number) for number in range(count)})
     return collection
@@ -20,7 +20,7 @@ def filled(kind, count):
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [100, 600, 3_000])
 def test_scan_returns_each_stable_member_once_despite_changes(kind, count):
-    collection, rng = filled(kind, count), random.Random(count)
+    collection, rng = filled_collection(kind, count), random.Random(count)
     stable, seen, cursor = set(collection.members()), [], 0
     while True:
         cursor, page = collection.scan(cursor, 50)
@@ -38,7 +38,7 @@ def test_scan_returns_each_stable_member_once_despite_changes(kind, count):
 
 
 def test_page_examines_few_members_of_a_large_hash():
-    collection = filled(Hash, 20_000)
+    collection = filled_collection(Hash, 20_000)
     with mock.patch.object(scan_index, "crc32", side_effect=crc32) as examined:
         _, page = collection.scan(1 << 31, 10)
     assert len(page) == 10
@@ -46,7 +46,7 @@ def test_page_examines_few_members_of_a_large_hash():
 
 
 def test_a_large_page_takes_whole_buckets_without_examining_them():
-    collection = filled(Hash, 5_000)
+    collection = filled_collection(Hash, 5_000)
     with mock.patch.object(scan_index, "crc32", side_effect=crc32) as examined:
         _, page = collection.scan(1 << 30, 3_000)
     assert len(page) == 3_000
@@ -54,7 +54,7 @@ def test_a_large_page_takes_whole_buckets_without_examining_them():
 
 
 def test_removed_ranges_leave_the_index_but_not_its_copy():
-    ranking = filled(SortedSet, 3_000)
+    ranking = filled_collection(SortedSet, 3_000)
     copied = ranking.copy()
     ranking.delete_range(range(600, 3_000))
     assert sorted(ranking.scan(0, 10_000)[1]) == sorted(ranking.members())

@@ -51,7 +51,7 @@ from tests.support.store.machines import apply, contents_of, load, with_settings
 STREAM = b"orders"
 
 
-def add(value: bytes = b"v", event_id: str = "", name: bytes = STREAM) -> Op:
+def add_op(value: bytes = b"v", event_id: str = "", name: bytes = STREAM) -> Op:
     return stream(STREAM_ADD, name, parse_id(event_id) if event_id else b"", pack_fields([b"f", value]), None, 0)
 
 
@@ -62,13 +62,13 @@ def apply_op(machine: Machine, op: Op, at: int = 0) -> OpResult:
     return result
 
 
-def read(machine: Machine, consumer: bytes = b"c", count: int = 10, at: int = 0) -> list[str]:
+def consume_new(machine: Machine, consumer: bytes = b"c", count: int = 10, at: int = 0) -> list[str]:
     result = apply_op(machine, consume(CONSUME_NEW, STREAM, b"g", consumer, count, 10_000, 0), at)
     assert result.status == APPLIED
-    return ids(result)
+    return event_ids(result)
 
 
-def ids(result: OpResult) -> list[str]:
+def event_ids(result: OpResult) -> list[str]:
     return [show_id(each.id if isinstance(each, Event) else each) for each in unpack_delivered(result.detail).events]
 
 
@@ -79,17 +79,17 @@ def machine_with_group(*values: bytes, **bounds: int) -> Machine:
         apply_op(machine, stream(STREAM_BOUND, STREAM, *settings.values()))
     assert apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1)).status == APPLIED
     for number, value in enumerate(values):
-        assert apply_op(machine, add(value, f"{number + 1}")).status == APPLIED
+        assert apply_op(machine, add_op(value, f"{number + 1}")).status == APPLIED
     return machine
 
 
 def test_ids_are_log_time_and_only_rise() -> None:
     machine = Machine()
-    results = [show_id(apply_op(machine, add(), at).detail) for at in (50, 50, 70, 60)]
+    results = [show_id(apply_op(machine, add_op(), at).detail) for at in (50, 50, 70, 60)]
     assert results == ["50-0", "50-1", "70-0", "70-1"]
-    assert apply_op(machine, add(event_id="70-1")).status == EVENT_ID_LOW
-    assert show_id(apply_op(machine, add(event_id="90-7")).detail) == "90-7"
-    assert show_id(apply_op(machine, add(), 80).detail) == "90-8"
+    assert apply_op(machine, add_op(event_id="70-1")).status == EVENT_ID_LOW
+    assert show_id(apply_op(machine, add_op(event_id="90-7")).detail) == "90-7"
+    assert show_id(apply_op(machine, add_op(), 80).detail) == "90-8"
     assert machine.revision == 0
 
 
@@ -104,7 +104,7 @@ def test_invalid_event_id_is_refused(text: str) -> None:
 def test_event_records_the_preceding_store_revision() -> None:
     machine = Machine()
     apply(machine, put(b"k", b"v"))
-    apply_op(machine, add())
+    apply_op(machine, add_op())
     found = machine.streams.get(STREAM)
     assert found is not None
     (event,) = found.range(limit=10, bytes_max=100)
@@ -113,22 +113,22 @@ def test_event_records_the_preceding_store_revision() -> None:
 
 def test_consumers_share_the_events_and_each_is_acknowledged_once() -> None:
     machine = machine_with_group(b"a", b"b", b"c")
-    assert read(machine, b"x", 2) == ["1-0", "2-0"]
-    assert read(machine, b"y") == ["3-0"]
-    assert read(machine, b"y") == []
+    assert consume_new(machine, b"x", 2) == ["1-0", "2-0"]
+    assert consume_new(machine, b"y") == ["3-0"]
+    assert consume_new(machine, b"y") == []
     ack = stream(GROUP_ACK, STREAM, b"g", (parse_id("1"), parse_id("3")))
     assert [apply_op(machine, ack).version, apply_op(machine, ack).version] == [2, 0]
-    assert ids(apply_op(machine, consume(CONSUME_OWN, STREAM, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
+    assert event_ids(apply_op(machine, consume(CONSUME_OWN, STREAM, b"g", b"x", 10, 1000, FIRST_ID))) == ["2-0"]
 
 
 def test_idle_pending_events_can_be_claimed() -> None:
     machine = machine_with_group(b"a", b"b")
-    read(machine, b"x", at=1_000)
+    consume_new(machine, b"x", at=1_000)
     idle = consume(CONSUME_IDLE, STREAM, b"g", b"y", 500, FIRST_ID, 10, 0, 1000)
-    assert ids(apply_op(machine, idle, 1_200)) == []
-    assert ids(apply_op(machine, idle, 1_500)) == ["1-0", "2-0"]
+    assert event_ids(apply_op(machine, idle, 1_200)) == []
+    assert event_ids(apply_op(machine, idle, 1_500)) == ["1-0", "2-0"]
     claim = consume(CONSUME_CLAIM, STREAM, b"g", b"z", 0, (parse_id("2"),), tuple(ClaimOptions()), 1000)
-    assert ids(apply_op(machine, claim, 1_500)) == ["2-0"]
+    assert event_ids(apply_op(machine, claim, 1_500)) == ["2-0"]
     group = machine.streams.get(STREAM).groups[b"g"]  # type: ignore[union-attr]
     assert [(consumer, times) for consumer, _, times in group.pending.values()] == [(b"y", 2), (b"z", 3)]
     assert apply_op(machine, stream(CONSUMER_DELETE, STREAM, b"g", b"z")).version == 1
@@ -143,7 +143,7 @@ def test_forced_claim_is_bounded_at_admission() -> None:
         op = consume(CONSUME_CLAIM, STREAM, b"g", b"c", 0, tuple(map(parse_id, events)), claim_options, 1_000)
         if (refused := check_claim_bound(machine, op)) is not None:
             raise refused
-        return ids(apply_op(machine, op))
+        return event_ids(apply_op(machine, op))
 
     with pytest.raises(StreamFull):
         claim("1", "2", "3")
@@ -157,8 +157,8 @@ def test_forced_claim_is_bounded_at_admission() -> None:
 def test_metrics_cover_all_streams_and_groups() -> None:
     machine = machine_with_group(b"a", b"b", b"c")
     apply_op(machine, stream(GROUP_CREATE, STREAM, b"done", b"", -1, 0))
-    apply_op(machine, add(name=b"other"))
-    read(machine, count=1)
+    apply_op(machine, add_op(name=b"other"))
+    consume_new(machine, count=1)
     streams = machine.streams
     assert (len(streams), streams.events, streams.pending, streams.lag) == (2, 4, 1, 2)
     assert streams.bytes == sum(size for _, _, size in streams.listed(b""))
@@ -168,21 +168,21 @@ def test_replies_are_bounded_in_bytes_but_never_empty() -> None:
     machine = machine_with_group(*[b"x" * 100] * 5)
     for expected in (["1-0", "2-0"], ["3-0", "4-0"], ["5-0"]):
         result = apply_op(machine, consume(CONSUME_NEW, STREAM, b"g", b"c", 10, 300, 0))
-        assert ids(result) == expected
+        assert event_ids(result) == expected
     (result,) = apply(machine, consume(CONSUME_OWN, STREAM, b"g", b"c", 10, 0, FIRST_ID))
-    assert ids(result) == ["1-0"]
+    assert event_ids(result) == ["1-0"]
 
 
 def test_a_full_stream_refuses_while_a_group_needs_the_oldest() -> None:
     machine = machine_with_group(b"a", b"b", events=2)
-    assert apply_op(machine, add(event_id="3")).status == STREAM_FULL
-    read(machine, count=1)
-    assert apply_op(machine, add(event_id="3")).status == STREAM_FULL  # it is pending
+    assert apply_op(machine, add_op(event_id="3")).status == STREAM_FULL
+    consume_new(machine, count=1)
+    assert apply_op(machine, add_op(event_id="3")).status == STREAM_FULL  # it is pending
     apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))
-    assert apply_op(machine, add(event_id="3")).status == APPLIED
-    assert apply_op(machine, add(event_id="4")).status == STREAM_FULL
+    assert apply_op(machine, add_op(event_id="3")).status == APPLIED
+    assert apply_op(machine, add_op(event_id="4")).status == STREAM_FULL
     apply_op(machine, stream(GROUP_DESTROY, STREAM, b"g"))
-    assert apply_op(machine, add(event_id="4")).status == APPLIED
+    assert apply_op(machine, add_op(event_id="4")).status == APPLIED
     assert len(machine.streams.get(STREAM)) == 2  # type: ignore[arg-type]
 
 
@@ -191,17 +191,17 @@ def test_discarding_is_opt_in_and_counts_missed_events() -> None:
     found = machine.streams.get(STREAM)
     assert found is not None
     assert (len(found), found.groups[b"g"].missed) == (2, 2)
-    assert read(machine) == ["3-0", "4-0"]
+    assert consume_new(machine) == ["3-0", "4-0"]
 
 
 def test_bytes_are_bounded_for_a_stream_and_for_all() -> None:
     machine = machine_with_group(b"x" * 1_000, size=3_000)
-    assert apply_op(machine, add(b"x" * 5_000)).status == TOO_LARGE
-    assert [apply_op(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
+    assert apply_op(machine, add_op(b"x" * 5_000)).status == TOO_LARGE
+    assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
     machine = with_settings(Machine(), streams_bytes_max=2_000)
-    assert [apply_op(machine, add(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
+    assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, APPLIED, STREAM_FULL]
     assert apply_op(machine, stream(STREAM_TRIM, STREAM, (TRIM_EVENTS, 1, 0))).version == 1
-    assert apply_op(machine, add(b"x" * 900)).status == APPLIED
+    assert apply_op(machine, add_op(b"x" * 900)).status == APPLIED
     assert apply_op(machine, stream(STREAM_REMOVE, STREAM)).version == 2
     assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
 
@@ -210,12 +210,12 @@ def test_events_age_by_log_time_on_any_write() -> None:
     machine = Machine()
     apply_op(machine, stream(STREAM_BOUND, STREAM, 0, 0, 5_000, 0))
     for at in (10_000, 12_000, 14_000):
-        apply_op(machine, add(), at)
+        apply_op(machine, add_op(), at)
     apply(machine, put(b"k", b"v"), at=15_500)
     assert len(machine.streams.get(STREAM)) == 2  # type: ignore[arg-type]
     apply_op(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 0), 15_600)
     apply(machine, put(b"k", b"v"), at=30_000)
-    assert read(machine, at=30_000) == ["12000-0", "14000-0"]  # the group needed them
+    assert consume_new(machine, at=30_000) == ["12000-0", "14000-0"]  # the group needed them
     apply(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("12000"),)), put(b"k", b"v"), at=30_001)
     apply(machine, put(b"k", b"v"), at=32_000)
     assert len(machine.streams.get(STREAM)) == 1  # type: ignore[arg-type]
@@ -236,8 +236,8 @@ def test_event_is_atomic_with_its_transaction() -> None:
 
 def test_late_acknowledgement_aborts_its_transaction() -> None:
     machine = machine_with_group(b"a")
-    read(machine)
-    done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add()], ())
+    consume_new(machine)
+    done = transaction((), [(0, b"k", b"done", 0), stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)), add_op()], ())
     result = apply_op(machine, done)
     assert (result.status, unpack_results(result.detail)[1][:2]) == (APPLIED, (1, 1))
     assert apply_op(machine, done).status == EVENT_NOT_PENDING
@@ -246,7 +246,7 @@ def test_late_acknowledgement_aborts_its_transaction() -> None:
 
 def test_a_full_stream_refuses_the_whole_transaction() -> None:
     machine = machine_with_group(b"a", events=2)
-    both = transaction((), [(0, b"k", b"v", 0), add(), add()], ())
+    both = transaction((), [(0, b"k", b"v", 0), add_op(), add_op()], ())
     assert apply_op(machine, both).status == STREAM_FULL
     assert (machine.revision, machine.get(b"k")) == (0, None)
 
@@ -269,9 +269,9 @@ def test_transaction_steps_may_only_append_or_acknowledge(step: Any) -> None:
 
 def test_refused_append_can_be_retried_and_applies_once() -> None:
     machine = machine_with_group(b"a", events=1)
-    idempotent = with_token(add(b"b"), user_scoped_key("ann", b"once"))
+    idempotent = with_token(add_op(b"b"), user_scoped_key("ann", b"once"))
     assert apply_op(machine, idempotent, 50).status == STREAM_FULL
-    read(machine)
+    consume_new(machine)
     apply_op(machine, stream(GROUP_ACK, STREAM, b"g", (parse_id("1"),)))
     results = [apply_op(machine, idempotent, at) for at in (60, 70)]
     assert results[0] == results[1]
@@ -315,8 +315,8 @@ def random_op(rng: random.Random) -> Op:
     flag = rng.randint(0, 1)
     return rng.choice(
         [
-            lambda: add(bytes(rng.randint(0, 30)), name=name),
-            lambda: add(b"v", name=name),
+            lambda: add_op(bytes(rng.randint(0, 30)), name=name),
+            lambda: add_op(b"v", name=name),
             lambda: stream(GROUP_CREATE, name, rng.choice([b"g", b"h"]), rng.choice([b"", event]), -1, flag),
             lambda: consume(CONSUME_NEW, name, b"g", who, rng.randint(0, 3), 50, rng.randint(0, 1)),
             lambda: consume(CONSUME_OWN, name, b"g", who, 2, 50, event),

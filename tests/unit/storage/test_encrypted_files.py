@@ -41,11 +41,11 @@ def write_journal(keys: Vault, groups: int = 4, size: int = 30) -> tuple[SimDisk
     journal = open_journal(disk, keys)
     journal.set_term(1, "n1")
     for _ in range(groups):
-        add(journal, size)
+        append_group(journal, size)
     return disk, journal
 
 
-def add(journal: Journal, size: int = 30) -> None:
+def append_group(journal: Journal, size: int = 30) -> None:
     for _ in range(2):
         journal.append(b"\0" + MARKER * (size // len(MARKER)), journal.entries[-1][1] + 1, 1)
     journal.sync()
@@ -127,7 +127,7 @@ def test_a_torn_group_is_cut_as_a_whole_wherever_it_was_torn() -> None:
         found.cut(FIRST_SEGMENT, size)
         opened = open_journal(found, vault(1))
         assert opened.entries == journal.entries[:-2], size
-        add(opened)
+        append_group(opened)
         assert open_journal(found.after_crash(LOST), vault(1)).entries == opened.entries
 
 
@@ -190,7 +190,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
     disk, journal = write_journal(keys)
     keys.replace(ring(2, 1))
     journal.renew()
-    add(journal)
+    append_group(journal)
     assert [segment.key_id for segment in journal.segments] == [1, 2]
     behind = last_index_before_key(journal.segments, 2)
     assert behind == journal.segments[-1].before_index
@@ -207,10 +207,10 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
 def test_journal_switches_from_plain_to_encrypted_and_back() -> None:
     disk, journal = write_journal(NO_KEYS)
     on = open_journal(disk, vault(1))
-    add(on)
+    append_group(on)
     assert [segment.key_id for segment in on.segments] == [0, 1]
     off = open_journal(disk.after_crash(LOST), vault(1, active=0))
-    add(off)
+    append_group(off)
     assert [segment.key_id for segment in off.segments] == [0, 1, 0]
     assert off.entries[: len(journal.entries)] == journal.entries
     assert open_journal(disk.after_crash(LOST), vault(1, active=0)).entries[: len(on.entries)] == on.entries
@@ -223,7 +223,7 @@ def test_groups_written_at_the_same_offset_have_different_nonces() -> None:
     found = disk.after_crash(KEPT)
     found.cut(FIRST_SEGMENT, start + 5)
     opened = open_journal(found, vault(1))
-    add(opened)
+    append_group(opened)
     again = found.read(FIRST_SEGMENT)
     nonces = [again[at + 9 : at + 21] for at, _ in encrypted_records(again)] + [data[start + 9 : start + 21]]
     assert len(set(nonces)) == len(nonces)

@@ -24,18 +24,18 @@ def key_file(directory: Path, content: str | bytes, mode: int = 0o600) -> str:
     return str(path)
 
 
-def load(directory: Path, content: str | bytes) -> KeyRing:
+def load_keys(directory: Path, content: str | bytes) -> KeyRing:
     return KeySource(key_file(directory, content)).load()
 
 
 def test_the_first_line_is_the_active_key(tmp_path: Path) -> None:
-    found = load(tmp_path, f"# since November\n\n{line(7)}  {line(3).strip()}  # old\n")
+    found = load_keys(tmp_path, f"# since November\n\n{line(7)}  {line(3).strip()}  # old\n")
     assert found.active == 7
     assert dict(found.keys) == {7: key(7), 3: key(3)}
 
 
 def test_plain_as_first_key_writes_in_clear_and_keeps_keys(tmp_path: Path) -> None:
-    found = load(tmp_path, "plain\n" + line(3))
+    found = load_keys(tmp_path, "plain\n" + line(3))
     assert (found.active, list(found.keys)) == (0, [3])
 
 
@@ -63,7 +63,7 @@ def test_invalid_key_file_is_refused_without_revealing_its_contents(
     tmp_path: Path, content: str | bytes, problem: str
 ) -> None:
     with pytest.raises(BadKeys, match=problem) as raised:
-        load(tmp_path, content)
+        load_keys(tmp_path, content)
     assert raised.value.exit_code == 7
     assert line(1).split()[1][:20] not in str(raised.value)
 
@@ -107,7 +107,7 @@ def test_missing_or_irregular_key_file_is_refused(tmp_path: Path) -> None:
 def test_missing_library_error_says_what_to_install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.encryption.keys.installed", lambda: False)
     with pytest.raises(BadKeys, match="pip install cryptography"):
-        load(tmp_path, line(1))
+        load_keys(tmp_path, line(1))
 
 
 def test_key_ring_text_never_contains_a_key() -> None:

@@ -39,7 +39,7 @@ def compact(journal: Journal, index: int, keep_bytes: int) -> None:
         journal.sync()
 
 
-def segments(disk: SimDisk) -> list[str]:
+def segment_files(disk: SimDisk) -> list[str]:
     return [name for name in disk.list(DIRECTORY) if name.endswith(".seg")]
 
 
@@ -134,7 +134,7 @@ def test_entries_that_are_dropped_before_they_were_written_are_never_written() -
     journal.append(b"\0small", 2, 1)
     before = journal.bytes_since(1)
     journal.sync()
-    assert len(segments(disk)) == 1
+    assert len(segment_files(disk)) == 1
     assert before < 100
     assert open_journal(disk.after_crash(LOST)).entries == [(NOOP, 1, 0), (b"\0small", 2, 1)]
 
@@ -224,12 +224,12 @@ def test_a_long_compaction_takes_one_segment_at_a_time() -> None:
     journal = open_journal(disk)
     fill(journal, 100)
     journal.set_commit(101)
-    segment_count = len(segments(disk))
+    segment_count = len(segment_files(disk))
     journal.compact(101, keep_bytes=0)
-    assert len(segments(disk)) == segment_count - 1
+    assert len(segment_files(disk)) == segment_count - 1
     assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1]
     fill(journal, 1)
-    assert len(segments(disk)) == segment_count - 2
+    assert len(segment_files(disk)) == segment_count - 2
     assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1]
 
 
@@ -240,7 +240,7 @@ def test_compaction_keeps_everything_when_there_is_less_than_the_tail_to_keep() 
     journal.set_commit(101)
     compact(journal, 101, keep_bytes=1 << 20)
     assert journal.entries[0][1] == 1
-    assert len(segments(disk)) > 3
+    assert len(segment_files(disk)) > 3
 
 
 def test_compaction_never_drops_entries_beyond_the_snapshot() -> None:
@@ -257,17 +257,17 @@ def test_truncation_below_a_segment_start_lowers_its_base_too() -> None:
     """The earlier segment with the entries in between is dropped, so only the truncation record has the base."""
     disk = node_disk()
     journal = open_journal(disk)
-    while len(segments(disk)) == 1:
+    while len(segment_files(disk)) == 1:
         fill(journal, 1)
     segment_start = journal.entries[-1][1]
     journal.set_term(2, None)
     journal.truncate(segment_start - 6)
     fill(journal, 12, size=20, term=2)
-    assert len(segments(disk)) == 2
+    assert len(segment_files(disk)) == 2
     for _ in range(2):
         journal.set_commit(segment_start + 2)
         compact(journal, segment_start + 2, keep_bytes=0)
-        assert len(segments(disk)) == 1
+        assert len(segment_files(disk)) == 1
         assert journal.entries[0][1:] == (segment_start - 7, 1)
         expected = [(NOOP, segment_start - 7, 1), *journal.entries[1:]]
         journal = open_journal(disk)
@@ -277,7 +277,7 @@ def test_truncation_below_a_segment_start_lowers_its_base_too() -> None:
 def test_compaction_respects_a_truncation_across_a_restart() -> None:
     disk = node_disk()
     journal = open_journal(disk)
-    while len(segments(disk)) == 1:
+    while len(segment_files(disk)) == 1:
         fill(journal, 1)
     segment_start = journal.entries[-1][1]
     journal.truncate(segment_start - 6)
@@ -285,14 +285,14 @@ def test_compaction_respects_a_truncation_across_a_restart() -> None:
     journal = open_journal(disk)
     journal.set_commit(segment_start + 2)
     compact(journal, segment_start + 2, keep_bytes=0)
-    assert len(segments(disk)) == 1
+    assert len(segment_files(disk)) == 1
     assert journal.entries[0][1:] == (segment_start - 7, 1)
 
 
 def test_truncation_not_yet_durable_protects_its_segments_from_compaction() -> None:
     disk = node_disk()
     journal = open_journal(disk)
-    while len(segments(disk)) == 1:
+    while len(segment_files(disk)) == 1:
         fill(journal, 1)
     segment_start = journal.entries[-1][1]
     journal.truncate(segment_start - 6)
@@ -321,7 +321,7 @@ def test_a_reset_replaces_the_log_and_leaves_no_old_file() -> None:
         500,
         False,
     )
-    assert len(segments(disk)) == 1
+    assert len(segment_files(disk)) == 1
     found = open_journal(disk.after_crash(LOST))
     assert found.entries == entries
     assert (found.term, found.voted_for, found.commit_index, found.configuration) == (4, "n1", 500, TWO_MEMBERS)
@@ -335,11 +335,11 @@ def test_compaction_removes_files_left_by_an_interrupted_reset() -> None:
     with pytest.raises(JournalFailed):
         journal.reset(500, 3, TWO_MEMBERS)
     disk.failing.clear()
-    assert len(segments(disk)) > 2
+    assert len(segment_files(disk)) > 2
     journal = open_journal(disk)
     assert journal.entries == [(NOOP, 500, 3)]
     journal.compact(500, keep_bytes=0)
-    assert len(segments(disk)) == 1
+    assert len(segment_files(disk)) == 1
 
 
 def test_bytes_since_counts_log_bytes_after_an_entry() -> None:

@@ -24,7 +24,7 @@ def crash_outcomes() -> list[Fate]:
     return [LOST, KEPT, *(random.Random(seed).randrange for seed in range(8))]
 
 
-def names(disk: SimDisk) -> list[str]:
+def snapshot_files(disk: SimDisk) -> list[str]:
     return disk.list(DIRECTORY)
 
 
@@ -93,8 +93,8 @@ def test_damaged_snapshot_does_not_fall_back_to_an_older_one() -> None:
     with pytest.raises(OSError, match="Input/output"):
         save(store, 20, FRAMES)
     disk.failing.clear()
-    assert len(names(disk)) == 2
-    disk.flip(f"{DIRECTORY}/{names(disk)[1]}", 200)
+    assert len(snapshot_files(disk)) == 2
+    disk.flip(f"{DIRECTORY}/{snapshot_files(disk)[1]}", 200)
     with pytest.raises(CorruptData):
         SnapshotStore(disk, DIRECTORY).latest()
 
@@ -135,7 +135,7 @@ def test_power_loss_at_any_point_leaves_the_old_or_new_snapshot(after: int) -> N
         assert info is not None
         assert info.index == 20 or not finished
         assert list(reopened.frames(info)) == (FRAMES if info.index == 10 else FRAMES[::-1])
-        assert len(names(found)) == 1, "leftovers and older snapshots are removed"
+        assert len(snapshot_files(found)) == 1, "leftovers and older snapshots are removed"
         # A snapshot that recovery found must also survive a second power loss.
         assert SnapshotStore(found.after_crash(LOST), DIRECTORY).latest() == info
 
@@ -162,7 +162,7 @@ def test_an_older_snapshot_that_is_finished_late_does_not_replace_a_newer_one() 
     late.add(b"old")
     assert late.commit() == newer
     assert store.latest() == newer
-    assert names(disk) == [newer.path.rpartition("/")[2]]
+    assert snapshot_files(disk) == [newer.path.rpartition("/")[2]]
 
 
 def test_aborted_snapshot_leaves_no_file_and_accepts_no_writes() -> None:
@@ -172,7 +172,7 @@ def test_aborted_snapshot_leaves_no_file_and_accepts_no_writes() -> None:
     writer.add(b"half")
     writer.abort()
     writer.abort()
-    assert names(disk) == []
+    assert snapshot_files(disk) == []
     with pytest.raises(ValueError, match="aborted"):
         writer.add(b"more")
     with pytest.raises(ValueError, match="aborted"):
@@ -198,7 +198,7 @@ def test_full_disk_is_reported_and_the_old_snapshot_stays() -> None:
     writer.abort()
     with pytest.raises(StorageFull):
         store.incoming(20, 2, 5000)
-    assert names(disk) == [info.path.rpartition("/")[2]]
+    assert snapshot_files(disk) == [info.path.rpartition("/")[2]]
     assert store.latest() == info
     assert disk.open_files == 0
 
@@ -213,7 +213,7 @@ def test_failed_fsync_installs_no_snapshot() -> None:
         writer.commit()
     writer.abort()
     assert store.latest() == info
-    assert len(names(disk)) == 1
+    assert len(snapshot_files(disk)) == 1
 
 
 def test_snapshot_is_transferred_byte_for_byte() -> None:
@@ -246,7 +246,7 @@ def test_snapshot_corrupted_in_transit_is_refused_and_discarded(damage: str) -> 
             incoming.write(offset, data)
     with pytest.raises(CorruptData):
         incoming.commit()
-    assert names(disk) == []
+    assert snapshot_files(disk) == []
     assert receiver.latest() is None
     assert disk.open_files == 0
 
