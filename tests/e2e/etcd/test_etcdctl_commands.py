@@ -137,7 +137,7 @@ COMMANDS_WITH_OTHER_OUTPUT = {
     "endpoint status": r"ADDRESS, ID, 3\.5\.\d+, [\d.]+ [kM]?B, true, false, .*",
     "endpoint hashkv": r"ADDRESS, \d+",
     "put long " + "v" * 100 + " --lease=LEASE": r"Error: etcdserver: requested lease not found",
-    "user add dora:short": r"Error: .* a password has 8 to 256 bytes",
+    "user add dora:short": r"Error: .* a password must have 8 to 256 bytes",
 }
 """Commands whose output differs from etcd's, each with a pattern for the expected output."""
 

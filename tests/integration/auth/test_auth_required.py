@@ -67,7 +67,7 @@ async def test_no_protocol_admits_a_client_before_or_after_the_first_election(st
     for protocol, request in [*requests, ("http", http_request("GET", "/readyz"))]:
         assert b" 503 " in await exchange(first, protocol, request), request
     for command in (b"INFO\r\n", b"AUTH root wrong-password\r\n"):
-        assert b"admits no client yet: the first election" in await exchange(first, "redis", command)
+        assert b"does not accept clients yet: the first election" in await exchange(first, "redis", command)
 
     await start("n2", listen_peer=peers["n2"], peers=members)
     async with client_of(first, user="root", password=PASSWORD) as root:
@@ -93,7 +93,7 @@ async def test_auth_disabled_by_an_administrator_stays_disabled_after_restart(st
 
 async def test_short_password_aborts_startup(start: Start, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("short\n")
-    with pytest.raises(ConfigError, match="a password has 8 to"):
+    with pytest.raises(ConfigError, match="a password must have 8 to"):
         await start("n1")
 
 

@@ -53,7 +53,7 @@ def test_proposals_during_an_fsync_form_one_group_commit(lab: Lab) -> None:
     leader.run()
     assert leader.journal.durable_index == before + 1
     leader.finish()
-    assert (leader.journal.durable_index, leader.under_way) == (before + 3, None)
+    assert (leader.journal.durable_index, leader.disk_job) == (before + 3, None)
 
 
 def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> None:
@@ -61,11 +61,11 @@ def test_deposed_leader_completes_pending_fsync_before_replying(lab: Lab) -> Non
     before = leader.journal.entries[-1]
     leader.propose(b"x")
     index, term = leader.journal.entries[-1][1], leader.member.term
-    assert leader.under_way is not None
+    assert leader.disk_job is not None
     other = wire.Append(term + 1, 1, before[1], before[2], before[1], False, False, [(term + 1, b"\x00y")])
     leader.member.peer_message(first.name, other)
     leader.run()
-    assert leader.under_way is None
+    assert leader.disk_job is None
     assert leader.journal.entries[-1] == (b"\x00y", index, term + 1)
     assert leader.journal.durable_index == index
     restarted = LabNode(lab, leader.name, leader.disk)
