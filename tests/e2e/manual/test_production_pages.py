@@ -84,7 +84,9 @@ def stop(hosts: Site, *names: str) -> None:
 
 
 def set_up(hosts: Site) -> None:
-    hosts.hosts["kv2"].shell("mkdir -p /var/lib/kvstore; mount -t tmpfs -o size=1g,mode=755 tmpfs /var/lib/kvstore")
+    # The runbooks read the log of kv2, and fill its disk.
+    hosts.hosts["kv2"].shell("systemctl start systemd-journald")
+    hosts.hosts["kv2"].shell("mkdir -p /var/lib/kvstore; mount -t tmpfs -o size=4g,mode=755 tmpfs /var/lib/kvstore")
     kv1 = hosts.hosts["kv1"]
     printed = hosts.type(SET_UP)
     assert "waits for kv2, kv3" in printed[3]
@@ -130,17 +132,18 @@ def restart_node(hosts: Site) -> None:
     members, unit, log = hosts.type(inspect, code=None)
     assert "kv2" in members
     assert "inactive (dead)" in unit
-    assert "No entries" not in log
+    assert "kvstore" in log
     follow(hosts, restart)
 
 
 def free_disk(hosts: Site) -> None:
     inspect, check = commands("runbooks/disk-full")
+    hosts.hosts["kv2"].shell("mount -o remount,size=256m /var/lib/kvstore")
     hosts.hosts["kv2"].shell("fallocate -l $(df -B1 --output=avail /var/lib/kvstore | tail -1) /var/lib/kvstore/junk")
     usage, files = hosts.type(inspect)
     assert "100%" in usage
     assert "/var/lib/kvstore/junk" in files
-    hosts.hosts["kv2"].shell("rm /var/lib/kvstore/junk")
+    hosts.hosts["kv2"].shell("rm /var/lib/kvstore/junk; mount -o remount,size=4g /var/lib/kvstore")
     follow(hosts, check)
 
 
