@@ -21,8 +21,8 @@ from kvstore.etcd.proto.rpc_pb2 import (
     PutRequest,
     RangeRequest,
     RangeResponse,
-    ResponseHeader,
     TxnRequest,
+    TxnResponse,
 )
 from kvstore.etcd.records import key_value, lease_of, span
 from kvstore.etcd.service import Call, undecided
@@ -42,22 +42,6 @@ from kvstore.util.request_context import RequestContext, context_of
 
 _TIMEOUT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
 _PREFIX_BYTES: Final = 5
-
-# What a RangeRequest begins with: the field of the key, and how long that is. Here nothing else follows, or a limit
-# of 1, or `serializable`.
-_KEY: Final = 0x0A
-_HEAD_BYTES: Final = _PREFIX_BYTES + 2
-_SHORT_MAX: Final = 0x7F
-_LIMIT_ONE: Final = b"\x18\x01"
-_SERIALIZABLE: Final = b"\x38\x01"
-
-# The fields of a TxnResponse, of its ResponseOp, and of the response in that.
-_SUCCEEDED: Final = b"\x10\x01"
-_RESPONSES: Final = 0x1A
-_RESPONSE_PUT: Final = 0x12
-_RESPONSE_DELETE: Final = 0x1A
-_HEADER: Final = 0x0A
-_DELETED_ONE: Final = b"\x10\x01"
 
 # Headers without any meaning for these calls.
 _PLAIN: Final = frozenset(
@@ -165,21 +149,17 @@ class _Range(_KeyCall):
     NAME = "Range"
 
     def begin(self, body: bytearray) -> bool:
-        if len(body) <= _HEAD_BYTES or body[_PREFIX_BYTES] != _KEY:
+        if not _whole(body):
             return False
-        size = body[_PREFIX_BYTES + 1]
-        end = _HEAD_BYTES + size
-        more = bytes(body[end:])
-        if (
-            not 0 < size <= _SHORT_MAX
-            or len(body) < end
-            or more not in (b"", _LIMIT_ONE, _SERIALIZABLE)
-            or not _whole(body)
-        ):
+        request = RangeRequest.FromString(bytes(body[_PREFIX_BYTES:]))
+        key, serializable = request.key, request.serializable
+        # Any field other than the key, a limit of 1 and `serializable` needs the general path.
+        has_other_fields = len(request.ListFields()) > 1 + (request.limit == 1) + serializable
+        if has_other_fields or not 0 < len(key) <= limits.KEY_BYTES_MAX:
             return False
-        self.key = bytes(body[_HEAD_BYTES:end])
-        if more != _SERIALIZABLE:
-            self.store.read(self, self.key, Level.QUORUM, self.until)
+        self.key = key
+        if not serializable:
+            self.store.read(self, key, Level.QUORUM, self.until)
         elif self.known:
             return False
         else:
@@ -275,20 +255,12 @@ class _Txn(_Put):
             super().on_result(results, first, entry)
 
     def response(self, revision: int) -> bytes:
-        return super().response(revision) + _succeeded(revision, self.deletes)
-
-
-def _succeeded(revision: int, deletes: bool) -> bytes:
-    """A TxnResponse without its header, for one put or delete. Nested messages would take three times as long."""
-    header = ResponseHeader(revision=revision + 1).SerializeToString()
-    response = _field(_HEADER, header)
-    step = _field(_RESPONSE_DELETE, response + _DELETED_ONE) if deletes else _field(_RESPONSE_PUT, response)
-    return _SUCCEEDED + _field(_RESPONSES, step)
-
-
-def _field(tag: int, message: bytes) -> bytes:
-    """A nested message of at most _SHORT_MAX bytes."""
-    return b"%c%c%b" % (tag, len(message), message)
+        response = TxnResponse(succeeded=True)
+        step = response.responses.add()
+        if self.deletes:
+            step.response_delete_range.deleted = 1
+        (step.response_delete_range if self.deletes else step.response_put).header.revision = revision + 1
+        return super().response(revision) + response.SerializeToString()
 
 
 def _put(request: PutRequest, condition: int | None) -> Op | None:

@@ -12,7 +12,7 @@ from kvstore.auth.authenticator import Caller, user_of
 from kvstore.errors import Discarded, KvError, NoLeader, NoQuorum, Overloaded, Unauthenticated
 from kvstore.etcd.errors import INVALID_TOKEN, NO_LEADER, PERMISSION_DENIED, TIMED_OUT, USER_EMPTY, EtcdError
 from kvstore.etcd.members import Members
-from kvstore.etcd.proto.rpc_pb2 import ResponseHeader
+from kvstore.etcd.proto.rpc_pb2 import PutResponse, ResponseHeader
 from kvstore.model.primitives import Level
 from kvstore.node import queries
 from kvstore.service import Store
@@ -28,7 +28,6 @@ _BACKOFF_S_MAX: Final = 0.25
 
 _BEARER: Final = "bearer "
 _LEADER_POLL_S: Final = 0.02
-_HEADER: Final = 0x0A  # the field of the header in all of them: the first, with a length behind it
 
 
 class Parts:
@@ -149,7 +148,6 @@ class Service:
         self.node = layer.node
         self.gate = layer.authenticator
         self.members = members
-        self._ids = ResponseHeader(cluster_id=members.cluster_id, member_id=members.member_id).SerializeToString()
         self._header_bytes = (-1, -1, b"")
         self.stopping = False
         """Whether this node is about to end: clients go on elsewhere."""
@@ -257,12 +255,13 @@ class Service:
         )
 
     def header_bytes(self, revision: int) -> bytes:
-        """The header of an answer that is of this revision, as every message begins that answers a call."""
+        """A serialized response that has only its header. The header is the first field of every type of response, so
+        the other fields of any response can be appended.
+        """
         term = self.members.term
         known = self._header_bytes
         if known[0] == revision and known[1] == term:
             return known[2]
-        header = self._ids + ResponseHeader(revision=revision + 1, raft_term=term).SerializeToString()
-        made = b"%c%c%b" % (_HEADER, len(header), header)
+        made = PutResponse(header=self.header(revision)).SerializeToString()
         self._header_bytes = (revision, term, made)
         return made

@@ -64,6 +64,14 @@ async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub)
     assert 'kv_etcd_requests_total{code="OK",method="Range"} 10.0' in etcd.metrics.exposition("")[0].decode()
 
 
+@pytest.mark.parametrize("options", [{}, {"limit": 1}, {"serializable": True}, {"limit": 1, "serializable": True}])
+async def test_single_key_range_honours_further_fields(stub: Stub, options: dict[str, int]) -> None:
+    await stub.put(b"a", b"1")
+    assert (await stub.range(key=b"a", **options)).kvs[0].value == b"1"
+    assert (await stub.range(key=b"a", keys_only=True, **options)).kvs[0].value == b""
+    assert not (await stub.range(key=b"a", count_only=True, **options)).kvs
+
+
 async def test_single_key_calls_fail_like_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await stub.put(b"a", lease=77)

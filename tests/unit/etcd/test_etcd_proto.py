@@ -5,10 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.etcd.key_calls import _succeeded
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2 as rpc
-from kvstore.etcd.proto.rpc_pb2 import TxnResponse
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -46,14 +44,3 @@ def test_methods_are_found_by_the_names_of_etcd() -> None:
     }
     assert METHODS["/etcdserverpb.KV/DeleteRange"].name == "delete_range"
     assert METHODS["/etcdserverpb.Maintenance/HashKV"].request is rpc.HashKVRequest
-
-
-@pytest.mark.parametrize("revision", [0, 126, 127, 1 << 40, (1 << 63) - 2])
-def test_hand_encoded_cas_response_matches_protobuf(revision: int) -> None:
-    header = {"revision": revision + 1}
-    steps = {
-        False: {"response_put": {"header": header}},
-        True: {"response_delete_range": {"header": header, "deleted": 1}},
-    }
-    for deletes, step in steps.items():
-        assert _succeeded(revision, deletes) == TxnResponse(succeeded=True, responses=[step]).SerializeToString()
