@@ -15,20 +15,18 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import hiredis
 import uvloop
 
-from kvcli.metrics import metrics_text
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import HOST
 from kvstore.client import Client
-from tests.bench.generators import wrk
-from tests.bench.support import markdown, nodes
-from tests.bench.support.processes import Meter, NotAvailable, Usage, wait_for
+from tests.bench.support import http_load, markdown, nodes
+from tests.bench.support.http_load import Sample
+from tests.bench.support.processes import Meter, NotAvailable
 from tests.bench.support.workloads import KEYS, VALUE, WORKLOADS
 
 REDIS_CLIENTS: Final = 16
@@ -37,17 +35,6 @@ NEW_CONNECTIONS: Final = 50
 PASSWORD: Final = "benchmark password"
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-class Sample(NamedTuple):
-    """One run: operations per second, and the CPU time of all nodes per operation."""
-
-    rate: float
-    cpu_us: float
-
-    @classmethod
-    def from_usage(cls, operations: float, usage: Usage) -> "Sample":
-        return cls(operations / usage.seconds, 1e6 * usage.servers_s / operations)
 
 
 class Target:
@@ -62,22 +49,9 @@ class Target:
         nodes.preload(cluster)
         self._token = _enable_auth(cluster) if auth else None
 
-    def http(self, method: str) -> Sample:
-        """Loads the leader with wrk, and counts the requests that it serves after the last handshake."""
-        workload = WORKLOADS[f"{method.lower()}-64"]
-        requests = wrk.write_key_requests(self._cluster.topology.directory, method)
-        headers = [] if self._token is None else [f"Authorization: Bearer {self._token}"]
-        with closing(self._http_connection()) as monitor:
-            _wait_for_connections(monitor, 1)
-            with wrk.background_load(workload, self._leader.http, method, requests, headers):
-                _wait_for_connections(monitor, 1 + workload.clients)
-                first, meter = _scrape(monitor), Meter(self._pids)
-                time.sleep(self._seconds)
-                last, usage = _scrape(monitor), meter.read()
-        before, after = metrics_text.read(first), metrics_text.read(last)
-        if after.total("kv_tls_handshakes_total") != before.total("kv_tls_handshakes_total"):
-            raise NotAvailable("a client connected during the measurement")
-        return Sample.from_usage(after.total("kv_http_requests_total") - before.total("kv_http_requests_total"), usage)
+    def http(self, workload: str) -> Sample:
+        """Loads the leader with wrk."""
+        return http_load.measure(self._cluster, self._leader, WORKLOADS[workload], self._seconds, self._token)
 
     def redis(self, command: bytes) -> Sample:
         """Each client sends one pipeline of `command` (SET or GET) after the other."""
@@ -107,15 +81,10 @@ class Target:
         """Opens one connection after the other, each for one request."""
         meter = Meter(self._pids)
         for _ in range(NEW_CONNECTIONS):
-            with closing(self._http_connection()) as connection:
+            with closing(http_load.connect(self._leader, self._context)) as connection:
                 connection.request("GET", "/livez")
                 connection.getresponse().read()
         return Sample.from_usage(NEW_CONNECTIONS, meter.read())
-
-    def _http_connection(self) -> HTTPConnection:
-        if self._context is None:
-            return HTTPConnection(HOST, self._leader.http_port)
-        return HTTPSConnection(HOST, self._leader.http_port, context=self._context)
 
     async def _redis_connection(self, number: int) -> Connection:
         members = self._cluster.topology.nodes
@@ -126,29 +95,12 @@ class Target:
 
 
 LOADS: Final[dict[str, Callable[[Target], Sample]]] = {
-    "HTTP PUT/s, 64 clients": lambda target: target.http("PUT"),
-    "HTTP GET/s, 64 clients": lambda target: target.http("GET"),
+    "HTTP PUT/s, 64 clients": lambda target: target.http("put-64"),
+    "HTTP GET/s, 64 clients": lambda target: target.http("get-64"),
     f"Redis SET/s, {REDIS_CLIENTS} pipelines of {PIPELINE}": lambda target: target.redis(b"SET"),
     f"Redis GET/s, {REDIS_CLIENTS} pipelines of {PIPELINE}": lambda target: target.redis(b"GET"),
     "new connections/s, one client": Target.new_connections,
 }
-
-
-def _scrape(connection: HTTPConnection) -> str:
-    connection.request("GET", "/metrics")
-    return connection.getresponse().read().decode()
-
-
-def _wait_for_connections(monitor: HTTPConnection, count: int) -> None:
-    """Waits until the node has `count` HTTP connections, including `monitor`, and no handshake in progress."""
-
-    def connected() -> bool | None:
-        samples = metrics_text.read(_scrape(monitor))
-        return (
-            samples.total("kv_http_connections") == count and not samples.total("kv_tls_handshakes_pending")
-        ) or None
-
-    wait_for(f"reaching {count} connections", connected)
 
 
 async def _send_pipeline(connection: Connection, commands: list[bytes]) -> None:
@@ -194,7 +146,13 @@ def main() -> None:
             for title, load in LOADS.items():
                 for tls in reversed(targets) if number % 2 else targets:
                     samples[title, tls].append(load(targets[tls]))
-    header = ["", "plain", "TLS" if options.no_token else "TLS and token", "ratio", "CPU of all nodes for each, us"]
+    header = [
+        "",
+        "plain",
+        "TLS" if options.no_token else "TLS and token",
+        "ratio",
+        "CPU of all nodes per operation, us",
+    ]
     table = markdown.table(header, [_row(title, samples[title, False], samples[title, True]) for title in LOADS])
     markdown.publish(f"{markdown.caption(options.rounds)}\n\n{table}", options.page, "tls")
 

@@ -10,19 +10,19 @@ import (
 const publishersMax = 64
 
 // The number of events that a consumer fetches at a time.
-const together = 100
+const batchSize = 100
 
 // Each run has a new group, so it starts at the first event.
 var group = fmt.Sprintf("group%d", time.Now().UnixNano())
 
 // An operation is one event. The first operation of a batch fetches and acknowledges the whole batch; the others return at once.
-func batches(take func(within time.Duration) (int, error)) connection {
+func batches(take func(timeout time.Duration) (int, error)) connection {
 	left := 0
-	return func(_ string, _ string, within time.Duration) error {
+	return func(_ string, _ string, timeout time.Duration) error {
 		if left == 0 {
-			taken, problem := take(within)
-			if problem != nil {
-				return problem
+			taken, err := take(timeout)
+			if err != nil {
+				return err
 			}
 			left = taken
 		}

@@ -12,16 +12,16 @@ import (
 )
 
 // A codec that passes messages through as bytes.
-type plain struct{}
+type rawCodec struct{}
 
-func (plain) Marshal(message interface{}) ([]byte, error) { return *message.(*[]byte), nil }
+func (rawCodec) Marshal(message interface{}) ([]byte, error) { return *message.(*[]byte), nil }
 
-func (plain) Unmarshal(data []byte, message interface{}) error {
+func (rawCodec) Unmarshal(data []byte, message interface{}) error {
 	*message.(*[]byte) = append([]byte(nil), data...)
 	return nil
 }
 
-func (plain) Name() string { return "proto" }
+func (rawCodec) Name() string { return "proto" }
 
 // Encodes a protobuf field of at most 16,383 bytes.
 func field(number byte, data []byte) []byte {
@@ -35,24 +35,24 @@ func field(number byte, data []byte) []byte {
 }
 
 func openEtcd(endpoint string, _ []string, _ string) (connection, error) {
-	link, problem := grpc.Dial(endpoint, grpc.WithInsecure(), grpc.WithDefaultCallOptions(grpc.ForceCodec(plain{})))
-	if problem != nil {
-		return nil, problem
+	conn, err := grpc.Dial(endpoint, grpc.WithInsecure(), grpc.WithDefaultCallOptions(grpc.ForceCodec(rawCodec{})))
+	if err != nil {
+		return nil, err
 	}
-	return func(operation string, key string, within time.Duration) error {
-		ctx, cancel := context.WithTimeout(context.Background(), within)
+	return func(operation string, key string, timeout time.Duration) error {
+		ctx, cancel := context.WithTimeout(context.Background(), timeout)
 		defer cancel()
 		// PutRequest and RangeRequest: key is 1; value is 2; serializable is 7.
 		request, answer := field(1, []byte(key)), []byte(nil)
 		switch operation {
 		case "put", "load":
 			request = append(request, field(2, value)...)
-			return link.Invoke(ctx, "/etcdserverpb.KV/Put", &request, &answer)
+			return conn.Invoke(ctx, "/etcdserverpb.KV/Put", &request, &answer)
 		case "stale":
 			request = append(request, 7<<3, 1)
 		}
-		if problem := link.Invoke(ctx, "/etcdserverpb.KV/Range", &request, &answer); problem != nil {
-			return problem
+		if err := conn.Invoke(ctx, "/etcdserverpb.KV/Range", &request, &answer); err != nil {
+			return err
 		}
 		if !bytes.Contains(answer, value) {
 			return errors.New("the answer does not hold the value of " + key)

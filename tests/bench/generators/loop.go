@@ -24,18 +24,18 @@ var connectionsMax = 8
 const valueBytes = 100
 
 // The timeout of one attempt of the operation `writes`.
-const attempt = 250 * time.Millisecond
-const patience = 10 * time.Second
+const attemptTimeout = 250 * time.Millisecond
+const requestTimeout = 10 * time.Second
 
 // A connection is a function that runs one operation on a key, with a timeout.
-type connection func(operation string, key string, within time.Duration) error
+type connection func(operation string, key string, timeout time.Duration) error
 
 // Opens one connection to one endpoint.
 type opener func(endpoint string, all []string, operation string) (connection, error)
 
 var value = []byte(strings.Repeat("x", valueBytes))
 
-type told struct {
+type result struct {
 	Operations int     `json:"operations"`
 	Seconds    float64 `json:"seconds"`
 	Total      int64   `json:"total"`
@@ -54,8 +54,8 @@ func cpuSeconds() float64 {
 	return float64(used.Utime.Sec+used.Stime.Sec) + float64(used.Utime.Usec+used.Stime.Usec)/1e6
 }
 
-func fail(problem error) {
-	fmt.Fprintln(os.Stderr, problem)
+func fail(err error) {
+	fmt.Fprintln(os.Stderr, err)
 	os.Exit(1)
 }
 
@@ -74,9 +74,9 @@ func run(open opener) {
 	}
 	connections := make([]connection, min(*clients, connectionsMax))
 	for i := range connections {
-		opened, problem := open(all[i%len(all)], all, *operation)
-		if problem != nil {
-			fail(problem)
+		opened, err := open(all[i%len(all)], all, *operation)
+		if err != nil {
+			fail(err)
 		}
 		connections[i] = opened
 	}
@@ -109,12 +109,12 @@ func run(open opener) {
 				}
 				// A prime that does not divide the number of keys: it visits every key, in a scattered order.
 				key := names[(number*7919)%int64(*keys)]
-				problem := connections[client%len(connections)](*operation, key, patience)
+				err := connections[client%len(connections)](*operation, key, requestTimeout)
 				end := time.Now()
 				atomic.AddInt64(&total, 1)
-				if problem != nil {
+				if err != nil {
 					atomic.AddInt64(&errors, 1)
-					first.CompareAndSwap(nil, problem.Error())
+					first.CompareAndSwap(nil, err.Error())
 					time.Sleep(20 * time.Millisecond)
 				} else if loading || (end.After(from) && end.Before(until)) {
 					mine = append(mine, float64(end.Sub(start).Nanoseconds())/1e6)
@@ -140,13 +140,13 @@ func run(open opener) {
 		}
 		return merged[int(part*float64(len(merged)-1))]
 	}
-	answer := told{Operations: len(merged), Seconds: measured, Total: total, P50: at(0.5), P99: at(0.99), Worst: at(1),
+	answer := result{Operations: len(merged), Seconds: measured, Total: total, P50: at(0.5), P99: at(0.99), Worst: at(1),
 		Errors: errors, Threads: runtime.GOMAXPROCS(0), CpuShare: share}
 	if text, ok := first.Load().(string); ok {
 		answer.Error = &text
 	}
-	if problem := json.NewEncoder(os.Stdout).Encode(answer); problem != nil {
-		fail(problem)
+	if err := json.NewEncoder(os.Stdout).Encode(answer); err != nil {
+		fail(err)
 	}
 }
 
@@ -158,21 +158,21 @@ func writes(open opener, all []string) {
 	}()
 	connections := make([]connection, len(all))
 	for i, endpoint := range all {
-		opened, problem := open(endpoint, all, "writes")
-		if problem != nil {
-			fail(problem)
+		opened, err := open(endpoint, all, "writes")
+		if err != nil {
+			fail(err)
 		}
 		connections[i] = opened
 	}
 	out := bufio.NewWriter(os.Stdout)
 	for turn := 0; ; {
-		if problem := connections[turn%len(connections)]("put", "failover", attempt); problem != nil {
+		if err := connections[turn%len(connections)]("put", "failover", attemptTimeout); err != nil {
 			turn++
 			time.Sleep(2 * time.Millisecond)
 			continue
 		}
 		fmt.Fprintln(out, ".")
-		if problem := out.Flush(); problem != nil {
+		if err := out.Flush(); err != nil {
 			return
 		}
 	}

@@ -14,57 +14,57 @@ import (
 const bucket = "bench"
 
 func openNats(endpoint string, all []string, operation string) (connection, error) {
-	link, problem := nats.Connect("nats://"+endpoint, nats.MaxReconnects(-1), nats.ReconnectWait(20*time.Millisecond))
-	if problem != nil {
-		return nil, problem
+	conn, err := nats.Connect("nats://"+endpoint, nats.MaxReconnects(-1), nats.ReconnectWait(20*time.Millisecond))
+	if err != nil {
+		return nil, err
 	}
-	within := patience
+	timeout := requestTimeout
 	if operation == "writes" {
-		within = attempt
+		timeout = attemptTimeout
 	}
-	stream, problem := link.JetStream(nats.MaxWait(within))
-	if problem != nil {
-		return nil, problem
+	stream, err := conn.JetStream(nats.MaxWait(timeout))
+	if err != nil {
+		return nil, err
 	}
 	for deadline := time.Now().Add(20 * time.Second); operation == "load"; {
-		_, problem = stream.CreateKeyValue(
+		_, err = stream.CreateKeyValue(
 			&nats.KeyValueConfig{Bucket: bucket, Replicas: 3, History: 1, Storage: nats.FileStorage})
-		if problem == nil {
+		if err == nil {
 			break
 		}
 		if time.Now().After(deadline) {
-			return nil, problem
+			return nil, err
 		}
 		time.Sleep(200 * time.Millisecond)
 	}
 	subject := "$KV." + bucket + "."
 	if operation == "put" || operation == "writes" || operation == "load" {
-		return func(_ string, key string, within time.Duration) error {
-			_, problem := stream.Publish(subject+key, value, nats.AckWait(within))
-			return problem
+		return func(_ string, key string, timeout time.Duration) error {
+			_, err := stream.Publish(subject+key, value, nats.AckWait(timeout))
+			return err
 		}, nil
 	}
-	values, problem := stream.KeyValue(bucket)
-	if problem != nil {
-		return nil, problem
+	values, err := stream.KeyValue(bucket)
+	if err != nil {
+		return nil, err
 	}
-	checked := func(found []byte, problem error) error {
-		if problem == nil && !bytes.Equal(found, value) {
+	checked := func(found []byte, err error) error {
+		if err == nil && !bytes.Equal(found, value) {
 			return errors.New("the answer is not the value")
 		}
-		return problem
+		return err
 	}
 	return func(operation string, key string, _ time.Duration) error {
 		if operation == "get" {
-			found, problem := stream.GetLastMsg("KV_"+bucket, subject+key)
-			if problem != nil {
-				return problem
+			found, err := stream.GetLastMsg("KV_"+bucket, subject+key)
+			if err != nil {
+				return err
 			}
 			return checked(found.Data, nil)
 		}
-		entry, problem := values.Get(key)
-		if problem != nil {
-			return problem
+		entry, err := values.Get(key)
+		if err != nil {
+			return err
 		}
 		return checked(entry.Value(), nil)
 	}, nil

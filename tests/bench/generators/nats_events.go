@@ -13,56 +13,56 @@ import (
 const stream = "events"
 
 func openEvents(endpoint string, _ []string, operation string) (connection, error) {
-	link, problem := nats.Connect("nats://" + endpoint)
-	if problem != nil {
-		return nil, problem
+	conn, err := nats.Connect("nats://" + endpoint)
+	if err != nil {
+		return nil, err
 	}
-	events, problem := link.JetStream(nats.MaxWait(patience))
-	if problem != nil {
-		return nil, problem
+	events, err := conn.JetStream(nats.MaxWait(requestTimeout))
+	if err != nil {
+		return nil, err
 	}
 	if operation == "consume" {
 		return consumer(events)
 	}
 	for deadline := time.Now().Add(20 * time.Second); operation == "load"; {
-		_, problem = events.AddStream(
+		_, err = events.AddStream(
 			&nats.StreamConfig{Name: stream, Subjects: []string{stream}, Replicas: 3, Storage: nats.FileStorage})
-		if problem == nil {
+		if err == nil {
 			break
 		}
 		if time.Now().After(deadline) {
-			return nil, problem
+			return nil, err
 		}
 		time.Sleep(200 * time.Millisecond)
 	}
-	return func(_ string, _ string, within time.Duration) error {
-		_, problem := events.Publish(stream, value, nats.AckWait(within))
-		return problem
+	return func(_ string, _ string, timeout time.Duration) error {
+		_, err := events.Publish(stream, value, nats.AckWait(timeout))
+		return err
 	}, nil
 }
 
 func consumer(events nats.JetStreamContext) (connection, error) {
 	// The first consumer creates the group, at the start of the stream.
-	mine, problem := events.PullSubscribe(stream, group, nats.AckExplicit(), nats.DeliverAll())
-	if problem != nil {
-		return nil, problem
+	mine, err := events.PullSubscribe(stream, group, nats.AckExplicit(), nats.DeliverAll())
+	if err != nil {
+		return nil, err
 	}
-	return batches(func(within time.Duration) (int, error) {
-		found, problem := mine.Fetch(together, nats.MaxWait(within))
-		if problem != nil {
-			return 0, problem
+	return batches(func(timeout time.Duration) (int, error) {
+		found, err := mine.Fetch(batchSize, nats.MaxWait(timeout))
+		if err != nil {
+			return 0, err
 		}
 		for place, event := range found {
 			if len(event.Data) != valueBytes {
 				return 0, errors.New("the event is not what was published")
 			}
 			if place < len(found)-1 {
-				problem = event.Ack()
+				err = event.Ack()
 			} else {
-				problem = event.AckSync()
+				err = event.AckSync()
 			}
-			if problem != nil {
-				return 0, problem
+			if err != nil {
+				return 0, err
 			}
 		}
 		return len(found), nil

@@ -18,61 +18,61 @@ const stream = "events"
 var consumers int64
 
 func openEvents(endpoint string, _ []string, operation string) (connection, error) {
-	link, problem := redis.Dial("tcp", endpoint, redis.DialReadTimeout(patience), redis.DialWriteTimeout(patience))
-	if problem != nil {
-		return nil, problem
+	conn, err := redis.Dial("tcp", endpoint, redis.DialReadTimeout(requestTimeout), redis.DialWriteTimeout(requestTimeout))
+	if err != nil {
+		return nil, err
 	}
 	if operation == "consume" {
-		return consumer(link)
+		return consumer(conn)
 	}
 	return func(_ string, _ string, _ time.Duration) error {
-		_, problem := link.Do("XADD", stream, "*", "data", value)
-		return problem
+		_, err := conn.Do("XADD", stream, "*", "data", value)
+		return err
 	}, nil
 }
 
-func consumer(link redis.Conn) (connection, error) {
+func consumer(conn redis.Conn) (connection, error) {
 	// The first consumer creates the group, at the start of the stream.
-	_, problem := link.Do("XGROUP", "CREATE", stream, group, "0")
-	if problem != nil && !strings.HasPrefix(problem.Error(), "BUSYGROUP") {
-		return nil, problem
+	_, err := conn.Do("XGROUP", "CREATE", stream, group, "0")
+	if err != nil && !strings.HasPrefix(err.Error(), "BUSYGROUP") {
+		return nil, err
 	}
 	name := fmt.Sprintf("consumer%d", atomic.AddInt64(&consumers, 1))
-	return batches(func(within time.Duration) (int, error) {
-		told, problem := redis.Values(link.Do("XREADGROUP", "GROUP", group, name, "COUNT", together,
-			"BLOCK", within.Milliseconds()/2, "STREAMS", stream, ">"))
-		if problem != nil {
-			return 0, problem
+	return batches(func(timeout time.Duration) (int, error) {
+		result, err := redis.Values(conn.Do("XREADGROUP", "GROUP", group, name, "COUNT", batchSize,
+			"BLOCK", timeout.Milliseconds()/2, "STREAMS", stream, ">"))
+		if err != nil {
+			return 0, err
 		}
 		// One stream: its name, and its events, each an id and its fields.
-		one, problem := redis.Values(told[0], nil)
-		if problem != nil {
-			return 0, problem
+		one, err := redis.Values(result[0], nil)
+		if err != nil {
+			return 0, err
 		}
-		found, problem := redis.Values(one[1], nil)
-		if problem != nil {
-			return 0, problem
+		found, err := redis.Values(one[1], nil)
+		if err != nil {
+			return 0, err
 		}
 		done := redis.Args{stream, group}
 		for _, each := range found {
-			event, problem := redis.Values(each, nil)
-			if problem != nil {
-				return 0, problem
+			event, err := redis.Values(each, nil)
+			if err != nil {
+				return 0, err
 			}
-			fields, problem := redis.ByteSlices(event[1], nil)
-			if problem != nil {
-				return 0, problem
+			fields, err := redis.ByteSlices(event[1], nil)
+			if err != nil {
+				return 0, err
 			}
 			if len(fields) != 2 || len(fields[1]) != valueBytes {
 				return 0, errors.New("the event is not what was published")
 			}
 			done = done.Add(event[0])
 		}
-		acknowledged, problem := redis.Int(link.Do("XACK", done...))
-		if problem == nil && acknowledged != len(found) {
-			problem = fmt.Errorf("%d of %d events were acknowledged", acknowledged, len(found))
+		acknowledged, err := redis.Int(conn.Do("XACK", done...))
+		if err == nil && acknowledged != len(found) {
+			err = fmt.Errorf("%d of %d events were acknowledged", acknowledged, len(found))
 		}
-		return len(found), problem
+		return len(found), err
 	}), nil
 }
 

@@ -13,6 +13,7 @@ from tests.bench.support.workloads import KEYS, VALUE, VALUE_BYTES, Result, Work
 
 _SCRIPT: Final = Path(__file__).with_name("wrk.lua")
 _BACKGROUND_S_MAX: Final = 600
+_REQUEST_TIMEOUT_S: Final = 10
 _UNITS_MS: Final = {"us": 0.001, "ms": 1.0, "s": 1_000.0, "m": 60_000.0, "h": 3_600_000.0}
 _UNITS_BYTES: Final = {"B": 1, "KB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30, "TB": 1 << 40}
 
@@ -61,6 +62,7 @@ def _start(
     if program is None:
         raise NotAvailable("wrk is not installed (Debian: wrk)")
     command = [program, "-t1", f"-c{workload.clients}", f"-d{seconds}s", "--latency", "-s", str(_SCRIPT)]
+    command += ["--timeout", f"{_REQUEST_TIMEOUT_S}s"]
     command += [argument for header in headers for argument in ("-H", header)]
     command += [url, "--", method, str(requests)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)

@@ -1,5 +1,5 @@
-/* ZooKeeper by its C library, which is asynchronous: as many operations in flight as there are to be, over at most eight
-   sessions, each begun in the completion of the one before it. See native.py for what it is given and what it prints.
+/* A load generator that uses ZooKeeper's asynchronous C library, over at most eight sessions. Each client starts its next
+   operation in the completion of its last. native.py describes the options and the output.
 
    get: a sync, and behind it a read on the same session; the time is until the read is answered. On the leader ZooKeeper
    3.8 answers a sync without asking the others, so that this is weaker than a linearizable read. stale: the read alone. */
@@ -117,7 +117,7 @@ static zhandle_t *connected(const char *hosts) {
     zhandle_t *handle = zookeeper_init(hosts, NULL, SESSION_MS, NULL, NULL, 0);
     while (handle != NULL && zoo_state(handle) != ZOO_CONNECTED_STATE && now() < deadline) usleep(2000);
     if (handle == NULL || zoo_state(handle) != ZOO_CONNECTED_STATE) fail("no session", ZCONNECTIONLOSS);
-    /* The first request of a session may have to wait for long, and is not what is measured. */
+    /* The first request of a session can be slow, and is not measured. */
     int code = zoo_exists(handle, "/", 0, NULL);
     while (code != ZOK && now() < deadline) code = zoo_exists(handle, "/", 0, NULL);
     if (code != ZOK) fail("no answer", code);
@@ -131,7 +131,7 @@ static void *until_end_of_input(void *nothing) {
     _exit(0);
 }
 
-/* The library goes to another server by itself. */
+/* The library fails over to another server by itself. */
 static void writes(const char *hosts) {
     zhandle_t *handle = connected(hosts);
     char path[64];
