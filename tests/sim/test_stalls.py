@@ -16,7 +16,9 @@ def stall(cluster, names, seconds):
         cluster.pause(name)
     cluster.run_for(seconds)
     for name in names:
-        cluster.processes[name].loop._put_off.sort(key=lambda call: getattr(call.callback, "__name__", "") == "hear")
+        cluster.processes[name].loop._deferred.sort(
+            key=lambda call: getattr(call.callback, "__name__", "") == "deliver"
+        )
         cluster.resume(name)
 
 
