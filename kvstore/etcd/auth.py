@@ -102,8 +102,8 @@ _TYPES: Final = {verbs: kind for kind, verbs in _VERBS.items()}
 _EVERY_KEY: Final[Span] = (b"", None)
 
 
-class Auths(Service):
-    """Refusals use etcd's error messages."""
+class AuthService(Service):
+    """The Auth service. Refusals use etcd's error messages."""
 
     async def authenticate(self, request: AuthenticateRequest, call: Call) -> AuthenticateResponse:
         """A token for a password."""
@@ -164,7 +164,7 @@ class Auths(Service):
     async def user_change_password(
         self, request: AuthUserChangePasswordRequest, call: Call
     ) -> AuthUserChangePasswordResponse:
-        """Another password; tokens of the old one are void."""
+        """Change a user's password, which invalidates the tokens issued for the old one."""
         _check_user(request.name)
         record = await self._record(call, request.name, request.password, request.hashedPassword)
         await self._change(call, USER_PASSWORD, request.name, record, missing=USER_NOT_FOUND)
@@ -198,7 +198,7 @@ class Auths(Service):
     # -- roles
 
     async def role_add(self, request: AuthRoleAddRequest, call: Call) -> AuthRoleAddResponse:
-        """A new role, without permissions, but for `root`."""
+        """Add a role. It has no permissions, unless it is `root`."""
         _check_role(request.name)
         await self._change(call, ROLE_ADD, request.name, refused=ROLE_EXISTS)
         if request.name == ROOT:
@@ -206,11 +206,11 @@ class Auths(Service):
         return AuthRoleAddResponse(header=self.header())
 
     async def role_get(self, request: AuthRoleGetRequest, call: Call) -> AuthRoleGetResponse:
-        """The permissions of a role, as far as etcd has words for them."""
+        """The permissions of a role, as far as etcd can express them."""
         auth = await self._auth(call)
         if request.role not in auth.roles:
             raise EtcdError(*ROLE_NOT_FOUND)
-        shown = [_permission_of(verbs, (start, end)) for verbs, start, end in auth.permissions(request.role)]
+        shown = [_to_permission(verbs, (start, end)) for verbs, start, end in auth.permissions(request.role)]
         return AuthRoleGetResponse(header=self.header(), perm=[each for each in shown if each is not None])
 
     async def role_list(self, request: AuthRoleListRequest, call: Call) -> AuthRoleListResponse:
@@ -218,7 +218,7 @@ class Auths(Service):
         return AuthRoleListResponse(header=self.header(), roles=sorted((await self._auth(call)).roles))
 
     async def role_delete(self, request: AuthRoleDeleteRequest, call: Call) -> AuthRoleDeleteResponse:
-        """Removes a role, from all users, too."""
+        """Delete a role and revoke it from all users."""
         _check_role(request.role)
         await self._change(call, ROLE_DELETE, request.role, missing=ROLE_NOT_FOUND)
         return AuthRoleDeleteResponse(header=self.header())
@@ -233,7 +233,7 @@ class Auths(Service):
         of = _range(request.perm.key, request.perm.range_end)
         if request.name == ROOT and (await self._auth(call)).roles.get(ROOT, {}).get(_EVERY_KEY) == ALL_VERBS:
             return AuthRoleGrantPermissionResponse(header=self.header())  # it may do everything already
-        had = (await self._changeable(call, request.name)).get(of, 0)
+        had = (await self._etcd_verbs(call, request.name)).get(of, 0)
         await self._change(call, ROLE_GRANT, request.name, verbs, *of)
         if had & ~verbs:
             await self._change(call, ROLE_REVOKE, request.name, had & ~verbs, *of)
@@ -242,15 +242,15 @@ class Auths(Service):
     async def role_revoke_permission(
         self, request: AuthRoleRevokePermissionRequest, call: Call
     ) -> AuthRoleRevokePermissionResponse:
-        """Takes what a role may do on exactly this range."""
+        """Revoke a role's permission on exactly this range."""
         of = _range(request.key, request.range_end)
-        had = (await self._changeable(call, request.role)).get(of, 0)
+        had = (await self._etcd_verbs(call, request.role)).get(of, 0)
         if not had:
             raise EtcdError(*PERMISSION_NOT_GRANTED)
         await self._change(call, ROLE_REVOKE, request.role, had, *of)
         return AuthRoleRevokePermissionResponse(header=self.header())
 
-    async def _changeable(self, call: Call, role: str) -> Mapping[Span, int]:
+    async def _etcd_verbs(self, call: Call, role: str) -> Mapping[Span, int]:
         """The verbs of a role, by range. Raises EtcdError if it has others than etcd's."""
         _check_role(role)
         held = (await self._auth(call)).roles.get(role)
@@ -274,7 +274,9 @@ class Auths(Service):
     async def _change(
         self, call: Call, action: int, *arguments: Any, refused: Status | None = None, missing: Status | None = None
     ) -> None:
-        """Raises EtcdError with what it is `refused` for, or what is `missing`; KvError."""
+        """Apply a change. Raises KvError, or EtcdError: `refused` if it is rejected, `missing` if its
+        target is absent.
+        """
         try:
             written = await self.store(call).write(commands.auth(action, *arguments), timeout_s=call.left_s)
         except AuthRefused:
@@ -306,13 +308,13 @@ def _check_name(name: str) -> None:
 
 
 def _range(key: bytes, range_end: bytes) -> Span:
-    """The range of a permission. Keys begin at \\0 in etcd, at nothing here."""
+    """The key range of a permission. The lowest key is \\0 in etcd, and the empty key here."""
     start, end = span(key or b"\0", range_end)
     return _EVERY_KEY if (start, end) == (b"\0", None) else (start, end)
 
 
-def _permission_of(verbs: int, of: Span) -> Permission | None:
-    """A permission as etcd has it: the most that these verbs cover, None if that is nothing."""
+def _to_permission(verbs: int, of: Span) -> Permission | None:
+    """The widest etcd permission that `verbs` cover; None if they cover none."""
     start, end = of
     kinds = (Permission.READWRITE, Permission.READ, Permission.WRITE)
     kind = next((kind for kind in kinds if _VERBS[kind] & ~verbs == 0), None)

@@ -63,30 +63,30 @@ class EtcdClient:
         """
         stub = self._calls.get(name)
         if stub is None:
-            stub = self._calls[name] = self._made(_BY_NAME[name], "unary_unary")
+            stub = self._calls[name] = self._make_stub(_BY_NAME[name], "unary_unary")
         try:
             return await stub(request, timeout=timeout_s, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
-            raise _of(error, read=read) from None
+            raise _to_store_error(error, read=read) from None
 
     async def watch(self, *requests: Message) -> AsyncGenerator[Any, None]:
         """The responses to requests for watches on one stream, until it is closed. Raises KvError, LocalError."""
-        stream = self._made(_BY_NAME["Watch"], "stream_stream")(iter(requests), metadata=self._metadata)
+        stream = self._make_stub(_BY_NAME["Watch"], "stream_stream")(iter(requests), metadata=self._metadata)
         try:
             async for response in stream:
                 yield response
             raise ConnectionLost("the watch has ended")
         except grpc.aio.AioRpcError as error:
-            raise _of(error, read=True) from None
+            raise _to_store_error(error, read=True) from None
         finally:
             with suppress(Exception):
                 stream.cancel()
 
-    def _made(self, method: Method, kind: str) -> Any:
+    def _make_stub(self, method: Method, kind: str) -> Any:
         return getattr(self._channel, kind)(method.path, method.request.SerializeToString, method.response.FromString)
 
 
-def _of(failed: grpc.aio.AioRpcError, *, read: bool) -> KvError | LocalError:
+def _to_store_error(failed: grpc.aio.AioRpcError, *, read: bool) -> KvError | LocalError:
     code, text = failed.code(), failed.details() or ""
     error = to_store_error(text, read=read)
     if error is not None:

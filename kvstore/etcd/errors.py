@@ -8,7 +8,7 @@ from kvstore.errors import KvError
 
 
 class Code(IntEnum):
-    """gRPC's codes, as far as etcd's API uses them."""
+    """The gRPC status codes that etcd's API uses."""
 
     OK = 0
     CANCELLED = 1
@@ -36,7 +36,7 @@ class Code(IntEnum):
 
 
 class EtcdError(Exception):
-    """A call that is answered with an error."""
+    """The error status of a call."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
@@ -124,7 +124,7 @@ _WITH_DETAIL: Final[dict[type[KvError], Code]] = {
 
 
 def of_error(error: KvError | EtcdError) -> EtcdError:
-    """What an error of the store is here."""
+    """The etcd error for an error of the store."""
     error.__traceback__ = None  # its frames may reference the error, and the values of the write
     if isinstance(error, EtcdError):
         return error
@@ -148,5 +148,5 @@ def too_large(size: int, size_max: int) -> Status:
 
 
 def unimplemented(what: str) -> EtcdError:
-    """What etcd has and this store has not."""
+    """The error for an etcd feature that this store lacks."""
     return EtcdError(Code.UNIMPLEMENTED, f"etcdserver: {what}; see docs/guides/etcd.md")

@@ -93,7 +93,7 @@ ROUTES: Final[dict[str, Method]] = {
     for name, paths in methods.items()
     for path in paths
 }
-"""What a POST to each path calls."""
+"""The method that a POST to each path calls."""
 
 _OLDER: Final = "/v3beta/"
 
@@ -123,7 +123,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class Reply(NamedTuple):
-    """An answer of HTTP: its status and body, or the parts of a body that may have no end."""
+    """An HTTP response: its status and body, or the chunks of a possibly endless body."""
 
     status: int
     body: bytes
@@ -139,7 +139,7 @@ def refusal(error: EtcdError, status: int | None = None) -> Reply:
 
 
 class Gateway:
-    """Answers requests whose bodies have come whole."""
+    """Answers JSON requests once their bodies are complete."""
 
     def __init__(self, services: Services, metrics: EtcdMetrics) -> None:
         self._services = services
@@ -149,7 +149,7 @@ class Gateway:
         """The methods of HTTP that a path takes; none if there is no such path."""
         if path in ("/version", "/health", "/metrics"):
             return "GET", "HEAD"
-        return ("POST",) if _now(path) in ROUTES else ()
+        return ("POST",) if _current_path(path) in ROUTES else ()
 
     async def get(self, path: str, call: Call, accept: str) -> Reply:
         """The response to a GET of one of the paths that take it. Raises EtcdError, Unauthenticated."""
@@ -164,28 +164,28 @@ class Gateway:
         health = {"health": "true" if why_not is None else "false", "reason": why_not or ""}
         return Reply(200 if why_not is None else 503, _encode(health))
 
-    def lasts(self, path: str) -> bool:
-        """Whether a POST may take for as long as its client likes, and is to be cancelled when that goes."""
-        method = ROUTES.get(_now(path))
+    def is_long_lived(self, path: str) -> bool:
+        """Whether a POST to `path` has no time limit, and is cancelled when its client disconnects."""
+        method = ROUTES.get(_current_path(path))
         return method is not None and (method.waits or method.server_streams)
 
     async def post(self, path: str, body: bytes, call: Call) -> Reply:
         """The answer to a POST to one of the paths that take it."""
-        method = ROUTES[_now(path)]
+        method = ROUTES[_current_path(path)]
         try:
-            requests = [_parsed(method, each) for each in _documents(body)] or [method.request()]
+            requests = [_parse_request(method, each) for each in _documents(body)] or [method.request()]
             if method.request is RangeRequest:
                 return await self._range(method, requests[0], call)
             if not method.server_streams:
                 return Reply(200, _encode(await _document(await self._services.unary(method, requests[0], call))))
         except EtcdError as error:
             return refusal(error)
-        incoming: Any = _each(requests) if method.client_streams else requests[0]
+        incoming: Any = _as_async(requests) if method.client_streams else requests[0]
         answers = self._services.stream(method, incoming, call)
         try:
             first = await anext(answers, None)
         except EtcdError as error:
-            return Reply(_STATUS.get(error.code, 500), _broken(error))
+            return Reply(_STATUS.get(error.code, 500), _error_line(error))
         return Reply(200, b"", _lines(first, answers))
 
     async def _range(self, method: Method, request: Message, call: Call) -> Reply:
@@ -204,18 +204,18 @@ class Gateway:
                 raise EtcdError(*TOO_MANY_REQUESTS)
             if not parts.size:
                 return Reply(200, _encode(answer))
-            chunks = _in_parts(parts, answer, held)
+            chunks = _chunked_range(parts, answer, held)
             await anext(chunks)
             stack.pop_all()
             return Reply(200, b"", chunks)
 
 
-def _now(path: str) -> str:
+def _current_path(path: str) -> str:
     return path.replace(_OLDER, "/v3/", 1) if path.startswith(_OLDER) else path
 
 
 def _documents(body: bytes) -> Iterator[Any]:
-    """The JSON documents of a body, one behind the other. Raises EtcdError."""
+    """The concatenated JSON documents of a body. Raises EtcdError."""
     try:
         text = body.decode().strip()
         place, decoder = 0, json.JSONDecoder()
@@ -228,26 +228,26 @@ def _documents(body: bytes) -> Iterator[Any]:
         raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not valid JSON: {error}") from None
 
 
-def _parsed(method: Method, document: Any) -> Message:
+def _parse_request(method: Method, document: Any) -> Message:
     try:
         return json_format.ParseDict(document, method.request(), ignore_unknown_fields=True)
     except (json_format.ParseError, ValueError, TypeError, AttributeError, RecursionError) as error:
         raise EtcdError(Code.INVALID_ARGUMENT, f"the body is not a valid request for {method.short}: {error}") from None
 
 
-def _shown(message: Message) -> dict[str, Any]:
+def _to_json(message: Message) -> dict[str, Any]:
     document: dict[str, Any] = json_format.MessageToDict(message, preserving_proto_field_name=True)
     return document
 
 
 async def _document(message: Message) -> dict[str, Any]:
-    """`_shown` in slices. A small message, such as the renewal of a lease, does not wait."""
+    """`_to_json` in slices. A small message, such as the renewal of a lease, does not wait."""
     if message.ByteSize() <= _SMALL_BYTES_MAX:
-        return _shown(message)
+        return _to_json(message)
     document: dict[str, Any] = {}
     for field, value in message.ListFields():
         if field.message_type is None:
-            document |= _shown(type(message)(**{field.name: value}))
+            document |= _to_json(type(message)(**{field.name: value}))
         elif isinstance(value, Message):
             document[field.name] = await _document(value)
         else:
@@ -260,18 +260,18 @@ async def _document(message: Message) -> dict[str, Any]:
 
 def _event_json(response: WatchResponse) -> bytes:
     slices.spend(_MESSAGE_ITEMS)
-    return _encode(_shown(response.events[0]))
+    return _encode(_to_json(response.events[0]))
 
 
 _EVENTS: Final = EventFormat(_event_json)
 
 
-async def _each(requests: list[Message]) -> AsyncIterator[Message]:
+async def _as_async(requests: list[Message]) -> AsyncIterator[Message]:
     for request in requests:
         yield request
 
 
-async def _in_parts(parts: Parts, end: dict[str, Any], held: Account) -> AsyncGenerator[bytes, None]:
+async def _chunked_range(parts: Parts, end: dict[str, Any], held: Account) -> AsyncGenerator[bytes, None]:
     """A large answer to a range, of which `end` is what is not in `parts`. Once its first, empty chunk is taken, the
     generator closes `held` however it ends.
     """
@@ -297,10 +297,10 @@ async def _lines(
                 async for chunk in slices.chunks(await _events_line(answer), limits.SEND_CHUNK_BYTES):
                     yield chunk
             else:
-                yield _encode({"result": _shown(answer)}) + b"\n"
+                yield _encode({"result": _to_json(answer)}) + b"\n"
             answer = await anext(answers, None)
     except EtcdError as error:
-        yield _broken(error)
+        yield _error_line(error)
     finally:
         await answers.aclose()
 
@@ -308,7 +308,7 @@ async def _lines(
 async def _events_line(response: EventsResponse) -> list[bytes]:
     """The pieces of a line with events."""
     first, *others = await response.encoded(_EVENTS)
-    envelope = _encode(_shown(response.envelope)).removesuffix(b"}")
+    envelope = _encode(_to_json(response.envelope)).removesuffix(b"}")
     return [
         b'{"result":%b,"events":[' % envelope,
         first,
@@ -317,7 +317,7 @@ async def _events_line(response: EventsResponse) -> list[bytes]:
     ]
 
 
-def _broken(error: EtcdError) -> bytes:
+def _error_line(error: EtcdError) -> bytes:
     """The last line of a stream that has failed."""
     status = _STATUS.get(error.code, 500)
     document = {"grpc_code": int(error.code), "http_code": status, "message": error.text}

@@ -27,10 +27,10 @@ _METHODS: Final = {path.encode(): method for path, method in METHODS.items()}
 _CONTENT_TYPE: Final = re.compile(rb"application/grpc(?:[+;].*)?")
 _HEAD: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 HEAD: Final = encoded(_HEAD)
-"""The header block in front of every answer."""
+"""The header block that starts every response."""
 
-FINE: Final = encoded([(b"grpc-status", b"0")])
-"""That behind the answer to a call that did not fail."""
+OK_TRAILERS: Final = encoded([(b"grpc-status", b"0")])
+"""The trailers of a successful call."""
 
 # In front of each message: whether it is compressed, and how long it is.
 _PREFIX: Final = struct.Struct(">BI")
@@ -51,7 +51,7 @@ class Grpc:
         """`ordinary` answers requests that are no calls."""
         self._services = services
         self._ordinary = ordinary
-        self._lasting: set[_Lasting] = set()
+        self._lasting: set[_CancellableCall] = set()
 
     async def serve(self, stream: Stream) -> None:
         """Answer one request."""
@@ -63,7 +63,7 @@ class Grpc:
         try:
             method, call = _method(stream), self._call(stream)
             if method.client_streams or method.server_streams or method.waits:
-                with _Lasting(self._lasting, stream, call.deadline):
+                with _CancellableCall(self._lasting, stream, call.deadline):
                     await (self._stream if method.server_streams else self._unary)(stream, method, call)
             else:
                 await self._unary(stream, method, call)
@@ -83,24 +83,24 @@ class Grpc:
         )
 
     async def _unary(self, stream: Stream, method: Method, call: Call) -> None:
-        request = _parsed(method, await _single(stream))
+        request = _parse_request(method, await _read_only_message(stream))
         if method.request is RangeRequest:
             call.parts = Parts(stream.hold)
         end = (await self._services.unary(method, request, call)).SerializeToString()
         if call.parts is None or not call.parts.size:
-            await stream.send(framed(end), head=HEAD, trailers=FINE)
+            await stream.send(framed(end), head=HEAD, trailers=OK_TRAILERS)
             return
         await stream.send(_PREFIX.pack(0, call.parts.size + len(end)), head=HEAD)
         async for part in call.parts.taken():
             await stream.send(part)
-        await stream.send(end, trailers=FINE)
+        await stream.send(end, trailers=OK_TRAILERS)
 
     async def _stream(self, stream: Stream, method: Method, call: Call) -> None:
         incoming: Any
         if method.client_streams:
             incoming = _messages(stream, method)
         else:
-            incoming = _parsed(method, await _single(stream))
+            incoming = _parse_request(method, await _read_only_message(stream))
         stream.may_pause = method.request is WatchRequest
         async with aclosing(self._services.stream(method, incoming, call)) as answers:
             async for answer in answers:
@@ -108,7 +108,7 @@ class Grpc:
                     await _send_events(stream, answer)
                 else:
                     await stream.send(framed(answer.SerializeToString()), head=b"" if stream.answering else HEAD)
-        await stream.send(head=b"" if stream.answering else HEAD, trailers=FINE)
+        await stream.send(head=b"" if stream.answering else HEAD, trailers=OK_TRAILERS)
 
     def stop(self) -> None:
         """Ends all streams and blocking calls with an error, so that their clients continue at another node. After a
@@ -118,8 +118,8 @@ class Grpc:
             each.end(EtcdError(*STOPPED))
 
 
-class _Lasting:
-    """The block in which a call goes on that may do so for as long as its client likes. `others` has all of them."""
+class _CancellableCall:
+    """A context manager around a stream or blocking call, which `end` can interrupt. `others` holds all open ones."""
 
     def __init__(self, others: "set[_Lasting]", stream: Stream, deadline: float | None) -> None:
         task = asyncio.current_task()
@@ -186,7 +186,7 @@ def seconds(timeout: bytes) -> float:
 
 
 def framed(message: bytes) -> bytes:
-    """With what stands in front of every message."""
+    """`message` with gRPC's length prefix."""
     return _PREFIX.pack(0, len(message)) + message
 
 
@@ -200,15 +200,15 @@ async def _send_events(stream: Stream, response: EventsResponse) -> None:
     stream.hold(-sum(new_sizes))
 
 
-def _parsed(method: Method, message: bytes) -> Message:
+def _parse_request(method: Method, message: bytes) -> Message:
     try:
         return method.request.FromString(message)
     except DecodeError:
         raise EtcdError(Code.INTERNAL, "grpc: error unmarshalling request") from None
 
 
-def _size(prefix: bytes) -> int:
-    """That of the message which begins there. Raises EtcdError."""
+def _message_size(prefix: bytes) -> int:
+    """The message size in a gRPC length prefix. Raises EtcdError."""
     compressed, size = _PREFIX.unpack_from(prefix)
     if compressed:
         raise EtcdError(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
@@ -218,29 +218,29 @@ def _size(prefix: bytes) -> int:
     return int(size)
 
 
-async def _single(stream: Stream) -> bytes:
+async def _read_only_message(stream: Stream) -> bytes:
     """The one message of a request. Raises EtcdError."""
     body = stream.rest()
     if body is None:
         try:
             async with asyncio.timeout(limits.HTTP_BODY_READ_S_MAX):
-                message = await _next(stream)
+                message = await _read_message(stream)
         except TimeoutError:
             raise EtcdError(Code.DEADLINE_EXCEEDED, "grpc: the message is incomplete") from None
         if message is not None:
             return message
-    elif len(body) >= _PREFIX.size and _size(body) == len(body) - _PREFIX.size:
+    elif len(body) >= _PREFIX.size and _message_size(body) == len(body) - _PREFIX.size:
         return body[_PREFIX.size :]
     raise EtcdError(Code.INTERNAL, "grpc: this method takes exactly one message")
 
 
-async def _next(stream: Stream) -> bytes | None:
+async def _read_message(stream: Stream) -> bytes | None:
     """The next message; None if the client sends no more. Raises EtcdError."""
     prefix = await stream.read(_PREFIX.size)
     if not prefix:
         return None
     if len(prefix) == _PREFIX.size:
-        size = _size(prefix)
+        size = _message_size(prefix)
         message = await stream.read(size)
         if len(message) == size:
             return message
@@ -250,8 +250,8 @@ async def _next(stream: Stream) -> bytes | None:
 async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
     with suppress(StreamGone):  # the call itself is ended
         count = 0
-        while (message := await _next(stream)) is not None:
-            yield _parsed(method, message)
+        while (message := await _read_message(stream)) is not None:
+            yield _parse_request(method, message)
             count += 1
             if not count % limits.GRPC_MESSAGES_AT_ONCE_MAX:
                 await asyncio.sleep(0)  # not `slices.take`: the renewal of a lease must not queue behind other work
@@ -261,7 +261,7 @@ async def _messages(stream: Stream, method: Method) -> AsyncGenerator[Message, N
 
 
 def failure(error: EtcdError, *, answering: bool = False) -> bytes:
-    """The header block that ends the answer to a call that failed; all of the answer, unless some of it is sent."""
+    """The trailers of a failed call; the whole response, if none of it has been sent."""
     text = _UNPRINTABLE.sub(lambda found: b"%%%02X" % found[0][0], error.text.encode("utf-8", "replace"))
     fields = [(b"grpc-status", b"%d" % error.code), (b"grpc-message", text)]
     if error.code == Code.UNIMPLEMENTED:

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 from kvstore import limits
 from kvstore.errors import KvError
 from kvstore.etcd.errors import TIMED_OUT, EtcdError
-from kvstore.etcd.grpc import FINE, HEAD, failure, framed, seconds, token_of
+from kvstore.etcd.grpc import HEAD, OK_TRAILERS, failure, framed, seconds, token_of
 from kvstore.etcd.proto.rpc_pb2 import (
     Compare,
     PutRequest,
@@ -25,8 +25,8 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.etcd.records import key_value, lease_of, span
-from kvstore.etcd.service import Call, undecided
-from kvstore.etcd.services import Services, of_exception
+from kvstore.etcd.service import Call, is_leaderless_error
+from kvstore.etcd.services import Services, status_for_exception
 from kvstore.etcd.transactions import check_put
 from kvstore.model import commands, permissions
 from kvstore.model.auth import READ
@@ -126,13 +126,13 @@ class _KeyCall(Pending):
             self.on_error(error)
         else:
             services.measure(self.NAME, "OK", self.began)
-            self.stream.answer(framed(message), head=HEAD, trailers=FINE)
+            self.stream.answer(framed(message), head=HEAD, trailers=OK_TRAILERS)
 
     def on_error(self, error: Exception) -> None:
-        if undecided(error):
+        if is_leaderless_error(error):
             self.fall_back()  # a task can wait for a leader
             return
-        status = of_exception(self.NAME, error)
+        status = status_for_exception(self.NAME, error)
         self.services.measure(self.NAME, status.code.name, self.began)
         self.stream.answer(trailers=failure(status))
 

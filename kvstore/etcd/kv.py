@@ -30,7 +30,7 @@ from kvstore.etcd.proto.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.etcd.records import Span, key_value, lease_of, span
-from kvstore.etcd.service import Call, Parts, Service, patient
+from kvstore.etcd.service import Call, Parts, Service, retry_without_leader
 from kvstore.etcd.transactions import Plan, check_put
 from kvstore.model import commands
 from kvstore.model.commands import KEEP_LEASE, MUST_EXIST, NO_LEASE, OP_PUT
@@ -44,16 +44,16 @@ from kvstore.state.records import PACKED_VALUE_BYTES_MAX
 from kvstore.util import slices
 
 _MESSAGE_BYTES: Final = 1_024
-"""What one takes besides what it holds, about."""
+"""The approximate memory overhead of a protobuf message."""
 
 _RECORD_BYTES: Final = 512
-"""The same for a record of the store."""
+"""The approximate memory overhead of a record of the store."""
 
 
 class KeyValues(Service):
-    """Every method takes and gives the messages of the API."""
+    """The KV service. Its methods take and return etcd's messages."""
 
-    @patient
+    @retry_without_leader
     async def range(self, request: RangeRequest, call: Call) -> RangeResponse:
         """Records of a key or a range, now or at an earlier revision."""
         wanted = span(request.key, request.range_end)
@@ -91,7 +91,7 @@ class KeyValues(Service):
         """
         parts = call.parts or Parts()
         parts.clear()  # of an attempt that has failed
-        if ranges.takes_all(request) and not request.count_only:
+        if ranges.scans_all(request) and not request.count_only:
             return await _sorted(request, _pages(store, wanted, request, 0, level, revision, call), call)
         limit = 1 if request.count_only else max(request.limit, 0)
         kvs: list[KeyValue] = []
@@ -109,7 +109,7 @@ class KeyValues(Service):
                 break  # the client pages anyway, and `more` tells it to go on
         return kvs, page.count, page.next_key is not None, page.revision
 
-    @patient
+    @retry_without_leader
     async def put(self, request: PutRequest, call: Call) -> PutResponse:
         """Writes one key."""
         check_put(request)
@@ -160,9 +160,9 @@ class KeyValues(Service):
         deleted.header.CopyFrom(response.header)
         return deleted
 
-    @patient
+    @retry_without_leader
     async def txn(self, request: TxnRequest, call: Call) -> TxnResponse:
-        """Compares, and carries out one of two lists."""
+        """Evaluate the comparisons, and execute the success or the failure branch."""
         plan, store = Plan(request), self.store(call)
         try:
             done = await transact(store, plan.transaction, timeout_s=call.left_s)
@@ -177,9 +177,9 @@ class KeyValues(Service):
                 raise refusal from None
         return await plan.response(done, await self.written(done.revision, call))
 
-    @patient
+    @retry_without_leader
     async def compact(self, request: CompactionRequest, call: Call) -> CompactionResponse:
-        """Forgets what was before a revision."""
+        """Discard the history before a revision."""
         store = self.store(call)
         try:
             # The empty store has nothing before it.
@@ -202,7 +202,7 @@ async def _pages(
             *wanted,
             limit=min(limit - read, page_max) if limit else page_max,
             after=after,
-            reverse=ranges.falls(request),
+            reverse=ranges.descending(request),
             revision=revision,
             count=count,
             bytes_max=limits.ETCD_RANGE_PAGE_BYTES_MAX,
@@ -215,7 +215,7 @@ async def _pages(
         yield page, last
         if last:
             return
-        if call.given_up:
+        if call.cancelled:
             raise EtcdError(*CANCELLED)
 
 
@@ -274,7 +274,7 @@ def _excess(held_bytes: int, size: int) -> EtcdError | None:
 
 
 def _held_bytes(found: list[KeyValue]) -> int:
-    """What these messages take in memory."""
+    """The memory that these messages occupy."""
     return sum(_MESSAGE_BYTES + len(kv.key) + len(kv.value) for kv in found)
 
 

@@ -21,20 +21,20 @@ from kvstore.etcd.proto.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from kvstore.etcd.records import LEASES_FROM, lease_of
-from kvstore.etcd.service import Call, Service, patient
+from kvstore.etcd.service import Call, Service, retry_without_leader
 from kvstore.model import commands
 from kvstore.node import queries
 from kvstore.service import Store
 from kvstore.util import slices
 
 _TTL_S_MIN: Final = 2
-"""What etcd makes of less, with its usual timing."""
+"""etcd raises a shorter TTL to this, with its default timing."""
 
 
 class Leases(Service):
-    """Leases end with their keys, as everywhere in the store."""
+    """The Lease service. Ending a lease deletes its keys."""
 
-    @patient
+    @retry_without_leader
     async def lease_grant(self, request: LeaseGrantRequest, call: Call) -> LeaseGrantResponse:
         """A new lease."""
         if request.ID:
@@ -45,7 +45,7 @@ class Leases(Service):
         granted = await self.store(call).write(commands.grant(ttl_s * 1000), timeout_s=call.left_s)
         return LeaseGrantResponse(header=self.header(), ID=granted.result.revision + LEASES_FROM, TTL=ttl_s)
 
-    @patient
+    @retry_without_leader
     async def lease_revoke(self, request: LeaseRevokeRequest, call: Call) -> LeaseRevokeResponse:
         """Ends a lease."""
         await self.store(call).write(commands.revoke(lease_of(request.ID)), timeout_s=call.left_s)
@@ -61,13 +61,13 @@ class Leases(Service):
             call.deadline = None
             # The header's revision must not be later than the renewal: the lease may end in between.
             header = self.header()
-            (ttl_ms,) = await self.once_decided(call, partial(self._kept, store, lease_of(request.ID), call))
+            (ttl_ms,) = await self.retry_until_leader(call, partial(self._renew, store, lease_of(request.ID), call))
             yield LeaseKeepAliveResponse(header=header, ID=request.ID, TTL=ttl_ms // 1000)
 
-    async def _kept(self, store: Store, lease: int, call: Call) -> list[int]:
+    async def _renew(self, store: Store, lease: int, call: Call) -> list[int]:
         return await store.keep_alive([lease], timeout_s=call.left_s)
 
-    @patient
+    @retry_without_leader
     async def lease_time_to_live(self, request: LeaseTimeToLiveRequest, call: Call) -> LeaseTimeToLiveResponse:
         """The remaining time of a lease, and its keys. An expired one has a TTL of -1, which is not an error."""
         try:
@@ -82,7 +82,7 @@ class Leases(Service):
             keys=lease.keys if request.keys else (),
         )
 
-    @patient
+    @retry_without_leader
     async def lease_leases(self, request: LeaseLeasesRequest, call: Call) -> LeaseLeasesResponse:
         """All leases."""
         found = await self.store(call).view(queries.leases(), timeout_s=call.left_s)

@@ -69,47 +69,49 @@ class Maintenance(Service):
         return MemberListResponse(header=self._cluster_header(), members=self.members.all())
 
     async def member_add(self, request: MemberAddRequest, call: Call) -> MemberAddResponse:
-        """Members have names from the beginning, and etcd's request has none."""
+        """Unsupported: a member needs a name from the start, and etcd's request has none."""
         self.caller(call)
         raise unimplemented("adding a member without a name: use kv member add NAME HOST:PORT")
 
     async def member_remove(self, request: MemberRemoveRequest, call: Call) -> MemberRemoveResponse:
         """Removes a member, unless it holds writes that no other member has."""
-        name = self._named(request.ID)
+        name = self._member_name(request.ID)
         await self.store(call).remove_member(name, force=False, timeout_s=call.left_s)
         return MemberRemoveResponse(header=self._cluster_header(), members=self.members.all())
 
     async def member_promote(self, request: MemberPromoteRequest, call: Call) -> MemberPromoteResponse:
         """Always fails: a learner that has caught up becomes a voter by itself."""
         self.caller(call)
-        member = self.members.consensus.configuration.member(self._named(request.ID))
+        member = self.members.consensus.configuration.member(self._member_name(request.ID))
         raise EtcdError(*(NOT_LEARNER if member is not None and member.voter else LEARNER_NOT_READY))
 
     async def member_update(self, request: MemberUpdateRequest, call: Call) -> MemberUpdateResponse:
-        """A member that is elsewhere is removed and added again."""
+        """Unsupported: a member that has moved is removed and added again."""
         self.caller(call)
-        self._named(request.ID)
+        self._member_name(request.ID)
         raise unimplemented("changing a member's address")
 
     async def move_leader(self, request: MoveLeaderRequest, call: Call) -> MoveLeaderResponse:
         """Makes a member the leader."""
-        await self.store(call).transfer_leader(self._named(request.targetID, BAD_TRANSFEREE), timeout_s=call.left_s)
+        await self.store(call).transfer_leader(
+            self._member_name(request.targetID, BAD_TRANSFEREE), timeout_s=call.left_s
+        )
         return MoveLeaderResponse(header=self.header())
 
-    def _named(self, number: int, otherwise: Status = MEMBER_NOT_FOUND) -> str:
+    def _member_name(self, number: int, otherwise: Status = MEMBER_NOT_FOUND) -> str:
         name = self.members.name_of(number)
         if name is None:
             raise EtcdError(*otherwise)
         return name
 
     def _cluster_header(self) -> ResponseHeader:
-        """Without a revision, as etcd has it there."""
+        """The response header of the Cluster service, which has no revision in etcd."""
         header = self.header()
         header.ClearField("revision")
         return header
 
     async def status(self, request: StatusRequest, call: Call) -> StatusResponse:
-        """How this node is."""
+        """The status of this node."""
         self.caller(call)
         status, size = self.members.consensus.status(), self.members.size()
         why_not = self.node.ready()
@@ -134,7 +136,7 @@ class Maintenance(Service):
         return HealthCheckResponse(status=HealthCheckResponse.SERVING if ready else HealthCheckResponse.NOT_SERVING)
 
     async def alarm(self, request: AlarmRequest, call: Call) -> AlarmResponse:
-        """Members that hold different content, and whether this one has no room; as long as that is so."""
+        """The active alarms: members whose content differs, and whether this node is out of space."""
         if request.action != AlarmRequest.GET:
             raise unimplemented("activating or deactivating alarms")
         view = await self.store(call).cluster()
@@ -146,18 +148,18 @@ class Maintenance(Service):
         return AlarmResponse(header=self.header(), alarms=alarms)
 
     async def defragment(self, request: DefragmentRequest, call: Call) -> DefragmentResponse:
-        """There is nothing to do: files that are not needed any more are removed at once."""
+        """Does nothing: obsolete files are removed at once."""
         self.caller(call)
         return DefragmentResponse(header=self.header())
 
     async def hash_kv(self, request: HashKVRequest, call: Call) -> HashKVResponse:
-        """A hash of what this member holds, at a moment that all members have passed: theirs are the same."""
+        """A hash of this member's content at a point that all members have passed, so their hashes should be equal."""
         if request.revision:
             raise unimplemented("the hash of an earlier revision")
         return HashKVResponse(header=self.header(), hash=await self._hash(call))
 
     async def hash(self, request: HashRequest, call: Call) -> HashResponse:
-        """The same."""
+        """The same hash as `hash_kv`."""
         return HashResponse(header=self.header(), hash=await self._hash(call))
 
     async def _hash(self, call: Call) -> int:

@@ -41,12 +41,12 @@ class Consensus(Protocol):
 
 
 def number_of(text: str) -> int:
-    """The 64 bits by which a cluster or member is known, which are always the same and never 0."""
+    """The stable, nonzero 64-bit id of a cluster or member."""
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "big") or 1
 
 
 class Members:
-    """`size`: of what this node has on its disk, in bytes."""
+    """The cluster's members in etcd's terms. `size` gives the bytes that this node has on disk."""
 
     def __init__(self, consensus: Consensus, cluster_id: str, size: Callable[[], int]) -> None:
         self.consensus = consensus

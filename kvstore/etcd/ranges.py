@@ -21,17 +21,17 @@ _BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
 
 
 def check_order(request: RangeRequest) -> None:
-    """Raises EtcdError for an order that there is not."""
+    """Raises EtcdError for an unknown sort order."""
     if request.sort_target not in _BY or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
         raise EtcdError(*INVALID_SORT)
 
 
-def falls(request: RangeRequest) -> bool:
-    """Whether the answer has the keys in falling order, as the store can give them."""
+def descending(request: RangeRequest) -> bool:
+    """Whether the response is in descending key order, which the store can read directly."""
     return request.sort_target == RangeRequest.KEY and request.sort_order == RangeRequest.DESCEND
 
 
-def takes_all(request: RangeRequest) -> bool:
+def scans_all(request: RangeRequest) -> bool:
     """Whether the request has to examine all records, whatever its limit."""
     return request.sort_target != RangeRequest.KEY or any(
         (
@@ -44,7 +44,7 @@ def takes_all(request: RangeRequest) -> bool:
 
 
 class Sorter:
-    """`chosen` for a range of many pages, in slices: each page is sorted by itself, and the pages are merged."""
+    """`select` for a range of many pages, in slices: each page is sorted by itself, and the pages are merged."""
 
     def __init__(self, request: RangeRequest) -> None:
         self._request = request
@@ -55,7 +55,7 @@ class Sorter:
 
     def add(self, page: list[KeyValue]) -> list[KeyValue]:
         """Add the next page. Returns the records that are kept."""
-        kept, dropped = chosen(self._request, page)
+        kept, dropped = select(self._request, page)
         self._runs.append(deque(kept))
         self.count += len(kept)
         self.dropped |= dropped
@@ -66,8 +66,8 @@ class Sorter:
         request, runs = self._request, map(_drained, self._runs)
         records: Iterator[KeyValue] = chain.from_iterable(runs)
         if request.sort_target != RangeRequest.KEY:
-            descending = request.sort_order == RangeRequest.DESCEND
-            records = heapq.merge(*runs, key=_BY[request.sort_target], reverse=descending)
+            reverse = request.sort_order == RangeRequest.DESCEND
+            records = heapq.merge(*runs, key=_BY[request.sort_target], reverse=reverse)
         merged: deque[KeyValue] = deque()
         async for part in slices.split(records):
             merged += part[: request.limit - len(merged)] if request.limit > 0 else part
@@ -82,11 +82,11 @@ def _drained(run: deque[KeyValue]) -> Iterator[KeyValue]:
         yield run.popleft()
 
 
-def chosen(request: RangeRequest, found: list[KeyValue]) -> tuple[list[KeyValue], bool]:
-    """Filters, sorts and limits records that are in key order (reversed if `falls`). Also returns whether the limit has
-    dropped any.
+def select(request: RangeRequest, found: list[KeyValue]) -> tuple[list[KeyValue], bool]:
+    """Filters, sorts and limits records that are in key order (reversed if `descending`). Also returns whether the
+    limit has dropped any.
     """
-    if takes_all(request):
+    if scans_all(request):
         found = [kv for kv in found if _within(request, kv)]
         if request.sort_target != RangeRequest.KEY:
             # Without an order it is the rising one.
@@ -103,12 +103,13 @@ def part(request: RangeRequest, found: list[KeyValue]) -> bytes:
 def answer(
     request: RangeRequest, header: ResponseHeader | None, found: list[KeyValue], count: int, *, more: bool = False
 ) -> RangeResponse:
-    """The answer to `request`, of whose range these records, in the order of their keys or, if `falls`, against it,
-    were `found`; it has `count` keys. `more`: there are others behind them.
+    """The response to `request`, from the records `found`, which are in key order (reversed if `descending`).
+
+    `count` is the number of keys in the range; `more` is whether further records follow.
     """
     if request.count_only:
         return RangeResponse(header=header, count=count)
-    found, left_out = chosen(request, found)
+    found, left_out = select(request, found)
     if request.keys_only:
         for kv in found:
             kv.ClearField("value")

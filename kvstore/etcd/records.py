@@ -23,14 +23,14 @@ Span = tuple[bytes, bytes | None]
 
 
 def key_value(key: bytes, record: Record) -> KeyValue:
-    """`record`, held under `key`."""
+    """The KeyValue message for `key` and `record`."""
     kv = KeyValue()
     fill_key_value(kv, key, record)
     return kv
 
 
 def fill_key_value(kv: KeyValue, key: bytes, record: Record) -> None:
-    """The same in an empty message. Nested messages are filled in place, since protobuf would copy them."""
+    """Like `key_value`, but fills the empty message `kv` in place, since protobuf copies nested messages."""
     kv.key = key
     kv.value, create_revision, mod_revision, kv.version, lease, _ = record
     kv.create_revision, kv.mod_revision = create_revision + 1, mod_revision + 1
@@ -39,12 +39,12 @@ def fill_key_value(kv: KeyValue, key: bytes, record: Record) -> None:
 
 
 def lease_of(lease_id: int) -> int:
-    """The store's id of a lease; for what cannot be one of this store's, an id that no lease has."""
+    """The store's id for an etcd lease id. An id that this store cannot have issued maps to one that no lease has."""
     return lease_id - LEASES_FROM if lease_id > LEASES_FROM else limits.REVISION_MAX
 
 
 def span(key: bytes, range_end: bytes) -> Span:
-    """What a request's `key` and `range_end` name. Raises EtcdError, KeyTooLong."""
+    """The key range of a request's `key` and `range_end`. Raises EtcdError, KeyTooLong."""
     if not key:
         raise EtcdError(*KEY_EMPTY)
     if len(key) > limits.KEY_BYTES_MAX or len(range_end) > limits.KEY_BYTES_MAX:

@@ -104,7 +104,7 @@ class EtcdServer:
 
     @property
     def url(self) -> str:
-        """By the name that was given, not the address that it has just now: certificates are for names."""
+        """The URL with the configured host name rather than its current address, because certificates are for names."""
         host, port = self._advertise
         return f"{'http' if self._tls is None else 'https'}://{Address(host, port or self.address[1])}"
 
@@ -120,9 +120,7 @@ class EtcdServer:
         self.services.members.url = self.url
 
     async def close(self) -> None:
-        """Stops listening. Watches end with an error by which clients go on elsewhere; calls that are being carried out
-        have `shutdown_s`.
-        """
+        """Stop listening. Watches end with an error that makes clients fail over; running calls get `shutdown_s`."""
         if self._connections is None or self._http2 is None or self.services.stopping:
             return
         self.services.stopping = True
@@ -160,7 +158,7 @@ class EtcdServer:
         return answer
 
     def _begin(self, request: Request) -> str:
-        """The id of the request, by which logs and traces know it from now on."""
+        """Assign the request its id for logs and traces, and return it."""
         given_id = request.headers.get(_REQUEST_ID)
         request_id = (given_id and parse.request_id(given_id)) or self.services.next_id()
         REQUEST.set((request_id, request.headers.get("traceparent")))
@@ -190,7 +188,7 @@ class EtcdServer:
         with self.budget.account("requests") as held:
             body, _ = await read_body(request, limits.ETCD_BODY_BYTES_MAX, held)
             answering = self.gateway.post(path, body, call)
-            if not self.gateway.lasts(path):
+            if not self.gateway.is_long_lived(path):
                 return await answering
             return await self._waiting.client(request, answering) or refusal(EtcdError(*STOPPED))
 
@@ -209,8 +207,8 @@ class EtcdServer:
         request = _Http2Request(stream)
         request_id = self._begin(request)
         path = parse.split_target(request.path)[0]
-        if self.gateway.lasts(path):
-            stream.on_cancel = _this_task().cancel
+        if self.gateway.is_long_lived(path):
+            stream.on_cancel = _current_task().cancel
         body = await _body(stream)  # first: some clients fail on a response before their request has ended
         call = _call(request, stream.address, stream.certificate)
         reply = await self._reply(request, path, call, partial(self._post_http2, path, body, call))
@@ -236,27 +234,27 @@ class EtcdServer:
     # -- called by connections
 
     def malformed(self, status: int, error: BaseException | None) -> Answer:
-        """The answer to what is not HTTP, or above a bound of the head; the connection ends with it."""
+        """The response to invalid HTTP or an oversized request head. The connection is closed after it."""
         code = Code.INVALID_ARGUMENT if status < 500 else Code.INTERNAL
-        return self._last_words(
+        return self._closing_response(
             EtcdError(code, "the request is not well-formed HTTP, or its head is too large"), status
         )
 
     def too_many_connections(self, detail: str) -> bytes:
         """See `kvstore.net.listener.Refusals`. Clients of etcd recognize the error by its fixed text."""
-        answer = self._last_words(EtcdError(*TOO_MANY_REQUESTS), 429)
+        answer = self._closing_response(EtcdError(*TOO_MANY_REQUESTS), 429)
         return answer.head() + answer.body
 
     def not_tls(self) -> bytes:
         """The complete response to plain HTTP on a TLS port."""
-        answer = self._last_words(EtcdError(Code.INVALID_ARGUMENT, "this port requires TLS: use https://"), 400)
+        answer = self._closing_response(EtcdError(Code.INVALID_ARGUMENT, "this port requires TLS: use https://"), 400)
         return answer.head() + answer.body
 
     def disconnected(self, connection: asyncio.BaseProtocol) -> None:
         """A client has disconnected."""
         self._waiting.lost(connection)
 
-    def _last_words(self, error: EtcdError, status: int) -> Answer:
+    def _closing_response(self, error: EtcdError, status: int) -> Answer:
         answer = Answer(status, _HEADERS, refusal(error).body)
         answer.request_id = self.services.next_id().encode()
         return answer
@@ -287,7 +285,7 @@ class _Http2Request:
 
 
 async def _body(stream: Stream) -> bytes | None:
-    """One byte more than there may be, if it is too large; None if it takes too long."""
+    """The request body, cut one byte above the limit if it is too large; None on timeout."""
     try:
         async with asyncio.timeout(limits.HTTP_BODY_READ_S_MAX):
             return await stream.read(limits.ETCD_BODY_BYTES_MAX + 1)
@@ -301,7 +299,7 @@ def _call(request: Request, address: str, certificate: Mapping[str, Any] | None)
     return Call(address, headers.get(hdrs.AUTHORIZATION), certificate, has_leader=has_leader)
 
 
-def _this_task() -> asyncio.Task[Any]:
+def _current_task() -> asyncio.Task[Any]:
     task = asyncio.current_task()
     assert task is not None
     return task
@@ -319,18 +317,18 @@ class _Connections(Connections):
         self._http2 = http2
 
     def hand_over(self, connection: PlainConnection, transport: asyncio.Transport, chunk: bytes) -> None:
-        """What is no plain request may be the beginning of the preface; how much of it has come is chance."""
+        """Take a connection whose first bytes are not an HTTP/1 request; they may be part of the HTTP/2 preface."""
         if chunk[: len(PREFACE)] != PREFACE[: len(chunk)]:
             super().hand_over(connection, transport, chunk)
         elif len(chunk) < len(PREFACE):
-            transport.set_protocol(_Undecided(self, connection, transport, chunk))
+            transport.set_protocol(_PrefaceDetector(self, connection, transport, chunk))
         else:
             self._plain.discard(connection)
             self._http2.take(transport, chunk, partial(self.server.listener.release, transport))
 
 
-class _Undecided(asyncio.Protocol):
-    """A connection of which the first few bytes have come."""
+class _PrefaceDetector(asyncio.Protocol):
+    """The protocol of a connection until enough bytes have arrived to recognize the HTTP/2 preface."""
 
     def __init__(
         self, connections: _Connections, connection: PlainConnection, transport: asyncio.Transport, chunk: bytes

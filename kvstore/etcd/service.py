@@ -83,7 +83,7 @@ class Parts:
 
 @dataclass(slots=True)
 class Call:
-    """What is known of a call beside its message.
+    """The context of a call: everything except its message.
 
     `token` is what the client sent as `authorization` or, by gRPC, `token`. `certificate` is that of its connection, as
     `getpeercert()` gives it. `deadline` is a time of the event loop; a call without one gets the usual time.
@@ -100,42 +100,43 @@ class Call:
     disconnected: Callable[[], bool] | None = None
     """Returns whether the client has disconnected, where that can be known."""
     parts: Parts | None = None
-    """Where a large answer may be left, but for its end; None where it is wanted whole."""
+    """Receives a large response, except for its last part; None if the response must be in one piece."""
 
     @property
-    def given_up(self) -> bool:
+    def cancelled(self) -> bool:
         """Whether the client is known to have cancelled the call."""
         return self.disconnected is not None and self.disconnected()
 
     @property
     def until(self) -> float:
-        """The time of the event loop by which it has to be done."""
+        """The deadline, in event loop time."""
         if self.deadline is None:
             self.deadline = asyncio.get_running_loop().time() + limits.TIMEOUT_MS_DEFAULT / 1000
         return self.deadline
 
     @property
     def left_s(self) -> float:
-        """How long it may take from now."""
+        """The seconds left until the deadline."""
         left_s = self.until - asyncio.get_running_loop().time()
         return min(max(left_s, 0.001), limits.TIMEOUT_MS_MAX / 1000)
 
 
-def undecided(error: Exception) -> bool:
+def is_leaderless_error(error: Exception) -> bool:
     """Whether the request failed for lack of a leader, as during an election, and was not applied."""
     return isinstance(error, (NoLeader, NoQuorum, Discarded)) and error.outcome != "unknown"
 
 
-def patient(
-    carry_out: Callable[[S, Request, "Call"], Awaitable[Response]],
+def retry_without_leader(
+    handler: Callable[[S, Request, "Call"], Awaitable[Response]],
 ) -> Callable[[S, Request, "Call"], Coroutine[Any, Any, Response]]:
-    """A method that waits for a leader where there is none, until its time is over. etcd does so, and its clients count
-    on it: they give up after many quick refusals.
+    """Decorator: while there is no leader, retry the method until its deadline.
+
+    etcd does so, and its clients rely on it: they give up after many quick refusals.
     """
 
-    @wraps(carry_out)
+    @wraps(handler)
     async def waits(service: S, request: Request, call: Call) -> Response:
-        return await service.once_decided(call, lambda: carry_out(service, request, call))
+        return await service.retry_until_leader(call, lambda: handler(service, request, call))
 
     return waits
 
@@ -150,7 +151,7 @@ class Service:
         self.members = members
         self._header_bytes = (-1, -1, b"")
         self.stopping = False
-        """Whether this node is about to end: clients go on elsewhere."""
+        """Whether this node is stopping, so that clients should move to another."""
 
     def caller(self, call: Call) -> Caller | None:
         """The authenticated caller; None while auth is disabled. Raises EtcdError, Unauthenticated."""
@@ -176,7 +177,7 @@ class Service:
             caller = caller._replace(expires_s=float("inf"), key=None)
         return self.layer.store(caller)
 
-    async def led(self, call: Call) -> None:
+    async def wait_for_leader(self, call: Call) -> None:
         """Returns once there is a leader. Clients give up on "no leader", so a short election is waited out. Raises
         EtcdError.
         """
@@ -204,15 +205,15 @@ class Service:
                 call.caller, call.address, kind, what, keys, code=None if failed is None else failed.code.name
             )
 
-    async def once_decided(self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:
-        """See `patient`."""
+    async def retry_until_leader(self, call: Call, attempt: Callable[[], Awaitable[Response]]) -> Response:
+        """Run `attempt`, retrying with backoff while there is no leader; see `retry_without_leader`."""
         until, backoff_s = call.until, _BACKOFF_S_MIN
         while True:
             try:
                 return await attempt()
             except KvError as error:
                 late = asyncio.get_running_loop().time() + backoff_s >= until
-                if late or not undecided(error) or call.has_leader or self.stopping or call.given_up:
+                if late or not is_leaderless_error(error) or call.has_leader or self.stopping or call.cancelled:
                     raise
             await asyncio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)

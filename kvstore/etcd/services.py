@@ -9,7 +9,7 @@ import structlog
 from google.protobuf.message import Message
 
 from kvstore.errors import KvError
-from kvstore.etcd.auth import Auths
+from kvstore.etcd.auth import AuthService
 from kvstore.etcd.errors import CANCELLED, INTERNAL, TIMED_OUT, Code, EtcdError, of_error
 from kvstore.etcd.events import EventsResponse
 from kvstore.etcd.locks import Locks
@@ -33,10 +33,10 @@ _KINDS: Final = {
     "MemberRemove": "admin",
     "MoveLeader": "admin",
 }
-"""What the audit log takes methods for, besides those of leases, of users and of roles."""
+"""The audit log's category of each method, except those of leases, users and roles."""
 
 
-class Services(Auths, Maintenance, Watches, Locks):
+class Services(AuthService, Maintenance, Watches, Locks):
     """All services together. A method that none of them has fails as `Unimplemented`.
 
     A unary method, `async def range(self, request, call) -> response`, and one with streams, `def watch(self, requests,
@@ -65,8 +65,8 @@ class Services(Auths, Maintenance, Watches, Locks):
         failed: EtcdError | None = None
         try:
             if call.has_leader:
-                await self.led(call)
-            answer: Message = await self._of(method)(request, call)
+                await self.wait_for_leader(call)
+            answer: Message = await self._handler_for(method)(request, call)
             if self.gate.enabled and not auth_enabled and method.short != "AuthEnable":
                 # Auth was enabled during the call, and this node may have been behind: withhold the result.
                 raise EtcdError(*TIMED_OUT)
@@ -75,7 +75,7 @@ class Services(Auths, Maintenance, Watches, Locks):
             failed = EtcdError(*CANCELLED)
             raise
         except Exception as error:
-            failed = of_exception(method.path, error)
+            failed = status_for_exception(method.path, error)
             raise failed from None
         finally:
             code = failed.code.name if failed else "OK"
@@ -97,30 +97,30 @@ class Services(Auths, Maintenance, Watches, Locks):
         failed: EtcdError | None = None
         try:
             if call.has_leader:
-                await self.led(call)
-            answers = self._of(method)(requests, call)
+                await self.wait_for_leader(call)
+            answers = self._handler_for(method)(requests, call)
             try:
                 async for answer in answers:
                     yield answer
             finally:
                 await answers.aclose()
         except Exception as error:
-            failed = of_exception(method.path, error)
+            failed = status_for_exception(method.path, error)
             raise failed from None
         finally:
             self.meter.done(method.short, failed.code.name if failed else "OK", time.perf_counter() - began)
 
-    def _of(self, method: Method) -> Any:
-        carry_out = getattr(self, method.name, None)
-        if carry_out is None:
+    def _handler_for(self, method: Method) -> Any:
+        handler = getattr(self, method.name, None)
+        if handler is None:
             service, name = method.path.split("/")[1:]
             raise EtcdError(
                 Code.UNIMPLEMENTED, f"etcdserver: {name} of {service} is not implemented; see docs/guides/etcd.md"
             )
-        return carry_out
+        return handler
 
 
-def of_exception(method: str, error: Exception) -> EtcdError:
+def status_for_exception(method: str, error: Exception) -> EtcdError:
     """The status of a call that has raised `error`. An unexpected exception is logged."""
     if isinstance(error, (EtcdError, KvError)):
         return of_error(error)

@@ -63,7 +63,7 @@ _NUMBERS: Final = {
 
 
 def comparisons(compare: Iterable[Compare]) -> tuple[Comparison, ...]:
-    """The store's, for a list of which all must hold. Raises EtcdError, KeyTooLong."""
+    """The store's comparisons for etcd's, all of which must hold. Raises EtcdError, KeyTooLong."""
     return tuple(found for each in compare for found in _comparison(each))
 
 
@@ -94,11 +94,11 @@ def _comparison(compare: Compare) -> Iterator[Comparison]:
 _LIMIT_MAX: Final = (1 << 31) - 1
 
 _Response = Callable[[Iterator[Any], Iterator[Any], "_Effects"], Awaitable[ResponseOp]]
-"""Makes the response to one request; takes what is its own from the store's answers to the reads and to the writes."""
+"""Builds the response to one request, consuming its share of the store's read and write results."""
 
 
-class _List:
-    """One list of requests as steps of the store. `before`: what has changed in front of it."""
+class _Branch:
+    """One branch of a transaction, translated into steps of the store. `before`: the changes that precede it."""
 
     def __init__(self, requests: Iterable[RequestOp], before: Sequence[Span] = (), *, nested: bool = False) -> None:
         self.reads: list[Step] = []
@@ -110,7 +110,7 @@ class _List:
         self._responses = [self._request(request) for request in requests]
 
     async def responses(self, reads: Iterable[Any], writes: Iterable[Any], effects: "_Effects") -> list[ResponseOp]:
-        """What the requests are answered with, from the store's answers to `reads` and `writes`."""
+        """The responses to the branch's requests, from the store's results for `reads` and `writes`."""
         read, written = iter(reads), iter(writes)
         return [await response(read, written, effects) for response in self._responses]
 
@@ -131,12 +131,12 @@ class _List:
         ranges.check_order(request)
         if request.revision > 0:
             raise unimplemented("reading an earlier revision within a transaction")
-        touched = any(_meet(own, each) for each in (*self._before, *self.changed))
+        touched = any(_overlap(own, each) for each in (*self._before, *self.changed))
         limit = 0
-        if not touched and not ranges.takes_all(request):
+        if not touched and not ranges.scans_all(request):
             limit = 1 if request.count_only else min(max(request.limit, 0), _LIMIT_MAX)
-        self.reads.append(_read(own, limit, falls=ranges.falls(request)))
-        return partial(_ranged, request, own, touched)
+        self.reads.append(_read(own, limit, descending=ranges.descending(request)))
+        return partial(_range_response, request, own, touched)
 
     def _put(self, request: PutRequest) -> _Response:
         check_put(request)
@@ -147,7 +147,7 @@ class _List:
         lease = lease_of(request.lease) if request.lease else NO_LEASE
         self.writes.append((OP_PUT, request.key, request.value, lease))
         self.changed.append((request.key, successor(request.key)))
-        return partial(_was_put, request)
+        return partial(_put_response, request)
 
     def _delete(self, request: DeleteRangeRequest) -> _Response:
         own = span(request.key, request.range_end)
@@ -156,20 +156,20 @@ class _List:
         # What went with an earlier delete is not there any more.
         left = [own]
         for earlier in self._deleted:
-            left = [part for each in left for part in _without(each, earlier)]
+            left = [part for each in left for part in _subtract(each, earlier)]
         for start, end in left:
             self.writes.append((OP_DELETE, start) if _is_key(start, end) else (OP_DELETE_RANGE, start, end))
         self._deleted.append(own)
         self.changed.append(own)
-        return partial(_was_deleted, request, own, len(left))
+        return partial(_delete_response, request, own, len(left))
 
     def _txn(self, request: TxnRequest) -> _Response:
         if self._nested:
             raise unimplemented("transactions nested more than one level deep")
         before = (*self._before, *self.changed)
         compared = comparisons(request.compare)
-        then = _List(request.success, before, nested=True)
-        otherwise = _List(request.failure, before, nested=True)
+        then = _Branch(request.success, before, nested=True)
+        otherwise = _Branch(request.failure, before, nested=True)
         reads = bool(then.reads or otherwise.reads)
         writes = not reads or bool(then.writes or otherwise.writes)
         # In two halves, which take the same list: nothing has changed when they compare.
@@ -178,11 +178,11 @@ class _List:
         if writes:
             self.writes.append((OP_TXN, compared, tuple(then.writes), tuple(otherwise.writes)))
         self.changed += (*then.changed, *otherwise.changed)
-        return partial(_was_carried_out, then, otherwise, reads, writes)
+        return partial(_txn_response, then, otherwise, reads, writes)
 
 
 def check_put(request: PutRequest) -> None:
-    """Raises EtcdError, TooLarge for what cannot be put."""
+    """Validate a put. Raises EtcdError, TooLarge."""
     span(request.key, b"")
     if request.ignore_value and request.value:
         raise EtcdError(*VALUE_PROVIDED)
@@ -200,26 +200,26 @@ def _is_key(start: bytes, end: bytes | None) -> bool:
     return end == successor(start)
 
 
-def _read(of: Span, limit: int = 0, *, falls: bool = False) -> Step:
+def _read(of: Span, limit: int = 0, *, descending: bool = False) -> Step:
     """A step that reads a range, `limit` records of it unless that is 0."""
-    return (STEP_GET, of[0]) if _is_key(*of) else (STEP_RANGE, *of, limit, int(falls))
+    return (STEP_GET, of[0]) if _is_key(*of) else (STEP_RANGE, *of, limit, int(descending))
 
 
 async def _records(of: Span, answer: Any) -> tuple[int, list[KeyValue], bool]:
-    """What it found: the number of keys in the range, records, and whether there are more."""
+    """The result of a range step: the number of keys in the range, the records, and whether there are more."""
     if not _is_key(*of):
         count, rows, more = answer
         return count, await slices.each(lambda row: key_value(row[0], row[1:]), rows, weight=2), more
     return (0, [], False) if answer is None else (1, [key_value(of[0], answer)], False)
 
 
-def _meet(one: Span, other: Span) -> bool:
+def _overlap(one: Span, other: Span) -> bool:
     return (one[1] is None or other[0] < one[1]) and (other[1] is None or one[0] < other[1])
 
 
-def _without(one: Span, other: Span) -> Iterator[Span]:
-    """What is left of `one`."""
-    if not _meet(one, other):
+def _subtract(one: Span, other: Span) -> Iterator[Span]:
+    """The parts of span `one` outside `other`."""
+    if not _overlap(one, other):
         yield one
         return
     if one[0] < other[0]:
@@ -232,8 +232,9 @@ def _without(one: Span, other: Span) -> Iterator[Span]:
 
 
 class _Effects:
-    """How far the responses of one transaction have been made. `revision`: the last one, as etcd counts; `changes`:
-    whether the transaction has made it.
+    """The effects of a transaction's requests so far, while its responses are built.
+
+    `revision` is the latest revision in etcd's numbering; `changes` is whether this transaction created it.
     """
 
     def __init__(self, revision: int, *, changes: bool) -> None:
@@ -244,12 +245,12 @@ class _Effects:
         self._not_yet = changes
 
     def header(self, *, changed: bool = False) -> ResponseHeader:
-        """Of one response, which has nothing but a revision: the new one from the first change on."""
+        """The header of a nested response. It has only a revision: the new one from the first change on."""
         self._not_yet = self._not_yet and not changed
         return ResponseHeader(revision=self.revision - self._not_yet)
 
     def seen(self, found: list[KeyValue], of: Span) -> list[KeyValue]:
-        """What is in the range `of` by now, where `found` was before the transaction; in the order of the keys."""
+        """The current content of the range `of`, in key order, given its content `found` before the transaction."""
         before = {kv.key: kv for kv in found}
         now = {key: kv for key, kv in before.items() if not any(inside(key, each) for each in self.deletes)}
         for key, (request, version) in self.puts.items():
@@ -265,26 +266,28 @@ class _Effects:
         return [now[key] for key in sorted(now)]
 
 
-async def _ranged(
+async def _range_response(
     request: RangeRequest, own: Span, touched: bool, reads: Iterator[Any], _: Iterator[Any], effects: _Effects
 ) -> ResponseOp:
     count, found, more = await _records(own, next(reads))
     if touched:
         found = effects.seen(found, own)
         count = len(found)
-        if ranges.falls(request):
+        if ranges.descending(request):
             found.reverse()
     return ResponseOp(response_range=ranges.answer(request, effects.header(), found, count, more=more))
 
 
-async def _was_put(request: PutRequest, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects) -> ResponseOp:
+async def _put_response(
+    request: PutRequest, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects
+) -> ResponseOp:
     before = (await _records(span(request.key, b""), next(reads)))[1] if request.prev_kv else []
     effects.puts[request.key] = (request, next(writes))
     previous = before[0] if before else None
     return ResponseOp(response_put=PutResponse(header=effects.header(changed=True), prev_kv=previous))
 
 
-async def _was_deleted(
+async def _delete_response(
     request: DeleteRangeRequest, own: Span, steps: int, reads: Iterator[Any], writes: Iterator[Any], effects: _Effects
 ) -> ResponseOp:
     previous = effects.seen((await _records(own, next(reads)))[1], own) if request.prev_kv else []
@@ -294,9 +297,9 @@ async def _was_deleted(
     return ResponseOp(response_delete_range=DeleteRangeResponse(header=header, deleted=deleted, prev_kvs=previous))
 
 
-async def _was_carried_out(
-    then: _List,
-    otherwise: _List,
+async def _txn_response(
+    then: _Branch,
+    otherwise: _Branch,
     has_reads: bool,
     has_writes: bool,
     reads: Iterator[Any],
@@ -316,12 +319,15 @@ async def _was_carried_out(
 
 
 class Plan:
-    """How the store carries out `request`, and what is answered then. Raises EtcdError, TooLarge, KeyTooLong."""
+    """Translates `request` into a transaction of the store, and its result into a response.
+
+    Raises EtcdError, TooLarge, KeyTooLong.
+    """
 
     def __init__(self, request: TxnRequest) -> None:
         if max(len(request.compare), len(request.success), len(request.failure)) > limits.TXN_OPS_MAX:
             raise EtcdError(*TOO_MANY_OPS)
-        self._then, self._otherwise = _List(request.success), _List(request.failure)
+        self._then, self._otherwise = _Branch(request.success), _Branch(request.failure)
         lists = (
             comparisons(request.compare),
             (*self._then.reads, *self._then.writes),
@@ -365,5 +371,5 @@ def _count(compared: Sequence[Any], then: Sequence[Step], otherwise: Sequence[St
 
 
 def _changes(answers: Iterable[Any]) -> bool:
-    """Whether anything was changed by the writes that were answered so: with versions and numbers of keys."""
+    """Whether these write results (versions and numbers of deleted keys) show any change."""
     return any(_changes(each[1]) if isinstance(each, tuple) else each for each in answers)

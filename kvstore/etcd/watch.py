@@ -4,10 +4,10 @@
    client that is cut off resumes after the last revision that it received.
 2. A client may stop reading for as long as it likes. Its watches continue from the history, and are cancelled as
    compacted if that no longer reaches them.
-3. etcd's watches can begin at exactly the revision that was compacted last, and report its changes; the store's
-   begin behind it. So that revision is read from the state that is left. What it has deleted may be forgotten there:
-   then the watch ends as one does that begins too early.
-4. To begin a watch takes no majority: it begins where this node is.
+3. etcd's watches can begin at exactly the revision that was compacted last, and report its changes; the store's begin
+   after it. So that revision is read from the state that is left. What it has deleted may be forgotten there: then the
+   watch ends as one does that begins too early.
+4. Starting a watch needs no majority: it starts at this node's applied revision.
 """
 
 import asyncio
@@ -32,8 +32,8 @@ from kvstore.util import slices
 
 _log = structlog.get_logger("kvstore.etcd")
 
-_OF_NONE: Final = -1
-"""The id in a response that is of no one watch."""
+_NO_WATCH_ID: Final = -1
+"""The watch id of a response that concerns no single watch."""
 
 _LEADER_CHECK_S: Final = 1.0
 _CHECKS_WITHOUT_LEADER: Final = 3
@@ -73,7 +73,7 @@ class _Stream:
     def __init__(self, service: Service, call: Call) -> None:
         self.service = service
         self.call = call
-        self._watches: dict[int, _Watched] = {}
+        self._watches: dict[int, _Watch] = {}
         self._next_id = 0
         self.responses: asyncio.Queue[_Response | EtcdError] = asyncio.Queue(limits.ETCD_WATCH_RESPONSES_MAX)
         self._progress: int | None = None
@@ -92,7 +92,7 @@ class _Stream:
         await self.put(EtcdError(*NO_LEADER))
 
     async def put(self, response: _Response | EtcdError) -> None:
-        """The next response, or why the stream ends."""
+        """Queue a response, or the error that ends the stream."""
         await self.responses.put(response)
 
     def close(self) -> None:
@@ -143,7 +143,7 @@ class _Stream:
         try:
             if request.start_revision < 0:
                 raise EtcdError(*COMPACTED)
-            watch = _Watched(self, number, request)
+            watch = _Watch(self, number, request)
             await watch.begin()
         except (EtcdError, KvError) as error:
             failed = of_error(error)
@@ -164,7 +164,7 @@ class _Stream:
     async def _refused(self, reason: str) -> None:
         header = self.service.header()
         await self.put(
-            WatchResponse(header=header, watch_id=_OF_NONE, created=True, canceled=True, cancel_reason=reason)
+            WatchResponse(header=header, watch_id=_NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
         )
 
     async def _cancel(self, number: int) -> None:
@@ -180,7 +180,7 @@ class _Stream:
         revision = self._progress
         if revision is not None and not self._behind:
             self._progress = None
-            await self.put(WatchResponse(header=self.service.header(revision), watch_id=_OF_NONE))
+            await self.put(WatchResponse(header=self.service.header(revision), watch_id=_NO_WATCH_ID))
 
     # -- called by watches
 
@@ -206,8 +206,8 @@ class _Stream:
         await self._report_progress()
 
 
-class _Watched:
-    """One watch. Raises EtcdError, KeyTooLong for what cannot be watched."""
+class _Watch:
+    """One watch. Raises EtcdError or KeyTooLong for an invalid request."""
 
     def __init__(self, stream: _Stream, number: int, request: WatchCreateRequest) -> None:
         self._stream = stream
@@ -260,7 +260,7 @@ class _Watched:
         return await self._store.watch(key, prefix=prefix, start=start, within=self._span, timeout_s=timeout_s)
 
     async def _changed(self, revision: int, deleted: Sequence[bytes]) -> list[Event]:
-        """What `revision` has changed, the last one that is compacted, in the order of the keys."""
+        """The changes of `revision`, the last compacted one, in key order."""
         events = await slices.each(lambda key: Event.create(revision, key, None, None), deleted)
         events += [event async for event in self._put(revision)]
         events.sort(key=lambda event: event.key)
@@ -335,8 +335,8 @@ class _Watched:
                 await self._open(found.revision)
 
     async def _send(self, events: Sequence[Event]) -> bool:
-        """Queues the events that pass the filters, in responses of about the size that they may have (rule 1). Returns
-        whether there were any.
+        """Queues the events that pass the filters, in responses of about the size that they may have, without splitting
+        a revision unmarked. Returns whether there were any.
         """
         request = self._request
         puts, deletes = (kind not in self._filters for kind in (request.NOPUT, request.NODELETE))

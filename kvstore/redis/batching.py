@@ -73,7 +73,7 @@ class _Waiting(Pending):
 
 
 class Batcher:
-    """Reads and writes of all connections, to the node and back. Bounded by the connections: one batch each."""
+    """Submits the reads and writes of all connections to the node. Each connection has at most one batch pending."""
 
     def __init__(self, layer: Service, loop: asyncio.AbstractEventLoop, meter: RedisMeter) -> None:
         self.layer = layer
@@ -84,7 +84,7 @@ class Batcher:
 
     @property
     def auth_revision(self) -> int:
-        """The present one; 0 while auth is not enabled."""
+        """The current auth revision; 0 while auth is disabled."""
         return self._gate.store.auth.revision if self._gate.enabled else 0
 
     async def auth_changed(self, seen: int) -> None:
@@ -95,8 +95,8 @@ class Batcher:
             )
 
     def checked(self, level: Level, op: Op) -> Op:
-        """`op` with the present auth revision, for what was checked in this very turn of the loop, or is the node's
-        own. At level ONE the check is that of the node which takes it in.
+        """`op` tagged with the current auth revision, for an operation that was authorized in this loop iteration or is
+        the node's own. At level ONE, only the accepting node's check applies.
         """
         gate = self._gate
         return checked(op, gate.store.auth.revision) if gate.enabled and level is not Level.ONE else op
@@ -113,8 +113,8 @@ class Batcher:
         waiting.submitting = False
 
     def write(self, level: Level, ops: Sequence[Op], done: Done) -> None:
-        """Calls `done` with what became of each of `ops`: no more than fit into one part (`limits.BATCH_PART_*`), or
-        there is one.
+        """Submit `ops` and call `done` with the outcome of each. They must fit into one part (`limits.BATCH_PART_*`),
+        unless there is only one.
         """
         waiting = _Waiting(self, "write", done)
         waiting.level, waiting.ops, waiting.count = level, ops, len(ops)
@@ -126,14 +126,14 @@ class Batcher:
         waiting.submitting = False
 
     async def freshened(self, level: Level) -> None:
-        """Waits for `fresh`. Raises KvError."""
+        """The awaitable form of `fresh`. Raises KvError."""
         future: asyncio.Future[KvError | None] = self.loop.create_future()
         self.fresh(level, future.set_result)
         if (failed := await future) is not None:
             raise failed
 
     async def written(self, level: Level, ops: Sequence[Op]) -> Sequence[Result]:
-        """Waits for `write`; never raises for one of them."""
+        """The awaitable form of `write`. A failed operation is returned, not raised."""
         future: asyncio.Future[Sequence[Result]] = self.loop.create_future()
         self.write(level, ops, future.set_result)
         return await future

@@ -52,9 +52,9 @@ class RedisClient:
         """Raises ValueError, BadCertificates."""
         self._host, self._port = parsed(address)
         self._first = first
-        self._new_line = lambda: _Line(reply_bytes_max)
+        self._new_line = lambda: _Connection(reply_bytes_max)
         self._context = None if tls is None else tls.context()
-        self._line: _Line | None = None
+        self._line: _Connection | None = None
 
     async def __aenter__(self) -> "RedisClient":
         return self
@@ -69,7 +69,7 @@ class RedisClient:
             self._line = None
 
     async def request(self, *commands: Command, timeout_s: float) -> list[Answer]:
-        """The answer to each; all commands leave together. `timeout_s` counts for everything."""
+        """Send the commands as one pipeline, and return the answer to each. `timeout_s` covers them all."""
         until = asyncio.get_running_loop().time() + timeout_s
         try:
             line = await self._connected(until)
@@ -84,7 +84,7 @@ class RedisClient:
             raise answer
         return answer
 
-    async def _connected(self, until: float) -> "_Line":
+    async def _connected(self, until: float) -> "_Connection":
         if self._line is not None and not self._line.lost:
             return self._line
         loop = asyncio.get_running_loop()
@@ -106,8 +106,8 @@ class _Refusal(Exception):
     """An error reply as received."""
 
 
-class _Line(asyncio.Protocol):
-    """One connection. `lost`: of no use any more."""
+class _Connection(asyncio.Protocol):
+    """One connection. `lost`: it can no longer be used."""
 
     def __init__(self, reply_bytes_max: int) -> None:
         self._reply_bytes_max = reply_bytes_max
@@ -127,7 +127,7 @@ class _Line(asyncio.Protocol):
         self._answers, self._wanted, self._bytes = [], len(commands), 0
         self._waiter = loop.create_future()
         self._transport.write(b"".join([hiredis.pack_command(command) for command in commands]))  # type: ignore[arg-type]
-        timer = loop.call_at(until, self._end_late)
+        timer = loop.call_at(until, self._on_timeout)
         try:
             await self._waiter
         except asyncio.CancelledError:
@@ -137,7 +137,7 @@ class _Line(asyncio.Protocol):
             timer.cancel()
             self._waiter = None
         answers = [
-            _understood(command, reply) if isinstance(reply, _Refusal) else reply
+            _to_exception(command, reply) if isinstance(reply, _Refusal) else reply
             for command, reply in zip(commands, self._answers, strict=False)
         ]
         return answers + [self._unanswered(command) for command in commands[len(answers) :]]
@@ -147,12 +147,12 @@ class _Line(asyncio.Protocol):
             return DeadlineExceeded("no answer in time", read=_only_reads(command))
         return ConnectionLost(f"the connection was lost before the reply arrived: {self._why}")
 
-    def _end_late(self) -> None:
+    def _on_timeout(self) -> None:
         self._late = True
         self.end("no answer in time")
 
     def end(self, why: str) -> None:
-        """Give it up."""
+        """Close the connection."""
         if not self.lost:
             self.lost, self._why = True, why
             self._transport.abort()
@@ -195,5 +195,5 @@ def _only_reads(command: Command) -> bool:
     return known is not None and known.only_reads
 
 
-def _understood(command: Command, refusal: _Refusal) -> KvError:
+def _to_exception(command: Command, refusal: _Refusal) -> KvError:
     return parse_error(str(refusal), read=_only_reads(command))

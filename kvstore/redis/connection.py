@@ -61,7 +61,7 @@ from kvstore.redis.replies import (
     wrong_number,
     wrong_type,
 )
-from kvstore.redis.requests import Broken, Refused, memory_of
+from kvstore.redis.requests import ProtocolError, Refused, memory_of
 from kvstore.redis.view import Call, Context, View
 from kvstore.util import slices
 
@@ -278,7 +278,7 @@ class Connection(asyncio.Protocol):
             item = queue[0]
             if type(item) is not list:
                 queue.popleft()
-                self._refuse(cast(Broken | Refused | EndOfInput, item))
+                self._refuse(cast(ProtocolError | Refused | EndOfInput, item))
                 continue
             command = BY_NAME.get(item[0]) or find(item[0])
             if session.plain:
@@ -304,7 +304,7 @@ class Connection(asyncio.Protocol):
             self._busy = True  # others have their turn first
             self.services.loop.call_soon(slices.call, self._resume, _COMMAND_ITEMS * limits.REDIS_RUN_COMMANDS_MAX)
 
-    def _refuse(self, item: Broken | Refused | EndOfInput) -> None:
+    def _refuse(self, item: ProtocolError | Refused | EndOfInput) -> None:
         if isinstance(item, EndOfInput):
             if self._deliveries.sent:
                 self._flush()
@@ -313,7 +313,7 @@ class Connection(asyncio.Protocol):
                 self.end()
             return
         self._count(_STRAY, item.reply)
-        if isinstance(item, Broken):
+        if isinstance(item, ProtocolError):
             self.end(item.reply)
             return
         self.session.abort_transaction()
@@ -335,7 +335,7 @@ class Connection(asyncio.Protocol):
     # -- batches
 
     def _read_batch(self, level: Level) -> None:
-        """The GETs that stand at the head of what waits."""
+        """The GETs that are at the head of the queue."""
         queue = self._queue
         keys = self._batch_keys
         keys.clear()
@@ -404,7 +404,7 @@ class Connection(asyncio.Protocol):
         self._resume()
 
     def _write_batch(self, level: Level) -> None:
-        """The SETs that stand at the head of what waits."""
+        """The SETs that are at the head of the queue."""
         queue = self._queue
         ops: list[Op] = []
         size = 0
@@ -486,7 +486,9 @@ class Connection(asyncio.Protocol):
     # -- what it may do
 
     def _check(self, command: Command | None, arguments: list[bytes]) -> None:
-        """Raises CommandError for what is refused before it is begun or queued. Gives keys their database's prefix."""
+        """Raises CommandError if the command is refused before it runs or is queued. Gives keys their database's
+        prefix.
+        """
         session = self.session
         if self.services.gate.enabled and (command is None or command.needs != "open"):
             self.permit(permissions.known)

@@ -13,7 +13,7 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.redis.command import Session
 from kvstore.redis.replies import Error, error_reply
-from kvstore.redis.requests import Broken, Item, Requests, memory_of
+from kvstore.redis.requests import Item, ProtocolError, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget
 
@@ -113,7 +113,7 @@ class Input:
             return
         self.queue.extend(commands)
         self.queued_bytes += sum(map(memory_of, commands))
-        if commands and type(commands[-1]) is Broken:
+        if commands and type(commands[-1]) is ProtocolError:
             self.unparsed.clear()
         if blocked := self._blocked_since_s is not None:
             self._retry_later()
@@ -161,5 +161,5 @@ class Input:
         """The error answers the first of the dropped commands; one that is running gets its own reply before."""
         self.close()
         self._session.end_transaction()
-        self.queue.append(Broken(reason.detail, "OVERLOADED"))
+        self.queue.append(ProtocolError(reason.detail, "OVERLOADED"))
         asyncio.get_running_loop().call_soon(self._on_commands)

@@ -38,29 +38,29 @@ class Glob:
         self._length = sum(map(len, pieces))
         self._first = _Piece(pieces[0])
         self._last = _Piece(pieces[-1]) if len(pieces) > 1 else None
-        self._between = [_Wanted(piece) for piece in pieces[1:-1] if piece]
+        self._between = [_SearchPiece(piece) for piece in pieces[1:-1] if piece]
 
     def matches(self, text: bytes) -> bool:
         """Whether the whole of `text` fits."""
         if self.exact:
             return text == self.prefix
-        if len(text) < self._length or not self._first.stands(text, 0):
+        if len(text) < self._length or not self._first.matches_at(text, 0):
             return False
         if self._last is None:
             return len(text) == self._length
         end = len(text) - self._last.length
-        if not self._last.stands(text, end):
+        if not self._last.matches_at(text, end):
             return False
         at = self._first.length
         for piece in self._between:
-            at = piece.behind(text, at, end)
+            at = piece.find_end(text, at, end)
             if at < 0:
                 return False
         return True
 
 
 class _Piece:
-    """What stands between two stars: for each byte, all that it may be."""
+    """The part of a pattern between two stars: the set of allowed bytes for each position."""
 
     __slots__ = ("_bytes", "_literal", "length")
 
@@ -69,25 +69,25 @@ class _Piece:
         self._bytes = members
         self._literal = b"".join(members) if all(len(each) == 1 for each in members) else None
 
-    def stands(self, text: bytes, at: int) -> bool:
-        """Whether it is at this place of `text`, behind which there is room for it."""
+    def matches_at(self, text: bytes, at: int) -> bool:
+        """Whether it matches `text` at offset `at`. The text must be long enough."""
         if self._literal is not None:
             return text.startswith(self._literal, at)
         return all(map(contains, self._bytes, text[at : at + self.length]))
 
 
-class _Wanted(_Piece):
-    """One that may stand anywhere."""
+class _SearchPiece(_Piece):
+    """A piece that may match at any offset."""
 
     __slots__ = ("_fits", "_whole")
 
     def __init__(self, members: Sequence[bytes]) -> None:
         super().__init__(members)
         self._whole = 1 << (self.length - 1)
-        self._fits = _places(members) if self._literal is None else []
+        self._fits = _position_masks(members) if self._literal is None else []
 
-    def behind(self, text: bytes, start: int, end: int) -> int:
-        """The place behind its first one in `text[start:end]`, -1 if there is none."""
+    def find_end(self, text: bytes, start: int, end: int) -> int:
+        """The end offset of its first match in `text[start:end]`; -1 if there is none."""
         if self._literal is not None:
             at = text.find(self._literal, start, end)
             return at if at < 0 else at + self.length
@@ -100,8 +100,8 @@ class _Wanted(_Piece):
         return -1
 
 
-def _places(members: Sequence[bytes]) -> list[int]:
-    """For each byte the places where it may stand, a bit for each."""
+def _position_masks(members: Sequence[bytes]) -> list[int]:
+    """For each byte value, a bit mask of the positions that allow it."""
     places: dict[bytes, int] = {}
     for place, some in enumerate(members):
         places[some] = places.get(some, 0) | 1 << place
@@ -116,7 +116,7 @@ def _places(members: Sequence[bytes]) -> list[int]:
 
 
 def _pieces(pattern: bytes) -> Iterator[list[bytes]]:
-    """What stands between the stars: for each byte that is matched, all that it may be."""
+    """Split a pattern at its stars. Each piece lists the allowed bytes for each position."""
     piece: list[bytes] = []
     place = 0
     while place < len(pattern):
@@ -139,7 +139,7 @@ def _pieces(pattern: bytes) -> Iterator[list[bytes]]:
 
 
 def _members(pattern: bytes, place: int) -> tuple[bytes, int]:
-    """What `[` begins, and where it ends. Without `]` it goes on to the end."""
+    """The bytes of the character class that `[` opens, and its end. Without `]` it extends to the pattern's end."""
     negated = place < len(pattern) and pattern[place] == _NOT
     place += negated
     members: set[int] = set()

@@ -129,11 +129,11 @@ class Stepwise(NamedTuple):
 
 
 class _NilArray:
-    """The only one is NIL_ARRAY."""
+    """The type of NIL_ARRAY."""
 
 
 class _NoReply:
-    """The only one is NO_REPLY."""
+    """The type of NO_REPLY."""
 
 
 NIL_ARRAY: Final = _NilArray()
@@ -350,17 +350,17 @@ class CommandError(Exception):
 
 
 def wrong_number(command: str) -> CommandError:
-    """What Redis says of too many or too few arguments."""
+    """Redis' error for a wrong number of arguments."""
     return CommandError(f"wrong number of arguments for '{command}' command")
 
 
 def syntax_error() -> CommandError:
-    """What Redis says of options that it cannot read."""
+    """Redis' error for invalid options."""
     return CommandError("syntax error")
 
 
 def too_large(text: str) -> CommandError:
-    """Something above its bound."""
+    """The error for something that exceeds a limit."""
     return CommandError(text, "TOOLARGE")
 
 
@@ -409,36 +409,36 @@ _STEP_ERRORS: Final = {
 LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed messages; subscribe again")
 
 
-def error_reply(failed: KvError, *, read: bool = False) -> Error:
-    """The reply for `failed`. `read`: it is known that nothing was to be changed."""
-    failed.__traceback__ = None  # the frames that it came through may hold it, too, and what was to be written
-    return error(prefix_of(failed, read=read), _text(failed))
+def error_reply(failure: KvError, *, read: bool = False) -> Error:
+    """The reply for `failure`. `read`: it is known that nothing was to be changed."""
+    failure.__traceback__ = None  # the frames that it came through may hold it, too, and what was to be written
+    return error(prefix_of(failure, read=read), _text(failure))
 
 
-def prefix_of(failed: KvError, *, read: bool = False) -> str:
-    """The first word of the reply for `failed`."""
+def prefix_of(failure: KvError, *, read: bool = False) -> str:
+    """The first word of the reply for `failure`."""
     if read:
-        return PREFIXES.get(type(failed), "INTERNAL")
-    if failed.outcome == "unknown":
+        return PREFIXES.get(type(failure), "INTERNAL")
+    if failure.outcome == "unknown":
         return UNKNOWN_OUTCOME
-    if failed.outcome == "committed":
+    if failure.outcome == "committed":
         return LEVEL_NOT_MET
-    return PREFIXES.get(type(failed), "INTERNAL")
+    return PREFIXES.get(type(failure), "INTERNAL")
 
 
-def _text(failed: KvError) -> str:
+def _text(failure: KvError) -> str:
     known = [
         f"{name} {value}"
         for name, value in (
-            ("level", failed.level),
-            ("leader", failed.leader),
-            ("required", failed.required),
-            ("acked", failed.acked),
-            ("missing", ",".join(failed.missing) or None),
+            ("level", failure.level),
+            ("leader", failure.leader),
+            ("required", failure.required),
+            ("acked", failure.acked),
+            ("missing", ",".join(failure.missing) or None),
         )
         if value is not None
     ]
-    return f"{failed.detail} ({', '.join(known)})" if known else failed.detail
+    return f"{failure.detail} ({', '.join(known)})" if known else failure.detail
 
 
 def status_of(prefix: str) -> int:

@@ -1,4 +1,4 @@
-"""Commands out of the bytes of a connection. Pure.
+"""Parses the bytes of a connection into commands. Pure.
 
 A short command with one argument or two, which is most of what comes, is taken apart at its line ends.
 
@@ -47,21 +47,21 @@ _SHORT_BYTES_MAX: Final = len(_LENGTHS) - 1
 _DOLLAR: Final = b"$"
 
 
-class Broken:
-    """What cannot be read: the connection ends with `reply`."""
+class ProtocolError:
+    """Input that cannot be parsed. The connection is closed after `reply`."""
 
     def __init__(self, text: str, prefix: str = "ERR") -> None:
         self.reply = error(prefix, text)
 
 
 class Refused:
-    """A command that was not taken in: `reply` is its answer."""
+    """A command that was discarded while parsing; `reply` is its answer."""
 
     def __init__(self, reply: Error) -> None:
         self.reply = reply
 
 
-Item = Command | Broken | Refused
+Item = Command | ProtocolError | Refused
 
 
 def memory_of(item: Item) -> int:
@@ -76,7 +76,7 @@ class Requests:
 
     def __init__(self, admit: Callable[[int], bool | Error]) -> None:
         self._reader = hiredis.Reader()
-        self._exact = _Exact(admit)
+        self._exact = _IncrementalParser(admit)
 
     @property
     def waiting(self) -> int:
@@ -84,10 +84,10 @@ class Requests:
         return self._exact.waiting
 
     def take(self, data: bytes) -> list[Item]:
-        """The commands that `data` completes. Nothing may be given behind a Broken."""
-        if self._exact.idle and len(data) <= _SHORT_BYTES_MAX and (single := _single(data)) is not None:
+        """The commands that `data` completes. Must not be called again after a ProtocolError."""
+        if self._exact.idle and len(data) <= _SHORT_BYTES_MAX and (single := _parse_short_command(data)) is not None:
             return [single]
-        if self._exact.idle and data[0] == _STAR and data.endswith(b"\r\n") and not _strange(data):
+        if self._exact.idle and data[0] == _STAR and data.endswith(b"\r\n") and not _may_be_huge_array(data):
             reader = self._reader
             try:
                 reader.feed(data)
@@ -103,7 +103,7 @@ class Requests:
         return self._exact.take(data)
 
 
-def _single(data: bytes) -> Command | None:
+def _parse_short_command(data: bytes) -> Command | None:
     """The command, if `data` is one with one argument or two that have no line ends in them, and nothing else."""
     parts = data.split(b"\r\n")
     lengths = _LENGTHS
@@ -123,8 +123,8 @@ def _single(data: bytes) -> Command | None:
     return command if whole else None
 
 
-def _strange(data: bytes) -> bool:
-    """Whether there is anything that hiredis might take for very many elements."""
+def _may_be_huge_array(data: bytes) -> bool:
+    """Whether `data` contains anything that hiredis might read as a huge element count."""
     if _MANY.search(data) is not None:
         return True
     # Searching costs more than looking whether there is anything to search for.
@@ -142,8 +142,8 @@ def _is_command(parsed: object) -> bool:
     return True
 
 
-class _Exact:
-    """Reads commands byte by byte where that is needed; holds at most one, within the bounds."""
+class _IncrementalParser:
+    """Parses commands piece by piece, enforcing the limits. Buffers at most one command."""
 
     def __init__(self, admit: Callable[[int], bool | Error]) -> None:
         self._admit = admit
@@ -175,7 +175,7 @@ class _Exact:
             item = self._step()
             if item is not None:
                 parsed.append(item)
-                if isinstance(item, Broken):
+                if isinstance(item, ProtocolError):
                     break
             elif before == (len(self._buffer), self._left, self._skip):
                 break  # nothing moves until more arrives
@@ -198,14 +198,14 @@ class _Exact:
 
     def _begin(self) -> Item | None:
         line = self._line(_HEADER_BYTES_MAX)
-        if line is None or isinstance(line, Broken):
+        if line is None or isinstance(line, ProtocolError):
             return line
-        count = _whole(line[1:])
+        count = _parse_decimal(line[1:])
         if count is None:
-            return Broken("Protocol error: invalid multibulk length")
+            return ProtocolError("Protocol error: invalid multibulk length")
         if count > limits.REDIS_ARGUMENTS_MAX:
             # Redis would take it. The client gets the reason, and the connection ends.
-            return Broken(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
+            return ProtocolError(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
         self._left = max(count, 0)
         return None
 
@@ -229,10 +229,10 @@ class _Exact:
             return self._overlong_header()
         head = bytes(self._buffer[:end])
         if head[:1] != _DOLLAR:
-            return Broken(f"Protocol error: expected '$', got {head[:1].decode('ascii', 'backslashreplace')!r}")
-        length = _whole(head[1:])
+            return ProtocolError(f"Protocol error: expected '$', got {head[:1].decode('ascii', 'backslashreplace')!r}")
+        length = _parse_decimal(head[1:])
         if length is None or length < 0:
-            return Broken("Protocol error: invalid bulk length")
+            return ProtocolError("Protocol error: invalid bulk length")
         whole = end + 2 + length + 2
         if self._refusal is None and not self._awaited:
             self._refusal = self._refused(length)
@@ -241,7 +241,7 @@ class _Exact:
         if self._refusal is not None:
             self._skipped += whole
             if self._skipped > limits.REDIS_SKIPPED_BYTES_MAX:
-                return Broken("Protocol error: invalid bulk length")
+                return ProtocolError("Protocol error: invalid bulk length")
             self._skip = whole
             return None
         if len(self._buffer) < whole:
@@ -275,34 +275,34 @@ class _Exact:
         self._arguments, self._size, self._refusal, self._skipped = [], 0, None, 0
         return done
 
-    def _overlong_header(self) -> Broken | None:
+    def _overlong_header(self) -> ProtocolError | None:
         if len(self._buffer) < _HEADER_BYTES_MAX:
             return None
-        return Broken("Protocol error: invalid bulk length")
+        return ProtocolError("Protocol error: invalid bulk length")
 
     def _inline(self) -> Item | None:
         line = self._line(limits.REDIS_INLINE_BYTES_MAX)
-        if line is None or isinstance(line, Broken):
+        if line is None or isinstance(line, ProtocolError):
             return line
-        words = _words(line)
+        words = _split_inline(line)
         if words is None:
-            return Broken("Protocol error: unbalanced quotes in request")
+            return ProtocolError("Protocol error: unbalanced quotes in request")
         if len(words) > limits.REDIS_ARGUMENTS_MAX:
-            return Broken(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
+            return ProtocolError(f"a command may have at most {limits.REDIS_ARGUMENTS_MAX:,} arguments", "TOOLARGE")
         return words or None
 
-    def _line(self, bytes_max: int) -> bytes | Broken | None:
+    def _line(self, bytes_max: int) -> bytes | ProtocolError | None:
         """The next line without its end, taken out."""
         end = self._buffer.find(b"\n", 0, bytes_max)
         if end < 0:
-            return Broken("Protocol error: too big inline request") if len(self._buffer) >= bytes_max else None
+            return ProtocolError("Protocol error: too big inline request") if len(self._buffer) >= bytes_max else None
         line = bytes(self._buffer[:end]).removesuffix(b"\r")
         del self._buffer[: end + 1]
         return line
 
 
-def _words(line: bytes) -> list[bytes] | None:
-    """The words of a line as one types it; what stands in quotes keeps its blanks. None where they do not match."""
+def _split_inline(line: bytes) -> list[bytes] | None:
+    """The words of an inline command; quoted words keep their spaces. None if the quotes are unbalanced."""
     words: list[bytes] = []
     line = line.strip()
     place = 0
@@ -321,7 +321,7 @@ def _unescaped(parsed: "re.Match[bytes]") -> bytes:
     return bytes((int(code[1:], 16),)) if len(code) == 3 else _NAMED.get(code, code)
 
 
-def _whole(digits: bytes) -> int | None:
+def _parse_decimal(digits: bytes) -> int | None:
     """A decimal number as RESP writes it, or None."""
     text = digits.removeprefix(b"-")
     if not text.isdigit() or len(text) > 18:

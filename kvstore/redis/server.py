@@ -67,11 +67,11 @@ class RedisServer:
         return self.listener.address
 
     def sessions(self) -> Collection[Session]:
-        """Of all connections."""
+        """The sessions of all connections."""
         return [connection.session for connection in self._connections]
 
     async def start(self) -> None:
-        """Listens. Raises OSError when the address cannot be had."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         table = {command.name: command for command in COMMANDS}
         services = self._services = Services(self._layer, loop, self._meter, table, self, self.sentinel)

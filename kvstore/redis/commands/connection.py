@@ -50,7 +50,7 @@ def ping(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def pure_ping(view: View, arguments: list[bytes]) -> Reply:
-    """The same in a transaction."""
+    """PING in a transaction."""
     if len(arguments) > 2:
         raise wrong_number("ping")
     return arguments[1] if len(arguments) == 2 else _PONG
@@ -62,7 +62,7 @@ def echo(client: Client, arguments: list[bytes]) -> Reply:
 
 
 def pure_echo(view: View, arguments: list[bytes]) -> Reply:
-    """The same in a transaction."""
+    """ECHO in a transaction."""
     return arguments[1]
 
 

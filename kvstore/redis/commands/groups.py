@@ -77,9 +77,9 @@ async def xreadgroup(client: Client, arguments: list[bytes]) -> Reply:
     given: dict[bytes, Delivered] = {}
     try:
         for name, event in after.items():
-            given[name] = await _own(client, options, name, event)
+            given[name] = await _read_pending(client, options, name, event)
         if new:
-            given |= await _new(client, options, new, wait=not after)
+            given |= await _read_new(client, options, new, wait=not after)
     except StreamNotFound:
         await _no_group(client, options)
     return by_stream(client, [(name, _events_reply(given[name].events)) for name in wanted if name in given])
@@ -92,8 +92,8 @@ def _events_reply(events: Sequence[Any]) -> Reply:
     return part(slice(None)) if len(events) <= limits.SLICE_ITEMS_MAX else Paged(len(events), part, weight=2)
 
 
-async def _own(client: Client, options: ReadOptions, name: bytes, after: EventId) -> Delivered:
-    """What the consumer has pending behind `after`; if that is nothing, nothing is written to the log."""
+async def _read_pending(client: Client, options: ReadOptions, name: bytes, after: EventId) -> Delivered:
+    """The consumer's pending events after `after`. If there are none, nothing is written to the log."""
 
     def pending(stream: Stream | None) -> bool | None:
         group = None if stream is None else stream.groups.get(options.group)
@@ -117,7 +117,7 @@ async def _consumed(client: Client, op: Op) -> OpResult:
     return (await store_of(client).write(op, timeout_s=limits.REDIS_COMMAND_S_MAX)).result
 
 
-async def _new(client: Client, options: ReadOptions, names: list[bytes], *, wait: bool) -> dict[bytes, Delivered]:
+async def _read_new(client: Client, options: ReadOptions, names: list[bytes], *, wait: bool) -> dict[bytes, Delivered]:
     return await next_events(
         store_of(client),
         names,
@@ -157,7 +157,7 @@ def _queued_xack(view: View, arguments: list[bytes]) -> Reply:
     return view.acknowledge(arguments[1], arguments[2], ids_of(arguments[3:]))
 
 
-def _absent(key: bytes, group: bytes) -> CommandError:
+def _no_group_error(key: bytes, group: bytes) -> CommandError:
     return CommandError(f"No such key '{shown(key)}' or consumer group '{shown(group)}'", "NOGROUP")
 
 
@@ -192,7 +192,7 @@ async def xpending(client: Client, arguments: list[bytes]) -> Reply:
 def _group(stream: Stream | None, key: bytes, name: bytes) -> Group:
     result = None if stream is None else stream.groups.get(name)
     if result is None:
-        raise _absent(key, name)
+        raise _no_group_error(key, name)
     return result
 
 
@@ -208,7 +208,7 @@ def _xclaim(arguments: list[bytes]) -> _Claim:
     [LASTID id]
     """
     _, key, group, consumer, least, *rest = arguments
-    idle_ms = _idle(least, "XCLAIM")
+    idle_ms = _parse_idle_ms(least, "XCLAIM")
     events = ids_of([*takewhile(lambda each: each[:1].isdigit(), rest)])
     del rest[: len(events)]
     given = ClaimOptions()
@@ -244,7 +244,7 @@ def _option(value: bytes, name: str) -> int:
         raise CommandError(f"Invalid {name} option argument for XCLAIM") from None
 
 
-def _idle(written: bytes, command: str) -> int:
+def _parse_idle_ms(written: bytes, command: str) -> int:
     try:
         return max(integer(written), 0)
     except CommandError:
@@ -258,7 +258,7 @@ def _claimed(events: Sequence[Any], *, alone: bool) -> Reply:
 def _xautoclaim(arguments: list[bytes]) -> _Claim:
     """XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]"""
     _, key, group, consumer, least, start, *rest = arguments
-    idle_ms, first = _idle(least, "XAUTOCLAIM"), bound(start, end=False)
+    idle_ms, first = _parse_idle_ms(least, "XAUTOCLAIM"), bound(start, end=False)
     count, alone = _COUNT_DEFAULT, 0
     while rest:
         name = upper(rest.pop(0))
@@ -301,7 +301,7 @@ async def xgroup(client: Client, arguments: list[bytes]) -> Reply:
     key, group = arguments[2:4]
     try:
         if action in ("CREATE", "SETID"):
-            return await _placed(client, action, arguments)
+            return await _set_position(client, action, arguments)
         if action == "DESTROY":
             return (await change(client, commands.stream(GROUP_DESTROY, key, group))).version
         kind = CONSUMER_CREATE if action == "CREATECONSUMER" else CONSUMER_DELETE
@@ -321,7 +321,7 @@ def _no_key() -> CommandError:
     )
 
 
-async def _placed(client: Client, action: str, arguments: list[bytes]) -> Reply:
+async def _set_position(client: Client, action: str, arguments: list[bytes]) -> Reply:
     key, group, start, *rest = arguments[2:]
     make, read = 0, UNKNOWN
     while rest:
@@ -352,7 +352,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
         try:
             return shape(unpack_delivered((await _consumed(client, op)).detail))
         except StreamNotFound:
-            raise _absent(*arguments[1:3]) from None
+            raise _no_group_error(*arguments[1:3]) from None
 
     def pure(view: View, arguments: list[bytes]) -> Reply:
         op, shape = parse(arguments)
@@ -361,7 +361,7 @@ def _claim_row(name: str, parse: Callable[[list[bytes]], _Claim], summary: str, 
 
         def reply(result: OpResult) -> Reply:
             if result.status == STREAM_NOT_FOUND:
-                raise _absent(*arguments[1:3])
+                raise _no_group_error(*arguments[1:3])
             return shape(unpack_delivered(result.detail))
 
         return as_step(view, op, reply)

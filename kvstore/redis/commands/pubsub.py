@@ -70,7 +70,7 @@ def _watched_by_channel(channel: bytes) -> tuple[bytes, bool]:
         return key, False
     if channel in (EVENT + SET, EVENT + DEL):
         return b"", True
-    raise _strange(channel)
+    raise _unknown_channel_error(channel)
 
 
 def _watched_by_pattern(pattern: bytes, head: bytes) -> bytes:
@@ -80,10 +80,10 @@ def _watched_by_pattern(pattern: bytes, head: bytes) -> bytes:
     # It may begin with a star in the place of more: then all keys are watched, and the channel decides.
     if any(channel.startswith(head) for channel in (SPACE, EVENT + SET, EVENT + DEL)):
         return b""
-    raise _strange(pattern)
+    raise _unknown_channel_error(pattern)
 
 
-def _strange(channel: bytes) -> CommandError:
+def _unknown_channel_error(channel: bytes) -> CommandError:
     shown = channel[:64].decode("ascii", "backslashreplace")
     return CommandError(
         f"'{shown}' is not a keyspace channel of this store; "
@@ -92,7 +92,7 @@ def _strange(channel: bytes) -> CommandError:
 
 
 def by_channel(channel: bytes) -> Topic:
-    """What a channel is about. Raises CommandError."""
+    """The topic of a keyspace channel. Raises CommandError."""
 
     def messages(change: Change) -> list[Push]:
         return [Push([b"message", name, message]) for name, message in channels_of(change) if name == channel]
@@ -101,7 +101,7 @@ def by_channel(channel: bytes) -> Topic:
 
 
 def by_pattern(pattern: bytes) -> Topic:
-    """What a pattern of channels is about. Raises CommandError."""
+    """The topic of a pattern of keyspace channels. Raises CommandError."""
     if len(pattern) > len(SPACE) + limits.REDIS_PATTERN_BYTES_MAX:
         raise too_large(f"a pattern may have at most {limits.REDIS_PATTERN_BYTES_MAX:,} bytes")
     glob = Glob(pattern)
@@ -140,11 +140,11 @@ class Listener:
             while True:
                 changes = await self._watch.changes(loop.time() + limits.WATCH_PROGRESS_S)
                 if not isinstance(changes, list):
-                    client.end(self._refusal() or _ended(changes.why))
+                    client.end(self._refusal() or _closing_error(changes.why))
                     return
                 if not changes and store.ready() is not None:
                     # Cut off from the leader, this node would stay silent forever.
-                    client.end(_ended("closed"))
+                    client.end(_closing_error("closed"))
                     return
                 async for part in slices.split(changes, weight=_CHANGE_ITEMS, size=_change_size):
                     if not self._watch.allowed():
@@ -162,7 +162,7 @@ class Listener:
             self._watch.close()
 
 
-def _ended(why: str) -> Error | None:
+def _closing_error(why: str) -> Error | None:
     """Client libraries subscribe again after a lost connection, but not after an error."""
     return None if why == "closed" else LAGGED
 

@@ -79,7 +79,7 @@ async def read_stream(client: Client, name: bytes, read: Callable[[Stream | None
 
 
 async def check_are_streams(client: Client, names: Sequence[bytes]) -> None:
-    """Raises CommandError if one of `names` holds another type, and no stream beside it."""
+    """Raises CommandError if one of `names` holds another type, and no stream of the same name."""
 
     def other_type() -> bool:
         machine = client.services.store.machine
@@ -108,7 +108,7 @@ def as_step(view: View, op: Op, shape: Callable[[OpResult], Reply]) -> Reply:
 
 
 def shown(name: bytes) -> str:
-    """A name as part of a message."""
+    """`name` as text for an error message."""
     return name[:128].decode("utf-8", "backslashreplace")
 
 
@@ -116,7 +116,7 @@ def shown(name: bytes) -> str:
 
 
 def id_of(written: bytes, sequence: int = 0) -> EventId:
-    """An argument that is an event's id. Raises CommandError."""
+    """Parse an event id. Raises CommandError."""
     try:
         return parse_id(written, sequence)
     except BadEventId:
@@ -124,14 +124,14 @@ def id_of(written: bytes, sequence: int = 0) -> EventId:
 
 
 def ids_of(written: Sequence[bytes]) -> tuple[EventId, ...]:
-    """Arguments that are ids. Raises CommandError."""
+    """Parse event ids. Raises CommandError."""
     if len(written) > limits.EVENTS_AT_ONCE_MAX:
         raise too_large(f"a command names {limits.EVENTS_AT_ONCE_MAX:,} events at most")
     return tuple(map(id_of, written))
 
 
 def bound(written: bytes, *, end: bool) -> EventId:
-    """One end of a range: `-`, `+`, an id, or `(` in front of one that does not belong to it."""
+    """Parse one end of a range: `-`, `+`, an id, or `(` and an id for an exclusive bound."""
     if written in (b"-", b"+"):
         return FIRST_ID if written == b"-" else LAST_ID
     if not written.startswith(b"("):
@@ -144,7 +144,9 @@ def bound(written: bytes, *, end: bool) -> EventId:
 
 
 def _trim(arguments: Sequence[bytes], first: int, *, alone: bool) -> tuple[Trim | None, int, bool]:
-    """Options of XADD and XTRIM from place `first` on: (trim, the place behind them, whether NOMKSTREAM was given)."""
+    """Parse the options of XADD and XTRIM from position `first`: (trim, next position, whether NOMKSTREAM
+    was given).
+    """
     trim: Trim | None = None
     place, must_exist, limit, about = first, False, -1, False
     while place < len(arguments):
@@ -187,7 +189,7 @@ def _pairs(fields: Sequence[bytes]) -> list[bytes]:
 
 
 def event_reply(event: Event | EventId) -> Reply:
-    """An event as replies have it; of a deleted one, only its id."""
+    """The reply for an event; only the id for a deleted one."""
     return [show_id(event.id), _pairs(event.fields)] if isinstance(event, Event) else [show_id(event), NIL_ARRAY]
 
 
@@ -203,15 +205,15 @@ def _events_reply(records: Iterable[bytes]) -> Reply:
 
 
 def count_of(written: bytes) -> int:
-    """An argument that says how many, within the bound on that. Raises CommandError."""
+    """Parse a count, within the limit on counts. Raises CommandError."""
     return min(max(integer(written), 0), limits.EVENTS_AT_ONCE_MAX)
 
 
 # Events.
 
 
-def _added(arguments: Sequence[bytes]) -> tuple[bytes, bytes, Trim | None, int]:
-    """What STREAM_ADD takes, out of the arguments of XADD. Raises CommandError."""
+def _parse_xadd(arguments: Sequence[bytes]) -> tuple[bytes, bytes, Trim | None, int]:
+    """The arguments of STREAM_ADD, from those of XADD. Raises CommandError."""
     trim, place, must_exist = _trim(arguments, 2, alone=False)
     fields = arguments[place + 1 :]
     if place >= len(arguments) or not fields or len(fields) % 2:
@@ -233,7 +235,7 @@ def _added(arguments: Sequence[bytes]) -> tuple[bytes, bytes, Trim | None, int]:
 async def xadd(client: Client, arguments: list[bytes]) -> Reply:
     """XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value..."""
     try:
-        result = await change(client, commands.stream(STREAM_ADD, arguments[1], *_added(arguments)))
+        result = await change(client, commands.stream(STREAM_ADD, arguments[1], *_parse_xadd(arguments)))
     except EventIdLow:
         if await read_stream(client, arguments[1], lambda stream: stream is not None and stream.last_id == LAST_ID):
             raise CommandError("The stream has exhausted the last possible ID, unable to add more items") from None
@@ -243,7 +245,7 @@ async def xadd(client: Client, arguments: list[bytes]) -> Reply:
 
 def xadd_in_script(view: View, arguments: list[bytes]) -> Reply:
     """A script needs the new id at once, so its milliseconds are those of this node's clock."""
-    wanted, *rest = _added(arguments)
+    wanted, *rest = _parse_xadd(arguments)
     if not wanted:
         stream = view.stream(arguments[1])
         now = SystemClock().wall_ms().to_bytes(8, "big")
@@ -314,7 +316,7 @@ class ReadOptions(NamedTuple):
 
 
 def _streams_at(arguments: Sequence[bytes]) -> int:
-    """The place behind STREAMS. Raises CommandError."""
+    """The position after STREAMS. Raises CommandError."""
     place = 1
     while place < len(arguments):
         name = upper(arguments[place])
@@ -488,11 +490,11 @@ def _stream_row(stream: Stream, rest: list[bytes]) -> Reply:
     count = count or limits.EVENTS_AT_ONCE_MAX
     return whole | {
         "entries": _events_reply(stream.records(FIRST_ID, LAST_ID, count, limits.REDIS_REPLY_BYTES_MAX)),
-        "groups": [_whole_group(stream, name, group, count) for name, group in sorted(stream.groups.items())],
+        "groups": [_full_group_row(stream, name, group, count) for name, group in sorted(stream.groups.items())],
     }
 
 
-def _whole_group(stream: Stream, name: bytes, group: Group, count: int) -> Reply:
+def _full_group_row(stream: Stream, name: bytes, group: Group, count: int) -> Reply:
     def pending(events: Iterable[EventId], *, with_consumer: bool) -> Reply:
         rows = ((event, group.pending[event]) for event in islice(events, count))
         return [[show_id(event), *row[0 if with_consumer else 1 :]] for event, row in rows]
@@ -601,7 +603,7 @@ COMMANDS: Final = (
         differs=_EXACT,
         needs_for=_xadd_needs,
         pure=lambda view, arguments: as_step(
-            view, commands.stream(STREAM_ADD, arguments[1], *_added(arguments)), _new_id
+            view, commands.stream(STREAM_ADD, arguments[1], *_parse_xadd(arguments)), _new_id
         ),
     ),
     _read_row("XRANGE", -4, _range_reader, "The events of a range.", _MANY),

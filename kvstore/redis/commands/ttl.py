@@ -18,5 +18,5 @@ def ttl_ms_of(amount: int, unit_ms: int, command: str) -> int:
 
 
 def invalid_time(command: str) -> CommandError:
-    """What Redis says of a time to live that cannot be one."""
+    """Redis' error for an invalid time to live."""
     return CommandError(f"invalid expire time in '{command}' command")

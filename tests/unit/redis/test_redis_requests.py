@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore import limits
 from kvstore.redis import requests
 from kvstore.redis.replies import error
-from kvstore.redis.requests import Broken, Refused, Requests
+from kvstore.redis.requests import ProtocolError, Refused, Requests
 
 
 def always_room(size: int) -> bool:
@@ -68,7 +68,7 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
     found: list[requests.Item] = []
     for byte in data:
         found += pieces.take(bytes((byte,)))
-        if found and isinstance(found[-1], Broken):
+        if found and isinstance(found[-1], ProtocolError):
             break
     assert replies_of(Requests(always_room).take(data) if data else []) == replies_of(found)
 
@@ -91,7 +91,7 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
 )
 def test_words_and_quotes_are_those_of_redis(line: bytes, words: list[bytes] | None) -> None:
     (found,) = Requests(always_room).take(line + b"\r\n")
-    assert (None if isinstance(found, Broken) else found) == words
+    assert (None if isinstance(found, ProtocolError) else found) == words
 
 
 def test_empty_command_before_a_partial_one_is_skipped() -> None:
@@ -108,8 +108,8 @@ def test_any_bytes_are_read_or_refused(data: bytes, offsets: list[int]) -> None:
     for part in split_at(data, offsets):
         items = reader.take(part)
         for item in items:
-            assert isinstance(item, Broken | Refused) or all(type(each) is bytes for each in item)
-        if items and isinstance(items[-1], Broken):
+            assert isinstance(item, ProtocolError | Refused) or all(type(each) is bytes for each in item)
+        if items and isinstance(items[-1], ProtocolError):
             break
         assert reader.waiting <= len(data)
 
@@ -132,7 +132,7 @@ def test_replies_in_the_place_of_commands_are_refused() -> None:
         reader = Requests(always_room)
         data = b"*%d\r\n" % rng.randrange(1, 4) + b"".join(random_element(rng, 1) for _ in range(rng.randrange(1, 4)))
         for item in reader.take(data):
-            assert isinstance(item, Broken | Refused) or all(type(each) is bytes for each in item)
+            assert isinstance(item, ProtocolError | Refused) or all(type(each) is bytes for each in item)
 
 
 def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +175,7 @@ def test_inline_commands_are_parsed() -> None:
     assert reader.take(data) == [[b"PING"], [b"set", b"k", b'a "b\x00\n', b"c d"], [b"GET", b"k"]]
     assert reader.take(encode_command([b"GET", b"k"])) == [[b"GET", b"k"]]
     (broken,) = reader.take(b"SET k 'unfinished\n")
-    assert isinstance(broken, Broken)
+    assert isinstance(broken, ProtocolError)
 
 
 def test_oversized_command_is_refused_and_skipped() -> None:
@@ -202,7 +202,7 @@ def test_command_is_refused_when_buffer_budget_is_exhausted() -> None:
 def test_argument_too_large_to_skip_is_a_protocol_error() -> None:
     reader = Requests(always_room)
     (broken,) = reader.take(b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (limits.REDIS_SKIPPED_BYTES_MAX + 1))
-    assert isinstance(broken, Broken)
+    assert isinstance(broken, ProtocolError)
 
 
 def test_many_commands_in_random_chunks_are_all_parsed() -> None:
