@@ -121,7 +121,7 @@ class Grpc:
 class _CancellableCall:
     """A context manager around a stream or blocking call, which `end` can interrupt. `others` holds all open ones."""
 
-    def __init__(self, others: "set[_Lasting]", stream: Stream, deadline: float | None) -> None:
+    def __init__(self, others: "set[_CancellableCall]", stream: Stream, deadline: float | None) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._task = task
