@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from kvstore import limits
 from kvstore.http import connection
 from kvstore.http.server import HttpServer
 from kvstore.telemetry.metrics import Metrics
@@ -47,3 +48,10 @@ async def endpoint(store: MemoryStore) -> AsyncIterator[str]:
     await server.start()
     yield "http://{}:{}".format(*server.address)
     await server.close()
+
+
+@pytest.fixture
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shortens the client's pauses between retries, for tests that cause hundreds of them."""
+    monkeypatch.setattr(limits, "RETRY_BACKOFF_S_MIN", 0.001)
+    monkeypatch.setattr(limits, "RETRY_BACKOFF_S_MAX", 0.005)

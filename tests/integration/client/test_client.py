@@ -226,6 +226,7 @@ async def test_a_redirect_is_not_followed(endpoint: str, store: MemoryStore) -> 
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.usefixtures("short_backoff")
 async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore, seed: int) -> None:
     """Each writer increments its own counter, conditional on the revision that it last saw. A retry that was evaluated
     again would fail against its own write, and one that was applied again would count twice.
@@ -251,6 +252,7 @@ async def test_increments_over_a_flaky_link_are_applied_once(endpoint: str, stor
     assert store.revision == len(keys) * (increments + 1)
 
 
+@pytest.mark.usefixtures("short_backoff")
 async def test_level_one_writes_over_a_flaky_link_are_applied_once(endpoint: str, store: MemoryStore) -> None:
     async with flaky_proxy(endpoint, random.Random(4), 0.3) as bad, AsyncClient([bad], timeout_s=20) as client:
         results = [await client.put(b"k%d" % number, b"v", level="one") for number in range(100)]

@@ -392,6 +392,7 @@ class TestAutomaticBatching:
         store.gate.set()
 
     @pytest.mark.parametrize("seed", range(2))
+    @pytest.mark.usefixtures("short_backoff")
     async def test_increments_over_a_flaky_link_are_applied_once(
         self, endpoint: str, store: MemoryStore, seed: int
     ) -> None:

@@ -352,6 +352,7 @@ async def test_client_that_does_not_read_responses_is_dropped(
 
 
 async def test_a_silent_connection_is_closed(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_module, "_SWEEP_S", 0.05)
     conn, other = await node.connect(), await node.connect()
     assert (await conn.request("PUT", "/v1/kv/a", body=b"v")).status == 200
     assert node.server._connections is not None

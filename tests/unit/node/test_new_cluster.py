@@ -243,7 +243,7 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "empty", "text"])
-def test_a_damaged_backup_is_refused_and_nothing_is_made(tmp_path: Path, damage: str) -> None:
+def test_damaged_backup_is_refused_and_nothing_is_created(tmp_path: Path, damage: str) -> None:
     path = Path(write_backup(busy_machine(), tmp_path / "snapshots"))
     data = bytearray(path.read_bytes())
     for offset in range(0, len(data), 97) if damage == "flip" else [len(data) // 2]:

@@ -288,10 +288,10 @@ def test_high_write_rate_stays_exactly_once_with_few_results_kept() -> None:
 
 
 def test_idempotency_keys_are_refused_once_their_table_is_full() -> None:
-    machine = Machine()
+    machine = small_machine(idempotency_keys_max=950)
     taken = sum(
         result.status == APPLIED
-        for entry in range(1_010)
+        for entry in range(11)
         for result in apply(
             machine, *(put(b"k", b"", idempotency_token=b"%d/%d" % (entry, k)) for k in range(100)), at=5_000
         )

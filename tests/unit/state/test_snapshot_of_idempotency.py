@@ -16,7 +16,6 @@ from tests.support.store.machines import (
     apply,
     apply_hints,
     contents_of,
-    header_of,
     hint_delete,
     hint_put,
     load,
@@ -323,6 +322,7 @@ def test_invalid_rows_are_refused(kind: int, rows: list[Any]) -> None:
 
 
 FRAMES = list(populated_machine().snapshot())
+CONTENTS = contents_of(FRAMES)
 
 
 @st.composite
@@ -353,9 +353,9 @@ def check_damaged(frames: list[bytes]) -> None:
     # The loaded machine round-trips, and the keys' contents are unchanged.
     again = list(machine.snapshot())
     assert list(load(again).snapshot()) == again
-    (intact, found) = (contents_of(FRAMES), contents_of(again))
-    assert found["records"] == intact["records"]
-    assert found["tombstones"] == intact["tombstones"]
+    found = contents_of(again)
+    assert found["records"] == CONTENTS["records"]
+    assert found["tombstones"] == CONTENTS["tombstones"]
     for name in (
         "sessions",
         "idempotency_keys",
@@ -367,7 +367,7 @@ def check_damaged(frames: list[bytes]) -> None:
         "tombstones",
         "digest",
     ):
-        assert header_of(again)[name] == header_of(FRAMES)[name]
+        assert found["header"][name] == CONTENTS["header"][name]
 
 
 @given(frames=damaged_frames())
@@ -376,7 +376,7 @@ def test_damaged_frame_is_refused_or_loads_consistently(frames: list[bytes]) -> 
 
 
 @pytest.mark.parametrize("index", range(len(FRAMES)))
-def test_every_flipped_bit_is_refused_or_gives_a_sound_machine(index: int) -> None:
+def test_every_flipped_bit_is_refused_or_gives_a_consistent_machine(index: int) -> None:
     for position in range(len(FRAMES[index]) * 8):
         frame = bytearray(FRAMES[index])
         frame[position // 8] ^= 1 << position % 8

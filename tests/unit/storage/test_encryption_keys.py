@@ -44,7 +44,7 @@ def test_plain_as_first_key_writes_in_clear_and_keeps_keys(tmp_path: Path) -> No
     [
         ("", "no key"),
         ("plain\n", "no key"),
-        (line(1) + "plain\n", "first place"),
+        (line(1) + "plain\n", "only as the first key"),
         (line(1) + line(1), "twice"),
         (line(1) + line(1).replace("1 ", "2 ", 1), "twice"),
         (line(1).replace("1 ", "0 ", 1), "not a number"),
@@ -218,9 +218,7 @@ async def test_keys_in_use_survive_removal_from_the_key_file(tmp_path: Path, cap
     for _ in range(2):  # logged only once
         assert await fixture.rewrite(line(2)) == {"ok": 0, "failed": 1}
     assert fixture.vault.numbers == (1, 2)
-    assert "a start would be refused: files of this node still need a key that was removed: key 1" in str(
-        fixture.problem
-    )
+    assert "a restart would fail: files of this node still need a key that was removed: key 1" in str(fixture.problem)
     await fixture.rewrite(line(2), line(1))
     assert fixture.problem is None
     assert await fixture.rewrite("nonsense") == {"ok": 0, "failed": 2}

@@ -64,7 +64,7 @@ def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: li
         complete = bisect_right(ends, size)
         assert opened.entries == journal.entries[: 1 + complete], size
         assert opened.term == (1 if size >= term_end else 0)
-        opened.append(b"\0goes on", opened.entries[-1][1] + 1, 1)
+        opened.append(b"\0the next", opened.entries[-1][1] + 1, 1)
         opened.sync()
         if size % 64 == 0:
             assert open_journal(found.after_crash(LOST)).entries == opened.entries
