@@ -243,10 +243,10 @@ class Server:
         if config.audit_log:
             audit = AuditLog(config.audit_log, config.audit_kinds, config.name)
             self._closers.append(audit.close)
-            monitoring.audit(self._metrics, audit)
+            monitoring.publish_audit(self._metrics, audit)
         authenticator = protocols.authenticator(config, self._node, self._node.clock, audit)
         self._closers.append(authenticator.close)
-        monitoring.guard(self._metrics, self._node, authenticator)
+        monitoring.publish_auth(self._metrics, self._node, authenticator)
         if config.auth_required and awaits_auth(self._node.auth):
             password = first_start.read_root_password(config.root_password_file)
             self._run_until_closed(
@@ -255,7 +255,7 @@ class Server:
         return authenticator
 
     def _start_certificate_reloads(self, tls: CertificateReloader) -> None:
-        monitoring.tls(self._metrics, tls)
+        monitoring.publish_tls(self._metrics, tls)
         self._closers.append(tls.close)
         self._reloaders.append(tls.refresh_now)
         tls.on_problem = partial(_set_alarm, self._node, CERTIFICATES)
@@ -268,7 +268,7 @@ class Server:
         keys.start()
         self._closers.append(keys.close)
         self._reloaders.append(keys.refresh_now)
-        monitoring.keys(self._metrics, vault, keys, node)
+        monitoring.publish_keys(self._metrics, vault, keys, node)
 
     async def _start_protocols(self, identity: Identity, gate: Authenticator, tls: CertificateReloader | None) -> str:
         """Listens for clients. Returns the URL of the etcd API, empty without one."""
@@ -317,8 +317,8 @@ class Server:
             on_incoming=peers.peer_connected,
             keepalive=node.engine.keepalive,
         )
-        monitoring.node(self._metrics, node, transport, identity.cluster_id)
-        monitoring.disk(self._metrics, node, config)
+        monitoring.publish_node(self._metrics, node, transport, identity.cluster_id)
+        monitoring.publish_disk(self._metrics, node, config)
         node.start(transport, http_url)
         if config.data_bytes_max:
             node.quota.bytes_max = config.data_bytes_max
@@ -331,12 +331,12 @@ class Server:
     def _start_background_work(self, identity: Identity, vault: Vault, tls: CertificateReloader | None) -> None:
         node = self._node
         monitor = Monitor(node, self._loop, tls)
-        monitoring.monitor(self._metrics, monitor)
+        monitoring.publish_monitor(self._metrics, monitor)
         jobs: list[Monitor | Recording | LoopLag | ScheduledBackups]
         jobs = [monitor, Recording(self._metrics), LoopLag(self._loop, self._metrics)]
         if self._config.backup_dir:
             backups = _scheduled_backups(self._config, node, identity, vault)
-            monitoring.backups(self._metrics, backups)
+            monitoring.publish_backups(self._metrics, backups)
             jobs.append(backups)
         for job in jobs:
             job.start()

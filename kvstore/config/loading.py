@@ -1,4 +1,4 @@
-"""Settings from their four sources, checked as a whole; and the page that explains them."""
+"""Loads and validates the settings from their four sources, and generates their reference page."""
 
 import difflib
 import os
@@ -27,14 +27,14 @@ _TABLE_ALIKE: Final = 0.85
 
 
 class ConfigError(LocalError):
-    """A setting that cannot be used: says which, where it was given, and what is expected. Wrong usage: exit 2."""
+    """An invalid setting. The message names it, its source, and what is expected. Exit code 2."""
 
     exit_code: ClassVar[int] = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
-    """What `kv serve` runs with: one field for each row of SETTINGS, of the type its parser gives. Made by `load`."""
+    """The settings of `kv serve`, as `load` returns them: one parsed field for each row of SETTINGS."""
 
     name: str
     data_dir: str
@@ -120,7 +120,7 @@ class ServerConfig:
 
     @property
     def open_to_all(self) -> bool:
-        """Whether clients of other machines get in without a certificate, although there is TLS."""
+        """Whether remote clients are admitted without a certificate, although TLS is on."""
         listeners = [setting for setting, _ in self._reachable() if setting != "listen_peer"]
         return self.tls and self.tls_client_auth != "required" and bool(listeners)
 
@@ -166,12 +166,12 @@ class ServerConfig:
                 raise ConfigError(f"advertise_{protocol}: has no effect without listen_{protocol}")
 
     def _reachable(self) -> list[tuple[str, Address]]:
-        """What other machines can reach."""
+        """The listeners that other machines can reach."""
         listeners = (*self._client_listeners(), ("listen_peer", self.listen_peer))
         return [(setting, at) for setting, at in listeners if not at.is_loopback]
 
     def _client_listeners(self) -> list[tuple[str, Address]]:
-        """Where clients are let in."""
+        """The listeners that accept clients."""
         listeners = (("listen", self.listen), ("listen_redis", self.listen_redis), ("listen_etcd", self.listen_etcd))
         return [(setting, at) for setting, at in listeners if at is not None]
 
@@ -281,7 +281,7 @@ def load_some(
 
 
 def _token_in(path: str, other: str) -> str:
-    """The token in a file; `other` is what was given without one. No message shows either."""
+    """The token in a file; `other` is a token that was given directly. Errors show neither."""
     if other:
         raise ConfigError("cluster_token_file: cannot be combined with cluster_token; give one of them")
     try:
@@ -322,7 +322,7 @@ def read_file(path: str) -> dict[str, Any]:
 
 def read_tables(path: str) -> dict[str, Any]:
     """A TOML file with settings: [serve] of a node, [client] of commands, each a table if it is there. Raises
-    ConfigError, also for tables that are meant to be one of these: what stands in them would say nothing.
+    ConfigError, also for a misspelled table name, whose settings would be ignored silently.
     """
     try:
         document = tomllib.loads(text_of(Path(os.path.expanduser(path)).read_bytes()))
@@ -348,7 +348,7 @@ def read_tables(path: str) -> dict[str, Any]:
 
 
 def _check_variables(env: Mapping[str, str]) -> None:
-    """Somebody who writes KV_PEER means KV_PEERS, and would get a cluster of one. Raises ConfigError."""
+    """Raises ConfigError for a misspelled variable: KV_PEER in place of KV_PEERS would start a cluster of one."""
     known = [setting.env for setting in SETTINGS]
     for name in sorted(env):
         if not env[name] or not name.startswith("KV_") or name in known:

@@ -48,17 +48,17 @@ class Setting(NamedTuple):
 
     @property
     def repeatable(self) -> bool:
-        """The flag may be given many times; its values then come as a sequence of text."""
+        """Whether the flag may be repeated; its values then arrive as a sequence of strings."""
         return isinstance(self.default, tuple)
 
     @property
     def is_switch(self) -> bool:
-        """The flag stands alone, without a value."""
+        """Whether the flag takes no value."""
         return isinstance(self.default, bool)
 
     @property
     def choices(self) -> tuple[str, ...]:
-        """The words that are allowed, if only some words are."""
+        """The allowed values, if the setting is an enumeration."""
         return tuple(self.kind.split("|")) if "|" in self.kind and not self.is_switch else ()
 
 

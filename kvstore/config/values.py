@@ -39,7 +39,7 @@ class Address(NamedTuple):
 
     @property
     def is_wildcard(self) -> bool:
-        """True for one to listen at, on every interface, that nobody can dial from elsewhere."""
+        """Whether this is a listen address for all interfaces, which other machines cannot dial."""
         try:
             return ipaddress.ip_address(self.host).is_unspecified
         except ValueError:
@@ -112,7 +112,7 @@ def _expand_home(path: str) -> str:
 
 
 def directory(value: Any) -> str:
-    """A path, not yet looked at; ~ is expanded."""
+    """A directory path with ~ expanded. It need not exist."""
     path = text(value)
     if not path or "\0" in path:
         raise ValueError(f"{path!r} is not a directory")
@@ -120,12 +120,12 @@ def directory(value: Any) -> str:
 
 
 def directory_or_none(value: Any) -> str:
-    """A path, or nothing at all."""
+    """A directory path, or empty."""
     return directory(value) if value else ""
 
 
 def file_or_none(value: Any) -> str:
-    """The path of a file, not yet looked at, or nothing at all."""
+    """A file path, or empty. The file need not exist."""
     path = text(value)
     if "\0" in path:
         raise ValueError(f"{path!r} is not a file")
@@ -133,7 +133,7 @@ def file_or_none(value: Any) -> str:
 
 
 def command_or_none(value: Any) -> str:
-    """A command with its arguments, quoted as a shell would have it, or nothing. The message does not show it."""
+    """A command line with shell quoting, or empty. Errors do not show it."""
     try:
         words = shlex.split(text(value))
     except ValueError:
@@ -159,12 +159,12 @@ def address_or_any_port(value: Any) -> Address:
 
 
 def address_or_none(value: Any) -> Address | None:
-    """Likewise, or nothing at all."""
+    """Like `address_or_any_port`, or empty."""
     return address_or_any_port(value) if value else None
 
 
 def advertised_address(value: Any) -> Address | None:
-    """HOST or HOST:PORT, or nothing at all. Without a port, the result has port 0."""
+    """HOST or HOST:PORT, or empty. Without a port, the result has port 0."""
     written = text(value)
     if not written:
         return None
@@ -179,7 +179,7 @@ def advertised_address(value: Any) -> Address | None:
 
 
 def url(written: object) -> str:
-    """http://HOST:PORT, or nothing at all. Raises ValueError."""
+    """http://HOST:PORT, or empty. Raises ValueError."""
     text = str(written)
     if text and not text.startswith(("http://", "https://")):
         raise ValueError(f"{text!r} is not a URL like http://127.0.0.1:8480")
@@ -187,14 +187,14 @@ def url(written: object) -> str:
 
 
 def token(value: Any) -> str:
-    """Bounded printable text. It may be a secret of its owner: the message never shows it."""
+    """Printable text of bounded length. It may be secret, so errors never show it."""
     if len(text(value)) > limits.CLUSTER_TOKEN_CHARS_MAX or not value.isprintable():
         raise ValueError(f"must be at most {limits.CLUSTER_TOKEN_CHARS_MAX} printable characters")
     return text(value)
 
 
 def _listed(value: Any, *, lower: bool = True) -> list[str]:
-    """Some words, in a list or between commas."""
+    """The words of a list or of comma-separated text."""
     given = value.split(",") if isinstance(value, str) else value
     if not isinstance(given, list | tuple):
         raise ValueError(f"{value!r} is not a list of words")
@@ -210,7 +210,7 @@ def master_names(value: Any) -> tuple[str, ...]:
 
 
 def words(known: Sequence[str]) -> Callable[[Any], tuple[str, ...]]:
-    """Some of `known`, in a list or between commas; none is allowed."""
+    """Some of `known`, as a list or comma-separated. May be empty."""
 
     def parse(value: Any) -> tuple[str, ...]:
         found = tuple(_listed(value))
@@ -222,7 +222,7 @@ def words(known: Sequence[str]) -> Callable[[Any], tuple[str, ...]]:
 
 
 def hosts(value: Any) -> tuple[str, ...]:
-    """Names of hosts, without ports; none is allowed."""
+    """Names of hosts, without ports. May be empty."""
     found = tuple(_listed(value))
     if wrong := [each for each in found if not _is_host(each)]:
         raise ValueError(f"{wrong[0]!r} is not the name of a host, without http:// and port")
@@ -230,7 +230,7 @@ def hosts(value: Any) -> tuple[str, ...]:
 
 
 def origins(value: Any) -> tuple[str, ...]:
-    """Origins as browsers send them: SCHEME://HOST, with a port if it is not the usual one; none is allowed."""
+    """Origins as browsers send them: SCHEME://HOST, with a port if it is not the usual one. May be empty."""
     found = []
     for each in _listed(value):
         origin = ORIGIN.fullmatch(each)
@@ -241,7 +241,7 @@ def origins(value: Any) -> tuple[str, ...]:
 
 
 def user_names(value: Any) -> tuple[str, ...]:
-    """Names of users, in a list or between commas; none is allowed."""
+    """Names of users, as a list or comma-separated. May be empty."""
     names = tuple(_listed(value, lower=False))
     if invalid := [each for each in names if not _USER_NAME.fullmatch(each)]:
         raise ValueError(f"{invalid[0]!r} is not the name of a user")
@@ -256,7 +256,7 @@ def audience(value: Any) -> str:
 
 
 def peers(value: Any) -> Mapping[str, Address]:
-    """NAME=HOST:PORT, several of them in a list or between commas; sorted by name, read-only."""
+    """NAME=HOST:PORT, several of them as a list or comma-separated; sorted by name, read-only."""
     items = [value] if isinstance(value, str) else value
     if not isinstance(items, list | tuple):
         raise ValueError(f"{value!r} is not a list of NAME=HOST:PORT")
@@ -272,7 +272,7 @@ def peers(value: Any) -> Mapping[str, Address]:
 
 
 def switch(value: Any) -> bool:
-    """True or false, also as the words people write for them."""
+    """A boolean, or a common word for one."""
     if isinstance(value, bool):
         return value
     if isinstance(value, str) and value.lower() in _TRUE + _FALSE:

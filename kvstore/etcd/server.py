@@ -23,11 +23,11 @@ from kvstore.etcd.metrics import EtcdMetrics, requests_of
 from kvstore.etcd.service import Call
 from kvstore.etcd.services import Services
 from kvstore.http import parse
-from kvstore.http.answer import JSON, NOT_GATHERED, Answer, StreamAnswer, content_type
+from kvstore.http.answer import JSON, NO_PROXY_BUFFERING, Answer, StreamAnswer, content_type
 from kvstore.http.connection import Connections, PlainConnection
 from kvstore.http.cross_origin import CrossOrigin, Request
+from kvstore.http.request import LongWaits, read_body
 from kvstore.http.request import Request as Http1Request
-from kvstore.http.request import Waiting, read_body
 from kvstore.http.routes import KNOWN, OPEN, Permission
 from kvstore.net.http2.frames import PREFACE
 from kvstore.net.http2.headers import encoded
@@ -93,7 +93,7 @@ class EtcdServer:
         self._shutdown_s = shutdown_s
         self._drain_s = drain_s
         self.budget = store.budget
-        self._waiting = Waiting()
+        self._waiting = LongWaits()
         self._connections: _Connections | None = None
         metrics.watch("kv_etcd_connections", lambda: self.listener.connections)
 
@@ -149,7 +149,9 @@ class EtcdServer:
         elif reply.parts is None:
             answer = Answer(reply.status, content_type(reply.content_type), reply.body)
         else:
-            answer = StreamAnswer(reply.status, _HEADERS + NOT_GATHERED, self._while_connected(request, reply.parts))
+            answer = StreamAnswer(
+                reply.status, _HEADERS + NO_PROXY_BUFFERING, self._while_connected(request, reply.parts)
+            )
         answer.request_id = request_id.encode()
         answer.headers += self._cross_origin.shared(request)
         # After a refusal the rest of the body may still be on its way, and must not be taken for a request.

@@ -3,8 +3,8 @@
 import sys
 from pathlib import Path
 
-from kvstore.http.openapi import renewed
+from kvstore.http.openapi import with_current_table
 
 if __name__ == "__main__":
     page = Path(sys.argv[1])
-    page.write_text(renewed(page.read_text(encoding="utf-8")), encoding="utf-8")
+    page.write_text(with_current_table(page.read_text(encoding="utf-8")), encoding="utf-8")

@@ -37,7 +37,7 @@ NDJSON: Final = "application/x-ndjson"
 OCTETS: Final = "application/octet-stream"
 PROBLEM: Final = "application/problem+json"
 
-NOT_GATHERED: Final = b"X-Accel-Buffering: no\r\n"
+NO_PROXY_BUFFERING: Final = b"X-Accel-Buffering: no\r\n"
 """Keeps a proxy (nginx) from buffering the response."""
 
 # Below this, joining head and body costs less than a second write.
@@ -360,7 +360,7 @@ class WriteBody(msgspec.Struct):
     @classmethod
     def of(cls, answer: WriteAnswer) -> "WriteBody":
         """The body for `answer`."""
-        text, encoded = keyed(answer.key)
+        text, encoded = text_or_bytes(answer.key)
         return cls(
             text,
             encoded,
@@ -407,7 +407,7 @@ class RecordBody(msgspec.Struct):
     @classmethod
     def of(cls, key: bytes, record: Record, *, with_value: bool = True) -> "RecordBody":
         """The body for `record`, which is stored under `key`."""
-        text, encoded = keyed(key)
+        text, encoded = text_or_bytes(key)
         value = record.value if with_value else UNSET
         return cls(
             text,
@@ -441,7 +441,7 @@ class LineBody(msgspec.Struct):
     value_base64: bytes | UnsetType
 
 
-def keyed(data: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
+def text_or_bytes(data: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
     """`data` as text if it is UTF-8, else as bytes for a member ending in `_base64`; the other one is UNSET."""
     try:
         return data.decode(), UNSET
@@ -451,8 +451,8 @@ def keyed(data: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:
 
 def line(key: bytes, value: bytes | None) -> bytes:
     """One line of ndjson, newline and all; without a value for None."""
-    value_text, value_bytes = (UNSET, UNSET) if value is None else keyed(value)
-    return encode_json(LineBody(*keyed(key), value_text, value_bytes)) + b"\n"
+    value_text, value_bytes = (UNSET, UNSET) if value is None else text_or_bytes(value)
+    return encode_json(LineBody(*text_or_bytes(key), value_text, value_bytes)) + b"\n"
 
 
 def cluster_body(view: ClusterView) -> dict[str, Any]:

@@ -65,11 +65,11 @@ class PlainHeaders(CIMultiDict[str]):
     __slots__ = ("authorization", "length", "routine")
 
     authorization: str
-    """Empty without that header."""
+    """The Authorization header; empty if absent."""
     length: int
-    """Of the body."""
+    """The length of the body."""
     routine: bool
-    """Whether a request for a key gets the same response as without them."""
+    """Whether none of these headers changes the response to a request for a key."""
 
 
 # Parsed input that repeats: header names, routine header lines, and whole blocks of such lines.

@@ -48,7 +48,7 @@ class RouteInfo(Protocol):
 
 
 class Headers(Protocol):
-    """By names in any case."""
+    """Request headers, with case-insensitive names."""
 
     def get(self, name: str, /) -> str | None:
         """The value of a header, or None."""
@@ -62,11 +62,11 @@ class Request(Protocol):
 
     @property
     def method(self) -> str:
-        """Its method."""
+        """The HTTP method."""
 
     @property
     def headers(self) -> Headers:
-        """Its headers."""
+        """The request's headers."""
 
 
 class CrossOrigin:
@@ -103,7 +103,7 @@ class CrossOrigin:
         elif "Sec-Fetch-Mode" in headers:  # Node.js sends it without Sec-Fetch-Site
             return
         name = _name_of(host)
-        if self._by_name and not self._leads_here(name):
+        if self._by_name and not self._is_own_host(name):
             raise Forbidden(
                 "a browser uses a host name that any site could point at this address; if it is the node's, start "
                 f"the node with --allowed-hosts {name if _HOST.fullmatch(name) else 'NAME'}"
@@ -132,7 +132,7 @@ class CrossOrigin:
             allowed += b"Access-Control-Allow-Headers: %b\r\n" % wanted.encode()
         return Answer(200, allowed + b"Access-Control-Max-Age: 600\r\n", b"")
 
-    def _leads_here(self, host: str) -> bool:
+    def _is_own_host(self, host: str) -> bool:
         if host in self._hosts or host == "localhost" or host.endswith(".localhost"):
             return True
         try:
@@ -143,7 +143,7 @@ class CrossOrigin:
 
 
 def _name_of(host: str) -> str:
-    """Without the port."""
+    """`host` without its port."""
     return _PORT.sub("", host)
 
 

@@ -356,7 +356,7 @@ class GetCall(KeyCall):
         # A write at level ONE that is only pending has no revision yet, so nothing can be conditioned on it.
         value, _, revision, version, _, _ = record
         status, kind, state = 200, _READ_TYPE[self.offer], state_lines(*answer[1:])
-        if not self.routine and _is_known(self, record, answer):
+        if not self.routine and _client_has_record(self, record, answer):
             status, kind, value = 304, _VARY, b""
         elif self.offer is not OCTETS:
             value = encode(RecordBody.of(self.key, record), self.offer)
@@ -373,7 +373,7 @@ async def get(services: Services, request: Request, raw_key: str, query: str) ->
 
 
 class HeadCall(GetCall):
-    """The same without the value."""
+    """Reads the key, and omits the value from the response."""
 
     __slots__ = ()
 
@@ -386,7 +386,7 @@ CALLS: Final[dict[bytes, type[KeyCall]]] = {
 """The class of a request for one key, by method."""
 
 
-def _is_known(call: KeyCall, record: Record, answer: ReadAnswer) -> bool:
+def _client_has_record(call: KeyCall, record: Record, answer: ReadAnswer) -> bool:
     """Whether the client has `record` already, by its If-None-Match. Raises PreconditionFailed for its If-Match."""
     headers = call.headers
     if hdrs.IF_MATCH not in headers and hdrs.IF_NONE_MATCH not in headers:

@@ -15,14 +15,14 @@ from kvstore.http import parse
 from kvstore.http.answer import (
     JSON,
     NDJSON,
-    NOT_GATHERED,
+    NO_PROXY_BUFFERING,
     Answer,
     StreamAnswer,
     content_type,
     encode,
     encode_elements,
-    keyed,
     problem,
+    text_or_bytes,
 )
 from kvstore.http.operations import (
     BODY_ERRORS,
@@ -149,7 +149,12 @@ async def get_lease(services: Services, request: Request, raw_key: str, query: s
     timeout_s = parse.timeout_option(query)
     answer = await services.store.lease(parse.number_of(raw_key, "lease"), timeout_s=timeout_s)
     keys = await encode_elements(
-        services.budget, lambda key: LeaseKey(*keyed(key)), answer.keys, structured_offer(request), len, repeatable=True
+        services.budget,
+        lambda key: LeaseKey(*text_or_bytes(key)),
+        answer.keys,
+        structured_offer(request),
+        len,
+        repeatable=True,
     )
     return structured_answer(
         services, request, 200, LeaseViewBody(answer.id, answer.ttl_ms / 1000, answer.left_ms / 1000, keys)
@@ -226,7 +231,7 @@ async def keep_many_alive(services: Services, request: Request, raw_key: str, qu
     """Renews many leases at once. Body: {"ids"}, or a stream of such lines."""
     timeout_s = parse.timeout_option(query)
     if media_type(request) == NDJSON:
-        headers = content_type(NDJSON) + NOT_GATHERED + stamp_header(services)
+        headers = content_type(NDJSON) + NO_PROXY_BUFFERING + stamp_header(services)
         stop = partial(services.waiting.lost, request.protocol)
         allowed = GuardedLines(services.gate, services.caller, permissions.lease, stop)
         return StreamAnswer(200, headers, _answers(services, request, timeout_s, allowed), close=allowed.close)

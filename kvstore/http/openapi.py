@@ -61,8 +61,8 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
     routes = [route for methods in table.values() for route in methods.values()]
     structs = _structs(routes)
     _, components = msgspec.json.schema_components(structs, ref_template=REF)
-    for struct in _within(structs):
-        _correct(components[struct.__name__], struct)
+    for struct in _nested_structs(structs):
+        _complete_schema(components[struct.__name__], struct)
     return {
         "openapi": VERSION,
         "info": {"title": "kvstore", "version": kvstore.__version__, "description": _ABOUT},
@@ -76,7 +76,7 @@ def document(table: dict[str, dict[str, Route]]) -> dict[str, Any]:
             "responses": {name: result for route in routes for name, result in _problems(route).values()},
             "headers": {
                 _header_name(header): {"description": header.about, "required": header.always, "schema": header.schema}
-                for header in _answered(routes)
+                for header in _response_headers(routes)
             },
         },
     }
@@ -105,7 +105,10 @@ def _operation(route: Route) -> dict[str, Any]:
     if more:
         result["description"] = more
     if about.body is not None:
-        result["requestBody"] = {"content": _content(about.body), "required": any(map(_needed, about.body.values()))}
+        result["requestBody"] = {
+            "content": _content(about.body),
+            "required": any(map(_is_body_required, about.body.values())),
+        }
     return result
 
 
@@ -131,7 +134,7 @@ def _headers(headers: Iterable[Header]) -> dict[str, Any]:
     return {header.name: {"$ref": f"#/components/headers/{_header_name(header)}"} for header in headers}
 
 
-def _answered(routes: Iterable[Route]) -> Iterator[Header]:
+def _response_headers(routes: Iterable[Route]) -> Iterator[Header]:
     """The headers of all responses."""
     yield from (REQUEST_ID, STAMP, RETRY_AFTER, WWW_AUTHENTICATE)
     for route in routes:
@@ -139,7 +142,7 @@ def _answered(routes: Iterable[Route]) -> Iterator[Header]:
             yield from spec.headers
 
 
-def _needed(shape: Shape) -> bool:
+def _is_body_required(shape: Shape) -> bool:
     """Whether the body is required: an empty one is read as a struct without members."""
     return not isinstance(shape, dict) and any(field.required for field in msgspec.structs.fields(shape))
 
@@ -167,14 +170,14 @@ def _problems(route: Route) -> dict[int, tuple[str, dict[str, Any]]]:
 
 
 def _problem(status: int, codes: list[str], route: Route) -> tuple[str, dict[str, Any]]:
-    headers = [REQUEST_ID, *([STAMP] if route.levelled else ()), *([RETRY_AFTER] if status in (429, 503) else ())]
+    headers = [REQUEST_ID, *([STAMP] if route.takes_level else ()), *([RETRY_AFTER] if status in (429, 503) else ())]
     headers += [WWW_AUTHENTICATE] if status == 401 else []
     result = {"description": f"{HTTPStatus(status).phrase}: {', '.join(codes)}", "headers": _headers(headers)}
     read, head = route.read and status not in _BEFORE_ROUTING, route.method == "HEAD"
     if not head:
         only = {"status": {"const": status}, "code": {"enum": codes}} | ({"outcome": {"type": "null"}} if read else {})
         result["content"] = {PROBLEM: {"schema": {"allOf": [ref(ProblemBody), {"properties": only}]}}}
-    kinds = {"levelled": route.levelled, "read": read, "head": head}
+    kinds = {"levelled": route.takes_level, "read": read, "head": head}
     return ".".join([str(status), *codes, *(kind for kind, so in kinds.items() if so)]), result
 
 
@@ -191,7 +194,7 @@ def _structs(routes: Iterable[Route]) -> list[type[msgspec.Struct]]:
     return list(result)
 
 
-def _within(structs: Iterable[type[msgspec.Struct]]) -> list[type[msgspec.Struct]]:
+def _nested_structs(structs: Iterable[type[msgspec.Struct]]) -> list[type[msgspec.Struct]]:
     """These structs and all that they contain."""
     result: dict[type[msgspec.Struct], None] = {}
 
@@ -209,7 +212,7 @@ def _within(structs: Iterable[type[msgspec.Struct]]) -> list[type[msgspec.Struct
     return list(result)
 
 
-def _correct(schema: dict[str, Any], struct: type[msgspec.Struct]) -> None:
+def _complete_schema(schema: dict[str, Any], struct: type[msgspec.Struct]) -> None:
     """Adds what msgspec leaves out: which members are optional because they may be UNSET, and which pairs are
     exclusive.
     """
@@ -406,7 +409,7 @@ def table() -> str:
     )
 
 
-def renewed(page: str) -> str:
+def with_current_table(page: str) -> str:
     """The page with the present table between its two marker comments. Raises ValueError if they are missing."""
     before, began, rest = page.partition(BEGIN)
     _, ended, after = rest.partition(END)

@@ -438,7 +438,7 @@ def removal_options(query: str) -> tuple[bool, float]:
 
 
 def snapshot_options(query: str) -> WriteOptions:
-    """Of a backup, taken at `one` or `quorum`. Raises BadRequest."""
+    """Options of a backup, whose level is `one` or `quorum`. Raises BadRequest."""
     given = SNAPSHOT.parse(query)
     return WriteOptions(SNAPSHOT_LEVEL.of(given), timeout_s(given))
 

@@ -122,7 +122,7 @@ def _collect(folder: int, path: str, depth: int, collected: list[ReportBody], le
 
 
 def _report(folder: int, path: str, page: str, kind: str, results: str) -> ReportBody:
-    with _opened(folder, page) as (_, about):
+    with _open_regular_file(folder, page) as (_, about):
         size, time_ms = about.st_size, about.st_mtime_ns // 1_000_000
     summary = _Results()
     with suppress(OSError, NoSuchReport, msgspec.MsgspecError, RecursionError):
@@ -155,7 +155,7 @@ def read(directory: str, path: str) -> bytes:
 
 
 def _read(folder: int, name: str, bytes_max: int) -> bytes:
-    with _opened(folder, name) as (file, about):
+    with _open_regular_file(folder, name) as (file, about):
         if about.st_size > bytes_max:
             raise NoSuchReport
         parts: list[bytes] = []
@@ -167,7 +167,7 @@ def _read(folder: int, name: str, bytes_max: int) -> bytes:
 
 
 @contextmanager
-def _opened(folder: int, name: str) -> Iterator[tuple[int, os.stat_result]]:
+def _open_regular_file(folder: int, name: str) -> Iterator[tuple[int, os.stat_result]]:
     """Opens a regular file, and nothing that blocks or has side effects when it is read."""
     file = os.open(name, _READ, dir_fd=folder)
     try:

@@ -43,7 +43,7 @@ class Request(Protocol):
 
     @property
     def method(self) -> str:
-        """In upper case."""
+        """The method, in upper case."""
 
     @property
     def raw_path(self) -> str:
@@ -51,11 +51,11 @@ class Request(Protocol):
 
     @property
     def version(self) -> HttpVersion:
-        """Of HTTP."""
+        """The HTTP version."""
 
     @property
     def headers(self) -> MultiMapping[str]:
-        """By names in any case."""
+        """The headers, with case-insensitive names."""
 
     @property
     def keep_alive(self) -> bool:
@@ -75,17 +75,17 @@ class Request(Protocol):
 
     @property
     def transport(self) -> asyncio.Transport | None:
-        """None once the client has disconnected."""
+        """The transport; None once the client has disconnected."""
 
     @property
     def writer(self) -> Any:
-        """Its `drain()` waits until the client has read most of the response."""
+        """The writer, whose `drain()` waits until the client has read most of the response."""
 
 
 T = TypeVar("T")
 
 
-class Waiting:
+class LongWaits:
     """The long waits of handlers, at most one for each connection. They end when the client disconnects or the server
     stops; aiohttp reports neither to a handler.
     """
@@ -146,7 +146,7 @@ class Services:
     budget: MemoryBudget
     described: Callable[[], bytes]
     explained: Callable[[], bytes]
-    waiting: Waiting
+    waiting: LongWaits
     gate: Authenticator
     reports: Reports
     caller: Caller | None = None
@@ -275,7 +275,7 @@ class _Content:
         return self.read_nowait(-1)
 
 
-class _BrokenOff(_Content):
+class _TruncatedBody(_Content):
     """A body that will never be complete, because its client has disconnected."""
 
     __slots__ = ()
@@ -290,7 +290,7 @@ class _BrokenOff(_Content):
         raise ConnectionResetError("the client has disconnected")
 
 
-class _Whole:
+class _PlainRequestBase:
     """The `Request` interface of a plain request. `protocol` is its connection."""
 
     __slots__ = ()
@@ -315,7 +315,7 @@ class _Whole:
 
     def break_off(self) -> None:
         """Marks the body as broken off."""
-        self._content = _BrokenOff(b"")  # type: ignore[misc]
+        self._content = _TruncatedBody(b"")  # type: ignore[misc]
 
     @property
     def writer(self) -> Any:
@@ -334,7 +334,7 @@ class _Whole:
         return int(self.headers.get("Content-Length") or 0)
 
 
-class PlainRequest(_Whole):
+class PlainRequest(_PlainRequestBase):
     """A plain request that is not for a single key."""
 
     __slots__ = ("_content", "body", "headers", "method", "protocol", "raw_path")
@@ -347,7 +347,7 @@ class PlainRequest(_Whole):
         self.body = body
 
 
-class KeyCall(Pending, _Whole):
+class KeyCall(Pending, _PlainRequestBase):
     """A request for one key; `kvstore.http.kv` derives a class for each method.
 
     It is one object from its head to its response: it waits in the node itself (`Pending`), and its callback builds the
@@ -409,7 +409,7 @@ class KeyCall(Pending, _Whole):
 
 
 KEYS_PATH: Final = "/v1/kv/"
-"""The path in front of a key."""
+"""The path prefix of a key."""
 
 
 async def awaited(call: KeyCall, services: Services, request: Request, raw_key: str, query: str) -> Answer:

@@ -36,7 +36,7 @@ class Permission(NamedTuple):
         return f"{NAMES[self.verb]}{_ON[self.of]}"
 
     @property
-    def beforehand(self) -> Need:
+    def precheck(self) -> Need:
         """The part that can be checked from the route alone."""
         return permissions.anywhere(self.verb) if self.verb is not None and self.of == "any" else permissions.known
 
@@ -95,12 +95,12 @@ class Route(NamedTuple):
         return self.method in ("GET", "HEAD")
 
     @property
-    def levelled(self) -> bool:
+    def takes_level(self) -> bool:
         """Whether it takes a level."""
         return any(each.name == LEVEL.name for each in self.operation.query.parameters)
 
     def argument_in(self, path: str) -> str:
-        """What stands in `path`, a path of this route, in place of the braces."""
+        """The part of `path` that matches this route's parameter in braces."""
         prefix, brace, rest = self.path.partition("{")
         return path[len(prefix) : len(path) - len(rest.partition("}")[2])] if brace else ""
 

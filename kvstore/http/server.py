@@ -41,9 +41,9 @@ from kvstore.http.request import (
     REQUEST_ID,
     TRACEPARENT,
     KeyCall,
+    LongWaits,
     Request,
     Services,
-    Waiting,
     stamp_header,
     too_large,
 )
@@ -103,7 +103,7 @@ class HttpServer:
             store.budget,
             openapi.encoded,
             openapi.reference_page,
-            Waiting(),
+            LongWaits(),
             service.authenticator,
             Reports(reports_dir),
             audited=service.audited,
@@ -220,7 +220,7 @@ class HttpServer:
     # -- a plain request for one key
 
     def begin(self, call: KeyCall) -> None:
-        """Starts to serve it. `_reply` sends the response, now or later."""
+        """Start serving `call`. `_reply` sends the response, now or later."""
         call.began = time.perf_counter()
         call.endpoint, call.reply, call.services = self._key_endpoints[call.method], self._reply, self._anonymous
         body, call.body = call.body, b""
@@ -296,7 +296,7 @@ class HttpServer:
                 self._of_caller.clear()
             services = replace(self._anonymous, store=self._service.store(caller), caller=caller)
             self._of_caller[caller] = services
-        if (need := route.permission.beforehand) is not permissions.known:
+        if (need := route.permission.precheck) is not permissions.known:
             services.store.check(need)
         return services
 
@@ -368,7 +368,7 @@ class HttpServer:
             _log.error("request_failed", method=route.method, path=route.path, exc_info=raised, **fields)
             error = InternalError("the server failed; see its log under this request id")
         level = None
-        if route.levelled:
+        if route.takes_level:
             level = parse.level_of(parse.split_target(request.raw_path)[1])
             # The stamp reveals when others write: it is not for a client without credentials or permission.
             if not headers and not isinstance(error, (Unauthenticated, Forbidden)):
@@ -444,7 +444,7 @@ def _log_fields(request: Request, request_id: str) -> dict[str, str]:
 
 
 def _metric_kind(route: Route) -> str:
-    if not route.levelled:
+    if not route.takes_level:
         return ""
     return "read" if route.read else "write"
 

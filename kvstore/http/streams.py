@@ -18,7 +18,7 @@ from kvstore.errors import (
     WrongType,
 )
 from kvstore.http import parse
-from kvstore.http.answer import Answer, encode_elements, keyed
+from kvstore.http.answer import Answer, encode_elements, text_or_bytes
 from kvstore.http.operations import (
     BODY_ERRORS,
     IDEMPOTENCY_HEADERS,
@@ -128,7 +128,7 @@ class EventBody(msgspec.Struct, omit_defaults=True):
         """The body for `event`."""
         plain, encoded = {}, {}
         for name, value in zip(event.fields[::2], event.fields[1::2], strict=True):
-            text, _ = keyed(value)
+            text, _ = text_or_bytes(value)
             shown = name.decode("utf-8", "backslashreplace")
             if isinstance(text, str):
                 plain[shown] = text
@@ -377,7 +377,7 @@ async def get_events(services: Services, request: Request, raw_key: str, query: 
 
 
 def _event_bytes(event: Event) -> int:
-    """For `slices`: each field counts as an item."""
+    """The size of an event for `slices`: each field counts as an item."""
     return sum(map(len, event.fields)) + len(event.fields) // 2 * limits.SLICE_ITEM_BYTES
 
 

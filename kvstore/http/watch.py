@@ -20,7 +20,16 @@ from msgspec import UNSET, UnsetType
 from kvstore import limits
 from kvstore.errors import Compacted
 from kvstore.http import parse
-from kvstore.http.answer import NOT_GATHERED, Answer, RecordBody, StreamAnswer, content_type, encode, keyed, stamp_line
+from kvstore.http.answer import (
+    NO_PROXY_BUFFERING,
+    Answer,
+    RecordBody,
+    StreamAnswer,
+    content_type,
+    encode,
+    stamp_line,
+    text_or_bytes,
+)
 from kvstore.http.operations import (
     READ_ERRORS,
     REVISION,
@@ -41,7 +50,7 @@ from kvstore.node.watches import ENCODING_ITEMS, Event
 from kvstore.util import slices
 
 # A buffering proxy (nginx) would hold changes back.
-_HEADERS: Final = content_type("text/event-stream") + NOT_GATHERED
+_HEADERS: Final = content_type("text/event-stream") + NO_PROXY_BUFFERING
 _JSON: Final = "application/json"
 _LAST_EVENT_ID: Final = "Last-Event-ID"
 
@@ -161,7 +170,7 @@ def _with_previous(change: Change) -> bytes:
 def _event(change: Change, previous: RecordBody | UnsetType | None) -> bytes:
     revision, key, record, _ = change
     if record is None:
-        return b"event: delete\ndata: %b\n\n" % encode(DeletedBody(*keyed(key), revision, previous), _JSON)
+        return b"event: delete\ndata: %b\n\n" % encode(DeletedBody(*text_or_bytes(key), revision, previous), _JSON)
     body = PutBody(**msgspec.structs.asdict(RecordBody.of(key, record)), previous=previous)
     return b"event: put\ndata: %b\n\n" % encode(body, _JSON)
 

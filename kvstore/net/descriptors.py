@@ -21,15 +21,15 @@ def current_limit() -> int:
 
 def may_serve(transport: asyncio.BaseTransport) -> bool:
     """Whether a client connection is within the budget."""
-    return _leaves(transport, limits.OPEN_FILES_RESERVED + limits.OPEN_FILES_FOR_REFUSALS)
+    return _has_spare_descriptors(transport, limits.OPEN_FILES_RESERVED + limits.OPEN_FILES_FOR_REFUSALS)
 
 
 def may_hold(transport: asyncio.BaseTransport) -> bool:
     """Whether a client connection may stay open at least for a TLS handshake and a refusal."""
-    return _leaves(transport, limits.OPEN_FILES_RESERVED)
+    return _has_spare_descriptors(transport, limits.OPEN_FILES_RESERVED)
 
 
-def _leaves(transport: asyncio.BaseTransport, descriptors: int) -> bool:
+def _has_spare_descriptors(transport: asyncio.BaseTransport, descriptors: int) -> bool:
     """Whether so many descriptors lie above that of `transport`. Under a very low limit, proportionally fewer do."""
     sock = transport.get_extra_info("socket")
     if sock is None:

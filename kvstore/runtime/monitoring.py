@@ -111,8 +111,8 @@ class Monitor:
 # The metrics of a server's parts (`kvstore.telemetry.metrics`). Their values are read at each scrape.
 
 
-def node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str) -> None:
-    """Consensus, the store, and the queues."""
+def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str) -> None:
+    """Publish the metrics of consensus, the store and the queues."""
     engine, reads, stats, trace = node.engine, node.read_index, transport.stats, node.trace
     info: dict[tuple[str, ...], float] = {(node.name, cluster_id, kvstore.__version__, str(LEVEL)): 1.0}
     table: tuple[tuple[str, Callable[[], Value]], ...] = (
@@ -179,31 +179,31 @@ def node(metrics: Metrics, node: Node, transport: PeerTransport, cluster_id: str
     )
     for name, read in table:
         metrics.watch(name, read)
-    watches(metrics, node.watches)
+    publish_watches(metrics, node.watches)
 
 
-def watches(metrics: Metrics, watches: Watches) -> None:
-    """The watches of one process."""
+def publish_watches(metrics: Metrics, watches: Watches) -> None:
+    """Publish the metrics of this process's watches."""
     metrics.watch("kv_watches", lambda: len(watches))
     metrics.watch("kv_watch_queue_changes", lambda: watches.waiting()[0])
     metrics.watch("kv_watch_lag_revisions", lambda: watches.waiting()[1])
     metrics.watch("kv_watches_lagged_total", lambda: watches.lagged_total)
 
 
-def buffers(metrics: Metrics, budget: MemoryBudget) -> None:
-    """The buffers of one process's clients."""
+def publish_buffers(metrics: Metrics, budget: MemoryBudget) -> None:
+    """Publish the memory that this process holds for its clients."""
     metrics.watch("kv_buffer_bytes", budget.usage)
     metrics.watch("kv_buffer_limit_bytes", lambda: budget.bytes_max)
     metrics.watch("kv_buffer_evictions_total", lambda: budget.evictions)
 
 
-def monitor(metrics: Metrics, monitor: Monitor) -> None:
-    """The periodic checks."""
+def publish_monitor(metrics: Metrics, monitor: Monitor) -> None:
+    """Publish the results of the periodic checks."""
     metrics.watch("kv_raft_commit_stalled_seconds", lambda: monitor.stalled_s)
 
 
-def disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
-    """Journal, snapshots, and the room for them."""
+def publish_disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
+    """Publish the metrics of the journal, the snapshots and free disk space."""
 
     def size() -> float:
         stats = os.statvfs(config.data_dir)
@@ -225,35 +225,35 @@ def disk(metrics: Metrics, node: Node, config: ServerConfig) -> None:
         metrics.watch(name, read)
 
 
-def guard(metrics: Metrics, node: Node, gate: Authenticator) -> None:
-    """Authentication."""
+def publish_auth(metrics: Metrics, node: Node, gate: Authenticator) -> None:
+    """Publish the metrics of authentication."""
     metrics.watch("kv_auth_enabled", lambda: int(gate.enabled))
     metrics.watch("kv_auth_revision", lambda: node.machine.auth.revision)
     metrics.watch("kv_auth_refused_total", lambda: gate.denied_total)
 
 
-def audit(metrics: Metrics, audit: AuditLog) -> None:
-    """The audit log."""
+def publish_audit(metrics: Metrics, audit: AuditLog) -> None:
+    """Publish the metrics of the audit log."""
     metrics.watch("kv_audit_entries_total", lambda: audit.written_total)
     metrics.watch("kv_audit_lost_total", lambda: audit.lost_total)
 
 
-def handshakes(metrics: Metrics, tls: CertificateReloader) -> None:
-    """The handshakes of one process."""
+def publish_handshakes(metrics: Metrics, tls: CertificateReloader) -> None:
+    """Publish the counts of this process's TLS handshakes."""
     metrics.watch("kv_tls_handshakes_total", lambda: tls.counts.handshakes)
     metrics.watch("kv_tls_refused_total", lambda: tls.counts.refused)
     metrics.watch("kv_tls_handshakes_pending", lambda: tls.counts.pending)
 
 
-def tls(metrics: Metrics, tls: CertificateReloader) -> None:
-    """Handshakes and certificates."""
-    handshakes(metrics, tls)
+def publish_tls(metrics: Metrics, tls: CertificateReloader) -> None:
+    """Publish the metrics of TLS handshakes and certificates."""
+    publish_handshakes(metrics, tls)
     metrics.watch("kv_tls_reloads_total", lambda: tls.counts.reloads)
     metrics.watch("kv_tls_certificate_expires_seconds", lambda: tls.contexts.expires_s)
 
 
-def keys(metrics: Metrics, vault: Vault, keys: KeyReloader, node: Node) -> None:
-    """Encryption at rest."""
+def publish_keys(metrics: Metrics, vault: Vault, keys: KeyReloader, node: Node) -> None:
+    """Publish the metrics of encryption at rest."""
     metrics.watch("kv_encryption_key_active", lambda: vault.active)
     metrics.watch(
         "kv_encryption_files",
@@ -262,8 +262,8 @@ def keys(metrics: Metrics, vault: Vault, keys: KeyReloader, node: Node) -> None:
     metrics.watch("kv_encryption_reloads_total", lambda: keys.reloads)
 
 
-def backups(metrics: Metrics, scheduled: ScheduledBackups) -> None:
-    """Scheduled backups."""
+def publish_backups(metrics: Metrics, scheduled: ScheduledBackups) -> None:
+    """Publish the metrics of scheduled backups."""
     metrics.watch("kv_backups_total", lambda: scheduled.made_total)
     metrics.watch("kv_backup_failures_total", lambda: scheduled.failed_total)
     metrics.watch("kv_backup_last_seconds", lambda: scheduled.last_s)

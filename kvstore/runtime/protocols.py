@@ -49,7 +49,7 @@ def servers(
 ) -> dict[str, ProtocolServer]:
     """The server of each configured protocol, not started. Only with etcd's are its protobuf messages imported."""
     store.budget.bytes_max = memory.buffer_bytes_max(config, memory.memory_bytes())
-    monitoring.buffers(metrics, store.budget)
+    monitoring.publish_buffers(metrics, store.budget)
     common: dict[str, Any] = {"gate": gate, "tls": tls, "slow": slow}
     web: dict[str, Any] = {
         "allowed_hosts": config.allowed_hosts,

@@ -25,7 +25,10 @@ T = TypeVar("T")
 
 
 class Store:
-    """`caller` is None for requests that began while auth was disabled, and for routes that are open to all."""
+    """The node's store with the permissions of `caller`.
+
+    `caller` is None for requests that began while auth was disabled, and for routes that are open to all.
+    """
 
     def __init__(self, node: NodeStore, authenticator: Authenticator, caller: Caller | None) -> None:
         self.caller = caller

@@ -88,7 +88,7 @@ class Account:
 
 
 class MemoryBudget:
-    """`clock` returns monotonic seconds."""
+    """The memory budget of one process. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock

@@ -1,5 +1,5 @@
-"""Text as people's programs save it: UTF-8 with a byte order mark or without, UTF-16 and UTF-32, lines that end as they
-do on Windows. Every file that a setting or a command takes is read with this.
+"""Decodes text files as editors save them: UTF-8 with or without a byte order mark, UTF-16, UTF-32, and Windows line
+ends. Every file that a setting or a command takes is read with this.
 
 What is none of these is refused: in which code page a file was saved cannot be told from its bytes. No message has any
 of the content, which may be a secret.
@@ -46,9 +46,9 @@ def read_by_everybody(path: str) -> bool:
 
 
 def encoding_of(head: bytes) -> tuple[str, int]:
-    """The encoding of what begins with `head`, and how many bytes its mark has. Four bytes of `head` are enough.
+    """The encoding of text that starts with `head` (four bytes suffice), and the length of its byte order mark.
 
-    Without a mark, zeros tell: what is read here begins with a character of ASCII.
+    Without a mark, the zero bytes decide, since these files start with an ASCII character.
     """
     for mark, encoding in _MARKS:
         if head.startswith(mark):
@@ -67,7 +67,7 @@ def encoding_of(head: bytes) -> tuple[str, int]:
 
 
 class Decoder:
-    """Text out of pieces of a file. Lines end with a line feed, however they did before."""
+    """Decodes a file incrementally, and converts all line ends to line feeds."""
 
     def __init__(self) -> None:
         self._head = b""
@@ -99,7 +99,7 @@ def text_of(data: bytes) -> str:
 
 
 def first_line(data: bytes) -> str:
-    """The first line of what begins with `data`, without its end. Raises NotText."""
+    """The first line of text that starts with `data`, without its line end. Raises NotText."""
     decoder = Decoder()
     if len(data) < _HEAD_BYTES:
         return _LINE_END.split(decoder.decode(data, final=True), maxsplit=1)[0]
@@ -115,7 +115,7 @@ def without_mark(data: bytes) -> bytes:
 
 
 def ascii_of(data: bytes) -> str:
-    """What is ASCII but for its comments, as PEM is; question marks stand for the rest."""
+    """Decode a file that is ASCII except in comments, such as PEM. Other characters become question marks."""
     encoding, mark = encoding_of(data)
     return data[mark:].decode(encoding, "replace").encode("ascii", "replace").decode("ascii")
 

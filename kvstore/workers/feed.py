@@ -235,7 +235,7 @@ class Feed:
         self.link.notify("heartbeat", machine.applied_index, machine.digest)
 
     def _alive(self) -> None:
-        """The worker has applied everything up to one more heartbeat."""
+        """Handle the worker's acknowledgment of a heartbeat: it has applied everything sent before it."""
         self._caught_up = True
         self._unanswered = max(self._unanswered - 1, 0)
 

@@ -15,7 +15,7 @@ Family = tuple[str, str, str, Sequence[tuple[str, dict[str, str], float]]]
 """Name, documentation, type and samples, as they are sent on a link."""
 
 _TIMEOUT_S: Final = limits.TIMEOUT_MS_DEFAULT / 1000
-_OF_ONE_PROCESS: Final = ("process_", "python_", "kv_python_", "kv_journal_", "kv_intent_", "kv_commit_")
+_PER_PROCESS_PREFIXES: Final = ("process_", "python_", "kv_python_", "kv_journal_", "kv_intent_", "kv_commit_")
 """Families that every `Metrics` has, and that are not added up."""
 _MAXIMUM: Final = frozenset({"kv_watch_lag_revisions"})
 
@@ -36,7 +36,7 @@ def _merge(own: Iterable[Family], others: Iterable[Family]) -> list[Family]:
     values: dict[str, dict[tuple[str, tuple[tuple[str, str], ...]], float]] = {}
     for name, documentation, kind, samples in (
         *own,
-        *(each for each in others if not each[0].startswith(_OF_ONE_PROCESS)),
+        *(each for each in others if not each[0].startswith(_PER_PROCESS_PREFIXES)),
     ):
         heads.setdefault(name, (documentation, kind))
         family = values.setdefault(name, {})

@@ -33,7 +33,7 @@ log = structlog.get_logger("kvstore.workers")
 
 _HASH_S_MAX: Final = 60.0
 _LAST_RESPONSES_S: Final = 0.05
-"""How long a worker without a link goes on, to send the errors of the requests that were in flight."""
+"""How long a worker keeps running after its link closed, to send the errors of the requests that were in flight."""
 _MESSAGE_BYTES_MAX: Final = 256
 
 
@@ -153,11 +153,11 @@ class _Process:
         metrics.watch("kv_slow_requests_total", lambda: slow.total)
         metrics.watch("kv_log_lines_dropped_total", dropped_lines)
         metrics.watch("kv_auth_refused_total", lambda: gate.denied_total)
-        monitoring.watches(metrics, replica.watches)
+        monitoring.publish_watches(metrics, replica.watches)
         if audit is not None:
             metrics.watch("kv_audit_lost_total", lambda: audit.lost_total)
         if tls is not None:
-            monitoring.handshakes(metrics, tls)
+            monitoring.publish_handshakes(metrics, tls)
             tls.start()
         cluster = protocols.ClusterInfo(cluster_id, replica.consensus, lambda: replica.consensus.journal_bytes)
         self._servers = protocols.servers(config, replica, cluster, metrics, gate, tls, slow)

@@ -4,7 +4,7 @@ from kvstore.net.http2.frames import ENHANCE_YOUR_CALM, ConnectionFault
 
 
 class Rate:
-    """How often something may come in a second that costs its sender next to nothing."""
+    """A limit per second on something that costs the client almost nothing to send."""
 
     __slots__ = ("_count", "_most", "_since", "_what")
 

@@ -1,4 +1,4 @@
-"""One connection: frames in, frames out."""
+"""One HTTP/2 connection: parses incoming frames and writes outgoing ones."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -18,8 +18,8 @@ Serve = Callable[[Stream], Awaitable[None]]
 """Answers a request. An exception resets its stream."""
 
 Begin = Callable[[Stream], bool]
-"""Begins to answer a request that has come whole, without a task: `stream.answer` is called then, sooner or later. If
-it does not (False), Serve does. It must not raise.
+"""Starts to answer a complete request without a task, calling `stream.answer` now or later. If it returns False,
+`Serve` handles the request. It must not raise.
 """
 
 _log = structlog.get_logger("kvstore.http2")
@@ -36,7 +36,7 @@ _BANDWIDTH_PROBE: Final = bytes((2, 4, 16, 16, 9, 14, 7, 7))
 
 
 class _Rates:
-    """What a client may do without a request that needs it."""
+    """Rate limits for the frames that a client can send without making a request."""
 
     def __init__(self) -> None:
         self.pings = Rate(limits.HTTP2_PINGS_PER_S_MAX, "pings")
@@ -47,7 +47,7 @@ class _Rates:
 
 
 class Connection(asyncio.Protocol):
-    """From the preface to the end. `lost` is called once, when it is over."""
+    """One HTTP/2 connection, from the preface on. `lost` is called once, when it has closed."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Connection(asyncio.Protocol):
         self.transport = None
         self._over = True
         for stream in list(self._streams.values()):
-            stream.given_up()
+            stream.on_client_gone()
         self._lost()
 
     def pause_writing(self) -> None:
@@ -136,7 +136,7 @@ class Connection(asyncio.Protocol):
             self._flush()
 
     def _answer_new(self) -> None:
-        """The requests that have begun with what was received just now: mostly they have come whole with it."""
+        """Dispatch the requests that began in the data just received; most are already complete."""
         new, self._new = self._new, []
         for stream in new:
             if stream.finished:  # given up already
@@ -162,7 +162,9 @@ class Connection(asyncio.Protocol):
     # -- frames in
 
     def _frames(self, data: bytes) -> bytes:
-        """Takes what is whole; what is left of `data`. After some frames others have their turn."""
+        """Process the complete frames in `data` and return the rest. Yields to other connections after a number of
+        frames.
+        """
         if not self._greeted:
             return data
         at, end, left = 0, len(data), limits.HTTP2_FRAMES_AT_ONCE_MAX
@@ -175,7 +177,7 @@ class Connection(asyncio.Protocol):
             if begin + size > end:
                 break
             if not left:
-                self._go_on_later()
+                self._resume_parsing_later()
                 break
             left -= 1
             at = begin + size
@@ -188,16 +190,16 @@ class Connection(asyncio.Protocol):
             elif kind == f.DATA:
                 self._data(number, flags, payload)
             else:
-                self._other(kind, number, flags, payload)
+                self._control_frame(kind, number, flags, payload)
         self._rates.frames.count(self.received_at, limits.HTTP2_FRAMES_AT_ONCE_MAX - left)
         return data[at:] if at else data
 
-    def _go_on_later(self) -> None:
+    def _resume_parsing_later(self) -> None:
         if self.transport is not None:
             self.transport.pause_reading()
-        self.loop.call_soon(self._go_on)
+        self.loop.call_soon(self._resume_parsing)
 
-    def _go_on(self) -> None:
+    def _resume_parsing(self) -> None:
         if self.transport is not None and not self._over:
             self.transport.resume_reading()
             self.data_received(b"")
@@ -226,7 +228,7 @@ class Connection(asyncio.Protocol):
             self._begin(number, b"".join(parts), ends=ends)
 
     def _begin(self, number: int, block: bytes, *, ends: bool) -> None:
-        """A request, or the trailers of one."""
+        """Handle a complete header block: a new request, or the trailers of one."""
         if number <= self._last:
             self._trailers(number, block, ends=ends)
             return
@@ -257,7 +259,7 @@ class Connection(asyncio.Protocol):
         elif stream.ended or not ends:
             self._rates.resets.count(self.received_at)
             stream.reset(f.STREAM_CLOSED if stream.ended else f.PROTOCOL_ERROR)
-            stream.given_up()
+            stream.on_client_gone()
         else:
             stream.received(b"", 0, ends=True)
 
@@ -296,9 +298,9 @@ class Connection(asyncio.Protocol):
         elif stream is not None:
             self._rates.resets.count(self.received_at)
             stream.reset(f.STREAM_CLOSED)
-            stream.given_up()
+            stream.on_client_gone()
 
-    def _other(self, kind: int, number: int, flags: int, payload: bytes) -> None:
+    def _control_frame(self, kind: int, number: int, flags: int, payload: bytes) -> None:
         if kind == f.WINDOW_UPDATE:
             self._window_update(number, payload)
         elif kind == f.PING:
@@ -316,7 +318,7 @@ class Connection(asyncio.Protocol):
         elif kind == f.PUSH_PROMISE:
             raise ConnectionFault(f.PROTOCOL_ERROR, "a client must not send PUSH_PROMISE")
         elif kind == f.GOAWAY and not number:
-            self.leave()
+            self.drain()
         else:  # priorities, and what others have added to the protocol
             if kind == f.PRIORITY and (not number or len(payload) != 5):
                 raise ConnectionFault(f.PROTOCOL_ERROR, "a priority is malformed")
@@ -349,8 +351,8 @@ class Connection(asyncio.Protocol):
             stream.send_window += more
             if not more or stream.send_window > f.WINDOW_BYTES_MAX:
                 stream.reset(f.FLOW_CONTROL_ERROR)
-                stream.given_up()
-            stream.may_send()
+                stream.on_client_gone()
+            stream.wake_sender()
 
     def _rst_stream(self, number: int, payload: bytes) -> None:
         if not number or len(payload) != 4 or (number > self._last and not self._leaving):
@@ -358,7 +360,7 @@ class Connection(asyncio.Protocol):
         self._rates.resets.count(self.received_at)
         stream = self._streams.get(number)
         if stream is not None:
-            stream.given_up()
+            stream.on_client_gone()
 
     def _settings(self, number: int, flags: int, payload: bytes) -> None:
         if number or len(payload) % 6 or (flags & f.ACK and payload):
@@ -373,7 +375,7 @@ class Connection(asyncio.Protocol):
                 more, self._first_window = value - self._first_window, value
                 for stream in self._streams.values():
                     stream.send_window += more
-                    stream.may_send()
+                    stream.wake_sender()
             elif (name == f.ENABLE_PUSH and value > 1) or (
                 name == f.MAX_FRAME_SIZE and not f.FRAME_BYTES <= value < 1 << 24
             ):
@@ -383,7 +385,7 @@ class Connection(asyncio.Protocol):
     # -- for streams
 
     async def finish(self, stream: Stream, data: bytes, head: bytes, trailers: bytes) -> None:
-        """Sends an answer as the client makes room for it."""
+        """Send a response as flow control allows."""
         try:
             await stream.send(data, head=head, trailers=trailers)
         except (StreamGone, asyncio.CancelledError):
@@ -392,15 +394,15 @@ class Connection(asyncio.Protocol):
             self.answered(stream)
 
     def answered(self, stream: Stream) -> None:
-        """Nothing more is done for it."""
+        """Record that the server has finished its work on `stream`."""
         self.running.discard(stream)
         if not self.running:
             self.idle_since = self.loop.time()
             if self._leaving and not self._over:
-                self._leave()
+                self._close_transport()
 
     def write(self, data: bytes) -> None:
-        """`data` goes to the socket, with all that is written in this turn of the loop."""
+        """Buffer `data`; everything written in one loop iteration is sent together."""
         if self.transport is None or self._over or not data:
             return
         if not self._out and not self._receiving:
@@ -419,20 +421,20 @@ class Connection(asyncio.Protocol):
         if not self.writable and self.transport.get_write_buffer_size() > limits.HTTP2_WRITE_BUFFER_BYTES_MAX:
             self.abort()
 
-    def takes(self, size: int) -> bool:
+    def can_send(self, size: int) -> bool:
         """Whether `size` bytes of data may be sent now."""
         return self.writable and self.send_window >= size
 
     def next_turn(self) -> None:
         """Resumes the next stream that waits for this connection to accept data."""
-        while self.queue and self.takes(1):
+        while self.queue and self.can_send(1):
             stream = next(iter(self.queue))
             del self.queue[stream]
-            if stream.may_send():
+            if stream.wake_sender():
                 return
 
     def forget(self, stream: Stream) -> None:
-        """It is over."""
+        """Remove a closed stream."""
         self._streams.pop(stream.id, None)
         self.queue.pop(stream, None)
 
@@ -443,21 +445,21 @@ class Connection(asyncio.Protocol):
         self.pinged_at = now
         self.write(f.frame(f.PING, 0, 0, bytes(8)))
 
-    def leave(self) -> None:
-        """Take no new requests, and end with the last answer."""
+    def drain(self) -> None:
+        """Accept no new requests, and close after the last response."""
         if not self._leaving:
             self.write(f.goaway(self._last, f.NO_ERROR))
             self._leaving = True
             if not self.running:
-                self._leave()
+                self._close_transport()
 
-    def _leave(self) -> None:
+    def _close_transport(self) -> None:
         if self.transport is not None:
             self._flush()
             self.transport.close()
 
     def end(self, code: int, text: str) -> None:
-        """End it because of `text`."""
+        """Close the connection with the error `code` and the reason `text`."""
         transport = self.transport
         if self._over or transport is None:
             return
@@ -465,14 +467,14 @@ class Connection(asyncio.Protocol):
         self._flush()
         self._over = self._leaving = True
         for stream in list(self._streams.values()):
-            stream.given_up()
+            stream.on_client_gone()
         # A socket that is closed while something unread arrives is reset, and the client might never read why.
         if transport.can_write_eof():
             transport.write_eof()
         self.loop.call_later(limits.HTTP_REFUSAL_S_MAX, transport.abort)
 
     def abort(self) -> None:
-        """End it at once."""
+        """Close the connection at once."""
         if self.transport is not None:
             self.transport.abort()
 

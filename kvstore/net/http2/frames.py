@@ -1,4 +1,4 @@
-"""Frames: their layout, how they are made, and what ends a connection whose frames are not as they have to be."""
+"""HTTP/2 frames: their layout, functions that build them, and connection errors."""
 
 import struct
 from typing import Final
@@ -64,7 +64,7 @@ settings_of = _SETTING.iter_unpack
 
 
 class ConnectionFault(Exception):
-    """Nothing that follows on this connection can be relied on, or is wanted: it ends with `code`."""
+    """A connection error (RFC 9113, 5.4.1): the connection is closed with `code`."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)
@@ -84,12 +84,12 @@ def settings(values: dict[int, int]) -> bytes:
 
 
 def window_update(stream: int, more: int) -> bytes:
-    """`stream` may send `more` bytes; 0 for all together."""
+    """A WINDOW_UPDATE frame that allows `more` bytes on `stream`; stream 0 is the whole connection."""
     return frame(WINDOW_UPDATE, 0, stream, _WORD.pack(more))
 
 
 def rst_stream(stream: int, code: int) -> bytes:
-    """`stream` is over."""
+    """A RST_STREAM frame."""
     return frame(RST_STREAM, 0, stream, _WORD.pack(code))
 
 

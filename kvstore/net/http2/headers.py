@@ -42,7 +42,7 @@ _MISPLACED: Final = frozenset({b"connection", b"proxy-connection", b"keep-alive"
 
 
 class MalformedRequest(Exception):
-    """The block was decoded, but is no request: its stream ends, the connection goes on."""
+    """A header block that decodes but is not a valid request. Only its stream is reset."""
 
 
 class HeaderCache:
@@ -62,7 +62,7 @@ class HeaderCache:
 
 
 class HeaderDecoder:
-    """Of one connection: every block that comes has to go through it, in order."""
+    """The HPACK decoder of one connection. Every header block must pass through it, in order."""
 
     def __init__(self, cache: HeaderCache) -> None:
         self._decoder = Decoder(limits.HTTP2_HEADERS_BYTES_MAX)
@@ -70,17 +70,15 @@ class HeaderDecoder:
         self._cache = cache
 
     def request(self, block: bytes) -> tuple[Headers, bytes]:
-        """The headers of a request, and the time that it gives, b"" without one. Raises MalformedRequest,
-        ConnectionFault.
-        """
+        """A request's headers and its `grpc-timeout` (b"" if absent). Raises MalformedRequest, ConnectionFault."""
         if self._table.maxsize or block[:1] in _RESIZES:
-            return self._anew(block)
+            return self._decode_uncached(block)
         known = self._cache.get(block)
         if known is not None:
             return known, b""
-        cut = _cut(block)
+        cut = _split_at_timeout(block)
         if cut is None:
-            headers, timeout = self._anew(block)
+            headers, timeout = self._decode_uncached(block)
             if not timeout:
                 self._keep(block, len(block), headers)
             return headers, timeout
@@ -90,11 +88,11 @@ class HeaderDecoder:
             try:
                 known = _request(self.fields(before) + self.fields(behind))
             except ConnectionFault:  # what was found is not the field, but a part of another one
-                return self._anew(block)
+                return self._decode_uncached(block)
             self._keep((before, behind), len(block), known)
         return known, timeout
 
-    def _anew(self, block: bytes) -> tuple[Headers, bytes]:
+    def _decode_uncached(self, block: bytes) -> tuple[Headers, bytes]:
         headers = _request(self.fields(block))
         return headers, headers.pop(TIMEOUT, b"")
 
@@ -142,8 +140,8 @@ _SPELLED: Final = tuple(Encoder().encode([(TIMEOUT, b"")], huffman=huffman)[1:-1
 _NO_INDEX: Final = (0x00, 0x10, 0x40)
 
 
-def _cut(block: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """What is before the timeout, its value, and what is behind it; None if it is not there."""
+def _split_at_timeout(block: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """The bytes before the timeout header, its value, and the bytes after it; None if it is absent."""
     for spelled in _SPELLED:
         at = block.find(spelled)
         if at > 0 and block[at - 1] in _NO_INDEX:
@@ -166,7 +164,7 @@ def encoded(fields: Iterable[tuple[bytes, bytes]]) -> bytes:
 
 
 def _text(data: bytes) -> bytes:
-    """A string as HPACK has it: its length, in seven bits or in more bytes, and then it."""
+    """An HPACK string literal: the length as a 7-bit-prefix integer, then the bytes."""
     left = len(data) - 0x7F
     if left < 0:
         return bytes((len(data),)) + data

@@ -41,7 +41,7 @@ class Http2Server:
         return len(self._connections)
 
     def take(self, transport: asyncio.Transport, chunk: bytes, lost: Callable[[], object] = lambda: None) -> Connection:
-        """The connection is this server's from now on, beginning with `chunk`. `lost` is called when it is over."""
+        """Take over a connection whose first bytes are `chunk`. `lost` is called when it closes."""
 
         def on_lost() -> None:
             self._connections.discard(connection)
@@ -69,7 +69,7 @@ class Http2Server:
         if self._sweeping is not None:
             self._sweeping.cancel()
         for connection in list(self._connections):
-            connection.leave()
+            connection.drain()
         self._stop()
         if self._connections:
             self._none_left.clear()
@@ -85,6 +85,6 @@ def check_liveness(connection: Connection, now: float) -> None:
         if now - connection.pinged_at > limits.HTTP2_PING_ANSWER_S_MAX:
             connection.abort()
     elif not connection.running and now - connection.idle_since > limits.HTTP2_IDLE_S_MAX:
-        connection.leave()
+        connection.drain()
     elif now - connection.received_at > limits.HTTP2_PING_AFTER_S:
         connection.ping(now)

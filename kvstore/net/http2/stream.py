@@ -85,29 +85,29 @@ class Stream:
 
     @property
     def address(self) -> str:
-        """Where the client is, without a port."""
+        """The client's IP address."""
         return self._connection.address
 
     @property
     def certificate(self) -> Mapping[str, Any] | None:
-        """That of the client, as `getpeercert()` gives it; None without TLS."""
+        """The client's certificate, as `getpeercert()` returns it; None without TLS."""
         return self._connection.certificate
 
     # -- the request
 
     @property
     def body(self) -> bytearray:
-        """What has come of the body and was not read."""
+        """The received part of the body that has not been read."""
         return self._body
 
     def rest(self) -> bytes | None:
-        """What is left of the body, if it has come whole."""
+        """The unread rest of the body, if all of it has arrived."""
         if not self.ended:
             return None
         taken = bytes(self._body)
         self._body.clear()
         if self._held_bytes:
-            self._give_back(len(taken))
+            self._release_memory(len(taken))
         return taken
 
     async def read(self, size: int) -> bytes:
@@ -128,7 +128,7 @@ class Stream:
             taken = bytes(body[:size])
             del body[:size]
         if self._held_bytes:
-            self._give_back(len(taken))
+            self._release_memory(len(taken))
         if not self.ended and self.receive_window + len(body) < WINDOW_BYTES // 2:
             self._grant(WINDOW_BYTES - len(body))
         return taken
@@ -137,7 +137,7 @@ class Stream:
         self._connection.write(window_update(self.id, window - self.receive_window))
         self.receive_window = window
 
-    def _give_back(self, size: int) -> None:
+    def _release_memory(self, size: int) -> None:
         size = min(size, self._held_bytes)
         self._held_bytes -= size
         self._connection.account.add(-size)
@@ -145,15 +145,16 @@ class Stream:
     # -- the answer
 
     async def send(self, data: bytes = b"", *, head: bytes = b"", trailers: bytes | None = None) -> None:
-        """Send `data`, behind the header block `head` if there is one. `trailers` end the answer: a header block, or
-        b"" for none. Returns once nothing of it waits for the client to make room. Raises StreamGone.
+        """Send `data`, after the header block `head` if given. Returns once flow control has let it all through.
+
+        `trailers` end the response: a header block, or b"" for none. Raises StreamGone.
         """
         if self.finished:
             raise StreamGone
         connection, size = self._connection, len(data)
         self.answering = True
         made = header_frames(self.id, head, ends=trailers == b"" and not size) if head else b""
-        if size > FRAME_BYTES or size > self.send_window or (size and not connection.takes(size)):
+        if size > FRAME_BYTES or size > self.send_window or (size and not connection.can_send(size)):
             connection.write(made)
             await self._send_slowly(data)
             made = frame(DATA, END_STREAM, self.id) if trailers == b"" else b""
@@ -170,23 +171,25 @@ class Stream:
             self._close()
 
     def hold(self, size: int) -> None:
-        """So many bytes more of the answer are kept until they can be sent; fewer, if negative. It counts, until the
-        stream ends, as what waits for its client.
+        """Account for `size` more bytes (fewer, if negative) of the response that are buffered until they can be sent.
+
+        They count as unsent output of the client until the stream ends.
         """
         if size < 0:
-            self._give_back(-size)
+            self._release_memory(-size)
         elif not self.finished:
             self._held_bytes += size
             self._connection.account.touch()
             self._connection.account.add(size)
 
     def answer(self, data: bytes = b"", *, head: bytes = b"", trailers: bytes) -> None:
-        """The whole answer, as for `send`, of a request that no task answers (see Begin): header blocks in front and
-        behind, or behind alone. The client may have disconnected.
+        """Send the whole response to a request that no task serves (see Begin); the arguments are those of `send`.
+
+        It has headers and trailers, or only trailers. The client may have disconnected.
         """
         connection, size = self._connection, len(data)
         if not self.finished:
-            if head and 0 < size <= FRAME_BYTES and size <= self.send_window and connection.takes(size):
+            if head and 0 < size <= FRAME_BYTES and size <= self.send_window and connection.can_send(size):
                 connection.send_window -= size
                 connection.write(answer(self.id, head, data, trailers))
                 self._close()
@@ -200,12 +203,12 @@ class Stream:
         self._connection.answer_by_task(self)
 
     async def _send_slowly(self, data: bytes) -> None:
-        """As the client makes room for it."""
+        """Send `data` in pieces, as flow control allows."""
         connection, at, size = self._connection, 0, len(data)
         connection.account.add(size)
         try:
             while at < size:
-                await self._room_for_more()
+                await self._wait_for_window()
                 end = min(size, at + min(self.send_window, connection.send_window, _TURN_BYTES))
                 self.send_window -= end - at
                 connection.send_window -= end - at
@@ -222,14 +225,14 @@ class Stream:
             connection.account.add(-size)
             connection.next_turn()
 
-    async def _room_for_more(self) -> None:
+    async def _wait_for_window(self) -> None:
         """Returns when the windows and the socket have room. Raises StreamGone if the client reads nothing for too
         long, so that it cannot fill the memory.
         """
         connection = self._connection
         try:
             async with asyncio.timeout(None if self.may_pause else limits.HTTP_WRITE_S_MAX):
-                while not self.finished and (self.send_window <= 0 or not connection.takes(1)):
+                while not self.finished and (self.send_window <= 0 or not connection.can_send(1)):
                     if self.send_window <= 0:
                         connection.next_turn()
                     else:
@@ -246,7 +249,7 @@ class Stream:
             raise StreamGone
 
     def reset(self, code: int) -> None:
-        """End it without an answer, or in the middle of one."""
+        """Reset the stream, before or during its response."""
         if not self.finished:
             self._connection.write(rst_stream(self.id, code))
             self._close()
@@ -255,7 +258,7 @@ class Stream:
         self.finished = True
         self._connection.forget(self)
         if self._held_bytes:
-            self._give_back(self._held_bytes)
+            self._release_memory(self._held_bytes)
 
     # -- called by the connection
 
@@ -270,23 +273,23 @@ class Stream:
             self._connection.account.touch()
         self._body += data
         self.ended = ends
-        self.may_read()
+        self.wake_reader()
 
-    def given_up(self) -> None:
+    def on_client_gone(self) -> None:
         """The client has reset the stream, or has disconnected."""
         if not self.finished:
             self._close()
-        self.may_read()
-        self.may_send()
+        self.wake_reader()
+        self.wake_sender()
         if self.on_cancel is not None:
             self.on_cancel()
 
-    def may_read(self) -> None:
-        """There is more of the body, or no more will come."""
+    def wake_reader(self) -> None:
+        """Wake the reader: more of the body has arrived, or the body has ended."""
         if self._reads is not None and not self._reads.done():
             self._reads.set_result(None)
 
-    def may_send(self) -> bool:
+    def wake_sender(self) -> bool:
         """Wakes the sender: there may be room for more. Returns False if none is waiting."""
         if self._sends is None or self._sends.done():
             return False

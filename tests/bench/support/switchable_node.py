@@ -45,7 +45,7 @@ PATCHES = {
     "http2": patch.object(Http2Server, "take", _serve_with_h2),
     "key-calls": patch.object(Http2Server, "take", _serve_with_tasks),
     "tls-stream": patch.object(TlsListener, "__call__", _accept_with_uvloop_tls),
-    "lean-steps": patch.object(RaftNode, "_is_usual", lambda _node: False),
+    "lean-steps": patch.object(RaftNode, "_allows_lean_step", lambda _node: False),
 }
 
 

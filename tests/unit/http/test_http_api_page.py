@@ -16,14 +16,14 @@ PAGE = (Path(__file__).parents[3] / "docs/reference/http-api.md").read_text(enco
 
 
 def test_route_table_is_up_to_date() -> None:
-    assert openapi.renewed(PAGE) == PAGE, "python -m kvstore.http docs/reference/http-api.md"
+    assert openapi.with_current_table(PAGE) == PAGE, "python -m kvstore.http docs/reference/http-api.md"
     for route in ROUTES:
         assert f"| `{'GET' if route.method == 'HEAD' else route.method} {route.path}` |" in PAGE
 
 
 def test_a_page_without_a_place_for_the_table_is_refused() -> None:
     with pytest.raises(ValueError, match="no place"):
-        openapi.renewed("# A page\n")
+        openapi.with_current_table("# A page\n")
 
 
 @pytest.mark.parametrize(

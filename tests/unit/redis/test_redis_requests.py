@@ -137,7 +137,7 @@ def test_replies_in_the_place_of_commands_are_refused() -> None:
 
 def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) -> None:
     reader = Requests(always_room)
-    monkeypatch.setattr(requests._Exact, "take", lambda self, data: pytest.fail("read slowly"))
+    monkeypatch.setattr(requests._IncrementalParser, "take", lambda self, data: pytest.fail("read slowly"))
     many = [[b"SET", b"k%d" % number, b"x" * 100] for number in range(500)]
     assert reader.take(b"".join(map(encode_command, many))) == many
     assert reader.take(encode_command([b"GET", b"k"])) == [[b"GET", b"k"]]
