@@ -264,7 +264,7 @@ class Server:
     def _start_key_reloads(self, source: KeySource, vault: Vault, digest: bytes) -> None:
         node = self._node
         on_problem = partial(_set_alarm, node, ENCRYPTION_KEYS)
-        keys = KeyReloader(source, vault, digest, node.renewal.in_use, node.renewal.rotated, on_problem)
+        keys = KeyReloader(source, vault, digest, node.renewal.in_use, node.renewal.on_key_rotated, on_problem)
         keys.start()
         self._closers.append(keys.close)
         self._reloaders.append(keys.refresh_now)

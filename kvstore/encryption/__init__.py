@@ -2,10 +2,10 @@
 this is used, and files are as they always were.
 
 **Envelopes.** A key of the key file (a *master key*, 32 bytes, known by a number) never encrypts data. Each file has a
-random *data key* of its own, which stands in the file's header, wrapped (AES-256-GCM) by the master key that was active
-when the file was begun. The header names that key's number and has a fingerprint of it. What a header says in clear
-(number in the row, salt, where the segment before it ended, term, vote, ...) is bound to the wrapped key: a header that
-was changed opens nothing. So
+random *data key* of its own, which is stored in the file's header, wrapped (AES-256-GCM) by the master key that was
+active when the file was begun. The header names that key's number and has a fingerprint of it. What a header says in
+clear (number in the row, salt, where the segment before it ended, term, vote, ...) is bound to the wrapped key: a
+header that was changed opens nothing. So
 
 - a rotation is nothing but another active key: new files take it, old ones stay readable for as long as their key is in
   the key file, and are gone once the log was cut and a new snapshot taken (`kvstore.node.recovery.snapshots` sees to
@@ -15,7 +15,7 @@ was changed opens nothing. So
 
 **Nonces.** None is ever used twice under one key. Master keys: 96 random bits for each file that is begun. Snapshots
 and backups: the number of the chunk, because a data key belongs to one file, and that is written once, in order; one
-that fails is begun anew, under another data key. Segments of the journal: 96 random bits for each group. Not the
+that fails is restarted, under another data key. Segments of the journal: 96 random bits for each group. Not the
 offset: a group that was torn by a crash is cut, and another one is written at the same place. A segment holds at most
 some 10^5 groups, so that two are alike with a chance below 10^-18.
 

@@ -21,7 +21,7 @@ from kvstore.util.reloader import Reloader
 #
 #     fingerprint 8 | nonce 12 | AES-256-GCM(master key, nonce, data key, context) 48
 #
-# `context` is what the file's header says besides; the number of the master key is part of that.
+# `context` is the rest of the file's header, including the number of the master key.
 
 _FINGERPRINT_BYTES: Final = 8
 WRAPPED_BYTES: Final = _FINGERPRINT_BYTES + NONCE_BYTES + KEY_BYTES + TAG_BYTES

@@ -1,7 +1,7 @@
 """Changes of a key file that cannot lose a key: the new content is written to FILE.new, synced, and renamed over it.
 Whatever fails, and wherever a process ends, the old file is there or the new one, whole.
 
-Who changes it at the same time waits. Owner, group and mode stay as they are, so that the node goes on reading it.
+Concurrent changes wait for a lock. Owner, group and mode are kept, so that the node can still read the file.
 """
 
 import base64

@@ -32,7 +32,7 @@ HEAD: Final = encoded(_HEAD)
 OK_TRAILERS: Final = encoded([(b"grpc-status", b"0")])
 """The trailers of a successful call."""
 
-# In front of each message: whether it is compressed, and how long it is.
+# The prefix of each message: a compression flag and the length.
 _PREFIX: Final = struct.Struct(">BI")
 _UNPRINTABLE: Final = re.compile(rb"[^ -$&-~]")
 

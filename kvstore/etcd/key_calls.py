@@ -92,7 +92,7 @@ class KeyCalls:
 
 
 class _KeyCall(Pending):
-    """One call. This class itself stands for those that are none of these."""
+    """One call on the fast path. The base class itself marks calls that need the general path."""
 
     __slots__ = ("began", "known", "services", "store", "stream", "until")
 

@@ -41,7 +41,7 @@ _CHECKS_WITHOUT_LEADER: Final = 3
 # In items of `kvstore.util.slices`: serving a request, and cancelling a watch's task.
 _REQUEST_ITEMS: Final = 48
 _CLOSE_ITEMS: Final = 12
-# What an event takes in a response besides its key and values, about.
+# The approximate size of an event in a response, excluding its key and values.
 _EVENT_OVERHEAD_BYTES: Final = 32
 
 _Response = WatchResponse | EventsResponse

@@ -57,20 +57,20 @@ class AppliedState:
         self._collections = machine.collections
 
     def _notify_applied(self) -> None:
-        self.expiry_clock.applied()
+        self.expiry_clock.on_applied()
         # Most entries concern none of these, so each is tested before it is called.
         if self.auth.revision != self._auth_revision:
             self._notify_auth_changed()
         if self.watches.active:
-            self.watches.applied()  # entry by entry: the next one may compact the changes of this one
+            self.watches.on_applied()  # entry by entry: the next one may compact the changes of this one
         if self._streams.appended:
-            self._stream_waits.applied()
+            self._stream_waits.on_applied()
         if self._collections.filled or self._collections.published:
             self._collections.notify(self._collections_listeners)
 
     def _notify_replaced(self) -> None:
-        self.expiry_clock.replaced()
-        self.watches.applied()
+        self.expiry_clock.on_state_replaced()
+        self.watches.on_applied()
         self._stream_waits.wake_all()
         for listener in self._collections_listeners:
             listener(None, ())

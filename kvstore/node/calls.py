@@ -97,7 +97,7 @@ class Calls:
         finally:
             del self._open[number]
 
-    def received(self, peer: str, message: Call | Return) -> None:
+    def on_message(self, peer: str, message: Call | Return) -> None:
         """Handles a call from a peer, or the response to one."""
         if isinstance(message, Call):
             _, served_max = self._handlers.get(message.method, (None, limits.CALLS_SERVED_MAX))

@@ -59,7 +59,7 @@ class Fence:
         if (refusal := self.refusal(read=read, level=level)) is not None:
             raise refusal
 
-    def diverged(self, detail: str) -> None:
+    def on_diverged(self, detail: str) -> None:
         """The engine has detected divergence and stopped."""
         self._diverged = detail
         self._update_reason()
@@ -75,7 +75,7 @@ class Fence:
         else:
             self._alarms.clear(REMOVED, self._name)
 
-    def refused(self, peer: str, reason: str) -> None:
+    def on_refused(self, peer: str, reason: str) -> None:
         """`peer` is connected to a later start of this node's directory."""
         self._refused_by = peer
         self.runs_twice(self._name, reason)

@@ -45,7 +45,7 @@ class LeaderTracker:
         """A message has arrived from `peer`."""
         self._last_message[peer] = self._loop.time()
 
-    def changed(self) -> None:
+    def on_change(self) -> None:
         """Wake the waiters after a change of role, term or leader."""
         self.leader = self._engine.leader
         if self.leader is not None:

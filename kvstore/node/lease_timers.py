@@ -52,7 +52,7 @@ class LeaseTimers:
     def __len__(self) -> int:
         return len(self._heap)
 
-    def granted(self) -> None:
+    def on_granted(self) -> None:
         """Start the timers of leases that were granted since the last call."""
         leases, lacking = self._state.machine.leases, len(self.without_checkpoint)
         self._start(range(self._next_id, leases.next_id))

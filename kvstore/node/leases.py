@@ -191,10 +191,10 @@ class LeaseKeeper:
         if self._engine.leads:
             self._leader_task = self._context.loop.create_task(self._lead())
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Start the timers of new leases."""
         if self._timers is not None:
-            self._timers.granted()
+            self._timers.on_granted()
 
     def advance(self, seconds: float) -> None:
         """Count `seconds` as passed for all leases. For tests that move the node's clock."""

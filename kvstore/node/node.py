@@ -275,7 +275,7 @@ class Node(AppliedState):
             state_bytes=self.machine.size_bytes,
             offload=offload,
             configuration_at=self.engine.configuration_at,
-            done=self._compacted,
+            done=self._on_compacted,
         )
         self._compaction_step_bytes = self._bytes_applied = settings.snapshot_log_bytes // 64
         self.renewal = KeyRotation(
@@ -531,7 +531,7 @@ class Node(AppliedState):
             self._overview.digests.record(self.machine)
         if self._leases.next_id != self._next_lease_id:
             self._next_lease_id = self._leases.next_id
-            self.leases.applied()
+            self.leases.on_applied()
         self._bytes_applied += len(command)
         origin = decoded.origin
         if origin is not None and origin.node == self.name:
@@ -553,12 +553,12 @@ class Node(AppliedState):
         if index % DIGEST_EVERY == 0:
             self._overview.digests.record(self.machine)
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         """Wakes the requests that waited for `index`, and starts a snapshot if one is due."""
         time = self.machine.last_time
         self._clock.resume(*time)
         if self.engine.leadership is None:
-            self._log_clock.applied(time)
+            self._log_clock.on_applied(time)
         else:
             self.expiry.check()
         if self._hints.due:
@@ -589,7 +589,7 @@ class Node(AppliedState):
         self._hints.due = True
         self._overview.digests.clear()
         self._notify_replaced()
-        self.compaction.installed(self.machine)
+        self.compaction.on_installed(self.machine)
 
     def configuration_changed(self) -> None:
         """The members have changed."""
@@ -609,7 +609,7 @@ class Node(AppliedState):
         self.clock_monitor.leadership_changed()
         self.leases.leadership_changed()
         self.expiry.check()
-        self._leaders.changed()
+        self._leaders.on_change()
         if status.leader is not None:
             self._calls.leader_is(status.leader)
         for subscriber in self._subscribers:
@@ -617,25 +617,25 @@ class Node(AppliedState):
 
     def call(self, peer: str, message: Call | Return) -> None:
         """Handle a call from a peer, or the response to one."""
-        self._calls.received(peer, message)
+        self._calls.on_message(peer, message)
 
     def failed(self, error: Exception) -> None:
         """The engine has stopped for good. A node that has diverged keeps running: a restart would not help, and this
         way it can report what happened.
         """
         if isinstance(error, Diverged):
-            self.fence.diverged(str(error))
+            self.fence.on_diverged(str(error))
             with suppress(StorageFull):
                 self._hints.retire(True)  # so that after a restart it serves nothing until a leader confirms it
             self.watches.close()
-            self._leaders.changed()
+            self._leaders.on_change()
             for subscriber in self._subscribers:
                 subscriber.on_state_discarded("the node has diverged from the cluster")
             return
         log.error("stopped", error=repr(error), exc_info=error)
         self._on_failure(error)
 
-    def _compacted(self, info: SnapshotInfo) -> None:
+    def _on_compacted(self, info: SnapshotInfo) -> None:
         self.engine.compact(info)
         self.trace.note("snapshot_taken", index=info.index, bytes=info.size)
         log.info("snapshot", index=info.index, bytes=info.size)
@@ -660,7 +660,7 @@ class Node(AppliedState):
         """The peer `name` refused this node, because it is connected to a newer process with the same data
         directory.
         """
-        self.fence.refused(name, reason)
+        self.fence.on_refused(name, reason)
 
     def peer_runs_twice(self, name: str, detail: str) -> None:
         """This node refused an older process that uses the same data directory as `name`."""

@@ -195,6 +195,6 @@ def streams(prefix: bytes) -> Query[list[tuple[bytes, int, int]]]:
     return Query(
         "streams",
         permissions.on_prefix(READ, prefix),
-        lambda state: state.machine.streams.listed(prefix),
+        lambda state: state.machine.streams.summaries(prefix),
         items=_length,
     )

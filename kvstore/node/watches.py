@@ -278,7 +278,7 @@ class Watch:
             self._watches.forget(self)
             self.wake_reader()
 
-    def synced(self) -> None:
+    def mark_synced(self) -> None:
         """Mark the watch as caught up with the dispatched changes."""
         self.state, self.overflowed = "synced", False
         if self._queue:
@@ -399,7 +399,7 @@ class Watches:
         self._deadlines = deadlines
         self.state = state
         self.active = 0
-        """The number of watches that are not paused. `applied` need not be called while it is 0."""
+        """The number of watches that are not paused. `on_applied` need not be called while it is 0."""
         self.lagged_total = 0
         self.awaiting_progress: dict[Watch, None] = {}
         # Weak references: a client may disconnect before its watch is first read.
@@ -445,7 +445,7 @@ class Watches:
             behind = max(behind, revision - current)
         return changes, behind
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Capture the changes that were applied since the last call, and have them dispatched."""
         if self.active and self._captured < self.state.machine.revision:
             self._capture()
@@ -487,7 +487,7 @@ class Watches:
 
     def _insert(self, watch: Watch) -> None:
         if watch.position >= self._dispatching:
-            watch.synced()
+            watch.mark_synced()
             self._synced.add(watch)
         else:
             watch.state = "unsynced"

@@ -35,7 +35,7 @@ class Applier:
             else:
                 host.skip(index, term)
             core.applied_index = index
-            self._pending.applied(index, term, result)
+            self._pending.on_applied(index, term, result)
             if index < last and self._clock.monotonic() > until:
                 break
-        host.applied(core.applied_index)
+        host.on_applied(core.applied_index)

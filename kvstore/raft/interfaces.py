@@ -51,7 +51,7 @@ class Host(Protocol):
     def skip(self, index: int, term: int) -> None:
         """Advance past an entry that does not change the state."""
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         """Everything up to `index` has been applied."""
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:

@@ -719,7 +719,7 @@ class RaftNode:
         core.applied_index = info.index
         core.commit_index = max(core.commit_index, info.index)
         journal.set_commit(core.commit_index)
-        self._host.applied(info.index)
+        self._host.on_applied(info.index)
         self._context.trace("snapshot_installed", index=info.index, bytes=info.size)
 
     def compact(self, info: SnapshotInfo) -> bool:

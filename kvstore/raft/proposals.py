@@ -26,7 +26,7 @@ class PendingProposals:
             self.fail_unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
         self._open[index] = (term, done)
 
-    def applied(self, index: int, term: int, result: Any) -> None:
+    def on_applied(self, index: int, term: int, result: Any) -> None:
         """The entry of `term` at `index` was applied."""
         waiting = self._open.pop(index, None)
         if waiting is None:

@@ -32,7 +32,7 @@ class StepTimer:
                 return
             self._timer.cancel()
         self._due_s = due_s
-        self._timer = self._loop.call_later(max(due_s - self._context.now_s, 0.0) + 0.001, self._expired)
+        self._timer = self._loop.call_later(max(due_s - self._context.now_s, 0.0) + 0.001, self._on_timeout)
 
     def cancel(self) -> None:
         """Stop the timer."""
@@ -45,7 +45,7 @@ class StepTimer:
         core = self._context.core
         return core.role != FOLLOWER or core.leader is None or core.election_deadline <= self._read_until_s
 
-    def _expired(self) -> None:
+    def _on_timeout(self) -> None:
         self._timer = None
         heartbeat_s = self._context.settings.heartbeat_s
         late_s = self._clock.monotonic() - self._context.core.election_deadline

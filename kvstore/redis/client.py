@@ -4,7 +4,7 @@ Nothing is retried, whatever its outcome, so what is counted or recorded is what
 at a time. It is opened on demand, and dropped as soon as replies can no longer be matched to commands: after a timeout,
 a loss, or unexpected bytes.
 
-An answer is a reply (bytes, int, None, or a list of them), or the error that stands in its place, as the class that the
+An answer is a reply (bytes, int, None, or a list of them), or an error in its place, as the class that the
 HTTP API has for it (kvstore.redis.replies.understood), so that its outcome says whether the command took effect. Of
 what was sent and not answered that is `unknown`; where no connection could be opened nothing was sent.
 """

@@ -5,7 +5,7 @@ from operator import contains
 from typing import Final
 
 # Patterns as Redis has them: `*` any bytes, `?` one, `[abc]` and `[a-c]` one of some, `[^a]` one of all others, and a
-# backslash in front of what is meant as it stands. Pure.
+# backslash to escape the next character. Pure.
 #
 # Between two stars everything has a fixed length, so that the leftmost place of each piece is always the right one: a
 # match looks at each byte of the text once. What a byte says of all places of a piece is one number, a bit for each

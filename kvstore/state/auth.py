@@ -132,7 +132,7 @@ class Auth:
             roles = self.users[ROOT].roles if ROOT in self.users else ()
             self.users[ROOT] = User(record, self.revision + 1, roles)
         elif ROOT not in self.users or not self.users[ROOT].password:
-            raise _Refused(AUTH_REFUSED, f"there is no user {ROOT} with a password: nobody could disable it again")
+            raise _Refused(AUTH_REFUSED, f"there is no user {ROOT} with a password: auth could never be disabled again")
         self.enabled = True
         return self._add_key(settings, secret, 1)
 

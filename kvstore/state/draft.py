@@ -20,7 +20,7 @@ _COPIED_ELEMENTS_MAX: Final = 64
 
 
 class Draft:
-    """`machine` shows the names that were loaded. Its expiry clock stands at `now_ms`."""
+    """`machine` shows the names that were loaded. Its expiry clock is fixed at `now_ms`."""
 
     def __init__(self, now_ms: int) -> None:
         self._contents = Contents()

@@ -26,7 +26,7 @@ Records, tombstones and collections are walked while they change (copy on write)
 
 The same contents give the same bytes, unless they changed while the stream was drained: then only the division into
 frames differs, and a frame may be empty. Checksums of bytes are the business of the code that stores the frames; here
-the counts and the digest are checked, which are computed anew from what was read.
+the counts and the digest are checked, which are recomputed from what was read.
 """
 
 import sys

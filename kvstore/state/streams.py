@@ -122,7 +122,7 @@ class Streams:
         stream = self._streams[name]
         return len(stream) + sum(len(group.consumers) + len(group.pending) for group in stream.groups.values())
 
-    def listed(self, prefix: bytes) -> list[tuple[bytes, int, int]]:
+    def summaries(self, prefix: bytes) -> list[tuple[bytes, int, int]]:
         """(name, events, bytes) of each stream whose name begins with `prefix`, sorted by name."""
         return sorted((name, len(each), each.bytes) for name, each in self._streams.items() if name.startswith(prefix))
 

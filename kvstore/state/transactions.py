@@ -35,7 +35,7 @@ from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_o
 
 _METADATA_POSITIONS: Final = {TARGET_CREATE_REVISION: 0, TARGET_MOD_REVISION: 1, TARGET_VERSION: 2, TARGET_LEASE: 3}
 
-# What is counted for an answer besides keys and values.
+# The size charged for a result, excluding its keys and values.
 _ANSWER_BYTES: Final = 80
 
 

@@ -30,7 +30,7 @@ empty group, whose mark covers the one before it.
 The header region is so large that the records share no sector with the header itself and a cut of the last 4 KiB of
 what was written never reaches it.
 
-Two kinds of segments are skipped, whatever they hold: those before one that starts the log anew (the first one of a
+Two kinds of segments are skipped, whatever they hold: those before one that restarts the log (the first one of a
 node, and one made when a snapshot replaced the log), and those before a gap in the numbers, which a crash brought back
 from a compaction. A segment that is missing for another reason shows as a log that begins after its snapshot ends; the
 caller must compare the two and refuse to start.

@@ -95,16 +95,16 @@ class RequestHelpers:
 class SimNode(Node, RequestHelpers):
     """A node that reports its state after each entry."""
 
-    on_applied: Callable[[int, int, int], None]
+    report_digest: Callable[[int, int, int], None]
 
     def apply(self, index: int, term: int, command: bytes) -> Any:
         result = super().apply(index, term, command)
-        self.on_applied(index, self.machine.digest, term)
+        self.report_digest(index, self.machine.digest, term)
         return result
 
     def skip(self, index: int, term: int) -> None:
         super().skip(index, term)
-        self.on_applied(index, self.machine.digest, term)
+        self.report_digest(index, self.machine.digest, term)
 
 
 @dataclass(slots=True)
@@ -297,7 +297,7 @@ class SimCluster:
             on_members=connections.follow,
             on_failure=lambda error: self._process_error(process, error),
         )
-        node.on_applied = lambda index, digest, term: self.invariants.check_digest(host, index, digest, term)
+        node.report_digest = lambda index, digest, term: self.invariants.check_digest(host, index, digest, term)
         identity = opened.identity
         process.node, process.transport = (
             node,

@@ -23,8 +23,8 @@ from kvstore.util.text_files import NotText, ascii_of, without_mark
 # place, and not by the other nodes.
 #
 # A peer's name is a DNS name of its certificate, exactly; wildcards and the common name count for nothing. Hosts are
-# checked by the client of a URL, as everywhere. Nothing is resumed: a ticket would let somebody in whose certificate
-# has expired meanwhile.
+# checked by the client of a URL, as everywhere. Sessions are never resumed: a ticket would admit a client whose
+# certificate has expired meanwhile.
 
 ClientAuth = Literal["none", "optional", "required"]
 

@@ -42,7 +42,7 @@ class TlsCounts:
         self.pending: dict[str, float] = dict.fromkeys(_REMOTES, 0)
         """Pending handshakes, by listener."""
         self.reloads: dict[str, float] = {"ok": 0, "failed": 0}
-        """Certificates that were read anew, by outcome."""
+        """Reloads of the certificates, by outcome."""
         self._said_at: dict[tuple[str, str], float] = {}
         self._unsaid: dict[tuple[str, str], int] = {}
 
@@ -72,7 +72,7 @@ class TlsCounts:
 
 # The handshakes of one listener: how many at once, and what becomes of each.
 #
-# While too many are under way, the one that has taken longest is dropped: slow clients keep no others out,
+# While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
 # because an honest handshake takes milliseconds.
 
 

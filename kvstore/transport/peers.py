@@ -4,7 +4,7 @@ Every node listens, and dials every other node for as long as that is a peer. `s
 this node dialed; a peer's messages arrive on the one that the peer dialed (kvstore.transport.connection).
 
 1. Messages of one connection arrive in the order in which they were sent; what was on a connection that broke is lost.
-2. When a peer connects anew, its former connection is cut first: none of its frames is delivered after the new one's.
+2. When a peer reconnects, its former connection is aborted first: none of its frames is delivered after the new one's.
 3. Bytes that are no valid frame end their connection, are counted and logged, and raise nothing.
 4. Nothing waits without a bound: dialing, handshakes, unacknowledged bytes in the kernel, the outgoing buffer.
 5. `TransportEvents` run on the event loop, never inside `send`, and not at all once `close` has begun.

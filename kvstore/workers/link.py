@@ -91,7 +91,7 @@ class Link(asyncio.Protocol):
     # -- handlers
 
     def handle(self, **handlers: Callable[..., object]) -> None:
-        """Registers handlers by name. That of a request gets a `Respond` in front of the arguments."""
+        """Registers handlers by name. A request's handler gets a `Respond` as its first argument."""
         self._handlers.update(handlers)
 
     def serve(self, **handlers: Callable[..., Awaitable[Any]]) -> None:

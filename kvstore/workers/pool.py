@@ -28,7 +28,7 @@ from kvstore.workers.metrics import Family, MainMetrics, value_of
 log = structlog.get_logger("kvstore.workers")
 
 ARGUMENTS: tuple[str, ...] = ("-m", "kvstore.workers")
-"""What Python is started with, in front of the descriptors of the link and of the socket for connections."""
+"""Python's arguments, which are followed by the descriptors of the link and of the socket for connections."""
 
 _NOT_FOR_WORKERS: Final = {"peers": {}, "cluster_token": "", "encryption_key_command": ""}
 _EXIT_POLL_S: Final = 0.01

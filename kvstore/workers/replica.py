@@ -139,7 +139,7 @@ class Replica(AppliedState):
             hints_removed=self._overlay.remove,
             stamp=self._set_stamp,
             status=self.consensus.update,
-            expiry_clock=self.expiry_clock.received,
+            expiry_clock=self.expiry_clock.on_reading,
             heartbeat=self._on_heartbeat,
         )
         link.notify("load")

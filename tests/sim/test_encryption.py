@@ -32,7 +32,7 @@ def run(seed: int) -> tuple[str | None, set[int], dict[str, int]]:
         keys.replace(ring(*keys.numbers, active=rng.choice([0, *keys.numbers])))
         process = cluster.processes.get(name)
         if process is not None and process.node is not None:
-            process.node.renewal.rotated()
+            process.node.renewal.on_key_rotated()
             seen.update(process.node.renewal.in_use())
         cluster.loop.call_later(ROTATE_S, rotate)
 

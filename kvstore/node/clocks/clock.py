@@ -197,7 +197,7 @@ class ClockMonitor:
         current = peer is not None and peer.features >= CLOCK_STEPS
         request = self._log_clock.reading() if current else []
         if peer is not None and peer.features >= DEADLINES:
-            request += self._expiry_clock.shared() or ()
+            request += self._expiry_clock.reading_to_share() or ()
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
             response = await self._context.calls.call(name, CALL_CLOCK, request, self._context.in_s(RESPONSE_S_MAX))
@@ -219,7 +219,7 @@ class ClockMonitor:
         follows = peer == self._context.engine.leader
         match body[2:]:
             case [int(term), int(expiry_ms)] if follows and 0 <= expiry_ms <= limits.REVISION_MAX:
-                self._expiry_clock.received(term, expiry_ms)
+                self._expiry_clock.on_reading(term, expiry_ms)
         match body[:2]:
             case [int(index), int(log_ms)] if 0 <= log_ms <= limits.REVISION_MAX:
                 if follows and index == self._state.machine.applied_index:

@@ -41,13 +41,13 @@ class ExpiryClock:
         self._led_offset_ms = 0.0
         self._resumed = False
         self._is_logged = False  # whether entries carry readings
-        self.replaced()
+        self.on_state_replaced()
 
     def now_ms(self) -> int:
         """The estimate; on the leader, the clock itself."""
         return int(self._monotonic() * 1000 + (self._led_offset_ms if self._led_term else self._offset_ms))
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Update the estimate from the last applied entry."""
         deadlines = self._state.machine.deadlines
         reading = deadlines.clock_term, deadlines.clock_ms
@@ -57,13 +57,13 @@ class ExpiryClock:
             if self._led_term and deadlines.resumed_term == self._led_term:
                 self._is_current = True
 
-    def replaced(self) -> None:
+    def on_state_replaced(self) -> None:
         """Update the estimate after the state was loaded from a snapshot."""
         machine = self._state.machine
         self._applied = machine.deadlines.clock_term, machine.deadlines.clock_ms
         self._observe(machine.applied_term, machine.deadlines.clock_ms)
 
-    def received(self, term: int, ms: int) -> None:
+    def on_reading(self, term: int, ms: int) -> None:
         """Record a reading from the leader. It counts only once this node has applied an entry of that term."""
         if term == self._state.machine.applied_term:
             self._observe(term, ms)
@@ -82,7 +82,7 @@ class ExpiryClock:
 
     def lead(self, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
         """Begin to lead `term`. `unapplied`: the entries of the log that are not applied yet, last first."""
-        self.applied()
+        self.on_applied()
         self._led_term, self._led_offset_ms = term, self._offset_ms
         self._resumed, self._is_logged = not self._is_current, False
         for data, _, entry_term in unapplied:
@@ -107,7 +107,7 @@ class ExpiryClock:
         self._is_logged = self._is_logged or self._state.machine.feature_level >= DEADLINES or _RAISE_LEVEL in ops
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
-    def shared(self) -> tuple[int, int] | None:
+    def reading_to_share(self) -> tuple[int, int] | None:
         """The (term, reading) to send to followers; None until a downtime is in the log, where a successor finds it."""
         machine = self._state.machine
         if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):

@@ -100,7 +100,7 @@ class LogClock:
         """Set log time to `ms`."""
         self._offset_ms = ms - self._wall.monotonic() * 1000
 
-    def applied(self, time: tuple[int, int]) -> None:
+    def on_applied(self, time: tuple[int, int]) -> None:
         """A follower has applied entries, of which the last had the stamp `time`."""
         if time != self._applied_time:
             self._applied_time = time

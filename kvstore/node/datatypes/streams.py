@@ -103,7 +103,7 @@ class StreamWaits:
         consumers = None if stream is None else stream.groups.get(group)
         return stream is None or consumers is None or stream.newest_id > consumers.last_id
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Wakes the waiters of the streams that the last entry has appended to."""
         appended = self._state.machine.streams.appended
         if not appended:

@@ -72,7 +72,7 @@ class Forwarder:
                     await self._context.leaders.pause()
                 else:
                     if self._hints.batch()[:1] == batch[:1]:
-                        self._hints.refused()
+                        self._hints.on_refused()
                         await self._context.leaders.pause()  # refused, or not fully applied locally yet
         finally:
             self._task = None

@@ -328,7 +328,7 @@ class HintLog:
         if self._pending and self._pending[0].sequence > 1:
             self._start_new_epoch(self.epoch, since=0)
 
-    def refused(self) -> None:
+    def on_refused(self) -> None:
         """Handle a batch that was not applied. If earlier writes are missing from the state, the cluster has lost them,
         and the pending writes move to a new epoch.
         """

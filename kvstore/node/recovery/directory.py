@@ -24,7 +24,7 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 # identity.json     cluster id, node name, random identity, number of starts, first configuration
 # lock              held while a process uses the directory
 # journal/          segments of the log
-# intents/          segments of this node's own writes at level ONE
+# intents/          the hint log: segments of this node's own writes at level ONE
 # snapshots/        the latest snapshot
 # initial_data_bytes  the size of the data at the first start with a bound (kvstore.runtime.memory)
 

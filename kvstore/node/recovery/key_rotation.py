@@ -58,10 +58,10 @@ class KeyRotation:
     def start(self) -> None:
         """Start, and also replace the files that an earlier process left."""
         if self._vault.has_keys:
-            self.rotated()
+            self.on_key_rotated()
             self._task = self._loop.create_task(self._run())
 
-    def rotated(self) -> None:
+    def on_key_rotated(self) -> None:
         """Signal that the active key has changed."""
         self._since_s = self._loop.time()
         self._rotated.set()

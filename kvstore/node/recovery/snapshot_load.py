@@ -1,4 +1,4 @@
-"""Builds the state of a received snapshot in slices, while the node goes on with its old state."""
+"""Builds the state of a received snapshot in slices, while the node keeps serving its old state."""
 
 import asyncio
 from collections.abc import Callable, Generator

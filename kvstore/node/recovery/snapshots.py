@@ -104,7 +104,7 @@ class Compaction:
         self._shrinkage.reset(machine.size_bytes)
         self._task = self._loop.create_task(self._take(machine))
 
-    def installed(self, machine: Machine) -> None:
+    def on_installed(self, machine: Machine) -> None:
         """A leader's snapshot replaced the state, so a local one in progress is abandoned."""
         self._last_snapshot_index = max(self._last_snapshot_index, machine.applied_index)
         self._shrinkage.reset(machine.size_bytes)

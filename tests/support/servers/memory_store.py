@@ -336,7 +336,7 @@ class MemoryStore:
             for listener in self.listeners:
                 listener()
         if self.watches is not None:
-            self.watches.applied()
+            self.watches.on_applied()
         self.machine.collections.notify(self.collections_listeners)
         return results
 

@@ -122,7 +122,7 @@ class LabNode:
     def skip(self, index: int, term: int) -> None:
         pass
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         pass
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:

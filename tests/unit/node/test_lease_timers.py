@@ -57,7 +57,7 @@ async def test_lease_gains_only_the_length_of_a_stall() -> None:
     machine, loop, due = Machine(), ManualLoop(), []
     timers = timers_of(machine, loop, due)
     apply(machine, grant(2_000), grant(3_000), grant(60_000))
-    timers.granted()
+    timers.on_granted()
     loop.run_until(2.1)
     assert due == [1]
     timers.renew(1, 1.5)  # its expiry was refused, and is tried again

@@ -20,7 +20,7 @@ async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.
     loop, machine = asyncio.get_running_loop(), Machine()
     waits = StreamWaits(loop, Deadlines(loop, 0.001), SimpleNamespace(machine=machine))
     apply(machine, stream(GROUP_CREATE, STREAM, b"g", FIRST_ID, -1, 1))
-    waits.applied()
+    waits.on_applied()
     waiters = [asyncio.ensure_future(waits.wait({STREAM: FIRST_ID}, group=b"g", timeout_s=30)) for _ in range(count)]
     await asyncio.sleep(0)
     return machine, waits, waiters
@@ -29,7 +29,7 @@ async def start_waiters(count: int) -> tuple[Machine, StreamWaits, list[asyncio.
 async def test_new_event_wakes_one_waiter() -> None:
     machine, waits, waiters = await start_waiters(3)
     apply(machine, stream(STREAM_ADD, STREAM, b"", pack_fields([b"f", b"v"]), None, 0))
-    waits.applied()
+    waits.on_applied()
     await asyncio.wait(waiters, return_when=asyncio.FIRST_COMPLETED)
     done, left = await asyncio.wait(waiters, timeout=0.05)
     assert (len(done), len(left)) == (1, 2)
@@ -41,6 +41,6 @@ async def test_new_event_wakes_one_waiter() -> None:
 async def test_group_deletion_wakes_all_waiters(end: Op) -> None:
     machine, waits, waiters = await start_waiters(5)
     apply(machine, end)
-    waits.applied()
+    waits.on_applied()
     done, left = await asyncio.wait(waiters, timeout=20)
     assert (len(done), len(left)) == (5, 0)

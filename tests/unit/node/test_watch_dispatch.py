@@ -28,7 +28,7 @@ class WatchedStore:
 
     def apply(self, *ops):
         apply(self.machine, *ops)
-        self.watches.applied()
+        self.watches.on_applied()
 
     async def synced_watch(self, watched):
         watch = self.watches.open(watched, self.machine.revision + 1)

@@ -36,10 +36,10 @@ async def test_progress_request_during_dispatch_is_answered_next() -> None:
     watch = watches.open(WatchTarget(b"k", False), 1)
     assert await watch.changes(deadline_in(0.001)) == []
     apply(machine, put(b"k", b""))
-    watches.applied()
+    watches.on_applied()
     assert len(await watch.changes(deadline_in(60))) == 1  # type: ignore[arg-type]
     apply(machine, put(b"other", b""))
-    watches.applied()
+    watches.on_applied()
     watch.wake()  # no reader is waiting
     async with asyncio.timeout(5):
         assert await watch.changes(deadline_in(60)) == []
@@ -54,7 +54,7 @@ async def test_closed_watch_resumes_after_its_last_delivered_revision() -> None:
     assert await watch.changes(deadline_in(0.001)) == []
     for _ in range(3):
         apply(machine, put(b"k", b""))
-        watches.applied()
+        watches.on_applied()
     await eventually(lambda: watches.dispatched == 3)
     watches.close()
     changes = await watch.changes(deadline_in(60))
@@ -70,6 +70,6 @@ async def test_range_watch_delivers_nothing_outside_its_range() -> None:
     changes = [await watch.changes(deadline_in(60))]
     assert await watch.changes(deadline_in(0.001)) == []
     apply(machine, delete(b"a0"), delete(b"a1"), delete(b"a2"))
-    watches.applied()
+    watches.on_applied()
     changes.append(await watch.changes(deadline_in(60)))
     assert [[change.key for change in some] for some in changes] == [[b"a1"], [b"a1"]]  # type: ignore[union-attr]

@@ -12,7 +12,7 @@ def test_replaced_proposal_gets_unknown_outcome() -> None:
     outcomes: list[tuple[str, Any, KvError | None]] = []
     pending.add(5, 1, lambda result, _index, error: outcomes.append(("first", result, error)))
     pending.add(5, 3, lambda result, _index, error: outcomes.append(("second", result, error)))
-    pending.applied(5, 3, "done")
+    pending.on_applied(5, 3, "done")
     pending.resolve()
     assert [name for name, _, _ in outcomes] == ["first", "second"]
     assert isinstance(outcomes[0][2], DeadlineExceeded)

@@ -161,7 +161,7 @@ def test_metrics_cover_all_streams_and_groups() -> None:
     consume_new(machine, count=1)
     streams = machine.streams
     assert (len(streams), streams.events, streams.pending, streams.lag) == (2, 4, 1, 2)
-    assert streams.bytes == sum(size for _, _, size in streams.listed(b""))
+    assert streams.bytes == sum(size for _, _, size in streams.summaries(b""))
 
 
 def test_replies_are_bounded_in_bytes_but_never_empty() -> None:
