@@ -171,7 +171,7 @@ def test_tls_takes_certificate_key_and_ca_together(missing):
 def test_ineffective_or_contradictory_tls_settings_are_refused():
     with pytest.raises(ConfigError, match="^tls_client_ca: has no effect without"):
         load({"tls_client_ca": "ca.pem"})
-    with pytest.raises(ConfigError, match="^join: http://a:1 is not TLS"):
+    with pytest.raises(ConfigError, match="^join: http://a:1 does not use TLS"):
         load({**TLS, "join": "http://a:1"})
     with pytest.raises(ConfigError, match="tls_client_auth"):
         load({**TLS, "tls_client_auth": "maybe"})
@@ -236,8 +236,8 @@ def test_hosts_and_origins_are_kept_as_browsers_write_them():
             {"listen_redis": "127.0.0.1:1", "peers": ["n2=127.0.0.1:1"]},
             r"listen_redis: 127\.0\.0\.1:1 is the peer address of n2",
         ),
-        ({"log_level": "loud"}, r"log_level .*'loud' is none of debug, info, warning, error"),
-        ({"log_format": "xml"}, r"log_format .*'xml' is none of auto, json, console"),
+        ({"log_level": "loud"}, r"log_level .*'loud' is not one of debug, info, warning, error"),
+        ({"log_format": "xml"}, r"log_format .*'xml' is not one of auto, json, console"),
         ({"allowed_hosts": "kv.example, http://kv"}, r"allowed_hosts .*'http://kv' is not the name of a host"),
         ({"allowed_hosts": "kv.example:80"}, r"allowed_hosts .*'kv\.example:80' is not the name of a host"),
         ({"allowed_origins": "*"}, r"allowed_origins .*'\*' is not an origin like https://dash\.example"),
