@@ -4,6 +4,7 @@ Wall clocks jump and drift. A monotonic clock never jumps while its process runs
 reboots. Until then all nodes share the monotonic clock of this machine.
 """
 
+import asyncio
 from abc import abstractmethod
 from typing import Final
 
@@ -15,6 +16,7 @@ _JUMP_MS_MAX: Final = 8_000
 _SET_OFFSETS_MS: Final = (660_000, 6 * 3_600_000, 400 * 86_400_000)
 _DRIFT_MAX: Final = 0.25
 _UPTIMES_S: Final = (20.0, 3_600.0, 90 * 86_400.0)
+_CORRECTED_AFTER_S: Final = (0.2, 1.4)
 
 
 class _WallClockFault(ToggleFault):
@@ -84,10 +86,14 @@ class Reboot(ClockSet):
     effect_scope = EffectScope.ANY
 
     async def skew(self, context: FaultContext, names: list[str], offset_ms: float, rate: float) -> None:
-        cluster = context.cluster
+        """Kill the nodes, and set the clocks of their next start."""
         for name in names:
-            await context.in_thread(cluster.kill, name)
-            fault_agent.set_boot_clocks(cluster, name, offset_ms, context.rng.choice(_UPTIMES_S))
-        for name in names:
-            await context.in_thread(cluster.start, name)
-        await context.in_thread(cluster.wait_ready, names, READY_S_MAX)
+            await context.in_thread(context.cluster.kill, name)
+            fault_agent.set_boot_clocks(context.cluster, name, offset_ms, context.rng.choice(_UPTIMES_S))
+
+    async def stop(self, context: FaultContext, injection: Injection) -> None:
+        for name in injection.nodes:
+            await context.in_thread(context.cluster.start, name)
+        await context.in_thread(context.cluster.wait_ready, injection.nodes, READY_S_MAX)
+        await asyncio.sleep(context.rng.uniform(*_CORRECTED_AFTER_S))
+        await super().stop(context, injection)
