@@ -15,13 +15,13 @@ from kvjepsen.overload.operation import (
     Operation,
     Run,
     Target,
-    expect,
-    gradually,
+    client_with_keys,
+    current_revision,
+    expect_equal,
     key,
-    keys,
     put_keys,
-    revision,
-    together,
+    run_concurrently,
+    run_in_batches,
 )
 from kvstore import limits
 from kvstore.etcd.proto import rpc_pb2
@@ -30,7 +30,7 @@ from kvstore.model.primitives import prefix_end
 if TYPE_CHECKING:
     from kvstore.etcd.client import EtcdClient
 
-_ALL: Final[dict[str, Any]] = {"key": PREFIX.encode(), "range_end": prefix_end(PREFIX.encode())}
+_WHOLE_RANGE: Final[dict[str, Any]] = {"key": PREFIX.encode(), "range_end": prefix_end(PREFIX.encode())}
 _CHANGES_PER_WATCH: Final = 50_000 / 6_000
 
 
@@ -45,38 +45,38 @@ async def _call(client: "EtcdClient", method: str, request: Message) -> Any:
     return await client.call(method, request, timeout_s=TIMEOUT_S)
 
 
-async def _from_all(clients: Sequence["EtcdClient"], method: str, request: Message) -> Any:
+async def _call_from_all_clients(clients: Sequence["EtcdClient"], method: str, request: Message) -> Any:
     """Sends the request from every client at once. Returns one of the responses."""
-    return (await together(_call(client, method, request) for client in clients))[0]
+    return (await run_concurrently(_call(client, method, request) for client in clients))[0]
 
 
-def _watches(client: "EtcdClient", numbers: Sequence[int], start: int = 0) -> AsyncGenerator[Any, None]:
+def _open_watches(client: "EtcdClient", numbers: Sequence[int], start: int = 0) -> AsyncGenerator[Any, None]:
     """One stream with a watch for each of these keys."""
     creations = (rpc_pb2.WatchCreateRequest(key=key(number).encode(), start_revision=start) for number in numbers)
     return client.watch(*(rpc_pb2.WatchRequest(create_request=creation) for creation in creations))
 
 
-async def _read(stream: AsyncGenerator[Any, None], *, created: int = 0, events: int = 0) -> None:
-    """Reads until so many watches were created, and so many events have arrived."""
+async def _read_watch_responses(stream: AsyncGenerator[Any, None], *, created: int = 0, events: int = 0) -> None:
+    """Read until `created` watches were confirmed and `events` events have arrived."""
     while created > 0 or events > 0:
         response = await anext(stream)
-        expect(f"a watch is cancelled ({response.cancel_reason})", response.canceled, False)
+        expect_equal(f"a watch is cancelled ({response.cancel_reason})", response.canceled, False)
         created -= response.created
         events -= len(response.events)
-    expect("surplus events", -events, 0)
+    expect_equal("surplus events", -events, 0)
 
 
 @asynccontextmanager
 async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
     """One write of 100 kB to a key with many watches."""
-    async with keys(target) as writer, _clients(target) as clients, AsyncExitStack() as stack:
+    async with client_with_keys(target) as writer, _clients(target) as clients, AsyncExitStack() as stack:
         each = watches // CLIENTS
-        streams = [await stack.enter_async_context(aclosing(_watches(client, [0] * each))) for client in clients]
-        await together(_read(stream, created=each) for stream in streams)
+        streams = [await stack.enter_async_context(aclosing(_open_watches(client, [0] * each))) for client in clients]
+        await run_concurrently(_read_watch_responses(stream, created=each) for stream in streams)
 
         async def run() -> None:
             await writer.put(key(0), random.randbytes(100_000))
-            await together(_read(stream, events=each) for stream in streams)
+            await run_concurrently(_read_watch_responses(stream, events=each) for stream in streams)
 
         yield run
 
@@ -84,18 +84,20 @@ async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
     """Watches of one key each resume together: 6,000 of them over 50,000 changes."""
-    async with keys(target) as writer, _clients(target) as clients:
-        start = await revision(writer) + 2  # etcd counts from 1
+    async with client_with_keys(target) as writer, _clients(target) as clients:
+        start = await current_revision(writer) + 2  # etcd counts from 1
         changed = [number % watches for number in range(round(watches * _CHANGES_PER_WATCH))]
         await put_keys(writer, changed)
 
         async def resume(index: int) -> None:
             numbers = range(index, watches, CLIENTS)
-            async with aclosing(_watches(clients[index], numbers, start)) as stream:
-                await _read(stream, created=len(numbers), events=sum(number in numbers for number in changed))
+            async with aclosing(_open_watches(clients[index], numbers, start)) as stream:
+                await _read_watch_responses(
+                    stream, created=len(numbers), events=sum(number in numbers for number in changed)
+                )
 
         async def run() -> None:
-            await together(map(resume, range(CLIENTS)))
+            await run_concurrently(map(resume, range(CLIENTS)))
 
         yield run
 
@@ -103,13 +105,17 @@ async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _range(target: Target, count: int) -> AsyncIterator[Run]:
     """A whole range from several clients; then sorted, and sorted with a limit."""
-    async with keys(target, count), _clients(target) as clients:
+    async with client_with_keys(target, count), _clients(target) as clients:
 
         async def run() -> None:
-            expect("records", len((await _from_all(clients[:4], "Range", rpc_pb2.RangeRequest(**_ALL))).kvs), count)
+            expect_equal(
+                "records",
+                len((await _call_from_all_clients(clients[:4], "Range", rpc_pb2.RangeRequest(**_WHOLE_RANGE))).kvs),
+                count,
+            )
             for limit in (0, count // 3):
-                request = rpc_pb2.RangeRequest(**_ALL, sort_target="MOD", sort_order="DESCEND", limit=limit)
-                expect("sorted records", len((await _call(clients[0], "Range", request)).kvs), limit or count)
+                request = rpc_pb2.RangeRequest(**_WHOLE_RANGE, sort_target="MOD", sort_order="DESCEND", limit=limit)
+                expect_equal("sorted records", len((await _call(clients[0], "Range", request)).kvs), limit or count)
 
         yield run
 
@@ -117,14 +123,14 @@ async def _range(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
     """Ranges at revisions since which many keys have changed."""
-    async with keys(target, CLIENTS) as writer, _clients(target) as clients:
-        then = await revision(writer) + 1
+    async with client_with_keys(target, CLIENTS) as writer, _clients(target) as clients:
+        then = await current_revision(writer) + 1
         await put_keys(writer, range(count))
 
         async def run() -> None:
-            requests = [rpc_pb2.RangeRequest(**_ALL, revision=then - number % 2) for number in range(CLIENTS)]
-            first, *_ = await together(map(_call, clients, ["Range"] * CLIENTS, requests))
-            expect("records of the past", len(first.kvs), CLIENTS)
+            requests = [rpc_pb2.RangeRequest(**_WHOLE_RANGE, revision=then - number % 2) for number in range(CLIENTS)]
+            first, *_ = await run_concurrently(map(_call, clients, ["Range"] * CLIENTS, requests))
+            expect_equal("records of the past", len(first.kvs), CLIENTS)
 
         yield run
 
@@ -132,13 +138,17 @@ async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Transactions that read a range, from several clients; then a delete that returns what it removed."""
-    async with keys(target, count), _clients(target) as clients:
+    async with client_with_keys(target, count), _clients(target) as clients:
 
         async def run() -> None:
-            read = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(**_ALL))])
-            expect("records", len((await _from_all(clients, "Txn", read)).responses[0].response_range.kvs), count)
-            deleted = await _call(clients[0], "DeleteRange", rpc_pb2.DeleteRangeRequest(**_ALL, prev_kv=True))
-            expect("deleted records", len(deleted.prev_kvs), count)
+            read = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(**_WHOLE_RANGE))])
+            expect_equal(
+                "records",
+                len((await _call_from_all_clients(clients, "Txn", read)).responses[0].response_range.kvs),
+                count,
+            )
+            deleted = await _call(clients[0], "DeleteRange", rpc_pb2.DeleteRangeRequest(**_WHOLE_RANGE, prev_kv=True))
+            expect_equal("deleted records", len(deleted.prev_kvs), count)
 
         yield run
 
@@ -146,21 +156,25 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _leases(target: Target, count: int) -> AsyncIterator[Run]:
     """Many leases are listed; one with as many keys is read and revoked."""
-    async with keys(target), _clients(target) as clients:
+    async with client_with_keys(target), _clients(target) as clients:
         client = clients[0]
-        leases = await gradually(count, lambda _: _call(client, "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=600)))
+        leases = await run_in_batches(count, lambda _: _call(client, "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=600)))
         large = leases[0].ID
-        await gradually(count, lambda n: _call(client, "Put", rpc_pb2.PutRequest(key=key(n).encode(), lease=large)))
+        await run_in_batches(
+            count, lambda n: _call(client, "Put", rpc_pb2.PutRequest(key=key(n).encode(), lease=large))
+        )
 
         async def run() -> None:
-            listed = await _from_all(clients, "LeaseLeases", rpc_pb2.LeaseLeasesRequest())
-            expect("unlisted leases", {each.ID for each in leases} - {each.ID for each in listed.leases}, set())
-            lease = await _from_all(clients, "LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest(ID=large, keys=True))
-            expect("keys of a lease", len(lease.keys), count)
+            listed = await _call_from_all_clients(clients, "LeaseLeases", rpc_pb2.LeaseLeasesRequest())
+            expect_equal("unlisted leases", {each.ID for each in leases} - {each.ID for each in listed.leases}, set())
+            lease = await _call_from_all_clients(
+                clients, "LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest(ID=large, keys=True)
+            )
+            expect_equal("keys of a lease", len(lease.keys), count)
             await _call(client, "LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=large))
 
         yield run
-        await gradually(
+        await run_in_batches(
             count - 1, lambda n: _call(client, "LeaseRevoke", rpc_pb2.LeaseRevokeRequest(ID=leases[n + 1].ID))
         )
 
@@ -168,11 +182,11 @@ async def _leases(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _compact(target: Target, count: int) -> AsyncIterator[Run]:
     """A compaction of a long history."""
-    async with keys(target) as writer, _clients(target) as clients:
+    async with client_with_keys(target) as writer, _clients(target) as clients:
         await put_keys(writer, (number % 1_000 for number in range(count)))
 
         async def run() -> None:
-            await _call(clients[0], "Compact", rpc_pb2.CompactionRequest(revision=await revision(writer) + 1))
+            await _call(clients[0], "Compact", rpc_pb2.CompactionRequest(revision=await current_revision(writer) + 1))
 
         yield run
 

@@ -17,13 +17,13 @@ from kvjepsen.overload.operation import (
     Run,
     Target,
     WrongReply,
-    expect,
-    gradually,
+    client_with_keys,
+    current_revision,
+    expect_equal,
     key,
-    keys,
     put_keys,
-    revision,
-    together,
+    run_concurrently,
+    run_in_batches,
 )
 from kvstore import limits
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
@@ -56,17 +56,17 @@ class _Api:
 
     async def from_all_clients(self, method: str, path: str, body: Any = None) -> Any:
         """Sends the request from several clients at once. Returns one of the documents."""
-        return json.loads((await together(self.read(method, path, body) for _ in range(CLIENTS)))[0])
+        return json.loads((await run_concurrently(self.read(method, path, body) for _ in range(CLIENTS)))[0])
 
-    async def plain(self, path: str) -> None:
+    async def get_without_timeout(self, path: str) -> None:
         """A GET of a route that takes no timeout."""
         async with self._session.get(path) as response:
-            expect(path, response.status, 200)
+            expect_equal(path, response.status, 200)
             await response.read()
 
 
 @asynccontextmanager
-async def _api(target: Target) -> AsyncIterator[_Api]:
+async def _open_api(target: Target) -> AsyncIterator[_Api]:
     access = target.access
     try:
         async with aiohttp.ClientSession(
@@ -90,32 +90,32 @@ async def _read_events(watch: aiohttp.ClientResponse, kind: bytes, count: int) -
         if seen >= count and data.endswith(b"\n\n"):
             break
     watch.close()
-    expect("events of a watch", seen, count)
+    expect_equal("events of a watch", seen, count)
 
 
 @asynccontextmanager
 async def _watch_fanout(target: Target, watchers: int) -> AsyncIterator[Run]:
     """One write of 100 kB to a key that many clients watch."""
-    async with keys(target) as client, _api(target) as api:
-        watches = await gradually(watchers, lambda _: api.open("GET", f"/v1/watch?key={key(0)}"))
+    async with client_with_keys(target) as client, _open_api(target) as api:
+        watches = await run_in_batches(watchers, lambda _: api.open("GET", f"/v1/watch?key={key(0)}"))
 
         async def run() -> None:
             await client.put(key(0), random.randbytes(100_000))
-            await together(_read_events(watch, b"put", 1) for watch in watches)
+            await run_concurrently(_read_events(watch, b"put", 1) for watch in watches)
 
         yield run
 
 
 @asynccontextmanager
 async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
-    """Watchers of one key each resume over six changes for each of them."""
-    async with keys(target) as client, _api(target) as api:
-        start = await revision(client) + 1
+    """Many watchers, each of one key, resume from a revision that is six changes per watcher old."""
+    async with client_with_keys(target) as client, _open_api(target) as api:
+        start = await current_revision(client) + 1
         await put_keys(client, [*range(watchers)] * 6)
 
         async def run() -> None:
-            watches = await gradually(watchers, lambda n: api.open("GET", f"/v1/watch?key={key(n)}&from={start}"))
-            await together(_read_events(watch, b"put", 6) for watch in watches)
+            watches = await run_in_batches(watchers, lambda n: api.open("GET", f"/v1/watch?key={key(n)}&from={start}"))
+            await run_concurrently(_read_events(watch, b"put", 6) for watch in watches)
 
         yield run
 
@@ -123,12 +123,12 @@ async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
     """One request deletes a prefix that fifty clients watch."""
-    async with keys(target, count), _api(target) as api:
-        watches = await gradually(50, lambda _: api.open("GET", f"/v1/watch?prefix={PREFIX}&previous=true"))
+    async with client_with_keys(target, count), _open_api(target) as api:
+        watches = await run_in_batches(50, lambda _: api.open("GET", f"/v1/watch?prefix={PREFIX}&previous=true"))
 
         async def run() -> None:
-            expect("deleted keys", (await api.json("DELETE", f"/v1/kv?prefix={PREFIX}"))["deleted"], count)
-            await together(_read_events(watch, b"delete", count) for watch in watches)
+            expect_equal("deleted keys", (await api.json("DELETE", f"/v1/kv?prefix={PREFIX}"))["deleted"], count)
+            await run_concurrently(_read_events(watch, b"delete", count) for watch in watches)
 
         yield run
 
@@ -136,14 +136,14 @@ async def _watched_delete(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _large_values(target: Target, count: int) -> AsyncIterator[Run]:
     """Eight clients write values of 1 MB that do not compress."""
-    async with keys(target) as client:
+    async with client_with_keys(target) as client:
 
         async def write(writer: int) -> None:
             for _ in range(writer, count, CLIENTS):
                 await client.put(key(writer), random.randbytes(1_000_000))
 
         async def run() -> None:
-            await together(map(write, range(CLIENTS)))
+            await run_concurrently(map(write, range(CLIENTS)))
 
         yield run
 
@@ -151,15 +151,17 @@ async def _large_values(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _range(target: Target, count: int) -> AsyncIterator[Run]:
     """The largest page in each format, and the whole range as a stream, from several clients."""
-    async with keys(target, count), _api(target) as api:
+    async with client_with_keys(target, count), _open_api(target) as api:
 
         async def run() -> None:
             page = f"/v1/kv?prefix={PREFIX}&limit={limits.RANGE_LIMIT_MAX}"
             records = (await api.from_all_clients("GET", page))["records"]
-            expect("records of a page", len(records), min(count, limits.RANGE_LIMIT_MAX))
-            await together(api.read("GET", page, accept=MSGPACK) for _ in range(CLIENTS))
-            for lines in await together(api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2)):
-                expect("lines of a range", lines.count(b"\n"), count)
+            expect_equal("records of a page", len(records), min(count, limits.RANGE_LIMIT_MAX))
+            await run_concurrently(api.read("GET", page, accept=MSGPACK) for _ in range(CLIENTS))
+            for lines in await run_concurrently(
+                api.read("GET", f"/v1/kv?prefix={PREFIX}", accept=NDJSON) for _ in range(2)
+            ):
+                expect_equal("lines of a range", lines.count(b"\n"), count)
 
         yield run
 
@@ -167,14 +169,14 @@ async def _range(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _batch(target: Target, count: int) -> AsyncIterator[Run]:
     """A batch of puts, and then batches of gets from several clients."""
-    async with keys(target), _api(target) as api:
+    async with client_with_keys(target), _open_api(target) as api:
 
         async def run() -> None:
             puts = [{"op": "put", "key": key(number), "value": "v" * 1_000} for number in range(count)]
             written = await api.json("POST", "/v1/batch", {"ops": puts})
             gets = [{"op": "get", "key": key(number)} for number in range(count)]
             read = await api.from_all_clients("POST", "/v1/batch", {"ops": gets})
-            expect("errors", [result for result in written["results"] + read["results"] if "code" in result], [])
+            expect_equal("errors", [result for result in written["results"] + read["results"] if "code" in result], [])
 
         yield run
 
@@ -182,12 +184,12 @@ async def _batch(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Transactions that read a range, from several clients, and one that deletes it."""
-    async with keys(target, count), _api(target) as api:
+    async with client_with_keys(target, count), _open_api(target) as api:
 
         async def run() -> None:
             step = {"op": "range", "prefix": PREFIX, "limit": min(count, 5_000)}  # an answer has 1 MiB at most
             (result,) = (await api.from_all_clients("POST", "/v1/txn", {"then": [step]}))["results"]
-            expect("keys in the range", result["count"], count)
+            expect_equal("keys in the range", result["count"], count)
             await api.json("POST", "/v1/txn", {"then": [{"op": "delete_range", "prefix": PREFIX}]})
 
         yield run
@@ -196,10 +198,10 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _keyspace(target: Target, count: int) -> AsyncIterator[Run]:
     """Keys of all types are listed, measured, dumped, restored and deleted, with the largest pages."""
-    async with keys(target, count), _api(target) as api:
+    async with client_with_keys(target, count), _open_api(target) as api:
 
         async def run() -> None:
-            expect("keys", (await api.from_all_clients("GET", f"/v1/keys?prefix={PREFIX}"))["strings"], count)
+            expect_equal("keys", (await api.from_all_clients("GET", f"/v1/keys?prefix={PREFIX}"))["strings"], count)
             await api.from_all_clients("GET", f"/v1/usage?prefix={PREFIX}")
             dump = await api.from_all_clients("GET", f"/v1/dump?prefix={PREFIX}")
             await api.from_all_clients("POST", "/v1/restore", {"parts": dump["parts"]})
@@ -208,7 +210,7 @@ async def _keyspace(target: Target, count: int) -> AsyncIterator[Run]:
         yield run
 
 
-async def _append(api: _Api, streams: list[str]) -> None:
+async def _append_events(api: _Api, streams: list[str]) -> None:
     steps = [{"op": "append", "stream": stream, "fields": {"text": "v" * 32}} for stream in streams]
     for first in range(0, len(steps), limits.TXN_OPS_MAX):
         await api.read("POST", "/v1/txn", {"then": steps[first : first + limits.TXN_OPS_MAX]})
@@ -217,19 +219,19 @@ async def _append(api: _Api, streams: list[str]) -> None:
 @asynccontextmanager
 async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
     """The most events that one request reads, consumes and acknowledges; then the stream is trimmed and removed."""
-    async with _api(target) as api:
+    async with _open_api(target) as api:
         path, limit = f"/v1/streams/{_STREAM}", min(count, limits.EVENTS_AT_ONCE_MAX)
-        await _append(api, [_STREAM] * count)
+        await _append_events(api, [_STREAM] * count)
         await api.read("POST", f"{path}/groups", {"group": "g", "after": "0"})
 
         async def run() -> None:
-            expect("events", len((await api.from_all_clients("GET", f"{path}?limit={limit}"))["events"]), limit)
+            expect_equal("events", len((await api.from_all_clients("GET", f"{path}?limit={limit}"))["events"]), limit)
             consumer = {"group": "g", "consumer": "c", "limit": limit}
             events = (await api.json("POST", f"{path}/consume", consumer))["events"]
             await api.from_all_clients("GET", f"{path}/info")
             await api.read("POST", f"{path}/acknowledge", {"group": "g", "ids": [event["id"] for event in events]})
             await api.read("PUT", f"{path}/bounds", {"events": count // 2, "discard": True})
-            await _append(api, [_STREAM])
+            await _append_events(api, [_STREAM])
             await api.read("DELETE", path)
 
         yield run
@@ -238,46 +240,48 @@ async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
     """Lists of many streams, and of the job queues among them."""
-    async with _api(target) as api:
+    async with _open_api(target) as api:
         names = [f"{_STREAM}-{number}" for number in range(count)]
-        await _append(api, names)
+        await _append_events(api, names)
 
         async def run() -> None:
             listed = await api.from_all_clients("GET", f"/v1/streams?prefix={_STREAM}-")
-            expect("streams", len(listed["streams"]), count)
+            expect_equal("streams", len(listed["streams"]), count)
             await api.from_all_clients("GET", "/v1/jobs")
 
         yield run
-        await gradually(count, lambda number: api.read("DELETE", f"/v1/streams/{names[number]}"))
+        await run_in_batches(count, lambda number: api.read("DELETE", f"/v1/streams/{names[number]}"))
 
 
 @asynccontextmanager
 async def _many_leases(target: Target, count: int) -> AsyncIterator[Run]:
     """Many leases are listed, and renewed in one request."""
-    async with target.client() as client, _api(target) as api:
-        leases = await gradually(count, lambda _: client.grant(_LEASE_S))
+    async with target.client() as client, _open_api(target) as api:
+        leases = await run_in_batches(count, lambda _: client.grant(_LEASE_S))
 
         async def run() -> None:
             listed = await api.from_all_clients("GET", "/v1/leases")
-            expect("unlisted leases", {*leases} - {*listed["leases"]}, set())
+            expect_equal("unlisted leases", {*leases} - {*listed["leases"]}, set())
             renewed = await api.from_all_clients("POST", "/v1/leases/keepalive", {"ids": leases})
-            expect("lost leases", renewed["gone"], [])
+            expect_equal("lost leases", renewed["gone"], [])
 
         yield run
-        await gradually(count, lambda number: client.revoke(leases[number]))
+        await run_in_batches(count, lambda number: client.revoke(leases[number]))
 
 
 @asynccontextmanager
 async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
     """A lease with many keys is read and revoked."""
-    async with keys(target) as client, _api(target) as api:
+    async with client_with_keys(target) as client, _open_api(target) as api:
         lease = await client.grant(_LEASE_S)
         puts = [{"op": "put", "key": key(number), "value": "v", "lease": lease} for number in range(count)]
         await api.read("POST", "/v1/batch", {"ops": puts})
 
         async def run() -> None:
-            expect("keys of a lease", len((await api.from_all_clients("GET", f"/v1/leases/{lease}"))["keys"]), count)
-            expect("deleted keys", (await api.json("DELETE", f"/v1/leases/{lease}"))["deleted"], count)
+            expect_equal(
+                "keys of a lease", len((await api.from_all_clients("GET", f"/v1/leases/{lease}"))["keys"]), count
+            )
+            expect_equal("deleted keys", (await api.json("DELETE", f"/v1/leases/{lease}"))["deleted"], count)
 
         yield run
 
@@ -285,13 +289,15 @@ async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _maintenance(target: Target, count: int) -> AsyncIterator[Run]:
     """A backup, a compaction of the whole history, and the largest reports."""
-    async with keys(target, count) as client, _api(target) as api:
+    async with client_with_keys(target, count) as client, _open_api(target) as api:
 
         async def run() -> None:
             await api.read("GET", "/v1/snapshot")
-            await api.read("POST", "/v1/compact", {"revision": await revision(client)})
+            await api.read("POST", "/v1/compact", {"revision": await current_revision(client)})
             odds = f"/v1/odds?nodes={limits.ODDS_ASKED_NODES_MAX}"
-            await together(api.plain(path) for path in (odds, "/debug/trace") for _ in range(CLIENTS))
+            await run_concurrently(
+                api.get_without_timeout(path) for path in (odds, "/debug/trace") for _ in range(CLIENTS)
+            )
 
         yield run
 

@@ -42,9 +42,12 @@ Run = Callable[[], Awaitable[None]]
 
 
 class Operation(NamedTuple):
-    """`covers`: the routes, commands or methods that it sends. `size` is a usual size, and `size_max` ten times that or
-    the documented maximum. `load(target, size)` prepares it, gives the function that runs it once, and removes its data
-    afterwards. `link_mbit`: the bandwidth between the nodes at which it is heavy, if that matters.
+    """A heavy operation.
+
+    `covers` lists the routes, commands or methods that it sends. `size` is a typical size, and `size_max` ten times
+    that or the documented maximum. `load(target, size)` is a context manager that writes the data, yields a function
+    that runs the operation once, and removes the data. `link_mbit` is the bandwidth between nodes at which it is heavy,
+    if that matters.
     """
 
     name: str
@@ -68,13 +71,13 @@ class WrongReply(Exception):
     """The node refused a legal request, or its reply was incomplete."""
 
 
-def expect(what: str, actual: object, expected: object) -> None:
-    """Raises WrongReply unless they are equal."""
+def expect_equal(what: str, actual: object, expected: object) -> None:
+    """Raise WrongReply unless the two values are equal."""
     if actual != expected:
         raise WrongReply(f"{what}: {actual!s:.200} instead of {expected!s:.200}")
 
 
-async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def run_concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run all `calls` concurrently. The first failure cancels the others, and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
@@ -84,16 +87,16 @@ async def together(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-async def gradually(count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
+async def run_in_batches(count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
     """`call(0)` to `call(count - 1)`, a hundred at a time: more new connections would overflow the listen backlog."""
     results: list[T] = []
     for first in range(0, count, _CONNECTING_MAX):
-        results += await together(map(call, range(first, min(first + _CONNECTING_MAX, count))))
+        results += await run_concurrently(map(call, range(first, min(first + _CONNECTING_MAX, count))))
     return results
 
 
 def key(number: int) -> str:
-    """The keys of the test data, in order."""
+    """Return the test key with this number. Keys sort in the order of their numbers."""
     return f"{PREFIX}{number:07}"
 
 
@@ -106,14 +109,14 @@ async def put_keys(client: AsyncClient, numbers: Iterable[int], value: bytes = b
                 raise result
 
 
-async def revision(client: AsyncClient) -> int:
+async def current_revision(client: AsyncClient) -> int:
     """The present revision of the store."""
     return (await client.range(prefix=PREFIX, limit=1)).revision
 
 
 @asynccontextmanager
-async def keys(target: Target, count: int = 0) -> AsyncIterator[AsyncClient]:
-    """A client, with the first `count` keys in the store. All keys of the test data are deleted afterwards."""
+async def client_with_keys(target: Target, count: int = 0) -> AsyncIterator[AsyncClient]:
+    """Yield a client after writing the first `count` test keys. All test keys are deleted on exit."""
     async with target.client() as client:
         await _delete_keys(client)  # of an operation that failed
         await put_keys(client, range(count))

@@ -15,10 +15,10 @@ from kvjepsen.overload.operation import (
     Run,
     Target,
     WrongReply,
-    expect,
-    gradually,
-    keys,
-    together,
+    client_with_keys,
+    expect_equal,
+    run_concurrently,
+    run_in_batches,
 )
 from kvstore import limits
 from kvstore.errors import KvError, LocalError, TooLarge
@@ -26,7 +26,7 @@ from kvstore.redis.client import Command, RedisClient, parsed
 
 _DATABASE: Final = b"9"
 _READERS: Final = 4
-_FILLED_AT_ONCE: Final = 2_000
+_FILL_BATCH_ELEMENTS: Final = 2_000
 _TRANSACTION_COMMANDS: Final = 100
 _ARGUMENTS_MAX: Final = 10_000
 """Elements in one command; half of what it may have, since some take two arguments."""
@@ -43,7 +43,7 @@ def _connect(target: Target) -> closing[RedisClient]:
 
 
 @asynccontextmanager
-async def _database(target: Target) -> AsyncIterator[RedisClient]:
+async def _empty_database(target: Target) -> AsyncIterator[RedisClient]:
     """A client of the empty database."""
     with _connect(target) as client:
         await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
@@ -64,7 +64,7 @@ async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[An
 # separates arguments.
 
 
-def _command(template: str, size: int, numbers: range | None = None) -> Command:
+def _expand_template(template: str, size: int, numbers: range | None = None) -> Command:
     part = max(1, min(size // 10, _PART_MAX))
     arguments: list[str] = []
     for word in template.format(all=size, half=size // 2, part=part, bound=f"m{part:07}").split():
@@ -76,17 +76,19 @@ def _command(template: str, size: int, numbers: range | None = None) -> Command:
     return tuple(argument.encode() for argument in arguments)
 
 
-def _filling(template: str, size: int) -> Iterator[list[Command]]:
+def _fill_pipelines(template: str, size: int) -> Iterator[list[Command]]:
     """Pipelines that write `size` elements. A template that starts with `each` is sent once for every element."""
-    for first in range(0, size, _FILLED_AT_ONCE):
-        numbers = range(first, min(first + _FILLED_AT_ONCE, size))
+    for first in range(0, size, _FILL_BATCH_ELEMENTS):
+        numbers = range(first, min(first + _FILL_BATCH_ELEMENTS, size))
         if template.startswith("each "):
-            yield [_command(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers]
+            yield [
+                _expand_template(template.removeprefix("each "), size, range(number, number + 1)) for number in numbers
+            ]
         else:
-            yield [_command(template, size, numbers)]
+            yield [_expand_template(template, size, numbers)]
 
 
-def _row(
+def _collection_operation(
     name: str, sizes: tuple[int, int], fill: Sequence[str], reads: Sequence[str], writes: Sequence[str]
 ) -> Operation:
     """Several clients send each of `reads` at once; then one sends `writes`. Above the usual size, a command may be
@@ -95,16 +97,16 @@ def _row(
 
     async def send(client: RedisClient, template: str, size: int) -> None:
         try:
-            await client.one(*_command(template, size), timeout_s=TIMEOUT_S)
+            await client.one(*_expand_template(template, size), timeout_s=TIMEOUT_S)
         except KvError as error:
             if size <= sizes[0] or not isinstance(error, TooLarge):
                 raise WrongReply(f"{template}: {error}") from error
 
     @asynccontextmanager
     async def load(target: Target, size: int) -> AsyncIterator[Run]:
-        async with _database(target) as writer:
+        async with _empty_database(target) as writer:
             for template in fill:
-                for commands in _filling(template, size):
+                for commands in _fill_pipelines(template, size):
                     for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # or each would wait for its own commit
                         await _pipeline(writer, [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)])
 
@@ -112,7 +114,7 @@ def _row(
                 with ExitStack() as stack:
                     readers = [stack.enter_context(_connect(target)) for _ in range(_READERS)]
                     for template in reads:
-                        await together(send(reader, template, size) for reader in readers)
+                        await run_concurrently(send(reader, template, size) for reader in readers)
                 for template in writes:
                     await send(writer, template, size)
 
@@ -122,75 +124,79 @@ def _row(
     return Operation(name, "redis", tuple(covers), *sizes, load)
 
 
-def _list(text: str) -> list[str]:
+def _split_commands(text: str) -> list[str]:
     return [command.strip() for command in text.split(";")]
 
 
-_HASH: Final = _row(
+_HASH: Final = _collection_operation(
     "redis-hash",
     (200_000, _ELEMENTS_MAX),
     ["HSET h m#,v"],
-    _list("HGETALL h; HKEYS h; HVALS h; HMGET h m#; HRANDFIELD h {part} WITHVALUES; HSCAN h 0 MATCH *7 COUNT 10000"),
-    _list("RENAME h renamed; RENAMENX renamed h; HDEL h m#; HMSET h m#,w; DEL h"),
+    _split_commands(
+        "HGETALL h; HKEYS h; HVALS h; HMGET h m#; HRANDFIELD h {part} WITHVALUES; HSCAN h 0 MATCH *7 COUNT 10000"
+    ),
+    _split_commands("RENAME h renamed; RENAMENX renamed h; HDEL h m#; HMSET h m#,w; DEL h"),
 )
-_LIST: Final = _row(
+_LIST: Final = _collection_operation(
     "redis-list",
     (100_000, 900_000),
     ["RPUSH l m#"],
-    _list("LRANGE l 0 -1; LPOS l absent COUNT 0; LINDEX l {part}"),
-    _list(
+    _split_commands("LRANGE l 0 -1; LPOS l absent COUNT 0; LINDEX l {part}"),
+    _split_commands(
         """LPUSH l m#; LPUSHX l m#; RPUSHX l m#; LSET l {part} x; LINSERT l BEFORE absent x; LREM l 0 x; LPOP l {part};
         RPOP l {part}; LMPOP 1 l LEFT COUNT {part}; BLMPOP 1 1 l LEFT COUNT {part}; LTRIM l {part} -1; UNLINK l"""
     ),
 )
-_SET: Final = _row(
+_SET: Final = _collection_operation(
     "redis-set",
     (100_000, _ELEMENTS_MAX),
     ["SADD s m#", "SADD t m#"],
-    _list(
+    _split_commands(
         """SMEMBERS s; SMISMEMBER s m#; SRANDMEMBER s {part}; SSCAN s 0 MATCH *7 COUNT 10000; SINTER s t; SUNION s t;
         SDIFF s t; SINTERCARD 2 s t"""
     ),
-    _list("SREM s m#; SPOP s {part}"),
+    _split_commands("SREM s m#; SPOP s {part}"),
 )
-_SET_STORE: Final = _row(
+_SET_STORE: Final = _collection_operation(
     "redis-set-store",
     (10_000, _PART_MAX),
     ["SADD s m#", "SADD t m#"],
     [],
-    _list("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent"),
+    _split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent"),
 )
-_SORTED_SET: Final = _row(
+_SORTED_SET: Final = _collection_operation(
     "redis-sorted-set",
     (100_000, _ELEMENTS_MAX),
     ["ZADD z 0,m#"],
-    _list(
+    _split_commands(
         """ZRANGE z 0 -1 WITHSCORES; ZREVRANGE z 0 -1; ZRANGEBYSCORE z -inf +inf; ZREVRANGEBYSCORE z +inf -inf;
         ZRANGEBYLEX z - +; ZREVRANGEBYLEX z + -; ZCOUNT z -inf +inf; ZLEXCOUNT z - +; ZMSCORE z m#;
         ZRANDMEMBER z {part} WITHSCORES; ZSCAN z 0 MATCH *7 COUNT 10000"""
     ),
-    _list(
+    _split_commands(
         """ZREMRANGEBYLEX z - ({bound}; ZADD z 1,m#; ZREM z m#; ZADD z 1,m#; ZREMRANGEBYSCORE z 1 1; ZPOPMIN z {part};
         ZPOPMAX z {part}; ZMPOP 1 z MIN COUNT {part}; BZMPOP 1 1 z MIN COUNT {part}; ZREMRANGEBYRANK z 1 {part}"""
     ),
 )
 # The most expensive single command: to remove more than half, the rest is copied instead.
-_LARGE_REMOVAL: Final = _row(
+_LARGE_REMOVAL: Final = _collection_operation(
     "redis-large-removal", (100_000, _ELEMENTS_MAX), ["ZADD z 0,m#"], [], ["ZREMRANGEBYRANK z 1 {half}"]
 )
-_STRINGS: Final = _row(
+_STRINGS: Final = _collection_operation(
     "redis-strings",
     (10_000, limits.REDIS_KEYS_MAX),
     ["MSET k#,v"],
-    _list("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
-    _list("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
+    _split_commands("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
+    _split_commands("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
 )
-_STREAM: Final = _row(
+_STREAM: Final = _collection_operation(
     "redis-stream",
     (10_000, 100_000),
     ["each XADD x 1-1# text v"],
-    _list("XRANGE x - + COUNT 10000; XREVRANGE x + - COUNT 10000; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL"),
-    _list(
+    _split_commands(
+        "XRANGE x - + COUNT 10000; XREVRANGE x + - COUNT 10000; XREAD COUNT 10000 STREAMS x 0; XINFO STREAM x FULL"
+    ),
+    _split_commands(
         """XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 10000 STREAMS x >; XPENDING x g - + 10000;
         XAUTOCLAIM x g d 0 0 COUNT 10000; XCLAIM x g c 0 1-1#; XACK x g 1-1#; XGROUP DESTROY x g; XDEL x 1-1#;
         XTRIM x MAXLEN 0"""
@@ -201,8 +207,8 @@ _STREAM: Final = _row(
 @asynccontextmanager
 async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
     """Thirty clients ask for a small page of a large hash."""
-    async with _database(target) as writer:
-        for commands in _filling("HSET h m#,v", fields):
+    async with _empty_database(target) as writer:
+        for commands in _fill_pipelines("HSET h m#,v", fields):
             await _pipeline(writer, commands)
 
         async def scan() -> None:
@@ -210,7 +216,7 @@ async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
                 await _pipeline(client, [(b"HSCAN", b"h", b"0", b"COUNT", b"10")])
 
         async def run() -> None:
-            await together(scan() for _ in range(30))
+            await run_concurrently(scan() for _ in range(30))
 
         yield run
 
@@ -218,11 +224,13 @@ async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """A transaction with many commands, and a script that sends as many."""
-    async with _database(target) as client:
+    async with _empty_database(target) as client:
 
         async def run() -> None:
             writes = [(b"SET", b"k%d" % number, b"v") for number in range(count)]
-            expect("replies to EXEC", len((await _pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count)
+            expect_equal(
+                "replies to EXEC", len((await _pipeline(client, [(b"MULTI",), *writes, (b"EXEC",)]))[-1]), count
+            )
             script = b"for n = 1, tonumber(ARGV[1]) do redis.call('HSET', KEYS[1], n, n) end return 1"
             (digest,) = await _pipeline(client, [(b"SCRIPT", b"LOAD", script)])
             for call in ((b"EVAL", script), (b"EVALSHA", digest)):
@@ -234,13 +242,13 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _script_replies(target: Target, count: int) -> AsyncIterator[Run]:
     """A script reads a long list, and returns it."""
-    async with _database(target) as client:
-        for commands in _filling("RPUSH l m#", count):
+    async with _empty_database(target) as client:
+        for commands in _fill_pipelines("RPUSH l m#", count):
             await _pipeline(client, commands)
 
         async def run() -> None:
             (reply,) = await _pipeline(client, [(b"EVAL", b"return redis.call('LRANGE', KEYS[1], 0, -1)", b"1", b"l")])
-            expect("elements", len(reply), count)
+            expect_equal("elements", len(reply), count)
 
         yield run
 
@@ -248,20 +256,20 @@ async def _script_replies(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
     """One command pushes a job for each of many blocked workers."""
-    async with _database(target) as producer:
+    async with _empty_database(target) as producer:
         with ExitStack() as stack:
             clients = [stack.enter_context(_connect(target)) for _ in range(workers)]
-            await gradually(workers, lambda number: _pipeline(clients[number], [(b"PING",)]))
+            await run_in_batches(workers, lambda number: _pipeline(clients[number], [(b"PING",)]))
 
             async def push() -> None:
                 while b"blocked_clients:%d\r" % workers not in await producer.one(b"INFO", timeout_s=TIMEOUT_S):
                     await asyncio.sleep(0.1)
-                await _pipeline(producer, [_command("RPUSH jobs m#", workers)])
+                await _pipeline(producer, [_expand_template("RPUSH jobs m#", workers)])
 
             async def run() -> None:
                 pops = [_pipeline(client, [(b"BLPOP", b"jobs", b"0")]) for client in clients]
-                popped, _ = await asyncio.gather(together(pops), push())
-                expect("distinct jobs", len({job for ((_, job),) in popped}), workers)
+                popped, _ = await asyncio.gather(run_concurrently(pops), push())
+                expect_equal("distinct jobs", len({job for ((_, job),) in popped}), workers)
 
             yield run
 
@@ -269,14 +277,14 @@ async def _blocked_workers(target: Target, workers: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each write 2,000 fields of a hash at the same time."""
-    async with _database(target):
+    async with _empty_database(target):
 
         async def write(number: int) -> None:
             with _connect(target) as client:
-                await _pipeline(client, [_command(f"HSET h{number} m#,v", _FILLED_AT_ONCE)])
+                await _pipeline(client, [_expand_template(f"HSET h{number} m#,v", _FILL_BATCH_ELEMENTS)])
 
         async def run() -> None:
-            await together(map(write, range(clients)))
+            await run_concurrently(map(write, range(clients)))
 
         yield run
 
@@ -284,15 +292,15 @@ async def _concurrent_writes(target: Target, clients: int) -> AsyncIterator[Run]
 @asynccontextmanager
 async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
     """Many clients each read a value of 1 MB four times, in a pipeline."""
-    async with _database(target) as writer:
+    async with _empty_database(target) as writer:
         await _pipeline(writer, [(b"SET", b"large", bytes(1_000_000))])
 
         async def read() -> None:
             with _connect(target) as client:
-                expect("bytes", sum(map(len, await _pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
+                expect_equal("bytes", sum(map(len, await _pipeline(client, [(b"GET", b"large")] * 4))), 4_000_000)
 
         async def run() -> None:
-            await together(read() for _ in range(clients))
+            await run_concurrently(read() for _ in range(clients))
 
         yield run
 
@@ -300,15 +308,15 @@ async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _expiry(target: Target, count: int) -> AsyncIterator[Run]:
     """Many keys get the same deadline, and expire together."""
-    async with _database(target) as client:
+    async with _empty_database(target) as client:
         began_s = time.time()
-        for commands in _filling("each SET k# v", count):
+        for commands in _fill_pipelines("each SET k# v", count):
             await _pipeline(client, commands)
         filling_s = time.time() - began_s
 
         async def run() -> None:
             deadline_ms = int(1_000 * (time.time() + _EXPIRY_LEAD * filling_s))
-            for commands in _filling(f"each PEXPIREAT k# {deadline_ms}", count):
+            for commands in _fill_pipelines(f"each PEXPIREAT k# {deadline_ms}", count):
                 await _pipeline(client, [(b"MULTI",), *commands, (b"EXEC",)])
             while await client.one(b"DBSIZE", timeout_s=TIMEOUT_S):
                 await asyncio.sleep(0.1)
@@ -317,7 +325,7 @@ async def _expiry(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 class _Subscriber:
-    """A connection that receives messages, which RedisClient does not."""
+    """A connection that receives Pub/Sub messages, which RedisClient does not support."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -345,7 +353,7 @@ class _Subscriber:
             reply = self._parser.gets()
             if reply is False:
                 data = await self._reader.read(1 << 20)
-                expect("the subscriber is connected", bool(data), True)
+                expect_equal("the subscriber is connected", bool(data), True)
                 self._parser.feed(data)
             elif isinstance(reply, hiredis.ReplyError):
                 raise WrongReply(f"a subscriber got {reply}")
@@ -357,12 +365,12 @@ class _Subscriber:
 async def _publish(target: Target, count: int) -> AsyncIterator[Run]:
     """One message of 100 kB for many subscribers."""
     with _connect(target) as publisher, ExitStack() as stack:
-        subscribers = await gradually(count, lambda _: _Subscriber.open(target, stack))
-        await gradually(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), 1))
+        subscribers = await run_in_batches(count, lambda _: _Subscriber.open(target, stack))
+        await run_in_batches(count, lambda number: subscribers[number].send((b"SUBSCRIBE", b"overload"), 1))
 
         async def run() -> None:
             await _pipeline(publisher, [(b"PUBLISH", b"overload", bytes(100_000))])
-            await together(subscriber.read(1) for subscriber in subscribers)
+            await run_concurrently(subscriber.read(1) for subscriber in subscribers)
 
         yield run
 
@@ -370,18 +378,18 @@ async def _publish(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _subscriptions(target: Target, count: int) -> AsyncIterator[Run]:
     """One subscriber takes many channels, and gets a keyspace notification for each key of one large write."""
-    async with keys(target):
+    async with client_with_keys(target):
 
         async def run() -> None:
             assert target.redis is not None
             with ExitStack() as stack:
                 writer = stack.enter_context(closing(target.access.redis(target.redis)))  # only database 0 notifies
                 subscriber = await _Subscriber.open(target, stack)
-                await subscriber.send(_command("SUBSCRIBE c#", count), count)
+                await subscriber.send(_expand_template("SUBSCRIBE c#", count), count)
                 await _pipeline(writer, [(b"PUBSUB", b"CHANNELS", b"*7*")])
                 await subscriber.send((b"UNSUBSCRIBE",), count)
                 await subscriber.send((b"PSUBSCRIBE", f"__keyspace@0__:{PREFIX}*".encode()), 1)
-                await _pipeline(writer, [_command(f"MSET {PREFIX}#,v", count)])
+                await _pipeline(writer, [_expand_template(f"MSET {PREFIX}#,v", count)])
                 await subscriber.read(count)
                 await subscriber.send((b"PUNSUBSCRIBE",), 1)
 
