@@ -34,7 +34,6 @@ RUN_BY = {
     ("docs/services/kubernetes.md", "toml"): "tests/e2e/fleet/test_kubernetes_deploy.py",
     ("docs/guides/keyspace.md", "sh"): "tests/e2e/manual/test_keyspace_page.py",
     ("docs/guides/moving.md", "sh"): "tests/e2e/manual/test_moving_page.py",
-    ("docs/start/production.md", "sh"): "tests/e2e/manual/test_production_page.py",
     ("docs/start/tour.md", "sh"): "tests/e2e/manual/test_readme.py",
     **{
         (f"docs/{page}.md", "sh"): "tests/e2e/manual/test_operations_pages.py"
