@@ -24,8 +24,9 @@ from kvstore.auth import Authenticator, first_start
 from kvstore.auth.authenticator import awaits_auth
 from kvstore.client import AsyncClient, Tls
 from kvstore.config import Address, ConfigError, ServerConfig
-from kvstore.encryption.envelope import NO_KEYS, KeyReloader, Vault, open_vault
+from kvstore.encryption.envelope import NO_KEYS, Vault
 from kvstore.encryption.keys import KeySource
+from kvstore.encryption.reloader import KeyReloader, open_vault
 from kvstore.errors import KvError, LocalError, StorageFull
 from kvstore.http.server import HttpServer
 from kvstore.node.alarms import CERTIFICATES, ENCRYPTION_KEYS, Alarm
@@ -54,9 +55,9 @@ from kvstore.storage.segments import NO_ROOM
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.telemetry.metrics import Metrics, Recording
-from kvstore.tls.listener import CertificateReloader
-from kvstore.transport.connection import PeerTls
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.transport.messages import Peer
+from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
 from kvstore.util.text_files import NotText, first_line, read_by_everybody

@@ -12,9 +12,11 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from kvstore import limits
-from kvstore.auth import tokens
-from kvstore.auth.passwords import LoginThrottle, Passwords
-from kvstore.auth.tokens import BadToken, KeyFile, ShortToken
+from kvstore.auth import jwt_tokens, tokens
+from kvstore.auth.jwt_key_file import KeyFile
+from kvstore.auth.login_throttle import LoginThrottle
+from kvstore.auth.passwords import Passwords
+from kvstore.auth.tokens import BadToken, ShortToken
 from kvstore.errors import AuthChanged, AuthRefused, Forbidden, KvError, Overloaded, Unauthenticated, Unavailable
 from kvstore.model import commands, permissions
 from kvstore.model.auth import ADMIN, KEY_ADD, Rights, is_name
@@ -180,7 +182,7 @@ class Authenticator:
             if self._keys is None:
                 raise BadToken("the token was not issued by this cluster, which accepts no external tokens")
             generation = self._keys.refresh()
-            claims = tokens.read_jwt(text, self._keys.keys, self._audience)
+            claims = jwt_tokens.read_jwt(text, self._keys.keys, self._audience)
         except BadToken as error:
             raise Unauthenticated(str(error)) from None
         expires_s = claims.expires_s + limits.TOKEN_CLOCK_S_MAX

@@ -1,27 +1,23 @@
-"""Envelope encryption: per-file data keys wrapped by master keys, which are reloaded while the node runs."""
+"""Envelope encryption: per-file data keys, wrapped by master keys.
 
-import asyncio
+Each file gets a random data key, wrapped by the master key that is active when the file is created.
+
+A wrapped key is
+
+    fingerprint 8 | nonce 12 | AES-256-GCM(master key, nonce, data key, context) 48
+
+`context` is the rest of the file's header, including the number of the master key.
+"""
+
 import hashlib
 import hmac
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
-import structlog
-
-from kvstore import limits
 from kvstore.encryption.cipher import KEY_BYTES, NONCE_BYTES, TAG_BYTES, BrokenSeal, Cipher
-from kvstore.encryption.keys import PLAIN, BadKeys, KeyRing, KeySource
+from kvstore.encryption.keys import PLAIN, KeyRing
 from kvstore.errors import CorruptData, LocalError
-from kvstore.util.reloader import Reloader
-
-# Data keys: a random one for each file, wrapped by the master key that is active when the file is begun.
-#
-# A wrapped key is
-#
-#     fingerprint 8 | nonce 12 | AES-256-GCM(master key, nonce, data key, context) 48
-#
-# `context` is the rest of the file's header, including the number of the master key.
 
 _FINGERPRINT_BYTES: Final = 8
 WRAPPED_BYTES: Final = _FINGERPRINT_BYTES + NONCE_BYTES + KEY_BYTES + TAG_BYTES
@@ -113,92 +109,3 @@ def _join_numbers(numbers: tuple[int, ...]) -> str:
 
 
 NO_KEYS: Final = Vault(KeyRing(PLAIN, {}))
-
-
-# The keys of a node while it runs: the key file is checked every few seconds, by content, and at once on request;
-# the key command is run only on request. Keys that cannot be used, or that lack one that a file still needs, change
-# nothing but a counter and the log: those that were good stay.
-
-_log = structlog.get_logger("kvstore.encryption")
-
-
-def open_vault(source: KeySource) -> tuple[Vault, bytes]:
-    """A vault with the keys as they are now, and the digest of what was read. Blocks. Raises BadKeys."""
-    content = source.read()
-    return Vault(source.parse(content)), _digest(content)
-
-
-class KeyReloader(Reloader):
-    """Reloads a node's keys. `in_use` counts the files by key; `rotated` is called when the active key changes;
-    `on_problem` receives the problem with the current keys, or None if there is none.
-    """
-
-    def __init__(
-        self,
-        source: KeySource,
-        vault: Vault,
-        digest: bytes,
-        in_use: Callable[[], Mapping[int, int]],
-        rotated: Callable[[], None],
-        on_problem: Callable[[str | None], None],
-        *,
-        check_s: float = limits.ENCRYPTION_KEYS_CHECK_S,
-    ) -> None:
-        super().__init__(check_s if source.file else None)
-        self.reloads = {"ok": 0, "failed": 0}
-        self._source = source
-        self._vault = vault
-        self._in_use = in_use
-        self._rotated = rotated
-        self._on_problem = on_problem
-        self._now = digest
-        self._refused = b""
-
-    def refresh_now(self) -> None:
-        """Reload the keys now, without waiting for the next interval."""
-        _log.info("encryption_keys_looked_at")
-        super().refresh_now()
-
-    async def refresh(self) -> None:
-        digest = b"unreadable"
-        try:
-            content = await asyncio.to_thread(self._source.read)
-            digest = _digest(content)
-            if digest == self._now:
-                if self._refused:
-                    self._refused = b""
-                    self._on_problem(None)
-                return
-            ring = await asyncio.to_thread(self._source.parse, content)
-            self._check(ring)
-        except BadKeys as error:
-            if digest != self._refused:
-                self._refused = digest
-                self.reloads["failed"] += 1
-                self._on_problem(f"the node keeps its previous keys, but a restart would fail: {error}")
-                _log.error("encryption_keys_not_reloaded", problem=str(error), kept=list(self._vault.numbers))
-            return
-        before = self._vault.active
-        self._vault.replace(ring)
-        self._now, self._refused = digest, b""
-        self.reloads["ok"] += 1
-        self._on_problem(None)
-        _log.info("encryption_keys_reloaded", keys=list(self._vault.numbers), active=ring.active, before=before)
-        if ring.active != before:
-            self._rotated()
-
-    def _check(self, ring: KeyRing) -> None:
-        missing = sorted(
-            number for number, files in self._in_use().items() if number and files and number not in ring.keys
-        )
-        if missing:
-            numbers = ", ".join(str(number) for number in missing)
-            raise BadKeys(f"files of this node still need a key that was removed: key {numbers}")
-        changed = self._vault.changed(ring)
-        if changed:
-            numbers = ", ".join(str(number) for number in changed)
-            raise BadKeys(f"a different key reuses the number of an old one: {numbers}; give it a number of its own")
-
-
-def _digest(content: bytes) -> bytes:
-    return hashlib.blake2b(content, digest_size=32).digest()

@@ -39,7 +39,7 @@ from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.meters import EtcdMeter
 from kvstore.telemetry.metrics import Metrics
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.request_context import REQUEST
 
 _log = structlog.get_logger("kvstore.etcd")

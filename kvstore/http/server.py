@@ -54,7 +54,7 @@ from kvstore.node.store import NodeStore
 from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.metrics import HttpMeter, Metrics
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.request_context import REQUEST, context_of
 
 _log = structlog.get_logger("kvstore.http")

@@ -21,7 +21,8 @@ import structlog
 
 from kvstore import limits
 from kvstore.net import descriptors
-from kvstore.tls.listener import CertificateReloader, TlsListener
+from kvstore.tls.listener import TlsListener
+from kvstore.tls.reloader import CertificateReloader
 
 log = structlog.get_logger()
 

@@ -23,7 +23,7 @@ from kvstore.service import Service
 from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 
 
 class RedisServer:

@@ -11,7 +11,8 @@ import structlog
 import kvstore
 from kvstore.auth import Authenticator
 from kvstore.config import ServerConfig
-from kvstore.encryption.envelope import KeyReloader, Vault
+from kvstore.encryption.envelope import Vault
+from kvstore.encryption.reloader import KeyReloader
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import majority
 from kvstore.node.alarms import CERTIFICATE_EXPIRED, Alarm
@@ -23,7 +24,7 @@ from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import dropped_lines
 from kvstore.telemetry.metrics import Metrics, Value
 from kvstore.tls.expiry import expired_message
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock
 from kvstore.util.memory_budget import MemoryBudget

@@ -6,8 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from kvstore import limits
-from kvstore.auth import Authenticator, tokens
-from kvstore.auth.tokens import KeyFile
+from kvstore.auth import Authenticator, jwt_tokens
+from kvstore.auth.jwt_key_file import KeyFile
 from kvstore.config import ConfigError, ServerConfig
 from kvstore.http.server import HttpServer
 from kvstore.node.store import NodeStore
@@ -17,7 +17,7 @@ from kvstore.telemetry.audit import AuditSink
 from kvstore.telemetry.logging import OFF, SlowRequests
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.certificates import ServerFiles
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.clock import Clock
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def authenticator(
     kind: type[Authenticator] = Authenticator,
 ) -> Authenticator:
     """Raises LocalError for keys that cannot be used."""
-    if config.jwt_keys and not tokens.installed():
+    if config.jwt_keys and not jwt_tokens.installed():
         raise ConfigError("jwt_keys: needs the libraries PyJWT and cryptography: pip install PyJWT cryptography")
     return kind(
         store,

@@ -88,7 +88,7 @@ def load(files: ServerFiles, node: str) -> Contexts:
     http2.set_alpn_protocols(["h2", "http/1.1"])  # gRPC's clients refuse a server that does not offer h2
     peers = _server_context(files, files.ca, ssl.CERT_REQUIRED)
     dialing = client_context(files.ca, files.cert, files.key, version_min=files.version_min)
-    dialing.check_hostname = False  # a peer's name is not that of its host; kvstore.transport.connection checks it
+    dialing.check_hostname = False  # a peer's name is not that of its host; kvstore.transport.peer_tls checks it
     shown = _verify_by_handshake(peers, dialing, files)
     names = names_of(shown)
     if node not in names:

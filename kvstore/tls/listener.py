@@ -1,79 +1,18 @@
-"""TLS for one listener: handshakes, counts of refusals, and reloading of certificates when their files change."""
+"""TLS handshakes: those that a listener accepts, and those that this process starts.
+
+While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
+because an honest handshake takes milliseconds.
+"""
 
 import asyncio
 import ssl
-import time
 from collections.abc import Callable
-from typing import Any, Final, Literal
-
-import structlog
 
 from kvstore import limits
 from kvstore.errors import LocalError
-from kvstore.tls.certificates import BadCertificates, Contexts, ServerFiles, expires_soon, load
-from kvstore.tls.reasons import CLOSED, CROWDED
+from kvstore.tls.counts import ListenerName, TlsCounts
+from kvstore.tls.reasons import CROWDED
 from kvstore.tls.stream import TlsStream
-from kvstore.util.reloader import Reloader
-from kvstore.util.text_files import read_by_everybody
-
-# Refused handshakes, counted by listener and reason, and logged: the first at once, then at most every few seconds.
-
-_log = structlog.get_logger("kvstore.security")
-
-ListenerName = Literal["http", "redis", "etcd", "peer", "peer_dial"]
-
-_REMOTES: Final[dict[ListenerName, str]] = {
-    "http": "a client of the HTTP API",
-    "redis": "a client of the Redis protocol",
-    "etcd": "a client of the etcd protocol",
-    "peer": "a client of the peer port",
-    "peer_dial": "the peer that this node dialed",
-}
-
-
-class TlsCounts:
-    """The counters of a node's TLS connections, read by its metrics."""
-
-    def __init__(self) -> None:
-        self.handshakes: dict[str, float] = dict.fromkeys(_REMOTES, 0)
-        """Completed handshakes, by listener."""
-        self.refused: dict[tuple[str, ...], float] = {}
-        """Refusals by (listener, reason). Reasons are those of kvstore.tls.reasons."""
-        self.pending: dict[str, float] = dict.fromkeys(_REMOTES, 0)
-        """Pending handshakes, by listener."""
-        self.reloads: dict[str, float] = {"ok": 0, "failed": 0}
-        """Reloads of the certificates, by outcome."""
-        self._said_at: dict[tuple[str, str], float] = {}
-        self._unsaid: dict[tuple[str, str], int] = {}
-
-    def refuse(self, listener: ListenerName, reason: str, detail: str, **about: Any) -> None:
-        """Counts a refusal, and logs it unless one with this listener and reason was logged a moment ago."""
-        which = (listener, reason)
-        self.refused[which] = self.refused.get(which, 0) + 1
-        now = time.monotonic()
-        said_at = self._said_at.get(which)
-        if said_at is not None and now - said_at < limits.TLS_REFUSALS_LOG_S:
-            self._unsaid[which] = self._unsaid.get(which, 0) + 1
-            return
-        self._said_at[which] = now
-        more = self._unsaid.pop(which, 0)
-        # A port check also ends the connection during the handshake.
-        log = _log.info if reason == CLOSED else _log.warning
-        log(
-            "tls_refused",
-            door=listener,
-            who=_REMOTES[listener],
-            reason=reason,
-            detail=detail,
-            unsaid_before=more,
-            **about,
-        )
-
-
-# The handshakes of one listener: how many at once, and what becomes of each.
-#
-# While too many are in progress, the oldest is dropped: slow clients cannot lock others out,
-# because an honest handshake takes milliseconds.
 
 
 class HandshakeFailed(LocalError):
@@ -198,113 +137,3 @@ def address_of(stream: TlsStream) -> str:
     """HOST:PORT of the other side, as far as it is known."""
     peer = stream.get_extra_info("peername")
     return f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) else ""
-
-
-# The certificates of a node while it runs: checked every few seconds, by content, and reloaded when they change.
-#
-# New handshakes use the new ones; established connections are unaffected. Files that cannot be used change nothing but
-# a counter and the log: the certificates that were good stay. Files that are replaced one after the other do not fit
-# together for a moment, so unusable files are checked once more before they are reported.
-
-
-class CertificateReloader(Reloader):
-    """Holds a node's TLS contexts, and reloads them when the files change; checks every `check_s` seconds."""
-
-    def __init__(
-        self,
-        files: ServerFiles,
-        node: str,
-        *,
-        check_s: float = limits.TLS_FILES_CHECK_S,
-        settle_s: float = limits.TLS_FILES_SETTLE_S,
-    ) -> None:
-        """Reads the files. Raises BadCertificates."""
-        super().__init__(check_s)
-        self.counts = TlsCounts()
-        self._files = files
-        self._node = node
-        self._settle_s = settle_s
-        self._contexts = load(files, node)
-        # Called with the files' current problem, or None once it is resolved.
-        self.on_problem: Callable[[str | None], None] = lambda _problem: None
-        self._refused: bytes | str | None = None  # the content, or the problem, that was logged last
-        self._log_warnings()
-
-    @property
-    def contexts(self) -> Contexts:
-        """The current contexts."""
-        return self._contexts
-
-    def clients(self) -> ssl.SSLContext:
-        """The current context for client ports."""
-        return self._contexts.clients
-
-    def http2(self) -> ssl.SSLContext:
-        """The current context for the client port that offers HTTP/2."""
-        return self._contexts.http2
-
-    def peers(self) -> ssl.SSLContext:
-        """The current context for the peer port."""
-        return self._contexts.peers
-
-    def dialing(self) -> ssl.SSLContext:
-        """The current context for dialing peers."""
-        return self._contexts.dialing
-
-    def refresh_now(self) -> None:
-        """Check the files now, without waiting for the next interval."""
-        _log.info("certificates_looked_at", node=self._node)
-        super().refresh_now()
-
-    async def refresh(self) -> None:
-        problem = await self._reload()
-        if problem is None:
-            return
-        await asyncio.sleep(self._settle_s)  # there is no event to wait for: another process writes the files
-        problem = await self._reload()
-        if problem is None or problem[0] == self._refused:
-            return
-        self._refused = problem[0]
-        self.counts.reloads["failed"] += 1
-        self.on_problem(f"the node keeps its previous certificate, but a restart would fail: {problem[1]}")
-        _log.error(
-            "certificates_not_reloaded",
-            node=self._node,
-            problem=problem[1],
-            kept="the former ones, " + _validity_text(self._contexts.expires_s),
-        )
-
-    async def _reload(self) -> tuple[bytes | str, str] | None:
-        """Load the files if they have changed. Returns None on success, otherwise their content and the problem."""
-        content: bytes | str = ""
-        try:
-            content = await asyncio.to_thread(self._files.read)
-            if content == self._contexts.content:
-                self._clear_problem()
-                return None
-            if content == self._refused:
-                return content, ""
-            loaded = await asyncio.to_thread(load, self._files, self._node)
-        except BadCertificates as error:
-            return content or str(error), str(error)
-        self._contexts = loaded
-        self._clear_problem()
-        self.counts.reloads["ok"] += 1
-        _log.info("certificates_reloaded", node=self._node, names=loaded.names, valid=_validity_text(loaded.expires_s))
-        self._log_warnings()
-        return None
-
-    def _clear_problem(self) -> None:
-        if self._refused is not None:
-            self._refused = None
-            self.on_problem(None)
-
-    def _log_warnings(self) -> None:
-        if expires_soon(self._contexts):
-            _log.warning("certificate_ends_soon", node=self._node, valid=_validity_text(self._contexts.expires_s))
-        if read_by_everybody(self._files.key):
-            _log.warning("key_readable_by_everybody", key=self._files.key, advice="chmod 600")
-
-
-def _validity_text(expires_s: float) -> str:
-    return time.strftime("valid until %Y-%m-%dT%H:%M:%SZ", time.gmtime(expires_s))

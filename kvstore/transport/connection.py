@@ -1,9 +1,21 @@
-"""One connection between two peers: certificate check, handshake and frames."""
+"""One TCP connection between two peers, in either role: handshake, frames, end.
+
+    dialer                         acceptor
+      | -- Hello ------------------> |   refused unless cluster, version, name and identity are right
+      | <------ Hello or Refusal --- |   the dialer judges the acceptor's Hello in the same way
+      | -- message, message, ... --> |   nothing else ever goes the other way
+
+With TLS, both sides have presented a certificate before the first frame, and it must contain the name that was
+dialed, or the name in the Hello. Without TLS peers are not authenticated: then a peer port is only for this machine,
+or for a trusted network.
+
+A link reports to the Registry, which holds what the links of a node share and decides which peers are admitted.
+Malformed input ends only the link on which it arrived.
+"""
 
 import asyncio
 import math
 import socket
-import ssl
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -13,88 +25,9 @@ import structlog
 
 from kvstore import limits
 from kvstore.config import Address
-from kvstore.tls.certificates import names_of
-from kvstore.tls.listener import CertificateReloader, ClientHandshake, HandshakeFailed, ListenerName, TlsListener
-from kvstore.tls.reasons import REASONS, REJECTED, WRONG_NAME, is_rejection
 from kvstore.transport import messages
 from kvstore.transport.messages import BadMessage, Peer, TransportEvents
-from kvstore.transport.resolver import Connector
-
-# A peer's identity by its certificate: both sides present one, and both compare it with the name in the handshake.
-#
-# the dialer     the dialed name must be in the certificate, before anything is sent
-# the acceptor   the name in the Hello must be in the certificate of the connection
-
-_NAMES_SHOWN_MAX: Final = 4
-
-
-class PeerTls:
-    """Mutual TLS between peers, with the node's current certificates."""
-
-    def __init__(self, certificates: CertificateReloader) -> None:
-        self._certificates = certificates
-        self._counts = certificates.counts
-
-    def listener(self, accept: Callable[[], asyncio.BaseProtocol]) -> TlsListener:
-        """The TLS listener for the peer port."""
-        return TlsListener("peer", self._certificates.peers, accept, self._counts)
-
-    async def dial(
-        self,
-        connector: Connector,
-        address: Address,
-        accept: Callable[[], asyncio.BaseProtocol],
-        connected: Callable[[], None],
-        peer: str,
-    ) -> None:
-        """Open a TLS connection for the protocol that `accept` creates. Raises OSError, HandshakeFailed.
-
-        `connected` is called once TCP is established, before the TLS handshake.
-        """
-        dialing = ClientHandshake(self._certificates.dialing, accept)
-        await connector.connect(lambda: dialing.stream)
-        connected()
-        try:
-            await dialing.wait_finished()
-        except HandshakeFailed as error:
-            assert dialing.reason is not None
-            self._counts.refuse("peer_dial", dialing.reason, str(error), peer=peer, address=str(address))
-            raise
-        self._counts.handshakes["peer_dial"] += 1
-
-    def objection(self, transport: asyncio.BaseTransport, name: str, *, dialed: bool) -> str | None:
-        """Why the other end is not `name`, or None. A mismatch is counted."""
-        found = names_of(transport.get_extra_info("peercert"))
-        if name in found:
-            return None
-        shown = ", ".join(each[:64] for each in found[:_NAMES_SHOWN_MAX]) or "no name"
-        listener: ListenerName = "peer_dial" if dialed else "peer"
-        why = f"its certificate is for {shown}, not for {name}"
-        self._counts.refuse(listener, WRONG_NAME, why, claimed=name)
-        return why
-
-    def rejected(self, error: Exception | None, peer: str) -> str | None:
-        """The reason, if `error` means that `peer` rejected our certificate before it sent anything; counted."""
-        if not isinstance(error, ssl.SSLError) or not is_rejection(error):
-            return None
-        why = f"{REASONS[REJECTED]} ({(error.reason or '').lower().replace('_', ' ')})"
-        self._counts.refuse("peer_dial", REJECTED, why, peer=peer)
-        return why
-
-
-# One TCP connection between two peers, in either role: handshake, frames, end.
-#
-#     dialer                         acceptor
-#       | -- Hello ------------------> |   refused unless cluster, version, name and identity are right
-#       | <------ Hello or Refusal --- |   the dialer judges the acceptor's Hello in the same way
-#       | -- message, message, ... --> |   nothing else ever goes the other way
-#
-# With TLS, both sides have presented a certificate before the first frame, and it must contain the name that was
-# dialed, or the name in the Hello. Without TLS peers are not authenticated: then a peer port is only for this machine,
-# or for a trusted network.
-#
-# A link reports to the Registry, which holds what the links of a node share and decides which peers are admitted.
-# Malformed input ends only the link on which it arrived.
+from kvstore.transport.peer_tls import PeerTls
 
 _LOG_EVERY: Final = 100
 ANOTHER_CLUSTER: Final = (

@@ -23,17 +23,9 @@ from typing import Any, Final
 
 from kvstore import config, limits
 from kvstore.transport import messages
-from kvstore.transport.connection import (
-    CallLater,
-    Incoming,
-    Outgoing,
-    PeerTls,
-    Registry,
-    RepeatLog,
-    Timer,
-    TransportStats,
-)
+from kvstore.transport.connection import CallLater, Incoming, Outgoing, Registry, RepeatLog, Timer, TransportStats
 from kvstore.transport.messages import Message, Peer, TransportEvents
+from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.resolver import Connector, connector_for
 
 Address = tuple[str, int]

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from kvstore.auth import tokens
+from kvstore.auth import jwt_key_file, jwt_tokens, tokens
 from kvstore.auth.authenticator import user_of
 from kvstore.auth.tokens import ShortToken
 from kvstore.errors import BadRequest
@@ -202,7 +202,7 @@ def test_arbitrary_text_is_rejected_as_a_token(text: str) -> None:
     with pytest.raises(tokens.BadToken):
         tokens.read_token(text, KEY)
     with pytest.raises(tokens.BadToken):
-        tokens.read_jwt(text, {}, "kvstore")
+        jwt_tokens.read_jwt(text, {}, "kvstore")
 
 
 @FEW_EXAMPLES
@@ -231,8 +231,8 @@ JSON = st.recursive(
 @FEW_EXAMPLES
 @given(st.binary(max_size=100) | JSON.map(lambda made: json.dumps(made).encode()))
 def test_arbitrary_json_is_rejected_as_a_key_set(data: bytes) -> None:
-    with suppress(tokens.BadKeyFile):
-        assert tokens.parse(data) == {}
+    with suppress(jwt_key_file.BadKeyFile):
+        assert jwt_key_file.parse(data) == {}
 
 
 @FEW_EXAMPLES

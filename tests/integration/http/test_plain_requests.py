@@ -15,7 +15,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.auth import Authenticator
-from kvstore.auth.tokens import KeyFile
+from kvstore.auth.jwt_key_file import KeyFile
 from kvstore.config.settings import AUDIT_KINDS
 from kvstore.http import HttpServer
 from kvstore.http import connection as connection_module

@@ -14,7 +14,7 @@ import pytest
 
 from kvcluster.topology import free_ports
 from kvstore import limits
-from kvstore.auth import passwords
+from kvstore.auth import login_throttle
 from kvstore.config import load
 from kvstore.server import Server
 from kvstore.telemetry.metric_table import ROWS
@@ -85,7 +85,7 @@ async def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(process, "set_up_logging", lambda **_: None)
     for name in ("WORKERS_AWAITED_S_MAX", "WORKER_GRACE_S", "WORKER_STOP_S_MAX"):
         monkeypatch.setattr(limits, name, 600.0)
-    monkeypatch.setattr(passwords, "_PAIR", passwords._PAIR._replace(every_s=600.0))
+    monkeypatch.setattr(login_throttle, "_PAIR", login_throttle._PAIR._replace(every_s=600.0))
     nodes: list[NodeWithWorker] = []
 
     async def start(*, wait: bool = True, **settings: Any) -> NodeWithWorker:

@@ -17,7 +17,7 @@ from kvstore.http import HttpServer
 from kvstore.redis import RedisServer
 from kvstore.redis.client import RedisClient
 from kvstore.telemetry.metrics import Metrics
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from tests.support.security.pki import Pki
 from tests.support.servers.memory_store import MemoryStore
 

@@ -13,10 +13,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvstore import limits
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.transport import messages
-from kvstore.transport.connection import PeerTls
 from kvstore.transport.messages import Append, TimeoutNow
+from kvstore.transport.peer_tls import PeerTls
 from tests.support.security.pki import Pki
 from tests.support.store.peers import CLUSTER, Node, RawPeer, on_every_loop, pair, raw_listener, started
 

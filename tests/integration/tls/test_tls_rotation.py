@@ -18,7 +18,7 @@ from kvstore.http import HttpServer
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls import authority
 from kvstore.tls.certificates import BadCertificates, ServerFiles
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from tests.support.security.pki import Pki, with_passphrase
 from tests.support.servers.memory_store import MemoryStore
 from tests.support.steady import eventually

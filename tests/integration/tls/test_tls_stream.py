@@ -9,7 +9,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvstore import limits
-from kvstore.tls.listener import ClientHandshake, TlsCounts, TlsListener
+from kvstore.tls.counts import TlsCounts
+from kvstore.tls.listener import ClientHandshake, TlsListener
 from tests.support.security.pki import Pki
 from tests.support.store.peers import on_every_loop
 

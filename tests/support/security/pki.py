@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import serialization
 
 from kvstore.tls import authority
 from kvstore.tls.certificates import ServerFiles, Tls
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 
 
 class Pki:

@@ -9,7 +9,7 @@ from kvstore.etcd.server import EtcdServer
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft.interfaces import Status
 from kvstore.telemetry.metrics import Metrics
-from kvstore.tls.listener import CertificateReloader
+from kvstore.tls.reloader import CertificateReloader
 from kvstore.transport.messages import Peer
 from tests.support.servers.http_server import HttpFixture
 

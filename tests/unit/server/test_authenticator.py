@@ -14,10 +14,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from kvstore import limits
-from kvstore.auth import Authenticator, tokens
+from kvstore.auth import Authenticator, jwt_tokens, tokens
 from kvstore.auth.authenticator import user_of
-from kvstore.auth.passwords import LoginThrottle
-from kvstore.auth.tokens import BadKeyFile, BadToken, KeyFile, ShortToken, parse
+from kvstore.auth.jwt_key_file import BadKeyFile, KeyFile, parse
+from kvstore.auth.login_throttle import LoginThrottle
+from kvstore.auth.tokens import BadToken, ShortToken
 from kvstore.errors import TooManyTries, Unauthenticated
 from kvstore.model import commands
 from kvstore.model.auth import AUTH_ENABLE, USER_ADD, USER_DELETE, USER_PASSWORD
@@ -43,9 +44,9 @@ def unsigned_token(header: dict[str, Any]) -> str:
 
 
 def test_both_signature_types_are_accepted() -> None:
-    assert tokens.read_jwt(make_token(), KEYS, "kvstore").user == "app"
-    assert tokens.read_jwt(make_token(PRIVATE_KEY, "EdDSA", "e"), KEYS, "kvstore").user == "app"
-    assert tokens.read_jwt(make_token(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
+    assert jwt_tokens.read_jwt(make_token(), KEYS, "kvstore").user == "app"
+    assert jwt_tokens.read_jwt(make_token(PRIVATE_KEY, "EdDSA", "e"), KEYS, "kvstore").user == "app"
+    assert jwt_tokens.read_jwt(make_token(aud=["other", "kvstore"], nbf=time.time() - 5), KEYS, "kvstore").user == "app"
 
 
 PUBLIC_PEM = PRIVATE_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
@@ -82,7 +83,7 @@ PUBLIC_PEM = PRIVATE_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.Su
 )
 def test_invalid_token_is_refused_and_not_revealed(token: str) -> None:
     with pytest.raises(BadToken) as raised:
-        tokens.read_jwt(token, KEYS, "kvstore")
+        jwt_tokens.read_jwt(token, KEYS, "kvstore")
     assert not token or token not in str(raised.value)
     assert "MARKER" not in str(raised.value)
 
@@ -96,7 +97,7 @@ def test_public_key_is_not_accepted_as_a_signing_secret() -> None:
     claims = b64(json.dumps({"sub": "app", "aud": "kvstore", "exp": time.time() + 60}).encode())
     signature = hmac.new(PUBLIC_PEM, f"{header}.{claims}".encode(), hashlib.sha256).digest()
     with pytest.raises(BadToken):
-        tokens.read_jwt(f"{header}.{claims}.{b64(signature)}", KEYS, "kvstore")
+        jwt_tokens.read_jwt(f"{header}.{claims}.{b64(signature)}", KEYS, "kvstore")
 
 
 def private_jwk() -> dict[str, Any]:
@@ -200,9 +201,9 @@ def auth_fixture(tmp_path: Path) -> AuthFixture:
 
 def test_verified_credentials_are_cached(auth_fixture: AuthFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
-    for name in ("read_token", "read_jwt"):
-        real = getattr(tokens, name)
-        monkeypatch.setattr(tokens, name, lambda *arguments, real=real: calls.append(arguments[0]) or real(*arguments))
+    for module, name in ((tokens, "read_token"), (jwt_tokens, "read_jwt")):
+        real = getattr(module, name)
+        monkeypatch.setattr(module, name, lambda *arguments, real=real: calls.append(arguments[0]) or real(*arguments))
     for header in (auth_fixture.bearer(), f"Bearer {make_token()}"):
         for _ in range(5):
             assert auth_fixture.gate.caller(header).user == "app"

@@ -10,8 +10,9 @@ import pytest
 
 from kvstore import limits
 from kvstore.encryption.cipher import BrokenSeal, Cipher
-from kvstore.encryption.envelope import NO_KEYS, KeyReloader, WrongKey, open_vault
+from kvstore.encryption.envelope import NO_KEYS, WrongKey
 from kvstore.encryption.keys import BadKeys, KeyRing, KeySource
+from kvstore.encryption.reloader import KeyReloader, open_vault
 from kvstore.errors import CorruptData
 from tests.support.store.vaults import key, line, ring, vault
 

@@ -15,7 +15,7 @@ from kvcli.connection.credentials import Identity, read_secret
 from kvcli.shell import script
 from kvjepsen.formats import BadHistory, read_history
 from kvjepsen.run.plan import read_scenario
-from kvstore.auth.tokens import parse as parse_token_keys
+from kvstore.auth.jwt_key_file import parse as parse_token_keys
 from kvstore.client import InvalidConfig
 from kvstore.config.loading import ConfigError, load
 from kvstore.encryption.keys import BadKeys, KeySource
