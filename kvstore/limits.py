@@ -130,6 +130,7 @@ BUSY_TURN_S_MAX: Final = 30.0
 # The cycle collector: the time between two scans of new objects, and the growth of a process, beyond that of its data,
 # that causes a scan of all objects.
 GC_INTERVAL_S: Final = 0.2
+GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
 GC_GROWTH_MEMORY_SHARE: Final = 0.125
 GC_GROWTH_BYTES_MAX: Final = 512 << 20
 # The lag of the event loop: how often it is sampled, and for how long its maximum is kept.

@@ -209,7 +209,9 @@ async def _records(of: Span, answer: Any) -> tuple[int, list[KeyValue], bool]:
     """The result of a range step: the number of keys in the range, the records, and whether there are more."""
     if not _is_key(*of):
         count, rows, more = answer
-        return count, await slices.each(lambda row: key_value(row[0], row[1:]), rows, weight=2), more
+        found = await slices.each(lambda row: key_value(row[0], row[1:]), rows, weight=2)
+        await slices.take(len(found))  # they are copied into the response at once
+        return count, found, more
     return (0, [], False) if answer is None else (1, [key_value(of[0], answer)], False)
 
 

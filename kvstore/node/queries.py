@@ -21,7 +21,7 @@ from kvstore.node.hinted.overlay import Overlay
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Compacted as NotKept
 from kvstore.state.machine import Machine
-from kvstore.state.past import NO_OVERRIDES
+from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides
 from kvstore.state.stream import Stream
 from kvstore.util import slices
 
@@ -121,7 +121,8 @@ def key_range(
     """
 
     def run(state: State) -> RangeAnswer:
-        machine, overrides = state.machine, NO_OVERRIDES
+        machine = state.machine
+        overrides: Overrides | PastOverrides = NO_OVERRIDES
         if revision is not None:
             try:
                 overrides = machine.overrides_at(revision, continued=after is not None)

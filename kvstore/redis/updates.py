@@ -370,15 +370,16 @@ class Changes:
         has read has changed. Raises KvError, CommandError.
         """
         guards = tuple(view.guards())
-        await slices.pause(len(guards) + len(view.writes) + len(view.steps))
+        items = len(view.writes) + len(view.steps) + view.cost()[0]  # what was read may be written, as by SPOP
+        await slices.pause(items)
         steps = view.all_steps()
         op = _within_size(commands.atomic_batch(guards, steps))
-        await slices.pause(len(steps))
+        await slices.pause(items)
         if not within_limits(op):
             raise too_large(
                 f"a transaction may have at most {limits.ATOMIC_BATCH_STEPS_MAX:,} changes, or an argument is too large"
             )
-        await slices.pause(len(steps))
+        await slices.pause(items)
         began_s = self._loop.time()
         try:
             return await self.atomic_batches.write(

@@ -12,11 +12,18 @@ import sys
 from collections.abc import Callable
 
 from kvstore import limits
+from kvstore.util import slices
 
 
 def peak_resident_bytes() -> int:
     """The most memory that this process has had."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1_024)
+
+
+def _new_objects() -> int:
+    """Roughly the containers that were created since the last full collection, and still exist."""
+    young, *collections = gc.get_count()
+    return young + gc.get_threshold()[0] * sum(collections)
 
 
 class GarbageCollector:
@@ -36,6 +43,7 @@ class GarbageCollector:
         gc.freeze()  # everything that is loaded by now stays
         while True:
             await asyncio.sleep(limits.GC_INTERVAL_S)
+            await slices.take(limits.TURN_ITEMS_MAX)  # a turn without other long work
             self.collect()
 
     def collect(self) -> None:
@@ -47,6 +55,8 @@ class GarbageCollector:
         if is_unexplained or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX:
             self._collected_at = (overhead_bytes, failed_bytes)
             gc.unfreeze()
+        elif _new_objects() < limits.GC_NEW_OBJECTS_MIN:
+            return  # a few new objects may be long lists, such as copies for a reply, which will soon be freed
         gc.collect()
         gc.freeze()
 

@@ -8,9 +8,10 @@ keys and of the removed ones, in order, where a saved value overrides the presen
 chunk, and memory grows only with what is changed during the walk.
 """
 
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final, Generic, TypeVar
 
 from sortedcontainers import SortedList
@@ -18,6 +19,8 @@ from sortedcontainers import SortedList
 from kvstore.model.primitives import successor
 
 V = TypeVar("V")
+
+_CHUNK_KEYS: Final = 128
 
 
 class _Absent:
@@ -163,9 +166,7 @@ class Keyspace(Generic[V]):
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """The number of keys from `start` up to `end` (exclusive; None: no upper bound). Logarithmic."""
-        low = self._keys.bisect_left(start)
-        high = len(self._keys) if end is None else self._keys.bisect_left(end)
-        return max(0, high - low)
+        return count_between(self._keys, start, end)
 
     def keys(
         self, start: bytes, end: bytes | None, *, after: bytes | None = None, reverse: bool = False
@@ -176,6 +177,25 @@ class Keyspace(Generic[V]):
         """
         start, end = span(start, end, after=after, reverse=reverse)
         return self._keys.irange(start, end, inclusive=(True, False), reverse=reverse)
+
+    def keys_except(
+        self,
+        excluded: "SortedList[bytes]",
+        is_excluded: Callable[[bytes], bool],
+        start: bytes,
+        end: bytes | None,
+        *,
+        reverse: bool,
+    ) -> Iterator[bytes]:
+        """`keys` without those in `excluded`, which all exist. A long run of them is passed by bisection."""
+        keys, step = self._keys, -1 if reverse else 1
+        low = keys.bisect_left(start)
+        positions = range(low, low + self.count(start, end))[::step]
+        while chunk := positions[:_CHUNK_KEYS]:
+            first, last = sorted((chunk[0], chunk[-1]))
+            kept = list(filterfalse(is_excluded, keys[first : last + 1][::step]))
+            yield from kept
+            positions = positions[len(chunk) if kept else _run_length(keys, positions, excluded) :]
 
     def walk(self) -> Walk[V]:
         """A walk over the map as it is now. Close it: until then every first change of a key keeps the old value."""
@@ -191,6 +211,19 @@ class Keyspace(Generic[V]):
 
     def _walk_ended(self) -> None:
         self._walk = None
+
+
+def count_between(keys: "SortedList[bytes]", start: bytes, end: bytes | None) -> int:
+    """The number of `keys` from `start` up to `end` (exclusive; None: no upper bound). Logarithmic."""
+    return max(0, (len(keys) if end is None else keys.bisect_left(end)) - keys.bisect_left(start))
+
+
+def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList[bytes]") -> int:
+    """For how many of `positions` in a row the key is in `subset`. The first one's is."""
+    offset = subset.bisect_left(keys[positions[0]]) - positions[0]
+    return bisect_left(
+        positions, True, key=lambda at: not (0 <= at + offset < len(subset) and subset[at + offset] == keys[at])
+    )
 
 
 def span(start: bytes, end: bytes | None, *, after: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:

@@ -58,7 +58,7 @@ from kvstore.state.keyspace import span
 from kvstore.state.leases import Leases
 from kvstore.state.new_cluster import reset_for_new_cluster
 from kvstore.state.operations import apply_hints, apply_operations
-from kvstore.state.past import NO_OVERRIDES, Overrides, PastRevisions
+from kvstore.state.past import NO_OVERRIDES, Overrides, PastOverrides, PastRevisions
 from kvstore.state.records import record_of, record_packer, record_stamp
 from kvstore.state.snapshot import SnapshotLoader, snapshot
 from kvstore.state.streams import Streams
@@ -282,7 +282,7 @@ class Machine:
         after: bytes | None = None,
         bytes_max: int,
         reverse: bool = False,
-        overrides: Overrides = NO_OVERRIDES,
+        overrides: Overrides | PastOverrides = NO_OVERRIDES,
         count: int | None = None,
     ) -> tuple[list[tuple[bytes, Record]], int, bytes | None]:
         """One page of the keys from `start` up to `end` (exclusive; None: no upper bound), descending if `reverse`.
@@ -292,22 +292,26 @@ class Machine:
         never fewer than one record. `limit` 0 only counts. Raises ValueError for a negative `limit`.
 
         `overrides`: records that override the stored ones; None hides a key. `count`: the number of keys in the whole
-        range, if it is known already; otherwise the overridden keys are counted one by one.
+        range, if it is known already.
         """
         if limit < 0:
             raise ValueError(f"limit {limit} is negative")
         records = self._contents.records
         if count is None:
             count = records.count(start, end)
-            if overrides:  # it may hold half a million keys, so no loop over it runs in Python
+            if isinstance(overrides, PastOverrides):
+                count += overrides.count_difference(start, end)
+            elif overrides:
                 changed = list(overrides.irange(start, end, inclusive=(True, False)))
                 count += countOf(map(records.get, changed), None) - countOf(map(overrides.get, changed), None)
         page: list[tuple[bytes, Record]] = []
         if not limit:
             return page, count, None
-        keys = records.keys(start, end, after=after, reverse=reverse)
-        if overrides:
-            first, last = span(start, end, after=after, reverse=reverse)
+        first, last = span(start, end, after=after, reverse=reverse)
+        keys = records.keys(first, last, reverse=reverse)
+        if isinstance(overrides, PastOverrides):
+            keys = overrides.keys_of(records, first, last, reverse=reverse)
+        elif overrides:
             others = filterfalse(overrides.__contains__, keys)
             added = filter(overrides.get, overrides.irange(first, last, inclusive=(True, False), reverse=reverse))
             keys = merge(others, added, reverse=reverse)
@@ -365,7 +369,7 @@ class Machine:
         """The keys of a range that the revision `compacted` deleted, ascending; None if some may be forgotten."""
         return changes.deleted_at_compaction(self._contents, start, end)
 
-    def overrides_at(self, revision: int, *, continued: bool = False) -> Overrides:
+    def overrides_at(self, revision: int, *, continued: bool = False) -> PastOverrides:
         """The `overrides` with which `range` reads the state at `revision`; valid only until the next entry.
 
         Raises Compacted. For a `continued` read, a later page, it does so only if the overrides are no longer cached.

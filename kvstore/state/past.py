@@ -6,14 +6,17 @@ a compaction, because the overlay already holds the records that it needs.
 """
 
 from collections import OrderedDict
+from collections.abc import Iterator
+from heapq import merge
 from typing import Final
 
-from sortedcontainers import SortedDict
+from sortedcontainers import SortedDict, SortedList
 
 from kvstore.limits import PAST_KEYS_MAX
 from kvstore.model.results import Record
 from kvstore.state.contents import Contents
-from kvstore.state.records import record_of
+from kvstore.state.keyspace import Keyspace, count_between
+from kvstore.state.records import PackedRecord, record_of
 
 _CACHED_MAX: Final = 8
 _TOO_LARGE: Final = -1  # as `upto`: below every compacted revision
@@ -22,6 +25,38 @@ Overrides = SortedDict[bytes, Record | None]
 """Records that override the current ones in a read; None hides a key."""
 
 NO_OVERRIDES: Final[Overrides] = SortedDict()
+
+
+class PastOverrides(dict[bytes, Record | None]):
+    """The overrides of a past revision. They may be half a million, so a read does not pass over them: it uses the
+    sorted keys that exist only now (`created`) and that existed only then (`removed`).
+    """
+
+    __slots__ = ("created", "removed")
+
+    def __init__(self) -> None:
+        self.created: SortedList[bytes] = SortedList()
+        self.removed: SortedList[bytes] = SortedList()
+
+    def note(self, key: bytes, before: PackedRecord | None, after: PackedRecord | None) -> None:
+        """Add the next change after the revision."""
+        if key not in self:
+            self[key] = None if before is None else record_of(before)
+        if (before is None) != (after is None):
+            existed = self[key] is not None
+            differing = self.removed if existed else self.created
+            (differing.remove if existed == (after is not None) else differing.add)(key)
+
+    def count_difference(self, start: bytes, end: bytes | None) -> int:
+        """How many more keys the range had then."""
+        return count_between(self.removed, start, end) - count_between(self.created, start, end)
+
+    def keys_of(
+        self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
+    ) -> Iterator[bytes]:
+        """The keys that the range had then, given the present `records`."""
+        kept = records.keys_except(self.created, lambda key: self.get(key, True) is None, start, end, reverse=reverse)
+        return merge(kept, self.removed.irange(start, end, inclusive=(True, False), reverse=reverse), reverse=reverse)
 
 
 class PastRevisions:
@@ -58,7 +93,7 @@ class PastRevisions:
             self._overlays.popitem(last=False)
         self._overlays[revision] = overlay
 
-    def at(self, contents: Contents, revision: int) -> Overrides | None:
+    def at(self, contents: Contents, revision: int) -> PastOverrides | None:
         """The records that the keys changed since `revision` had then; None if the history no longer has them."""
         overlay = self._overlays.pop(revision, None) or _Overlay(revision)
         if overlay.upto < contents.history.compacted:
@@ -82,14 +117,13 @@ class _Overlay:
 
     def __init__(self, revision: int) -> None:
         self.upto = revision
-        self.overrides: Overrides = SortedDict()
+        self.overrides = PastOverrides()
 
     def extend(self, contents: Contents, limit: int) -> None:
         """Add the next `limit` changes, in whole revisions."""
         changes = contents.history.after(self.upto, limit)
-        for _, key, _, before, _ in changes:
-            if key not in self.overrides:
-                self.overrides[key] = None if before is None else record_of(before)
+        for _, key, after, before, _ in changes:
+            self.overrides.note(key, before, after)
         self.upto = changes[-1][0] if changes else max(self.upto, contents.revision)
         if len(self.overrides) > PAST_KEYS_MAX:
-            self.upto, self.overrides = _TOO_LARGE, SortedDict()
+            self.upto, self.overrides = _TOO_LARGE, PastOverrides()

@@ -35,6 +35,11 @@ class ScanIndex:
             self._buckets[position].sort()
             self._split(position)
 
+    def __del__(self) -> None:
+        """Free the members in a loop, which can be interrupted for keepalives."""
+        while self._buckets:
+            self._buckets.pop()
+
     def copy(self) -> "ScanIndex":
         """An independent copy."""
         copied = ScanIndex()

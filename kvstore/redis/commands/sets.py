@@ -78,7 +78,10 @@ def _some_members(view: View, source: Set, count: int) -> list[bytes]:
     if len(source) <= UNINDEXED_MAX or count >= len(source):
         return sample(view, source.fields, count)
     view.charge(count + UNINDEXED_MAX, work.VISIT)
-    cursor, chosen = random.randrange(CRC_END), dict[bytes, None]()
+    cursor, page = source.scan(random.randrange(CRC_END), count)
+    if len(page) >= count:
+        return page[:count]
+    chosen = dict.fromkeys(page)
     while len(chosen) < count:
         cursor, page = source.scan(cursor, count - len(chosen))
         chosen.update(dict.fromkeys(page))

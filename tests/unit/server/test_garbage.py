@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore import limits
 from kvstore.runtime import garbage
 
 MIB = 1 << 20
@@ -16,6 +17,8 @@ class FakeProcess:
         self.resident, self.data, self.failed = 60 * MIB, 0, 0
         self.young, self.frozen, self.scanned = 0, 0, 0
         monkeypatch.setattr(garbage, "peak_resident_bytes", lambda: self.resident)
+        monkeypatch.setattr(garbage, "_new_objects", lambda: self.young)
+        monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 1)
         monkeypatch.setattr(garbage, "gc", SimpleNamespace(collect=self.scan, freeze=self.freeze, unfreeze=self.thaw))
         self.collector = garbage.GarbageCollector(2_048 * MIB, lambda: self.data, lambda: self.failed)
 
@@ -46,6 +49,11 @@ def process(monkeypatch):
 def test_growing_and_shrinking_data_is_scanned_once(process):
     assert [process.grow(100, resident=150, data=100) for _ in range(10)] == [100] * 10
     assert process.grow(1, data=-1_000) == 1
+
+
+def test_a_few_new_objects_wait_for_more(process, monkeypatch):
+    monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 250)
+    assert [process.grow(100) for _ in range(3)] == [0, 0, 300]
 
 
 def test_growth_without_data_causes_one_full_collection(process):

@@ -1,0 +1,48 @@
+"""A range at a past revision is right, and does not pass over the keys that were created since."""
+
+import random
+from unittest import mock
+
+import pytest
+
+from kvstore.model import commands
+from kvstore.state import keyspace
+from kvstore.state.machine import Machine
+from kvstore.state.past import PastOverrides
+from tests.support.store.machines import apply
+
+
+def key(number):
+    return b"%04d" % number
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_pages_equal_those_that_were_read_then(seed, monkeypatch):
+    monkeypatch.setattr(keyspace, "_CHUNK_KEYS", 3)
+    chance, machine = random.Random(seed), Machine()
+    apply(machine, *(commands.put(key(number), b"old") for number in chance.sample(range(300), 25)))
+    queries = [
+        {"start": key(chance.randrange(150)), "end": chance.choice([None, key(chance.randrange(300))])}
+        | {"after": chance.choice([None, key(chance.randrange(300))]), "reverse": chance.random() < 0.5}
+        | {"limit": chance.choice([0, 3, 100]), "bytes_max": 1 << 20}
+        for _ in range(20)
+    ]
+    then, expected = machine.revision, [machine.range(**query) for query in queries]
+    for _ in range(3):
+        changed = [key(chance.randrange(300)) for _ in range(200)]
+        apply(
+            machine, *(commands.put(each, b"") if chance.random() < 0.8 else commands.delete(each) for each in changed)
+        )
+        assert [machine.range(**query, overrides=machine.overrides_at(then)) for query in queries] == expected
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_few_of_the_new_keys_are_examined(reverse):
+    machine = Machine()
+    apply(machine, *(commands.put(key(number), b"") for number in (0, 2_500, 5_000)))
+    apply(machine, *(commands.put(key(number), b"") for number in range(5_000)))
+    overrides = machine.overrides_at(3)
+    with mock.patch.object(PastOverrides, "get", side_effect=overrides.get) as examined:
+        page, count, _ = machine.range(b"", None, limit=10, bytes_max=1 << 20, reverse=reverse, overrides=overrides)
+    assert len(page) == count == 3
+    assert examined.call_count < 1_000
