@@ -39,14 +39,14 @@ class Client(Protocol):
 
     @property
     def session(self) -> Session:
-        """What is known of it."""
+        """The connection's state."""
 
     @property
     def services(self) -> Services:
-        """What all connections share."""
+        """The services that all connections share."""
 
     def push(self, *replies: Reply) -> None:
-        """Sends something that is no answer to a command, or an answer before the last one of it."""
+        """Send a message that is not a reply, or one of several replies to a command before its last."""
 
     def deliver(self, message: Message) -> None:
         """Sends a published message, or ends a subscriber that is too slow."""
@@ -69,7 +69,7 @@ class Client(Protocol):
         """Like `wait_for`, but it also ends when the client closes its side of the connection."""
 
     def end(self, last: Reply | None = None) -> None:
-        """Sends `last`, and closes the connection behind all that was sent."""
+        """Send `last`, and close the connection once everything has been sent."""
 
 
 Local = Callable[[Client, list[bytes]], Reply]
@@ -138,7 +138,7 @@ class Peers(Protocol):
     """The connections of the server."""
 
     def sessions(self) -> Collection[Session]:
-        """Of all of them."""
+        """The sessions of all connections."""
 
 
 # The state of a connection between two commands.
@@ -213,7 +213,7 @@ class Session:
         return self.queued_memory + self.watched_memory + self.subscribed_memory
 
     def settle(self) -> None:
-        """To be called after what decides about `plain` has changed."""
+        """Recompute `plain`; call it after any change of the state that it depends on."""
         self.plain = self.queue is None and not self.listens_only
 
     def select(self, database: int) -> None:
@@ -227,7 +227,7 @@ class Session:
             self.queued_bytes = self.queued_memory = 0
 
     def end_transaction(self) -> None:
-        """Neither queued commands nor watched keys are left."""
+        """Discard the queued commands and the watched keys."""
         self.queue = None
         self.queued_bytes = self.queued_memory = 0
         self.aborted = False
@@ -239,7 +239,7 @@ class Session:
         self.watched, self.watched_memory = {}, 0
 
     def reset(self) -> None:
-        """As it was when the connection began, its id and address aside."""
+        """Restore the state of a new connection, keeping the id and address."""
         self.end_subscriptions()
         self.end_transaction()
         self.name = b""
@@ -250,7 +250,7 @@ class Session:
         self.settle()
 
     def end_subscriptions(self) -> None:
-        """Listen to nothing any more."""
+        """End all subscriptions."""
         for subscription in list(self.subscriptions.values()):
             subscription.end()
         self.subscriptions, self.subscribed_memory = {}, 0
@@ -263,13 +263,13 @@ _CURSOR_MAX: Final = (1 << 53) - 1  # JavaScript and Lua keep it in a double
 
 
 class Cursors:
-    """The last few cursors that were given out, to whichever connection."""
+    """The most recent SCAN cursors, shared by all connections."""
 
     def __init__(self) -> None:
         self._keys: OrderedDict[int, bytes] = OrderedDict()
 
     def after(self, key: bytes | None) -> bytes:
-        """A cursor for what stands behind `key`, 0 for nothing."""
+        """A cursor that continues after `key`; 0 if there is no key."""
         if key is None:
             return b"0"
         number = secrets.randbelow(_CURSOR_MAX) + 1
@@ -279,7 +279,7 @@ class Cursors:
         return b"%d" % number
 
     def key_of(self, cursor: bytes) -> bytes | None:
-        """Behind which key to go on, None from the beginning. Raises CommandError."""
+        """The key after which `cursor` continues; None for the beginning. Raises CommandError."""
         if cursor == b"0":
             return None
         if cursor.isdigit() and len(cursor) <= 20 and (key := self._keys.get(int(cursor))) is not None:
@@ -291,7 +291,7 @@ class Cursors:
 
 
 class Services:
-    """Made once, by the server. `commands`: name -> row, in the order of the table."""
+    """The services that commands use, created once by the server. `commands` maps names to rows, in table order."""
 
     def __init__(
         self,
@@ -341,7 +341,7 @@ def integer(written: bytes) -> int:
 
 
 def check_key(key: bytes) -> bytes:
-    """`key`, if it can be one. Raises CommandError."""
+    """Return `key` if it is a valid key. Raises CommandError."""
     if not key:
         raise CommandError("a key must have at least one byte")
     if len(key) > limits.KEY_BYTES_MAX:
@@ -357,7 +357,7 @@ def pattern(written: bytes) -> Glob:
 
 
 def upper(argument: bytes) -> str:
-    """An option's name; what is not ASCII becomes something that no option is called."""
+    """An option's name in upper case. Bytes outside ASCII become characters that match no option."""
     return argument.upper().decode("ascii", "replace")
 
 

@@ -1,7 +1,7 @@
-"""Whose turn it is to change a key, among the clients of this node: first come, first served.
+"""First-come, first-served locks on keys, among the clients of this node.
 
-Commands that read and write are kept right by the comparisons of their transactions. Without turns, the clients of
-one node would make each other's comparisons fail.
+Correctness comes from the comparisons in each command's transaction. The locks only avoid conflicts: without them, the
+clients of one node would make each other's comparisons fail.
 """
 
 import asyncio

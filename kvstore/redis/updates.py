@@ -77,7 +77,7 @@ class Levels(Protocol):
 
 
 class Kind(Protocol):
-    """What is needed of a command's row."""
+    """The part of a command's row that this module needs."""
 
     @property
     def writes(self) -> bool:
@@ -252,7 +252,7 @@ class Changes:
             return await self.commit(calls, level, watched)
 
     async def commit(self, calls: Sequence[Call], level: Level, watched: Mapping[bytes, Watched]) -> list[Reply]:
-        """The same without waiting for a turn."""
+        """Like `several`, without waiting for the keys' locks."""
         if watched and level is Level.ONE:
             level = Level.QUORUM
         attempts, claim = _Attempts(calls, level, watched), None

@@ -1,4 +1,4 @@
-"""Values: reading, writing, counting. All on a `View`, so that all of them may stand in a transaction."""
+"""String commands. All of them work on a `View`, so they can be part of a transaction."""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
