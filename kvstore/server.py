@@ -373,9 +373,15 @@ class Server:
         collector = GarbageCollector(self._memory_bytes(), self._used_bytes, lambda: self._node.failed_write_bytes)
         self._run_until_closed(collector.run())
         heartbeat_s = self._config.heartbeat_ms / 1000
-        keepalives = BusyKeepalives(self._loop, SystemClock().monotonic, heartbeat_s, self._transport.send_keepalives)
+        keepalives = BusyKeepalives(self._loop, SystemClock().monotonic, heartbeat_s, self._on_long_turn)
         keepalives.start()
         self._closers.append(keepalives.close)
+
+    def _on_long_turn(self) -> None:
+        """A leader also sends its commit index, so that its followers apply a long entry with it, and not after it."""
+        for name in self._node.engine.configuration.names:
+            self._node.engine.send_commit(name)
+        self._transport.send_keepalives()
 
     def _reload(self) -> None:
         log.info("reads_files_anew", advice="certificates and keys alone; for other settings restart the node")

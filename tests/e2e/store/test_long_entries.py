@@ -1,5 +1,6 @@
 """A log entry that takes much longer than the election timeout causes no election."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -14,12 +15,14 @@ ENTRY_S = b"7"
 
 @pytest.mark.long
 @pytest.mark.parametrize("tls", [False, True])
-async def test_the_leader_stays_while_it_and_then_its_followers_apply_a_long_entry(kv_cluster, tls):
+async def test_the_leader_stays_while_all_nodes_apply_a_long_entry_together(kv_cluster, tls):
     cluster = kv_cluster(3, env=ENV, program=PROGRAM, tls=tls)
     leader = cluster.topology.node(cluster.wait_leader())
     async with AsyncClient([leader.http], timeout_s=60, tls=cluster.tls) as client:
         before = await client.cluster()
         await client.put("slow", ENTRY_S)
+        applied_s = time.monotonic()
         await put_everywhere(client, b"after", b"v")
+        assert time.monotonic() - applied_s < 0.7 * float(ENTRY_S), "the followers began only after the leader"
         after = await client.cluster()
     assert (after.leader, after.term) == (before.leader, before.term)
