@@ -410,7 +410,7 @@ OPERATIONS: Final = (
     _STRINGS,
     _STREAM,
     Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _transaction),
-    Operation("redis-script-replies", "redis", ("EVAL",), 20_000, 200_000, _script_replies),
+    Operation("redis-script-replies", "redis", ("EVAL",), 10_000, 100_000, _script_replies),
     Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),
     Operation("redis-concurrent-writes", "redis", ("HSET",), 10, 100, _concurrent_writes),
     Operation("redis-large-values", "redis", ("GET",), 30, 300, _large_values),
