@@ -56,6 +56,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from kvstore.limits import AUTH_NAME_CHARS_MAX, IDEMPOTENCY_KEY_BYTES_MAX
+from kvstore.model.packing import pack
 from kvstore.model.primitives import Stamp
 
 ENVELOPE_VERSION: Final = 1
@@ -333,14 +334,13 @@ def op_digest(op: Op) -> int:
         return request_digest(OP_PUT, op[1], op[2], op[3])
     if kind == OP_DELETE:
         return request_digest(OP_DELETE, op[1], b"", op[2])
-    return int.from_bytes(blake2b(msgpack.packb(op), digest_size=8).digest(), "little")
+    return int.from_bytes(blake2b(pack(op), digest_size=8).digest(), "little")
 
 
 def encode(ops: list[Op], stamp: Stamp, clock: ClockReading | None = None) -> bytes:
     """The envelope of independent operations, ready for the log."""
     envelope = (ENVELOPE_VERSION, KIND_OPS, ops, tuple(stamp), None, None)
-    packed: bytes = msgpack.packb(envelope if clock is None else (*envelope, clock))
-    return packed
+    return pack(envelope if clock is None else (*envelope, clock))
 
 
 def encode_hints(ops: list[Op], stamp: Stamp, origin: Origin) -> bytes:

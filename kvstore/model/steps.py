@@ -58,6 +58,7 @@ import msgpack
 
 from kvstore.limits import ATOMIC_BATCH_STEPS_MAX, KEY_BYTES_MAX, KEY_TTL_MS_MAX, VALUE_BYTES_MAX
 from kvstore.model import features, streams
+from kvstore.model.packing import pack
 
 LIST: Final = 1
 HASH: Final = 2
@@ -132,8 +133,7 @@ _INTEGERS: Final = range(-(1 << 63), 1 << 63)
 
 def pack_results(results: Sequence[StepResult]) -> bytes:
     """The results of the steps, as `OpResult.detail`."""
-    detail: bytes = msgpack.packb(results)
-    return detail
+    return pack(results)
 
 
 def unpack_results(detail: bytes) -> tuple[StepResult, ...]:

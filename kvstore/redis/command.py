@@ -86,7 +86,8 @@ class Command(NamedTuple):
     takes by itself. `needs`: the permissions that it needs, see kvstore.redis.access; `needs_for`: the same for
     some arguments, where they decide.
     `keys_in`: the positions of the keys, where they are not fixed; it
-    raises CommandError for malformed arguments. `blind`: a write that only adds steps, and so conflicts with no other.
+    raises CommandError for malformed arguments. `blind`: a write that only adds steps, and so conflicts with no other;
+    a function where the arguments decide.
     """
 
     name: str
@@ -105,7 +106,7 @@ class Command(NamedTuple):
     needs: str = ""
     needs_for: Callable[[Sequence[bytes]], str] | None = None
     keys_in: Callable[[Sequence[bytes]], Sequence[int]] | None = None
-    blind: bool = False
+    blind: bool | Callable[[Sequence[bytes]], bool] = False
 
     @property
     def writes(self) -> bool:

@@ -27,13 +27,13 @@ class KeyQueue:
     async def hold(self, keys: Iterable[bytes]) -> AsyncIterator[None]:
         """Around what changes `keys`. Raises CommandError if they are busy for too long."""
         held: list[bytes] = []
+        until = self._loop.time() + limits.REDIS_COMMAND_S_MAX
         try:
             try:
-                async with asyncio.timeout(limits.REDIS_COMMAND_S_MAX):
-                    # All take them in one order, to avoid deadlocks.
-                    for key in sorted(set(keys)):
-                        await self._take(key)
-                        held.append(key)
+                # All take them in one order, to avoid deadlocks.
+                for key in sorted(set(keys)):
+                    await self._take(key, until)
+                    held.append(key)
             except TimeoutError:
                 raise CommandError("a key was busy for too long; nothing was applied", "CONTENDED") from None
             yield
@@ -41,7 +41,7 @@ class KeyQueue:
             for key in held:
                 self._give(key)
 
-    async def _take(self, key: bytes) -> None:
+    async def _take(self, key: bytes, until: float) -> None:
         queue = self._queues.get(key)
         if queue is None:
             self._queues[key] = deque()
@@ -49,7 +49,8 @@ class KeyQueue:
         turn: asyncio.Future[None] = self._loop.create_future()
         queue.append(turn)
         try:
-            await turn
+            async with asyncio.timeout_at(until):
+                await turn
         except BaseException:
             if turn.done() and not turn.cancelled():
                 self._give(key)  # its turn has just come

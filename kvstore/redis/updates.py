@@ -84,7 +84,7 @@ class Kind(Protocol):
         """Whether it may change keys."""
 
     @property
-    def blind(self) -> bool:
+    def blind(self) -> bool | Callable[[Sequence[bytes]], bool]:
         """Whether it only adds steps."""
 
 
@@ -122,15 +122,16 @@ class Changes:
         """The reply of one command on `keys`. Raises KvError, CommandError."""
         if not command.writes:
             return await self.read(call, levels.read_level, keys)
-        queued = keys if self.conflicts(command) else ()
+        queued = keys if self.conflicts(command, call.arguments) else ()
         if len(queued) == 1:
             return await self.single(keys[0], call, levels.write_level)
         (reply,) = await self.several(queued, [call], levels.write_level, {})
         return reply
 
-    def conflicts(self, command: Kind) -> bool:
+    def conflicts(self, command: Kind, arguments: Sequence[bytes]) -> bool:
         """Whether the command may read, so that it should wait for its keys' turn."""
-        return not command.blind or self._store.machine.feature_level < COLLECTIONS
+        blind = command.blind(arguments) if callable(command.blind) else command.blind
+        return not blind or self._store.machine.feature_level < COLLECTIONS
 
     # -- reads
 

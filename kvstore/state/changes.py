@@ -184,8 +184,9 @@ def write(
     else:
         create, prior, version, old_lease, replaced = metadata(old)
         version += 1
-        contents.records_bytes += contents.databases.add(key, len(value) - value_bytes(old))
-        if lease != KEEP_LEASE:
+        if growth := len(value) - value_bytes(old):
+            contents.records_bytes += contents.databases.add(key, growth)
+        if lease != KEEP_LEASE and contents.deadlines.strings.get(key) is not None:
             contents.deadlines.strings.pop(key)
     if lease != old_lease:
         if lease == KEEP_LEASE:

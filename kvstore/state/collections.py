@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from kvstore.model.packing import pack
 from kvstore.model.steps import LIST, SORTED_SET
 from kvstore.state.collection import TYPES, Collection
 from kvstore.state.databases import DatabaseSizes
@@ -56,7 +57,7 @@ class Handout(NamedTuple):
 
 
 def _digest(*parts: Any) -> int:
-    return int.from_bytes(blake2b(msgpack.packb(parts), digest_size=8).digest(), "little")
+    return int.from_bytes(blake2b(pack(parts), digest_size=8).digest(), "little")
 
 
 class Collections:

@@ -84,14 +84,13 @@ class Entry(NamedTuple):
 
     stamp: RawStamp
     term: int
-    pack: RecordPacker
 
 
 def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -> list[OpResult]:
     """Apply the operations of an entry; one result for each."""
-    entry = Entry(stamp, term, record_packer(stamp))
+    entry = Entry(stamp, term)
     auth = contents.auth
-    results = []
+    results, pack = [], None
     for op in ops:
         kind = op[0]
         if auth.enabled or kind == OP_CHECKED:
@@ -104,7 +103,8 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
             # Fast path: most operations are unconditional puts, tens of thousands a second, usually in sessions.
             idempotency_token = op[4] if len(op) == 5 else None
             if idempotency_token is None or type(idempotency_token) is tuple:
-                results.append(_put_unconditional(contents, entry, op[1], op[2], idempotency_token))
+                pack = pack or record_packer(stamp)
+                results.append(_put_unconditional(contents, entry, pack, op[1], op[2], idempotency_token))
                 continue
         body, idempotency_token = split_token(op)
         if idempotency_token is None:
@@ -115,7 +115,12 @@ def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -
 
 
 def _put_unconditional(
-    contents: Contents, entry: Entry, key: bytes, value: bytes, idempotency_token: tuple[int, int, int] | None
+    contents: Contents,
+    entry: Entry,
+    pack: RecordPacker,
+    key: bytes,
+    value: bytes,
+    idempotency_token: tuple[int, int, int] | None,
 ) -> OpResult:
     """Apply an unconditional put. If its session has applied it before, return the stored result instead."""
     digest = 0
@@ -130,7 +135,7 @@ def _put_unconditional(
         result = _WRONG_TYPE
     else:
         revision = contents.revision + 1
-        version = changes.write(contents, revision, key, value, old, entry.pack)
+        version = changes.write(contents, revision, key, value, old, pack)
         result = _new(OpResult, (APPLIED, revision, version, b""))
     if idempotency_token is not None:
         contents.sessions.keep(session, sequence, digest, result)
@@ -200,7 +205,7 @@ def _put_leased(
         if attached >= contents.settings[LEASE_KEYS_MAX] and (old is None or metadata(old)[3] != lease):
             return OpResult(TOO_LARGE, 0, attached)
     revision = contents.revision + 1
-    version = changes.write(contents, revision, key, value, old, entry.pack, lease)
+    version = changes.write(contents, revision, key, value, old, record_packer(entry.stamp), lease)
     return OpResult(APPLIED, revision, version)
 
 
@@ -216,7 +221,7 @@ def _put_ttl(
     if len(contents.leases) - freed >= contents.settings[LEASES_MAX]:
         return bound_reached(LEASES_MAX)
     lease, revision = contents.leases.grant(ttl_ms, own=True), contents.revision + 1
-    version = changes.write(contents, revision, key, value, old, entry.pack, lease)
+    version = changes.write(contents, revision, key, value, old, record_packer(entry.stamp), lease)
     return OpResult(APPLIED, revision, version)
 
 
@@ -241,11 +246,11 @@ def _delete_range(contents: Contents, entry: Entry, _: str, start: bytes, end: b
 
 
 def _transact(contents: Contents, entry: Entry, answer_bytes: str, *lists: Any) -> OpResult:
-    return transact(contents, lists, entry.stamp, entry.pack, contents.settings[answer_bytes])
+    return transact(contents, lists, entry.stamp, record_packer(entry.stamp), contents.settings[answer_bytes])
 
 
 def _transact_large(contents: Contents, entry: Entry, _: str, *lists: Any) -> OpResult:
-    return transact(contents, lists, entry.stamp, entry.pack, LARGE_ANSWER_BYTES_MAX)
+    return transact(contents, lists, entry.stamp, record_packer(entry.stamp), LARGE_ANSWER_BYTES_MAX)
 
 
 def _stream(contents: Contents, entry: Entry, _: str, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:

@@ -10,6 +10,7 @@ walk millions of objects.
 """
 
 from collections.abc import Callable
+from functools import lru_cache
 from itertools import count
 from struct import Struct
 from typing import Final, cast
@@ -74,6 +75,7 @@ def _node_number(node: str) -> int | None:
     return _NUMBERS.setdefault(node, number)
 
 
+@lru_cache(maxsize=1)
 def record_packer(stamp: RawStamp) -> RecordPacker:
     """A function that packs and hashes records with `stamp`, so that the stamp is processed once for each entry.
 

@@ -47,7 +47,7 @@ from kvstore.redis.view import Call, View
 from kvstore.state import changes, operations, transactions
 from kvstore.state.collection import List
 from kvstore.state.contents import Contents
-from kvstore.state.records import metadata
+from kvstore.state.records import metadata, record_packer
 from kvstore.storage.disk import OsFile
 from kvstore.storage.journal import Journal
 from kvstore.util.slices import Budget
@@ -142,9 +142,9 @@ class MutantSpec(NamedTuple):
 def stale_read() -> Iterator[None]:
     """A leader serves reads without confirming that it is still the leader."""
 
-    def read_index(self: RaftNode, done: Any) -> None:
+    def read_index(self: RaftNode, done: Any, count: int = 1) -> None:
         if self.leadership is None:
-            original(self, done)
+            original(self, done, count)
         else:
             done(self._core.applied_index, None)
 
@@ -205,7 +205,7 @@ def dirty_read() -> Iterator[None]:
         result = original(contents, entry, bound, key, value, *others)
         if result.status != APPLIED:
             old = contents.records.get(key)
-            changes.write(contents, contents.revision + 1, key, value, old, entry.pack)
+            changes.write(contents, contents.revision + 1, key, value, old, record_packer(entry.stamp))
         return result
 
     original = operations._EFFECTS[OP_PUT]
@@ -375,10 +375,10 @@ def most_fsyncs_skipped() -> Iterator[None]:
 def non_monotonic_reads() -> Iterator[None]:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
 
-    def request(self: QuorumReads, done: ReadDone) -> bool:
+    def request(self: QuorumReads, done: ReadDone, count: int = 1) -> bool:
         reads[0] += 1
         if not reads[0] % 2:
-            return original(self, done)
+            return original(self, done, count)
         done(self._engine.applied_index, None)
         return True
 

@@ -265,6 +265,7 @@ COMMANDS: Final = (
         pure=set_,
         needs="write",
         needs_for=_set_needs,
+        blind=lambda arguments: {b"NX", b"XX", b"GET"}.isdisjoint(map(bytes.upper, arguments[3:])),
     ),
     Command(
         "SETNX", 3, _ONE, _WRITE, "string", "1.0.0", "Sets a string if the key is absent.", pure=setnx, needs="write"

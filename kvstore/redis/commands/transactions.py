@@ -46,7 +46,7 @@ async def exec_(client: Client, arguments: list[bytes]) -> Reply:
     try:
         if not any(command.writes for command, _ in queue):
             return await changes.commit(calls, session.read_level, watched)
-        keys = [key for command, given in queue if changes.conflicts(command) for key in command.keys_of(given)]
+        keys = [key for command, given in queue if changes.conflicts(command, given) for key in command.keys_of(given)]
         return await changes.several(keys, calls, session.write_level, watched)
     except WatchLost:
         return NIL_ARRAY
