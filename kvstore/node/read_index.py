@@ -41,14 +41,15 @@ class QuorumReads:
         self.forwarded_total = 0
         context.calls.serve(CALL_READ_INDEX, self._serve)
 
-    def request(self, done: ReadDone) -> bool:
+    def request(self, done: ReadDone, count: int = 1) -> bool:
         """Calls `done` with the read index, which covers every write acknowledged before this call, or with an error.
-        Returns False, and does not call it, if no leader is known.
+        Returns False, and does not call it, if no leader is known. `count`: the reads that share it, for metrics.
         """
         if self._engine.leads:
-            self._engine.read_index(done)
+            self._engine.read_index(done, count)
         elif self._engine.leader not in (None, self._engine.name):
             self._waiting.append(done)
+            self.forwarded_total += count
             if self._requesting is None:
                 self._requesting = self._context.loop.create_task(self._request_from_leader())
         else:
@@ -81,7 +82,6 @@ class QuorumReads:
             while self._waiting:
                 waiting, self._waiting = self._waiting, []
                 self.requests_total += 1
-                self.forwarded_total += len(waiting)
                 leader = self._engine.leader
                 index = 0
                 failure: KvError | None = None

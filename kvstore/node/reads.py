@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import structlog
@@ -12,6 +13,7 @@ from kvstore.errors import (
     DeadlineExceeded,
     InternalError,
     KvError,
+    NoLeader,
     Overloaded,
 )
 from kvstore.model.primitives import HybridClock, Level
@@ -104,6 +106,7 @@ class Reads:
         self._revisions = revisions
         self._bounded_staleness = BoundedStaleness(context)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._arrived: list[Pending] = []  # the reads at QUORUM of this turn of the event loop
         self.open = 0
         """How many reads wait."""
 
@@ -121,8 +124,9 @@ class Reads:
             self.open += 1
             pending.ended = False
             pending.bucket = self._context.deadlines.enter(pending, at)
-            if not self._read_index.request(pending.confirmed):
-                self._defer(pending)
+            if not self._arrived:
+                self._context.loop.call_soon(self._request_index)
+            self._arrived.append(pending)
             return
         pending.ended = True
         refused = self._status.refusal(level, read=True)
@@ -134,17 +138,24 @@ class Reads:
             self.open += 1
             self._defer(pending)
 
-    def confirmed(self, pending: Pending, index: int, error: BaseException | None) -> None:
-        """The ReadIndex round of `pending` has ended."""
-        if pending.ended:
-            return
-        if error is not None:
-            self._defer(pending)
-        elif index <= self._state.machine.applied_index:
-            self.reached(pending)
-        else:
-            pending.read_index = index
-            self._applied.add(index, pending)
+    def _request_index(self) -> None:
+        """Requests one read index for all reads that have arrived together."""
+        reads, self._arrived = self._arrived, []
+        if not self._read_index.request(partial(self._on_index, reads), len(reads)):
+            self._on_index(reads, 0, NoLeader("no leader is known", read=True))
+
+    def _on_index(self, reads: list[Pending], index: int, error: BaseException | None) -> None:
+        is_applied = index <= self._state.machine.applied_index
+        for pending in reads:
+            if pending.ended:
+                continue
+            if error is not None:
+                self._defer(pending)
+            elif is_applied:
+                self.reached(pending)
+            else:
+                pending.read_index = index
+                self._applied.add(index, pending)
 
     def reached(self, pending: Pending) -> None:
         """Complete a read, now that everything that it must see is applied."""

@@ -109,15 +109,11 @@ class Pending:
         """The request id and trace context that accompany its forwarded writes."""
         return current_context()
 
-    # -- the part of a future that deadlines, read rounds and index waits use
+    # -- the part of a future that deadlines and index waits use
 
     def done(self) -> bool:
         """Whether it has been completed, or handed to a task."""
         return self.ended
-
-    def confirmed(self, index: int, error: BaseException | None) -> None:
-        """A ReadIndex round has ended."""
-        self.owner.confirmed(self, index, error)
 
     def set_result(self, _reached: None) -> None:
         """The index that it waits for has been applied."""

@@ -193,6 +193,8 @@ class Elections:
                 context.send(peer, VoteReply(message.term, granted=True, pre=True))
             else:
                 context.hold(peer, VoteReply(core.term, granted=False, pre=True))
+                if message.term > core.term:
+                    self._campaign_in_its_place()
         elif message.term < core.term:
             context.hold(peer, VoteReply(core.term, granted=False, pre=False))
         elif rules.repeats_vote(core.term, core.voted_for, peer, message.term):
@@ -207,6 +209,14 @@ class Elections:
                     "last_log_term": message.last_term,
                 },
             )
+
+    def _campaign_in_its_place(self) -> None:
+        """The first voter to miss the leader has a shorter log, so this one need not wait for its own timeout."""
+        context = self._context
+        if context.core.leader is not None or (self._deferred and not self._pre_votes):
+            self._deferred = True
+            rivals = max(len(context.voters) - 3, 0)  # all but the leader, that voter and this one
+            context.core.hasten_election(rivals * context.settings.heartbeat_s)
 
     def vote_reply(self, peer: str, message: VoteReply) -> None:
         """Count a vote or pre-vote: once for each voter, and only for the current round (R5)."""

@@ -147,7 +147,7 @@ class Engine(Protocol):
     def holders(self, index: int) -> int:
         """How many voters are known to hold `index` durably."""
 
-    def read_index(self, done: ReadDone) -> None:
+    def read_index(self, done: ReadDone, count: int = 1) -> None:
         """Confirm leadership in a round that starts after this call, then call `done` with the read index."""
 
     def send_commit(self, peer: str | None = None) -> None:

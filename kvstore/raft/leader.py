@@ -14,6 +14,7 @@ from kvstore.errors import NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import AllDone, Backlog, ReadDone
+from kvstore.raft.lone_writes import LoneWrites
 from kvstore.raft.progress import Progress, SnapshotTransfer
 from kvstore.raft.reads import ReadRounds
 from kvstore.raft.staleness import UNCONFIRMED_US
@@ -64,6 +65,9 @@ class Leadership:
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
+        self._round_to_all_at = -_NEVER
+        self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
+        self.lone_writes = LoneWrites(context)
         self._seq = 0
         self.level_all_waiters: list[tuple[int, AllDone]] = []
         self._sent_commit = 0
@@ -83,6 +87,11 @@ class Leadership:
         waiting, self.level_all_waiters = self.level_all_waiters, []
         for _, all_done in waiting:
             all_done(NoLeader("the leader changed"))
+
+    @property
+    def next_step_s(self) -> float:
+        """When the next message is due, if nothing happens before."""
+        return min(self.heartbeat_at, self.send_commit_at, self.lone_writes.batch_at, self._repeat_round_at)
 
     def heartbeat_due(self) -> bool:
         """Whether a heartbeat is due; if so, schedules the next one."""
@@ -255,6 +264,7 @@ class Leadership:
         if index > core.commit_index:
             core.commit_index = index
             journal.set_commit(index)
+            self.lone_writes.on_commit(index, self._voters)
 
     def sync_could_commit(self) -> bool:
         """Whether syncing this node's log could advance the commit index."""
@@ -270,23 +280,29 @@ class Leadership:
         """Send every follower its missing entries, within flow control. If a heartbeat is `due`, always send."""
         context, now_s = self._context, self._context.now_s
         commit, last = context.core.commit_index, context.journal.entries[-1][1]
+        gap_s = None
         if last > self._last_index:
-            self._appending_often = now_s - self._appended_s < COMMIT_DELAY_S_MAX
+            gap_s = now_s - self._appended_s
+            self._appending_often = gap_s < COMMIT_DELAY_S_MAX
             self._last_index, self._appended_s = last, now_s
         unsent = commit > self._sent_commit
-        notify = self.send_commit_at < now_s or (unsent and not self._appending_often)
+        notify = (
+            self.send_commit_at < now_s or self.lone_writes.batch_at < now_s or (unsent and not self._appending_often)
+        )
         due = due or ((notify or unsent) and bool(self.level_all_waiters))
         if due or notify:
             self._sent_commit, self.send_commit_at = commit, _NEVER
         elif unsent and self.send_commit_at == _NEVER:
             self.send_commit_at = now_s + COMMIT_DELAY_S_MAX
+        urgent = due or notify or bool(self.level_all_waiters)
+        self.lone_writes.on_step(gap_s, reading=bool(self.reads.in_round), urgent=urgent)
         begun, served = False, 0
         for peer, progress in self._followers:
             if progress.next > last and not due and progress.snapshot is None:
                 if notify:
                     self._send_commit_notice(peer)
                 continue
-            if context.transport.peer(peer) is None:
+            if self.lone_writes.defers_entries(progress) or context.transport.peer(peer) is None:
                 continue
             if not begun:
                 begun, age_s = True, now_s - self.confirmed_s()
@@ -312,9 +328,14 @@ class Leadership:
 
     def send_commit(self, peer: str | None) -> bool:
         """Send the commit index to `peer` now, or with None to all followers. True if that needs a step."""
-        if peer is not None:
+        deferred = False
+        for name, progress in self._followers:
+            if peer in (name, None):
+                deferred = deferred or self.lone_writes.defers_commit(progress)
+                progress.has_clients_until_s = self._context.now_s + limits.FOLLOWER_HAS_CLIENTS_S
+        if peer is not None and not deferred:
             self._send_commit_notice(peer)
-        elif self._context.core.commit_index > self._sent_commit:
+        elif deferred or self._context.core.commit_index > self._sent_commit:
             self.send_commit_at = 0.0
             return True
         return False
@@ -367,7 +388,9 @@ class Leadership:
         prev = progress.next - 1 if progress.next > first else first
         self._seq += 1
         progress.on_sent(self._seq, context.now_s, len(entries), size)
-        progress.commit_sent = context.core.commit_index
+        age_us = UNCONFIRMED_US
+        if not self.lone_writes.defers_commit(progress):
+            progress.commit_sent, age_us = context.core.commit_index, self._majority_age_us
         context.transport.send(
             peer,
             Append(
@@ -375,12 +398,12 @@ class Leadership:
                 self._seq,
                 prev,
                 log[prev - first][2],
-                context.core.commit_index,
+                progress.commit_sent,
                 bool(self.level_all_waiters),
                 self._frees_room,
                 entries,
                 progress.clock,
-                self._majority_age_us,
+                age_us,
             ),
         )
 
@@ -464,22 +487,33 @@ class Leadership:
 
     # -- reads
 
-    def read(self, done: ReadDone) -> None:
+    def read(self, done: ReadDone, count: int) -> None:
         """Confirm leadership in a round that starts after this call, then call `done` with its commit index."""
-        self.reads.add(done)
+        self.reads.add(done, count)
 
     def send_read_round(self) -> None:
-        """Start a ReadIndex round if reads wait and this leader has committed an entry of its own term (R11)."""
-        core = self._context.core
+        """Start a ReadIndex round if reads wait and this leader has committed an entry of its own term (R11).
+
+        One round in a heartbeat interval goes to all voters. The others go to the majority that confirmed the previous
+        one, and to the rest only if that is late.
+        """
+        core, now_s, responders = self._context.core, self._context.now_s, self.reads.confirmed_by
         if not rules.may_read(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
             return
         number = self.reads.start(core.commit_index)
-        if number is not None:
-            for peer in self.peers:
+        if number is None:
+            return
+        if to_all := now_s >= self._round_to_all_at:
+            self._round_to_all_at = now_s + self._context.settings.heartbeat_s
+        else:
+            self._repeat_round_at = now_s + limits.READ_ROUND_REPEAT_S
+        for peer in self.peers:
+            if to_all or peer in responders:
                 self._context.send(peer, ReadRound(self.term, number))
 
     def repeat_read_round(self) -> None:
-        """At a heartbeat, repeat the round: the request or a response may have been lost with a connection."""
+        """Send the round to all voters: some were left out, or a message may have been lost with a connection."""
+        self._repeat_round_at = _NEVER
         number = self.reads.round_in_flight()
         if number is not None:
             for peer in self.peers:
@@ -518,6 +552,11 @@ class Leadership:
         """Answer the reads and the level ALL writes whose condition is met by now."""
         if self.reads.in_round:
             confirmed, index = self.reads.confirmed()
+            if confirmed:
+                self._repeat_round_at = _NEVER
+                self.send_read_round()  # for the reads that arrived meanwhile
+            elif self._context.now_s > self._repeat_round_at:
+                self.repeat_read_round()
             for read_done in confirmed:
                 read_done(index, None)
         if self.level_all_waiters:

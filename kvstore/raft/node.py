@@ -10,8 +10,8 @@ A step does the following, in this order:
    durable index, so sending before its own fsync is safe.
 5. Sync the journal: one group with term, vote, truncations and entries. If that fails, the held messages are discarded
    and the node stops. If the disk is full, they are discarded and the step stalls here until there is room. A leader
-   with only entries to write and no held messages syncs in the background, in parallel with its followers (Raft thesis,
-   10.2.1): its copy counts once it is durable, and another step follows. So does a follower whose disk is slow.
+   syncs in parallel with its followers (Raft thesis, 10.2.1), and its copy counts once it is durable. Which syncs run
+   in the background is decided in kvstore.raft.journal_sync.
 6. Send the held messages: vote requests and grants, and replies to appends and snapshots. A follower then applies,
    unless its reply must report that it has already (level ALL). ReadIndex rounds and pre-votes depend on no durable
    state and are never held.
@@ -289,12 +289,12 @@ class RaftNode:
 
     # -- requests of the service layer
 
-    def read_index(self, done: ReadDone) -> None:
+    def read_index(self, done: ReadDone, count: int = 1) -> None:
         """Confirm leadership in a round that starts after this call: `done(index, None)`, or `done(0, error)`."""
         if self.leadership is None:
             done(0, NoLeader("this node does not lead", read=True))
             return
-        self.leadership.read(done)
+        self.leadership.read(done, count)
         self._wake()
 
     def probe(self) -> float:
@@ -454,7 +454,7 @@ class RaftNode:
             self._fail(error)
         else:
             lead = self.leadership
-            due_s = self._core.election_deadline if lead is None else min(lead.heartbeat_at, lead.send_commit_at)
+            due_s = self._core.election_deadline if lead is None else lead.next_step_s
             self._timer.schedule(due_s)
 
     def _allows_lean_step(self) -> bool:

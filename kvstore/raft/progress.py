@@ -84,6 +84,8 @@ class Progress:
         """The highest durable commit index that it has reported on this connection; level ALL waits for it."""
         self.commit_sent = 0
         """The last commit index sent on this connection; it is not necessarily acknowledged."""
+        self.has_clients_until_s = float("-inf")
+        """Until then it counts as having clients of its own, so that no entries are deferred for it."""
         self.room = True
         """Whether, by its last append reply, its disk has room for entries without using the reserve."""
         self.reserve = True

@@ -32,27 +32,31 @@ class ReadRounds:
         self._group = group
         self.waiting: list[ReadDone] = []
         self.in_round: list[ReadDone] = []
-        self._confirmed_by: set[str] = set()
+        self.confirmed_by: set[str] = set()
+        """The members that have confirmed the latest round."""
+        self._waiting_count = 0
         self._index = 0
         self.round = 0
         self.reads_total = 0
 
-    def add(self, done: ReadDone) -> None:
-        """Queue a read; `done(read index, None)` or `done(0, error)` is called exactly once."""
+    def add(self, done: ReadDone, count: int = 1) -> None:
+        """Queue `count` reads; `done(read index, None)` or `done(0, error)` is called exactly once."""
         self.waiting.append(done)
+        self._waiting_count += count
 
     def __len__(self) -> int:
         return len(self.waiting) + len(self.in_round)
 
     def start(self, commit_index: int) -> int | None:
-        """Start a round for all waiting reads, unless one is in flight. Returns its number, to send to all voters."""
+        """Start a round for all waiting reads, unless one is in flight. Returns its number."""
         if self.in_round or not self.waiting:
             return None
         self.in_round, self.waiting = self.waiting, []
-        self._confirmed_by = {self._group.name}
+        self.confirmed_by = {self._group.name}
         self._index = commit_index
         self.round += 1
-        self.reads_total += len(self.in_round)
+        self.reads_total += self._waiting_count
+        self._waiting_count = 0
         return self.round
 
     def round_in_flight(self) -> int | None:
@@ -62,11 +66,11 @@ class ReadRounds:
     def on_reply(self, peer: str, number: int) -> None:
         """`peer` confirmed round `number` in this leader's term."""
         if self.in_round and number == self.round:
-            self._confirmed_by.add(peer)
+            self.confirmed_by.add(peer)
 
     def confirmed(self) -> tuple[list[ReadDone], int]:
         """The reads that are confirmed, with their read index; empty while the round lacks a majority."""
-        if not self.in_round or not is_majority(self._confirmed_by, self._group.voters):
+        if not self.in_round or not is_majority(self.confirmed_by, self._group.voters):
             return [], 0
         done, self.in_round = self.in_round, []
         return done, self._index

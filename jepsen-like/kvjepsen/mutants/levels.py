@@ -169,7 +169,7 @@ def level_all_needs_only_a_majority() -> Iterator[None]:
 def quorum_read_served_locally() -> Iterator[None]:
     """A QUORUM read is served from the node's local state, without a read index."""
 
-    def request(self: QuorumReads, done: ReadDone) -> bool:
+    def request(self: QuorumReads, done: ReadDone, count: int = 1) -> bool:
         done(self._context.engine.applied_index, None)
         return True
 

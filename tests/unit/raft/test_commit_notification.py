@@ -38,7 +38,7 @@ def test_commit_is_piggybacked_on_the_next_write(lab: Lab) -> None:
     leader.propose(b"before")
     lab.settle()
     follower = commit_on_leader_only(lab, leader)
-    assert not notified_within(lab, leader, follower, COMMIT_DELAY_S_MAX / 2)
+    assert not notified_within(lab, leader, follower, 0.6 * COMMIT_DELAY_S_MAX)
     leader.propose(b"y")
     assert notified_within(lab, leader, follower, 0.0)
 

@@ -1,0 +1,78 @@
+"""The leader's policy for a client that sends one write after the other.
+
+Such writes cannot share an entry, so each would cost every member a wake-up and a sync. An entry is *lone* if it is
+small, and the leader had no other entry or read in progress. Two things are cheaper for it:
+
+1. The leader syncs it on the event loop if its disk is fast (`kvstore.raft.journal_sync`).
+2. While lone entries follow each other closely, they go at once only to the followers that formed the last majority
+   (in Paxos: thrifty replication). The others get them in batches, at least once in `LONE_ENTRY_DELAY_S_MAX`. The
+   commit index travels only with these batches, because applying many entries together costs less.
+
+The entry that ends a batch goes to all followers, and the first to reply form the next majority. So a follower that
+stalls delays one write, by at most that time. Only the timing of appends changes: the commit rule is the same.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore import limits
+from kvstore.raft.context import Context
+from kvstore.raft.progress import Progress
+
+_NEVER: Final = float("inf")
+
+
+class LoneWrites:
+    """Recognizes lone entries, and decides which followers wait for a batch."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.appended = False
+        """Whether the current step has appended a lone entry."""
+        self.batch_at = _NEVER
+        """When the deferred entries must be sent; infinity if there are none."""
+        self._majority: list[Progress] = []
+        self._commit_index = 0  # at the end of the previous step
+        self._batch_index = 0  # the last entry that was not deferred
+        self._batch_s = -_NEVER
+
+    def on_commit(self, index: int, voters: Iterable[Progress]) -> None:
+        """The commit index has advanced to `index`."""
+        self._majority = [progress for progress in voters if progress.match >= index]
+
+    def on_step(self, gap_s: float | None, *, reading: bool, urgent: bool) -> None:
+        """Call before sending. `gap_s`: the time since the previous entry, if this step has appended any. `reading`:
+        reads are in progress. `urgent`: every follower needs a message now.
+        """
+        context = self._context
+        command, last, _ = context.journal.entries[-1]
+        self.appended = (
+            gap_s is not None
+            and last == self._commit_index + 1
+            and len(command) <= limits.LONE_ENTRY_BYTES_MAX
+            and not reading
+        )
+        self._commit_index = context.core.commit_index
+        if urgent:
+            self._end_batch(last)
+        elif gap_s is not None:
+            self.batch_at = self._batch_s + limits.LONE_ENTRY_DELAY_S_MAX
+            # The batch leaves with the last entry that is expected before its deadline.
+            if not self.appended or context.now_s + gap_s >= self.batch_at:
+                self._end_batch(last)
+
+    def _end_batch(self, last: int) -> None:
+        self.batch_at, self._batch_index, self._batch_s = _NEVER, last, self._context.now_s
+
+    def defers_commit(self, progress: Progress) -> bool:
+        """Whether a new commit index waits for `batch_at`. Not for a follower whose own clients may wait for it."""
+        return self.batch_at != _NEVER and progress.has_clients_until_s < self._context.now_s
+
+    def defers_entries(self, progress: Progress) -> bool:
+        """Whether new entries wait too. Not for a follower that is needed for a majority, or is catching up."""
+        return (
+            self.defers_commit(progress)
+            and progress not in self._majority
+            and progress.next > self._batch_index
+            and progress.snapshot is None
+        )

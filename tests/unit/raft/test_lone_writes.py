@@ -1,0 +1,189 @@
+"""Writes that come one after the other: which followers get them at once, and where the leader syncs them."""
+
+import pytest
+
+from kvstore import limits
+from kvstore.transport.messages import Append, VoteRequest
+from tests.support.store.lab import Lab
+
+GAP_S = limits.LONE_ENTRY_DELAY_S_MAX / 20
+PAST_DEADLINE_S = 1.2 * limits.LONE_ENTRY_DELAY_S_MAX
+
+
+@pytest.fixture
+def lab():
+    return Lab("n1", "n2", "n3")
+
+
+def pass_time(lab, seconds, *cut):
+    lab.advance(seconds, *cut, step=seconds)
+
+
+def start_writing(lab):
+    """Commit a first write with one follower's reply. Returns the leader, that follower and the other one."""
+    leader = lab.elect()
+    lab.advance(1.0)
+    prompt, batched = (node for node in lab.nodes.values() if node is not leader)
+    leader.propose(b"first")
+    lab.deliver((leader.name, prompt.name), (prompt.name, leader.name))
+    lab.settle()
+    lab.now += GAP_S
+    return leader, prompt, batched
+
+
+def write(lab, leader, command):
+    outcome = leader.propose(command)
+    lab.settle()
+    assert outcome == [command]
+    lab.now += GAP_S
+
+
+def entries_in_flight(lab, leader, follower):
+    return sum(len(message.entries) for message in lab.wires[leader.name, follower.name] if type(message) is Append)
+
+
+def is_durable(node, command):
+    return any(entry.endswith(command) and at <= node.journal.durable_index for entry, at, _ in node.journal.entries)
+
+
+def test_every_acknowledged_write_is_durable_on_a_majority(lab):
+    leader, _, _ = start_writing(lab)
+    copies = []
+    for number in range(60):
+        write(lab, leader, b"write %d." % number)
+        copies.append(sum(is_durable(node, b"write %d." % number) for node in lab.nodes.values()))
+    assert min(copies) == 2
+    assert 3 <= copies.count(3) <= 4, "one batch for each delay"
+
+
+def test_all_followers_apply_the_last_write_within_the_delay(lab):
+    leader, prompt, batched = start_writing(lab)
+    write(lab, leader, b"x")
+    write(lab, leader, b"y")
+    assert prompt.log == batched.log == [b"first"]
+    pass_time(lab, PAST_DEADLINE_S)
+    assert prompt.log == batched.log == [b"first", b"x", b"y"]
+
+
+def test_a_stalled_follower_delays_one_write_and_is_replaced(lab):
+    leader, prompt, batched = start_writing(lab)
+    outcome = leader.propose(b"x")
+    lab.settle(prompt.name)
+    assert outcome == []
+    pass_time(lab, PAST_DEADLINE_S, prompt.name)
+    assert outcome == [b"x"]
+    for command in (b"y", b"z"):
+        outcome = leader.propose(command)
+        lab.settle(prompt.name)
+        assert outcome == [command]
+        assert is_durable(batched, command)
+
+
+@pytest.mark.parametrize("by_name", [True, False])
+def test_a_follower_with_waiting_clients_is_not_kept_waiting(lab, by_name):
+    leader, prompt, batched = start_writing(lab)
+    write(lab, leader, b"x")
+    for follower in (batched, prompt):
+        leader.member.send_commit(follower.name if by_name else None)
+        leader.run()
+        lab.settle()
+        assert follower.log[-1] == b"x"
+    leader.propose(b"y")
+    assert entries_in_flight(lab, leader, batched) == 1
+
+
+def test_level_all_does_not_wait_for_a_batch(lab):
+    leader, _, _ = start_writing(lab)
+    write(lab, leader, b"x")
+    outcome = []
+    leader.member.when_all_have(leader.member.applied_index, outcome.append)
+    leader.run()
+    lab.settle()
+    assert outcome == [None]
+
+
+def test_concurrent_writes_go_to_all_followers(lab):
+    leader, _, batched = start_writing(lab)
+    leader.propose(b"x")
+    assert entries_in_flight(lab, leader, batched) == 0
+    leader.propose(b"y")
+    assert entries_in_flight(lab, leader, batched) == 2
+
+
+def test_a_write_after_a_pause_goes_to_all_followers(lab):
+    leader, _, batched = start_writing(lab)
+    pass_time(lab, limits.LONE_ENTRY_DELAY_S_MAX * 0.6)
+    leader.propose(b"x")
+    assert entries_in_flight(lab, leader, batched) == 1
+
+
+def test_five_voters_get_each_write_on_three():
+    lab = Lab("n1", "n2", "n3", "n4", "n5")
+    leader = lab.elect()
+    lab.advance(1.0)
+    for command in (b"first", b"x", b"y"):
+        write(lab, leader, command)
+    assert sum(is_durable(node, b"y") for node in lab.nodes.values()) == 3
+
+
+def test_a_deferred_commit_index_does_not_make_a_follower_look_fresh(lab):
+    leader, prompt, _ = start_writing(lab)
+    write(lab, leader, b"x")
+    acknowledged_s = lab.now - GAP_S
+    for _ in range(5):
+        write(lab, leader, b"later")
+    assert b"x" not in prompt.log
+    assert prompt.member.staleness_s() >= lab.now - acknowledged_s
+
+
+def test_a_voter_campaigns_at_once_in_place_of_one_with_a_shorter_log(lab):
+    leader, prompt, batched = start_writing(lab)
+    write(lab, leader, b"x")
+    for follower in (prompt, batched):
+        follower.member.peer_lost(leader.name)
+    term, index = batched.member.term, batched.member.status().last_index
+    prompt.member.peer_message(batched.name, VoteRequest(term + 1, index, term, pre=True, transfer=False))
+    lab.advance(0.003, leader.name, step=0.001)
+    assert prompt.member.leads
+    assert batched.log[-1] == b"x"
+
+
+def syncs_inline(leader, command=b"x"):
+    leader.slow_disk = True  # a background sync would stay unfinished
+    leader.propose(command)
+    return is_durable(leader, command)
+
+
+def test_the_leader_syncs_a_lone_entry_inline_after_sending_it(lab):
+    leader, prompt, _ = start_writing(lab)
+    sent_before_sync = []
+    leader.disk.syncing = lambda: sent_before_sync.append(entries_in_flight(lab, leader, prompt))
+    assert syncs_inline(leader)
+    assert sent_before_sync == [1]
+
+
+@pytest.mark.parametrize("reason", ["write in flight", "read in flight", "large entry", "snapshot", "long sync"])
+def test_the_leader_syncs_in_the_background_otherwise(lab, reason):
+    leader, _, _ = start_writing(lab)
+    if reason == "write in flight":
+        leader.propose(b"other")
+    elif reason == "read in flight":
+        leader.member.read_index(lambda _index, _error: None)
+    elif reason == "snapshot":
+        leader.snapshots.writing = True
+    elif reason == "long sync":
+        leader.member.disk.observe(lab.now - 2 * limits.FAST_SYNC_S_MAX, lab.now)
+    assert not syncs_inline(leader, b"x" * (limits.LONE_ENTRY_BYTES_MAX if reason == "large entry" else 1))
+
+
+def test_a_sync_that_delayed_a_heartbeat_keeps_the_following_ones_in_the_background(lab):
+    leader, _, _ = start_writing(lab)
+    leader.member.disk.observe(lab.now - 0.1, lab.now)
+    for _ in range(20):
+        write(lab, leader, b"short sync")
+    assert not syncs_inline(leader)
+    leader.slow_disk = False
+    leader.finish()
+    lab.advance(limits.DISK_SPEED_VALID_S, step=0.04)
+    write(lab, leader, b"short sync")
+    assert syncs_inline(leader, b"y")
