@@ -1,7 +1,7 @@
 """The leader's policy for a client that sends one write after the other.
 
-Such writes cannot share an entry, so each would cost every member a wake-up and a sync. An entry is *lone* if it is
-small, and the leader had no other entry or read in progress. Two things are cheaper for it:
+Such writes cannot share an entry, so each would cost every member a wake-up and a sync. An entry is *lone* if it and
+its predecessor were small, and the leader had no other entry or read in progress. Then:
 
 1. The leader syncs it on the event loop if its disk is fast (`kvstore.raft.journal_sync`).
 2. While lone entries follow each other closely, they go at once only to the followers that formed the last majority
@@ -31,6 +31,7 @@ class LoneWrites:
         """Whether the current step has appended a lone entry."""
         self.batch_at = _NEVER
         """When the deferred entries must be sent; infinity if there are none."""
+        self._was_alone = False  # the previous entry; with many clients, single ones are alone by chance
         self._majority: list[Progress] = []
         self._commit_index = 0  # at the end of the previous step
         self._batch_index = 0  # the last entry that was not deferred
@@ -46,12 +47,10 @@ class LoneWrites:
         """
         context = self._context
         command, last, _ = context.journal.entries[-1]
-        self.appended = (
-            gap_s is not None
-            and last == self._commit_index + 1
-            and len(command) <= limits.LONE_ENTRY_BYTES_MAX
-            and not reading
-        )
+        self.appended = False
+        if gap_s is not None:
+            is_alone = last == self._commit_index + 1 and len(command) <= limits.LONE_ENTRY_BYTES_MAX and not reading
+            self.appended, self._was_alone = is_alone and self._was_alone, is_alone
         self._commit_index = context.core.commit_index
         if urgent:
             self._end_batch(last)
