@@ -8,6 +8,7 @@ H3. `compacted` never falls. It also covers every tombstone that was dropped, so
 H4. The changes of one revision are ordered by key.
 """
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
@@ -45,10 +46,11 @@ class History:
     They are in a list whose head is trimmed in batches: popping a list's head is slow, and so is bisecting a deque.
     """
 
-    __slots__ = ("_bytes", "_changes", "_first", "compacted")
+    __slots__ = ("_bytes", "_changes", "_first", "_sizes", "compacted")
 
     def __init__(self) -> None:
         self._changes: list[RawChange] = []
+        self._sizes = array("I")  # in bytes, of each change
         self._first = 0
         self._bytes = 0
         self.compacted = 0
@@ -68,7 +70,10 @@ class History:
         if revision <= self.compacted:
             return  # a tombstone of this revision has already been dropped
         self._changes.append((revision, key, after, before, prior))
-        self._bytes += _change_bytes(key, before)
+        # Only the old record counts: the new one is live data until it is replaced.
+        size = _OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
+        self._sizes.append(size)
+        self._bytes += size
 
     def enforce_bounds(self, settings: Mapping[str, int]) -> None:
         """Compact the oldest revisions until the history is within its limits on changes and bytes (H1)."""
@@ -77,28 +82,23 @@ class History:
         if excess > 0 or self._bytes > bytes_max:
             changes, first = self._changes, self._first
             place = max(first + excess - 1, first)
-            left = self._bytes - self._size(first, place + 1)
+            left = self._bytes - sum(self._sizes[first : place + 1])
             while left > bytes_max and place + 1 < len(changes):
                 place += 1
-                left -= _change_bytes(changes[place][1], changes[place][3])
+                left -= self._sizes[place]
             self.compact(changes[min(place, len(changes) - 1)][0])
 
     def compact(self, revision: int) -> None:
         """Forget everything up to `revision`."""
         end = bisect_right(self._changes, revision, lo=self._first, key=_revision)
-        self._bytes -= self._size(self._first, end)
+        self._bytes -= sum(self._sizes[self._first : end])
         self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
         self._first = end
         # Trim in batches, because each trim moves all remaining changes.
         if end > 1024 and 8 * end > len(self._changes):
-            del self._changes[:end]
+            del self._changes[:end], self._sizes[:end]
             self._first = 0
         self.compacted = max(self.compacted, revision)
-
-    def _size(self, begin: int, end: int) -> int:
-        """The size in bytes of the changes from position `begin` up to `end`."""
-        changes = self._changes
-        return sum(_change_bytes(changes[place][1], changes[place][3]) for place in range(begin, end))
 
     def after(self, revision: int, limit: int) -> list[RawChange]:
         """The first `limit` changes above `revision`, and the rest of the revision that the last of them belongs to."""
@@ -152,11 +152,6 @@ class History:
 
 def _revision(change: RawChange) -> int:
     return change[0]
-
-
-def _change_bytes(key: bytes, before: PackedRecord | None) -> int:
-    """The bytes of a change. Only the old record counts: the new one is live data until it is replaced."""
-    return _OVERHEAD_BYTES + len(key) + (0 if before is None else value_bytes(before))
 
 
 # What a put and a delete do: record, tombstone, lease, history and digest, all at the revision that they are given.
