@@ -303,7 +303,7 @@ def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     cluster.start_all()
     run_until(cluster, lambda: any(cluster.node(name) and cluster.node(name).engine.leads for name in NODES))
     leader, other, empty = leader_and_followers(cluster)
-    for check in ("ample", "room", "fits"):
+    for check in ("fits_current_segment", "room", "fits"):
         monkeypatch.setattr(cluster.node(empty).engine._journal, check, lambda *_, **__: False)
     cluster.run_for(1.0)
     assert cluster.node(leader).engine.is_responsive(empty)
