@@ -37,7 +37,11 @@ class Disagreement(AssertionError):
 
 
 class Witness(NamedTuple):
-    """Operations (their `i`) on one key that have no linearization, whatever the outcomes of all other operations."""
+    """A set of operations on one key that proves a violation: they have no linearization, whatever all other operations
+    did.
+
+    `ops` holds the history index (`i`) of each.
+    """
 
     key: str | None
     ops: tuple[int, ...]
@@ -45,9 +49,10 @@ class Witness(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Linearizability:
-    """The result of `check`. `keys` and `ops` are counts; `undecided` pairs each UNKNOWN key with the reason.
+    """The result of a linearizability check.
 
-    `failed` lists the keys that are not linearizable, and `witness` is for the key that fails earliest.
+    `keys` and `ops` count the checked keys and operations. `failed` lists the keys that are not linearizable, and
+    `witness` proves the earliest violation. `undecided` pairs each key whose verdict is UNKNOWN with the reason.
     """
 
     verdict: Verdict
@@ -70,9 +75,10 @@ def check(
     clock: Callable[[], float] = time.monotonic,
     each: Callable[[], None] = lambda: None,
 ) -> Linearizability:
-    """Check every key, calling `each` after each one.
+    """Check every key of the history for linearizability. The callback `each` is called once per key.
 
-    Raises UnknownOperation if the model does not support an operation, and Disagreement if the two checkers disagree.
+    Raises UnknownOperation if the model does not support an operation, and Disagreement if the search and the revision
+    checker disagree.
     """
     failed: dict[str | None, tuple[list[Call], SearchResult]] = {}
     by_revision: dict[str | None, tuple[int, ...]] = {}
@@ -111,7 +117,7 @@ def check(
 
 
 def _check_by_revisions(operations: list[Operation]) -> KeyResult:
-    """The verdict from revisions; UNKNOWN if the history has none."""
+    """Check one key with the revision checker. The verdict is UNKNOWN if no operation has a revision or version."""
     has_revisions = any(op.revision is not None or op.version is not None for op in operations)
     return check_key(operations) if has_revisions else KeyResult(Verdict.UNKNOWN)
 

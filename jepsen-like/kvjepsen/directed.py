@@ -50,10 +50,12 @@ _SECOND: Final = "n2"
 
 @dataclass
 class Figure8Result:
-    """The result of running the schedule `times` times.
+    """The result of running the figure 8 schedule `times` times.
 
-    `shown`: how often n2 showed the write in step (c). `copies`: the nodes that held it then, summed over all rounds.
-    `findings`: violations. `problem`: why the run had to stop.
+    - `shown`: the rounds in which node n2 returned the uncommitted write to a reader.
+    - `copies`: the number of nodes that held that write, summed over all rounds.
+    - `findings`: the violations.
+    - `problem`: the error that aborted the run, if any.
     """
 
     times: int = 0

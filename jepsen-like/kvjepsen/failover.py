@@ -39,9 +39,10 @@ _VALUE: Final = b"failover"
 
 
 class Failover:
-    """One measurement on a running cluster.
+    """Measures the failover time of a running cluster.
 
-    `gaps_s` holds the gap of every round, by fault. `client_gaps_s` holds the gaps that the ordinary client saw.
+    A gap is the time for which no write is acknowledged after the leader fails. `gaps_s` lists the gap of every round,
+    by kind of fault. `client_gaps_s` lists the gaps that a client with default settings saw.
     """
 
     def __init__(
@@ -172,7 +173,7 @@ class Failover:
 
 
 class _OrdinaryClient:
-    """The ordinary client: writes sequentially and tracks the longest time between acknowledgements."""
+    """A client with default settings. It writes sequentially, and tracks the longest time between acknowledgements."""
 
     def __init__(self) -> None:
         self._acknowledged = time.monotonic()
@@ -185,8 +186,9 @@ class _OrdinaryClient:
         self._longest_s, self._gap_future, self._leader_stopped_s = 0.0, None, math.inf
 
     async def gap_s(self, stopped: float) -> float:
-        """Wait for the acknowledgement of a write begun after `stopped`, and return the longest gap since
-        `start_measurement`.
+        """Wait until a write that began after the time `stopped` is acknowledged.
+
+        Return the longest time between two acknowledgements since `start_measurement`.
         """
         self._leader_stopped_s, self._gap_future = stopped, asyncio.get_running_loop().create_future()
         return await self._gap_future

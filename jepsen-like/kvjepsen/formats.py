@@ -113,7 +113,7 @@ def _parse_jepsen(raw: bytes, number: int) -> Line | None:
 
 
 def _parse_clojure_value(text: str) -> tuple[Any, str | None]:
-    """Parse a value in a Jepsen log into (value, error). A keyword is an error."""
+    """Parse a value in a Jepsen log, and return (value, error). A Clojure keyword such as `:timed-out` is the error."""
     if text.startswith(":"):
         return None, text[1:]
     pair = _PAIR.fullmatch(text)

@@ -37,7 +37,10 @@ GONE: Final = "lease_gone"
 
 
 class Line(msgspec.Struct):
-    """One event, as docs/reference/history-format.md describes it. On an `invoke`, `revision` is a condition."""
+    """One line of a history file (docs/reference/history-format.md).
+
+    In an `invoke` line, `revision` is the revision that the request is conditional on.
+    """
 
     i: int
     t_ns: int
@@ -87,12 +90,15 @@ class Operation:
 
     @property
     def session(self) -> int | str:
-        """The caller: the client, which outlives its processes, or the process if no client is named."""
+        """The name of the operation's session: its client, or its process number if the history names no client."""
         return self.process if self.client is None else self.client
 
     @property
     def linearizable(self) -> bool:
-        """Whether its level promises linearizability. A ONE write counts: it is unknown until its receipt is read."""
+        """Whether the operation must be linearizable. Only reads at level ONE are exempt.
+
+        A write at level ONE is included, with an unknown outcome until its receipt is read.
+        """
         return self.f != "read" or self.level != "one"
 
     @property
@@ -122,7 +128,7 @@ class Observation(NamedTuple):
 
 @dataclass(slots=True)
 class History:
-    """Operations in the order of their invocation, faults, and observations of nodes."""
+    """A recorded run: its operations in invocation order, its faults, and the observed states of its nodes."""
 
     operations: list[Operation] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)

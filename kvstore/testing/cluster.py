@@ -82,13 +82,13 @@ class RequestHelpers:
         return (await self.write(commands.open_session(user), timeout_s=timeout_s)).result.revision
 
     async def get(self: DataStore, key: bytes, *, level: Level, timeout_s: float, **options: Any) -> ReadAnswer:
-        """Views `queries.get(key, **options)`."""
+        """Reads one key with `queries.get(key, **options)`."""
         return await self.view(queries.get(key, **options), level=level, timeout_s=timeout_s)
 
     async def range(
         self: DataStore, start: bytes, end: bytes | None, *, level: Level, timeout_s: float, **options: Any
     ) -> RangeAnswer:
-        """Views `queries.key_range(start, end, **options)`."""
+        """Reads a key range with `queries.key_range(start, end, **options)`."""
         return await self.view(queries.key_range(start, end, **options), level=level, timeout_s=timeout_s)
 
 
@@ -349,7 +349,7 @@ class SimCluster:
         process.loop.call_later(JOIN_RETRY_S, self._learn_members, process)
 
     def _known_members(self) -> tuple[str, ...]:
-        """The cluster's response to a joining node."""
+        """Return the member list that a joining node would receive from the cluster."""
         leader = self.leader()
         node = None if leader is None else self.node(leader)
         return self.first_names if node is None else node.engine.configuration.names
@@ -427,7 +427,10 @@ class SimCluster:
         self._crash(process, KEPT)
 
     def power_off(self, name: str, fate: Fate | None = None) -> None:
-        """Cut the host's power. `fate` or the seed decides which unsynced writes survive; peers are not notified."""
+        """Cut the host's power, without notifying its peers.
+
+        `fate` chooses which unsynced writes survive (see `kvstore.testing.disk`). By default the seed chooses.
+        """
         process = self.processes.pop(name, None)
         if process is None:
             return
@@ -520,7 +523,9 @@ class SimCluster:
     # -- data directories: losing, copying, restoring and moving them
 
     def wipe(self, name: str) -> None:
-        """Power off and replace the disk with an empty one. Remove and add the member before it starts."""
+        """Power the host off and give it an empty disk. The caller must remove and re-add the member before it can
+        rejoin.
+        """
         self.power_off(name)
         self.note(f"{name} gets an empty disk")
         self.disks[name] = SimDisk(self._disk_bytes)
@@ -560,7 +565,10 @@ class SimCluster:
         return self.start_on(host, name, disk)
 
     def end_copy(self, name: str, *, keep: bool) -> None:
-        """Kill both processes of `name`. Keep the copy's data directory if `keep`, else the original's."""
+        """Kill both node `name` and the copy that `start_copy` started.
+
+        If `keep` is true, the node continues with the copy's data directory, and otherwise with its own.
+        """
         host = self.twins.pop(name)
         self.kill(name)
         self.kill(host)
@@ -584,7 +592,10 @@ class SimCluster:
     # -- clients
 
     def request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":
-        """Like `call`, for a request that needs only `NodeStore` and `RequestHelpers`, so a worker may serve it."""
+        """Send a client request to node `name`, like `call`. A subclass may route it to a worker process instead.
+
+        `request` may therefore use only the methods of `NodeStore` and `RequestHelpers`.
+        """
         return self.call(name, request)
 
     def call(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, _T]]) -> "asyncio.Future[_T]":

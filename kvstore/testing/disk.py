@@ -31,12 +31,12 @@ Fate = Callable[[int], int]
 
 
 def LOST(states: int) -> int:  # noqa: N802 - one of two named fates
-    """Nothing that was not synced survives."""
+    """The crash outcome in which no unsynced data survives."""
     return 0
 
 
 def KEPT(states: int) -> int:  # noqa: N802 - one of two named fates
-    """Everything survives."""
+    """The crash outcome in which all unsynced data survives."""
     return states - 1
 
 
@@ -127,7 +127,9 @@ class _Directory:
         self._changes: list[tuple[str | None, str | None, _Inode | _Directory]] = []
 
     def change(self, source: str | None, target: str | None, entry: "_Inode | _Directory") -> None:
-        """A creation (no source), a removal (no target) or a rename."""
+        """Record an unsynced change of an entry: a creation if `source` is None, a removal if `target` is None, else a
+        rename.
+        """
         self._apply(self.names, source, target, entry)
         self._changes.append((source, target, entry))
 
@@ -209,12 +211,15 @@ class SimFile:
 
 
 class SimDisk:
-    """Files and directories by path. Relative and absolute paths mean the same: there is one root.
+    """A disk in memory with injectable faults. Relative and absolute paths both start at its root.
 
-    `crash_at` = n makes the n-th operation that changes or syncs anything raise PowerLoss, before it does anything, and
-    every later one too; `power_lost`, if set, is called just before. `operations` counts them.
-    `failing["sync"] = errno.EIO` makes every sync fail until it is taken out; likewise pwrite, allocate, truncate, open
-    (creating), rename, remove, mkdir, sync_dir. `capacity_bytes` bounds the sum of all file sizes.
+    - `operations`: the number of operations so far that changed or synced anything.
+    - `crash_at`: the number of the operation at which power is lost. It and all later ones raise PowerLoss, and have no
+      effect.
+    - `power_lost`: a callback that is called just before PowerLoss is raised.
+    - `failing`: the errno with which each kind of operation fails, as in `failing["sync"] = errno.EIO`. The other kinds
+      are pwrite, allocate, truncate, open (when creating), rename, remove, mkdir and sync_dir.
+    - `capacity_bytes`: the limit on the total size of all files.
     """
 
     def __init__(self, capacity_bytes: int = 1 << 40) -> None:
@@ -284,7 +289,10 @@ class SimDisk:
     # -- faults and inspection
 
     def after_crash(self, fate: Fate) -> "SimDisk":
-        """A new disk with the state after a power loss. This one is unchanged, so that other fates can be tried."""
+        """Return a new disk with the contents after a power loss, in which `fate` chooses the surviving unsynced data.
+
+        This disk is unchanged, so a test can try several outcomes.
+        """
         result = SimDisk(self.capacity_bytes)
         result._root = self._root.after_crash(fate)
         return result

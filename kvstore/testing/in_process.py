@@ -48,9 +48,10 @@ _POLL_S: Final = 0.001
 
 
 class InProcessStore:
-    """An empty store that runs until `close`, or until the end of its `with` block. Any thread may use it.
+    """An empty single-node store for tests. It runs until `close`, or until the end of its `with` block.
 
-    `endpoint` is its URL for `Client`, `AsyncClient` and KV_ENDPOINTS; `redis_url` is that for Redis clients.
+    Any thread may use it. `endpoint` is its URL for `Client`, `AsyncClient` and KV_ENDPOINTS, and `redis_url` its URL
+    for Redis clients.
     """
 
     def __init__(self) -> None:
@@ -84,7 +85,8 @@ class InProcessStore:
     def advance(self, duration: Duration) -> None:
         """Moves the store's clock forward, and returns when everything that expired has been deleted.
 
-        For clients no time passes: to the store they look paused, so a lock whose `ttl` is exceeded is lost.
+        The clients' clocks do not move, so clients send no keepalives meanwhile. A lock is lost if `duration` exceeds
+        its `ttl`.
         """
         duration_s = seconds("duration", duration)
         if not 0 <= duration_s < float("inf"):
@@ -105,7 +107,7 @@ class InProcessStore:
         self._thread.run(self._clear())
 
     def close(self) -> None:
-        """Closes the clients from `client`, and discards the store. Can be called repeatedly."""
+        """Closes the clients that `client()` created, and discards the store. Can be called repeatedly."""
         while self._clients:
             self._clients.pop().close()
         self._thread.close(self._exit_stack.aclose())
@@ -170,7 +172,7 @@ class InProcessStore:
 
 
 class _AdjustableClock(SystemClock):
-    """Both clocks of the system, `offset_s` ahead."""
+    """The system's monotonic and wall clocks, both advanced by `offset_s` seconds."""
 
     offset_s = 0.0
 
@@ -195,7 +197,7 @@ class _NoPeers:
 
 
 class _InlineDisk:
-    """See `kvstore.storage.disk.DiskExecutor`. A disk in memory needs no thread."""
+    """A `DiskExecutor` that runs disk work at once on the event loop, since a disk in memory never blocks."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

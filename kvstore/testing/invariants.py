@@ -56,7 +56,7 @@ class RaftPosition(NamedTuple):
 
 
 class LostEntries(NamedTuple):
-    """Committed entries from index `start` on that a later leader, whose log lacked them, overwrote."""
+    """Committed entries that a later leader overwrote because its log lacked them. `start` is the first one's index."""
 
     start: int
     entries: tuple[Entry, ...]
@@ -138,10 +138,10 @@ class Invariants:
             before = term
 
     def check_single_change(self, node: str, uncommitted: Sequence[Entry]) -> None:
-        """Check that `uncommitted`, the log of `node` after its commit index, holds at most one configuration.
+        """Check that at most one membership change is uncommitted. `uncommitted` is the log of `node` after its commit
+        index.
 
-        That index may lag: a crash can keep the entries of a group and lose the commit record at its end. So entries
-        that another node has committed do not count.
+        After a crash, that index may be too low. Entries that any other node has committed therefore do not count.
         """
         changes = [
             index
@@ -154,9 +154,10 @@ class Invariants:
     def record_commit(
         self, node: str, term: int, entries: Sequence[Entry], index: int, holders: Callable[[Entry], str | None]
     ) -> None:
-        """Record that `node`, in `term`, has committed up to `index`; `entries` is the retained part of its log.
+        """Record that `node` has committed up to `index` in `term`. `entries` is its log since the last compaction.
 
-        `holders(entry)` is called for each newly committed entry, and returns why it is not durable enough, or None.
+        `holders` is called for each newly committed entry. It returns None if a majority has the entry on disk, and
+        otherwise a description of the problem.
         """
         first, committed = entries[0][1], self.committed
         known = len(committed) + 1
@@ -179,9 +180,10 @@ class Invariants:
         self.record_disk_loss(node)
 
     def is_authoritative(self, node: str, entries: Sequence[Entry], start: int, end: int) -> bool:
-        """Whether the entries `start` to `end`, which `node` is about to commit, belong to the authoritative log.
+        """Whether the entries `start` to `end`, which `node` is about to commit, belong to the cluster's current log.
 
-        False if they extend a log suffix that was lost.
+        This is false only after a disk was restored from a copy, if the entries follow others that the cluster has
+        lost.
         """
         if self._forgotten_term < 0:
             return True
@@ -303,9 +305,10 @@ class Invariants:
 
 
 class NodeMonitor:
-    """Monitor of the process `name`, which runs the member `member_name` on the disk `identity`.
+    """Inspects one simulated process after every step, and reports its changes to `Invariants`.
 
-    `disks` returns the monitors of all disks, lost ones and this one included, each as its last process left it.
+    `name` is the host, `member_name` the member that it runs, and `identity` identifies its disk. `disks` returns the
+    latest monitor of every disk, including lost disks.
     """
 
     def __init__(
@@ -368,7 +371,9 @@ class NodeMonitor:
         return term, voted_for, index, term_at(journal.entries, index) or 0
 
     def has_durably(self, entry: Entry) -> bool:
-        """Whether `entry` was durable here as far as this process knows, or knew when it ended."""
+        """Whether this process's journal has reported `entry` as durable. For an ended process, its
+        last report counts.
+        """
         journal = self.journal
         if journal.durable_index < entry[1]:
             return False
@@ -389,10 +394,10 @@ class NodeMonitor:
         self._checked = entries[-1]
 
     def _why_not_durable(self, entry: Entry) -> str | None:
-        """Why `entry` is not durable on a majority of the voters, or None if it is.
+        """Return None if a majority of the voters has `entry` on disk, and otherwise a description of the problem.
 
-        For each voter, only the disk named in the configuration counts, even if it was lost since: it acknowledged the
-        entry, and losing a disk is a node failure. The disk of a replacement with the same name does not count.
+        For each voter, only the disk that the configuration names counts, even if it was lost later. The disk of a
+        replacement node with the same name does not count.
         """
         configuration = self.journal.configuration
         voters = {member.name: member.identity for member in configuration.members if member.voter}

@@ -67,7 +67,7 @@ class SimHandle:
         return self.callback is None
 
     def when(self) -> float:
-        """When it is due, by the clock of its loop."""
+        """Return the time at which the callback is due, on its loop's clock."""
         return self.loop.local(self.at)
 
 
@@ -146,10 +146,10 @@ class VirtualTime:
 
 
 class SimLoop(asyncio.AbstractEventLoop):
-    """The event loop of one party. Not a running thread: `VirtualTime.run` runs all loops of a simulation.
+    """The asyncio event loop of one simulated process. It has no thread: `VirtualTime.run` runs all loops.
 
-    `offset_s` and `rate` make its monotonic clock: offset_s + rate * virtual time. Set `after` to be called after each
-    callback of this loop, `on_error` for unhandled exceptions (they end the simulation otherwise).
+    Its monotonic clock reads `offset_s + rate * virtual time`. If set, `after` is called after each callback, and
+    `on_error` for each unhandled exception. Without `on_error`, such an exception ends the simulation.
     """
 
     def __init__(self, time: VirtualTime, *, name: str = "", offset_s: float = 0.0, rate: float = 1.0) -> None:
@@ -223,7 +223,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     @property
     def now(self) -> float:
-        """The virtual time that the running callback has reached; see `block`."""
+        """The current virtual time for this loop, including the time that the running callback has spent in `block`."""
         now = self._time.now
         return now if now > self.blocked_until else self.blocked_until
 
@@ -269,7 +269,9 @@ class SimLoop(asyncio.AbstractEventLoop):
     def create_task(  # type: ignore[override]
         self, coro: Coroutine[Any, Any, _T], *, name: str | None = None, context: contextvars.Context | None = None
     ) -> "asyncio.Task[_T]":
-        """A task of this loop. It never begins on a dead one: a process may end in the middle of a callback."""
+        """Create a task on this loop. If the loop was killed, which can happen during a callback, the task never
+        starts.
+        """
         task = asyncio.Task(coro, loop=self, name=name or "sim", context=context)
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         self._tasks[task] = None
@@ -296,7 +298,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self.network.listen(self, protocol_factory, host, port)
 
     async def getaddrinfo(self, host: str, port: int, **_wanted: Any) -> Any:  # type: ignore[override]
-        """Names are addresses on the simulated network."""
+        """Return `host` unresolved, because host names serve as addresses on the simulated network."""
         return [(0, 0, 0, "", (host, port))]
 
     def run_in_executor(  # type: ignore[override]

@@ -161,7 +161,7 @@ class SimStream(asyncio.Transport):
 
 
 class SimNetwork:
-    """All hosts and connections. Hosts are names; a host is up while `hosts` holds the loop of its process."""
+    """The simulated network, with all hosts and connections. `hosts` maps the name of each running host to its loop."""
 
     def __init__(self, time: VirtualTime, rng: random.Random) -> None:
         self.time = time
@@ -213,7 +213,7 @@ class SimNetwork:
         return (source, target) in self._blocked
 
     def reset(self, source: str, target: str) -> None:
-        """The connection that `source` dialed to `target` breaks, with all that is in flight on it."""
+        """Reset the connections between `source` and `target`, dropping the data in flight in both directions."""
         for stream in list(self.streams):
             if stream.host == source and stream.other.host == target:
                 self._break_connection(stream, ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
@@ -253,7 +253,7 @@ class SimNetwork:
     async def dial(
         self, loop: SimLoop, factory: Callable[[], asyncio.Protocol], host: str, _port: int
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """A connection to `host`. Raises ConnectionRefusedError; hangs while no packet from `host` arrives."""
+        """Connect to `host`. Raises ConnectionRefusedError if nothing listens, and hangs if the host is unreachable."""
         await asyncio.sleep(self.delay() + self.delay())
         if self.blocked(loop.name, host) or self.blocked(host, loop.name) or host in self.powered_off:
             await loop.create_future()
@@ -277,7 +277,7 @@ class SimNetwork:
     # -- data in flight
 
     def delay(self) -> float:
-        """How long the next piece takes, in seconds."""
+        """Draw the transit time of the next piece of data, in seconds."""
         random_ = self._rng.random
         if self.spike_chance and random_() < self.spike_chance:
             return self.spike_s[0] + (self.spike_s[1] - self.spike_s[0]) * random_()

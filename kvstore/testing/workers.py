@@ -24,11 +24,14 @@ _LAST_RESPONSES_S: Final = 0.05
 
 
 class SimReplica(Replica, RequestHelpers):
-    """A replica with the shorthands of a `SimNode`."""
+    """A worker's replica of the state, with the same request helpers as a `SimNode`."""
 
 
 class Pipe(asyncio.Transport):
-    """One direction of a link: in order, with a delay, and split anywhere. While `stalled`, nothing arrives."""
+    """One direction of the link between a node and its worker.
+
+    Data arrives in order, after a delay, and split at random points. Nothing arrives while the pipe is stalled.
+    """
 
     def __init__(self, receiver: Link, receiver_loop: SimLoop, rng: random.Random) -> None:
         super().__init__()
@@ -59,7 +62,7 @@ class Pipe(asyncio.Transport):
                 self._receiver.data_received(piece)
 
     def stall(self, stalled: bool) -> None:
-        """Holds back what is sent, or releases it."""
+        """Stop delivering data if `stalled` is true. Otherwise resume, and deliver the buffered data."""
         self._stalled = stalled
         for _ in self._pieces:
             self._receiver_loop.call_soon(self._deliver)
@@ -81,7 +84,7 @@ class Pipe(asyncio.Transport):
 
 @dataclass(slots=True)
 class SimWorker:
-    """One worker process. `process.node` is its replica, once that has loaded the state."""
+    """One simulated worker process. `process.node` is set to its replica once the replica has loaded the state."""
 
     process: SimProcess
     replica: SimReplica
@@ -158,7 +161,7 @@ class SimClusterWithWorkers(SimCluster):
     # -- faults
 
     def kill_worker(self, name: str) -> None:
-        """The worker of `name`, if it has one now, ends as by SIGKILL."""
+        """Kill the worker of node `name` as by SIGKILL, if it has one."""
         if name in self.workers:
             self._end_worker(self.workers[name])
 

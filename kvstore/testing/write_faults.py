@@ -20,7 +20,7 @@ _DETAIL: Final = "this failure was requested by fail_next_write()"
 
 
 class WriteFault(NamedTuple):
-    """The error of a write, and whether it is executed nevertheless."""
+    """An injected failure of one write: the error to return, and whether the write is applied nevertheless."""
 
     error: KvError
     applied: bool
@@ -42,14 +42,18 @@ class WriteFault(NamedTuple):
 
 
 class FaultyHttpServer(HttpServer):
-    """Each of `faults` fails one write, in order. Other threads may append to it."""
+    """An HTTP server that fails the next writes, one for each item of `faults`. Other threads may
+    append to `faults`.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.faults: deque[WriteFault] = deque()
 
     async def start(self) -> None:
-        """Without the shortcut for plain requests, so that all of them pass through `serve`."""
+        """Start listening, with the fast path for simple requests disabled, so that every request passes through
+        `serve`.
+        """
         self._loop = asyncio.get_running_loop()
         self._connections = Connections(self, self._loop)
         await self.listener.start(self._connections.accept)

@@ -9,7 +9,9 @@ from kvjepsen.records import Observation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Agreement(Result):
-    """`compared`: indices at which at least two nodes reported a digest."""
+    """The result of the agreement check. `compared` counts the log indexes at which two or more nodes reported a
+    digest.
+    """
 
     observations: int
     terms: int

@@ -16,7 +16,10 @@ from kvjepsen.records import History, Operation, comparable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Appends(Result):
-    """Counts of lists (keys), appends and reads. `shown`: the total length of the longest read of each list."""
+    """The result of the append check, with counts of lists, appends and reads.
+
+    `shown` is the sum, over all lists, of the length of the list's longest read.
+    """
 
     lists: int
     appends: int

@@ -18,7 +18,7 @@ _SUBSET_SUM_MAX: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bank(Result):
-    """Counts of transfers by outcome, and of checked reads by kind."""
+    """The result of the bank check. It counts transfers by outcome, and checked reads by kind."""
 
     acknowledged: int
     unknown: int
@@ -30,7 +30,10 @@ class Bank(Result):
 
 
 def check(history: History) -> Bank:
-    """Check every bank (key) in the history. A read's `value` is its kind: "whole", "past" or "pages"."""
+    """Check the transfers and reads of every bank in the history. Each key is one bank.
+
+    The `value` of a read says how the accounts were read: "whole" (one range), "past" (at an old revision) or "pages".
+    """
     findings = Findings()
     transfers: list[Operation] = []
     checked: list[Operation] = []
@@ -98,7 +101,7 @@ def _balance_change(transfer: Operation, account: str) -> int:
 
 
 def _is_subset_sum(total: int, changes: Sequence[int]) -> bool:
-    """Whether a subset of `changes` adds up to `total`. Bit n of `sums` stands for the lowest possible sum plus n."""
+    """Whether some subset of `changes` adds up to `total`. True without a check if the amounts are too large."""
     if sum(map(abs, changes)) > _SUBSET_SUM_MAX:
         return True
     above = total - sum(share for share in changes if share < 0)

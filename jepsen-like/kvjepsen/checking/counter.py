@@ -21,7 +21,10 @@ _SUBSET_SUM_MAX: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Counter(Result):
-    """`acknowledged` and `unknown` are sums of increments; `reads` is the number of reads checked."""
+    """The result of the counter check.
+
+    `acknowledged` and `unknown` are the sums of the increments with that outcome. `reads` counts the checked reads.
+    """
 
     acknowledged: int
     unknown: int
@@ -89,7 +92,10 @@ def _check_returned_values(increments: Sequence[Operation], findings: Findings) 
 
 
 class _PrefixSums:
-    """Prefix sums over time of the acknowledged increments (`certain`), or else of all invoked increments."""
+    """Running totals of increments, by history index.
+
+    If `certain`, an increment counts from its acknowledgement. Otherwise it counts from its invocation.
+    """
 
     def __init__(self, increments: Sequence[Operation], *, certain: bool) -> None:
         if certain:

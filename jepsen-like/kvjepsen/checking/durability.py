@@ -19,7 +19,10 @@ from kvstore.model.results import Record
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Durability(Result):
-    """Counts of writes by outcome, and of final reads. `unjudged` reads lack the revisions needed to order them."""
+    """The result of the durability check. It counts writes by outcome.
+
+    `judged` counts the final reads that were checked, and `unjudged` those that could not be, for lack of revisions.
+    """
 
     acknowledged: int
     refused: int
@@ -58,7 +61,11 @@ def check(history: History) -> Durability:
 
 
 def _build_ledger(history: History) -> tuple[Ledger, dict[str | None, Operation], set[str | None]]:
-    """Return the ledger, each key's newest acknowledged write, and the keys with such a write but no revision."""
+    """Build the ledger from the history's writes.
+
+    Return the ledger, each key's newest acknowledged write, and the keys that have an acknowledged write without a
+    revision.
+    """
     ledger = Ledger()
     newest: dict[str | None, Operation] = {}
     unordered: set[str | None] = set()

@@ -28,7 +28,11 @@ from kvjepsen.records import FINAL, History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Events(Result):
-    """`again`: redeliveries to consumers. `sent`: events that reached a webhook receiver; `sent_again`: repeats."""
+    """The result of the events check.
+
+    `given` counts the events that consumers received, and `again` the redeliveries. `sent` counts the events that
+    reached a webhook receiver, and `sent_again` the repeated deliveries.
+    """
 
     published: int
     given: int
@@ -105,7 +109,10 @@ def _check_reads(
 def _check_drained(
     confirmed: Iterable[Operation], seen: set[Any], operations: Iterable[Operation], findings: Findings
 ) -> None:
-    """After a drain, every event must have been delivered and have an acknowledgement that did not fail."""
+    """Check a stream that consumers have read to its end. Every event must have been delivered and acknowledged.
+
+    An acknowledgement with unknown outcome is enough.
+    """
     acknowledged = {each for op in operations if op.f == "acknowledge" and op.outcome != "fail" for each in op.value}
     for op in confirmed:
         if op.value not in seen:

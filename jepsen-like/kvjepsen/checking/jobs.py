@@ -19,7 +19,7 @@ _FAULT_EFFECT_NS: Final = 60 * 10**9
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Jobs(Result):
-    """`again`: how often a job was taken that had been taken before."""
+    """The result of the job queue check. `again` counts the times that a job was taken for a second or later time."""
 
     enqueued: int
     taken: int

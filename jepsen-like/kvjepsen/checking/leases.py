@@ -32,7 +32,10 @@ _WALL_CLOCK_FAULTS: Final = "clock-"  # the prefix of their names
 
 
 class _ServedTime:
-    """Measures the time during which `operations` were acknowledged at most `_GAP_NS_MAX` apart."""
+    """Measures for how long the cluster was serving requests.
+
+    The time between two successive acknowledgements of `operations` counts if it is at most `_GAP_NS_MAX`.
+    """
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         self._times = sorted(op.ended_ns for op in operations if op.outcome == "ok" and op.ended_ns is not None)
@@ -46,9 +49,10 @@ class _ServedTime:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Leases(Result):
-    """`judged`: reads and keepalives made while the lease was guaranteed to be alive.
+    """The result of the lease or deadline check.
 
-    `expired`: keys seen to expire.
+    `judged` counts the reads and keepalives that were made while their key was guaranteed to exist. `expired` counts
+    the keys that were seen to expire.
     """
 
     keys: int
@@ -74,7 +78,9 @@ def check(history: History) -> Leases:
 
 
 def check_deadlines(history: History) -> Leases:
-    """Check every key that was put once, by `attach`, with a time to live."""
+    """Check that no key with a time to live expired early or late. Each key is written once, by an
+    `attach` operation.
+    """
     served = _ServedTime(op for op in history.operations if op.f == "attach")
 
     def is_late(renewals: Sequence[Operation], read_ns: int) -> bool:
@@ -86,7 +92,11 @@ def check_deadlines(history: History) -> Leases:
 
 
 def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
-    """`is_late` takes all attempts to put or renew a key, and the time at which a read that showed it began."""
+    """Check that no key expired early, and that `is_late` holds for none.
+
+    `is_late` receives all attempts to put or renew a key, and the invocation time of the last read that still found the
+    key.
+    """
     findings = Findings()
     keys = keepalives = checked = expired = 0
     for operations in history.by_key().values():

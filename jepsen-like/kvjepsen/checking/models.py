@@ -36,10 +36,10 @@ class UnknownOperation(LocalError):
 
 
 class Call(NamedTuple):
-    """An operation as the model sees it, between `invoked` and `ended`. `condition` is the revision that it required.
+    """An operation in the form that the model uses. It lasts from the history index `invoked` to `ended`.
 
-    A `required` call certainly took effect. Any other call is optional: it may take effect at any time after `invoked`,
-    or never.
+    `condition` is the revision that a conditional write expects. A `required` call certainly took effect. Any other
+    call is optional: it may take effect at any time after `invoked`, or never.
     """
 
     i: int
@@ -65,10 +65,10 @@ class Call(NamedTuple):
 
 
 class VersionedState(NamedTuple):
-    """The state of a key in a history with revisions.
+    """The model's state of a key in a history with revisions.
 
-    If not `exact`, the key's revision is only known to be above `revision` and not in `excluded_revisions`. `version`
-    is always None in a history without versions.
+    If `exact` is false, the key's true revision is unknown: it is above `revision`, and not in `excluded_revisions`.
+    `version` is None if the history has no versions.
     """
 
     value: Any = None
@@ -210,7 +210,7 @@ def _to_call(op: Operation) -> Call | None:
 
 
 def _failed_to_call(op: Operation) -> Call | None:
-    """Return the read-only call that a failed operation amounts to, if its error reveals the key's state."""
+    """Convert a failed operation to a read-only call if its error reveals the key's state. Otherwise return None."""
     position = (op.i, op.i, op.ended, True)
     if op.error == ABSENT:
         return Call(*position, READ)
@@ -234,5 +234,5 @@ def history_prefix(calls: Sequence[Call], moment: int) -> list[Call]:
 
 
 def with_unknown_outcome(call: Call) -> Call:
-    """Return the mutation with unknown outcome, completion time, revision and version."""
+    """Return a copy of the mutation whose outcome, completion time, revision and version are all unknown."""
     return call._replace(ended=NEVER, required=False, revision=None, version=None)

@@ -10,7 +10,10 @@ from kvjepsen.records import History, Operation, comparable
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replicas(Result):
-    """`missing`: keys that were not read on every node. If there are any, the verdict cannot be VALID."""
+    """The result of the convergence check.
+
+    `missing` counts the keys that were not read on every node. If there are any, the verdict cannot be VALID.
+    """
 
     keys: int
     nodes: int

@@ -15,7 +15,7 @@ def is_removal(op: Operation) -> bool:
 
 
 class RevisionIndex:
-    """Every (key, revision) that a response reported."""
+    """An index of the revisions that responses have reported for each key."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._by_key: dict[str | None, list[tuple[int, int, Operation]]] = {}
@@ -33,10 +33,10 @@ class RevisionIndex:
             entries.sort(key=lambda entry: entry[:2])
 
     def staleness_witness(self, read: Operation, floor: int) -> Operation | None:
-        """If `read` is stale with respect to revision `floor`, return the operation that proves it.
+        """Return an operation that proves `read` to be older than revision `floor`, or None if the read is not stale.
 
-        That operation reported the key's newest revision at or below `floor`. A read that returns a value without a
-        revision (a write that is not in effect yet) is never stale.
+        The witness is the operation that reported the key's newest revision at or below `floor`. A read that returns a
+        pending write, which has no revision yet, is never stale.
         """
         entries = self._by_key.get(read.key, [])
         at = bisect.bisect_right(entries, floor, key=lambda entry: entry[0]) - 1

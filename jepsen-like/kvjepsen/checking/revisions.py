@@ -30,7 +30,7 @@ from kvjepsen.records import ABSENT, NEVER, UNMET, History, Operation, comparabl
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revisions(Result):
-    """`undecided` keys could not be judged by their revisions alone."""
+    """The result of the revision check. `undecided` counts the keys that revisions alone could not decide."""
 
     keys: int
     undecided: int
@@ -123,7 +123,7 @@ class _Revision:
 
 
 class _KeyChecker:
-    """One key's operations: those with a revision in revision order, and those without one."""
+    """Checks one key. It sorts the operations that have a revision by that revision, then fits in the others."""
 
     def __init__(self) -> None:
         self.ambiguous = False
@@ -181,7 +181,10 @@ class _KeyChecker:
             self._observations.append((op, lambda entry: entry.value != old))
 
     def match_reads_to_writes(self) -> None:
-        """Check the values read, and match each revision seen only by reads to a mutation with unknown outcome."""
+        """Check that each read returned the value written at its revision.
+
+        A revision that no write reported must come from a mutation with unknown outcome, so match it to one.
+        """
         self._order = [_Revision(0), *sorted(self._revisions.values(), key=lambda entry: entry.revision)]
         needs: dict[Any, list[_Revision]] = {}
         for entry in self._order:
@@ -256,7 +259,10 @@ class _KeyChecker:
                 version = reported
 
     def _explain_unobserved(self, writes: int, removals: int, deadline: int, violation: _Violation) -> None:
-        """Explain unobserved writes and removals by mutations with unknown outcome invoked before `deadline`."""
+        """Account for `writes` writes and `removals` deletes that a jump in versions implies, but that no client saw.
+
+        Each must be a mutation with unknown outcome that was invoked before `deadline`.
+        """
         self._unobserved_max -= writes + removals
         if self._unobserved_max < 0:
             raise violation
@@ -293,9 +299,11 @@ class _KeyChecker:
                     latest = read
 
     def check_observations(self) -> None:
-        """Check that each observation without a revision fits a position that real time allows.
+        """Check the operations that reveal the key's state without a revision: reads of an absent key, and failed
+        conditions.
 
-        Each takes the earliest possible position, which leaves the most room for later observations.
+        Each must fit between two revisions, at a position that real time allows. It takes the earliest such position,
+        which leaves the most room for later operations.
         """
         begun, ends = self._real_time_bounds()
         floor = 0  # highest position of the observations that completed before this one was invoked
@@ -321,7 +329,11 @@ class _KeyChecker:
         )
 
     def _real_time_bounds(self) -> tuple[list[int], list[int]]:
-        """For each position, return the latest invocation ordered before it and the earliest completion after it."""
+        """Return two lists with an item for each position in the revision order.
+
+        The first has the latest invocation among the operations before that position. The second has the earliest
+        completion among the operations after it.
+        """
         begun, latest = [], -1
         for entry in self._order:
             latest = max(latest, entry.mutation.i if entry.mutation is not None else -1)

@@ -12,7 +12,10 @@ from kvjepsen.records import History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Roles(Result):
-    """`served`: requests under a granted role. `judged`: requests that followed a revocation."""
+    """The result of the role check.
+
+    `served` counts the requests served under a granted role, and `judged` the requests made after a revocation.
+    """
 
     served: int
     judged: int

@@ -39,10 +39,10 @@ _UNOBSERVED: Final = object()
 
 
 class SearchResult(NamedTuple):
-    """The result of a search.
+    """The result of a search for a linearization.
 
-    If VALID, `linearization` is a legal order of the calls. If INVALID, no linearization extends past `reached`, the
-    completion of a call.
+    If the verdict is VALID, `linearization` is a legal order of the calls. If it is INVALID, `reached` is the history
+    index of the completion at which the search got stuck.
     """
 
     verdict: Verdict
@@ -111,9 +111,10 @@ class _SearchSpace:
         self._previous_identical = _previous_identical_calls(self._optional)
 
     def advance(self, done: int, state: State) -> tuple[int, list[int], int]:
-        """Linearize all enabled read-only calls that leave the state unchanged.
+        """Linearize every read-only call that may come next and is legal in `state`.
 
-        Return the new `done` set, the frontier of enabled calls, and the earliest completion among the remaining calls.
+        Return three values: the new bitmask of linearized calls, the calls that may come next, and the earliest
+        completion among the remaining calls.
         """
         required, before, step = self._required, self._before, self._step
         invoked, ended, read_only = self._invoked, self._ended, self._read_only
@@ -173,7 +174,10 @@ class _SearchSpace:
             backwards.append(self._required[taken] if taken >= 0 else self._optional[~taken])
 
     def _is_result_needed(self, state: State, used: int, frontier: list[int], moment: int) -> bool:
-        """Whether an enabled call, other than an unconditional write, is legal in `state`."""
+        """Whether a call that may come next depends on the key's value and is legal in `state`.
+
+        If there is none, linearizing an optional call to reach `state` is pointless.
+        """
         step = self._step
         for j in frontier:
             call = self._required[j]
@@ -198,7 +202,10 @@ def _merge_unobserved_values(optional: list[Call], calls: Sequence[Call]) -> lis
 
 
 def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
-    """Return the optional calls whose result a required call may need, directly or through other optional calls."""
+    """Return the optional calls that may matter: those that write a value which a required call depends on.
+
+    The dependence may be indirect, through a chain of other optional calls.
+    """
     wanted: set[object] = set()
     if not all(_add_required_value(call, wanted) for call in required):
         return optional
@@ -215,7 +222,10 @@ def _useful_calls(optional: list[Call], required: Sequence[Call]) -> list[Call]:
 
 
 def _add_required_value(call: Call, wanted: set[object]) -> bool:
-    """Add the value that the call requires to `wanted`. Return False if it accepts too many values to list."""
+    """Add to `wanted` the value that the key must have for `call` to be legal.
+
+    Return False if the call is legal for too many values to list.
+    """
     if call.kind in (FAILED_CAS, FAILED_CONDITION, APPEND) or call.condition:
         return False
     if call.kind == READ:

@@ -24,7 +24,9 @@ _END_SUFFIX: Final = " ends"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stability(Result):
-    """`operations`: the heavy operations that were sent. The other counts are of findings."""
+    """The result of the stability check. `operations` counts the heavy operations; the other fields
+    count violations.
+    """
 
     operations: int
     elections: int

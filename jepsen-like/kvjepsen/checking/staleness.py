@@ -15,7 +15,10 @@ from kvjepsen.records import NEVER, History, Operation
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Staleness(Result):
-    """`reads` at ONE with a known age, how many were `stale` or `bounded` by `max_staleness_ms`, and ages in ms."""
+    """The result of the staleness check, with the median, 99th percentile and maximum age of reads at ONE, in ms.
+
+    `reads` counts the reads whose age is known. Of these, `stale` missed a write, and `bounded` set `max_staleness_ms`.
+    """
 
     reads: int
     stale: int
@@ -59,7 +62,7 @@ def check(history: History) -> Staleness:
 
 
 class _WriteIndex:
-    """A key's acknowledged mutations by revision, each with the first to complete at that revision or above."""
+    """An index of one key's acknowledged writes. For any revision, it finds the newer write that completed first."""
 
     def __init__(self, mutations: Sequence[Operation]) -> None:
         timed_writes = sorted((op for op in mutations if _is_timed_write(op)), key=lambda op: op.revision or 0)

@@ -9,7 +9,7 @@ from kvjepsen.records import Operation
 
 
 class Verdict(StrEnum):
-    """UNKNOWN means that there was nothing to check, or that the check exceeded a bound."""
+    """A checker's verdict. UNKNOWN means that there was nothing to check, or that the check exceeded a bound."""
 
     VALID = "valid"
     INVALID = "invalid"

@@ -63,7 +63,10 @@ def find_witness(
 
 
 def _loosen_others(calls: Iterable[Call], needed: set[int]) -> list[Call]:
-    """Return the calls, with those not in `needed` loosened, or dropped if they are read-only."""
+    """Return the calls, but keep the results only of those in `needed`.
+
+    Every other mutation gets an unknown outcome, and every other read-only call is dropped.
+    """
     return [
         call if call.i in needed or not call.required else with_unknown_outcome(call)
         for call in calls
@@ -78,7 +81,10 @@ def _is_kept(call: Call, needed: set[int]) -> bool:
 def _grow(
     calls: Sequence[Call], reached: int, initial: set[int], trial: Callable[[Sequence[Call]], SearchResult]
 ) -> set[int] | None:
-    """Grow `initial` into a small, not necessarily minimal, failing set. Return None if none is found in time."""
+    """Add calls to the set `initial` until it has no linearization, and return it. Return None on a timeout.
+
+    The result is small, but not necessarily minimal.
+    """
     originals = {call.i: call for call in calls}
     needed = initial | {call.i for call in calls if call.required and call.ended == reached}
     initial_state, step = initial_state_and_step(calls)
@@ -97,7 +103,7 @@ def _grow(
 
 
 def _first_contradicted_call(order: list[Call], needed: set[int], initial_state: State, step: Step) -> Call | None:
-    """Return a loosened call whose position in `order` contradicts its real timing or result, or None."""
+    """Return a call outside `needed` whose place in `order` contradicts its recorded timing or result, or None."""
     state, suspect = initial_state, None
     latest = -1
     for call in order:
@@ -144,9 +150,10 @@ def _allowed_positions(order: Sequence[Call], call: Call) -> range:
 def _states_after_insert(
     order: Sequence[Call], states: Sequence[State], position: int, call: Call, step: Step
 ) -> list[State] | None:
-    """Return the states that result from inserting `call` at `position`, or None if that makes a call illegal.
+    """Return the model states after inserting `call` into `order` at `position`, or None if a call becomes illegal.
 
-    The list stops where the states rejoin the old ones. Its first state is new; the others replace as many old states.
+    The first state is the one after `call`. The others replace the existing states from there on, and end as soon as
+    one equals the existing state.
     """
     state = step(states[position], call)
     new_states = [state]
@@ -161,7 +168,10 @@ def _states_after_insert(
 
 
 def _shrink(calls: Sequence[Call], needed: set[int], fails: Callable[[Sequence[Call]], bool]) -> set[int]:
-    """Shrink a failing set by removing halves, then quarters, down to single calls, earliest first."""
+    """Shrink a set of calls that has no linearization, keeping that property.
+
+    Tries to remove halves of the set, then quarters, and finally single calls.
+    """
     counted = any(call.version is not None for call in calls)
     size = max(1, len(needed) // 2)
     while True:

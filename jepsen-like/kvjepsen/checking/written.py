@@ -16,7 +16,7 @@ GUARANTEE: Final = "a read at ONE returns only values that a client wrote, and n
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Written(Result):
-    """`reads` at ONE, and how many of them showed a value."""
+    """The result of the check. `reads` counts the reads at ONE, and `values` those that returned a value."""
 
     reads: int
     values: int

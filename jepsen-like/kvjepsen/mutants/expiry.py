@@ -53,7 +53,7 @@ def downtime_for_all_keys() -> Iterator[None]:
 
 @contextmanager
 def clock_from_zero() -> Iterator[None]:
-    """A new leader starts the expiry clock at zero, so deadlines wait until it has caught up."""
+    """A new leader restarts the expiry clock at zero, so keys expire late."""
     lead = ExpiryClock.lead
 
     def restarted(self: ExpiryClock, *arguments: Any) -> None:
@@ -66,7 +66,7 @@ def clock_from_zero() -> Iterator[None]:
 
 @contextmanager
 def keepalives_unlogged() -> Iterator[None]:
-    """A keepalive does not move the checkpoint of a long lease, so the next leader ends the lease early."""
+    """A keepalive of a long lease is not recorded in the log, so the next leader ends the lease early."""
     checkpoint = expiry.checkpoint
 
     def first_only(contents: Any, leases: Any, *, convert: bool) -> None:
@@ -111,7 +111,7 @@ def wall_clock_leases() -> Iterator[None]:
 
 @contextmanager
 def uptime_deadlines() -> Iterator[None]:
-    """The expiry clock is the leader's monotonic clock, which is correct only while all nodes share that clock."""
+    """Deadlines use the leader's raw monotonic clock, so they shift when a host with another uptime leads."""
     lead = ExpiryClock.lead
 
     def lead_without_offset(self: ExpiryClock, *arguments: Any) -> None:

@@ -53,7 +53,7 @@ def never_superseded() -> Iterator[None]:
 
 @contextmanager
 def hints_applied_twice() -> Iterator[None]:
-    """A retransmitted batch of hints is applied again."""
+    """A retransmitted batch of hints (pending writes at level ONE) is applied again."""
     admit = AppliedHints.admit
 
     def admit_again(self: AppliedHints, origin: Any, settings: Any) -> Any:
@@ -73,7 +73,7 @@ def hints_applied_twice() -> Iterator[None]:
 
 @contextmanager
 def hints_dropped_when_sent() -> Iterator[None]:
-    """A node drops a hint as soon as the leader has received it, before it is applied."""
+    """A node forgets a write at level ONE as soon as the leader has received it, before it is applied."""
     original = Forwarder._serve
 
     async def handle_quietly(self: Forwarder, peer: str, body: list[Any]) -> None:

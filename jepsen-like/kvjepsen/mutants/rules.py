@@ -1,7 +1,5 @@
 """Mutants that each disable one rule. The simulator must detect every one.
 
-"Fact N" refers to the table of the published engine's faults in jepsen-like/README.md.
-
 Each mutant is a context manager that restores, in this process, what the unmodified engine (or a naive store) would do.
 Some bugs need a trigger that our own code never produces, such as a peer that sends a message twice. Those mutants
 include the trigger. `TRIGGERS` has each trigger alone, with all rules enabled, and must not cause a violation.
@@ -33,7 +31,7 @@ Mutant = Callable[[], AbstractContextManager[None]]
 def truncate_without_conflict() -> Iterator[None]:
     """A follower truncates its log after prevLogIndex, even without a conflict.
 
-    Each acknowledgement also moves the leader's next index back. This is fact 3 of jepsen-like/README.md.
+    Each acknowledgement also moves the leader's next index back. The published PySyncObj has this bug.
     """
     normalise, reply = rules.normalise_append, Leadership.append_reply
 
@@ -73,7 +71,7 @@ def commit_beyond_match() -> Iterator[None]:
 
 @contextmanager
 def termless_replies() -> Iterator[None]:
-    """A leader counts append replies from earlier terms (fact 4)."""
+    """A leader counts append replies from earlier terms, as the published PySyncObj does."""
     receive = RaftNode._receive_reply
 
     def handle_message(self: RaftNode, peer: str, message: Any) -> None:
@@ -89,7 +87,7 @@ def termless_replies() -> Iterator[None]:
 
 @contextmanager
 def no_fsync() -> Iterator[None]:
-    """No file is ever synced (fact 1)."""
+    """No file is ever synced, as in the published PySyncObj."""
     with mock.patch.object(SimFile, "sync", return_value=None):
         yield
 
@@ -108,7 +106,7 @@ def counted_before_fsync() -> Iterator[None]:
 
 @contextmanager
 def in_place_rewrite() -> Iterator[None]:
-    """Compaction rewrites the journal file in place (fact 2)."""
+    """Compaction rewrites the journal file in place, as the published PySyncObj does."""
     compact = Journal.compact
 
     def compact_in_place(self: Journal, index: int, keep_bytes: int) -> None:
@@ -123,7 +121,7 @@ def in_place_rewrite() -> Iterator[None]:
 
 @contextmanager
 def vote_forgotten() -> Iterator[None]:
-    """Term and vote live in memory only, as in the engine up to 0.3.15."""
+    """Term and vote are not persisted, as in PySyncObj up to 0.3.15."""
     header = segments.state_header
 
     def set_term(self: Journal, term: int, voted_for: str | None) -> None:
@@ -138,7 +136,7 @@ def vote_forgotten() -> Iterator[None]:
 
 @contextmanager
 def repeated_votes() -> Iterator[None]:
-    """A trigger, not a bug: every vote is received twice."""
+    """Deliver every vote twice. A correct node tolerates this; it triggers the bug `counted-votes`."""
     original = Elections.vote_reply
 
     def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
@@ -151,7 +149,7 @@ def repeated_votes() -> Iterator[None]:
 
 @contextmanager
 def duplicate_votes_counted() -> Iterator[None]:
-    """A candidate counts vote replies instead of distinct voters (fact 5)."""
+    """A candidate counts vote replies instead of distinct voters, as the published PySyncObj does."""
     original = Elections.vote_reply
 
     def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
@@ -164,7 +162,7 @@ def duplicate_votes_counted() -> Iterator[None]:
 
 @contextmanager
 def cleared_log() -> Iterator[None]:
-    """A node that starts with a snapshot discards the log entries after it (fact 10)."""
+    """A node that starts with a snapshot discards the later log entries, as the published PySyncObj does."""
     original = directory._continue_log_from
 
     def continue_from_snapshot(log: Journal, info: Any) -> None:
@@ -179,7 +177,7 @@ def cleared_log() -> Iterator[None]:
 
 @contextmanager
 def repeated_snapshots() -> Iterator[None]:
-    """A trigger, not a bug: an installed snapshot is sent again, after a few entries."""
+    """Send every installed snapshot again. A correct node tolerates this; it triggers the bug `late-snapshot`."""
     reply = Leadership.snapshot_reply
 
     def handle_reply(self: Leadership, peer: str, message: SnapshotReply) -> None:
@@ -201,7 +199,7 @@ def repeated_snapshots() -> Iterator[None]:
 
 @contextmanager
 def late_snapshot() -> Iterator[None]:
-    """A follower installs a snapshot that is older than its commit index (fact 11)."""
+    """A follower installs a snapshot older than its commit index, as the published PySyncObj does."""
     receive = Follower.snapshot_chunk
 
     def handle_message(self: Follower, peer: str, message: SnapshotChunk) -> None:
@@ -216,7 +214,7 @@ def late_snapshot() -> Iterator[None]:
 
 @contextmanager
 def no_pre_vote() -> Iterator[None]:
-    """Nodes campaign without a pre-vote, and vote despite a live leader (fact 5). Safe, but terms rise."""
+    """Nodes campaign without a pre-vote, and vote despite a live leader. This is safe, but disrupts leaders."""
     with (
         mock.patch.object(Elections, "run_pre_vote_if_due", return_value=None),
         mock.patch.object(rules, "considers_vote_request", return_value=True),
@@ -226,7 +224,7 @@ def no_pre_vote() -> Iterator[None]:
 
 @contextmanager
 def lost_commits_unnoticed() -> Iterator[None]:
-    """A follower does not check that a new leader's log has the entries that it has committed."""
+    """A follower does not check that a new leader's log contains the follower's committed entries."""
     with mock.patch.object(Follower, "_check_divergence", return_value=None):
         yield
 

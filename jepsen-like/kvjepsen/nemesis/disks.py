@@ -25,7 +25,7 @@ _WRITES_MAX: Final = 80
 
 
 class DiskFull(Fault):
-    """Makes allocation fail, then writes until a journal segment fills up and the node needs more space."""
+    """Simulates a full disk: allocations fail, and the fault writes data until a node needs a new journal segment."""
 
     name = "disk-full"
     title = "the disks of some or all nodes are full"
@@ -64,7 +64,10 @@ async def _write_until_full(context: FaultContext) -> bool:
 
 
 class Segment(NamedTuple):
-    """The active journal segment. Its records end at `end`, and a group record marks all below `mark` as durable."""
+    """The newest segment file of a node's journal.
+
+    Its records end at the offset `end`. The bytes before the offset `mark` are known to be durable.
+    """
 
     path: Path
     size: int
@@ -106,7 +109,7 @@ class CorruptionNotDetected(LocalError):
 
 
 class BitFlip(Fault):
-    """Corrupts one node only, so that an intact majority remains."""
+    """Flips one bit in a node's durable data. Only one node is corrupted, so that an intact majority remains."""
 
     name = "bit-flip"
     title = "a bit flips on a node's disk: the node refuses to start, and is replaced"
@@ -235,7 +238,7 @@ class _TornWrite(NamedTuple):
 
 
 class TornTail(Fault):
-    """Tears the journal of a minority, or of all nodes at once."""
+    """Kills a minority or all nodes, and leaves a partly written record at the end of each one's journal."""
 
     name = "torn-tail"
     title = "nodes die during a journal write, which reaches the disk only in part"
@@ -272,7 +275,7 @@ def _tear_journal(context: FaultContext, target: str) -> _TornWrite:
 
 
 def torn_group(segment: Segment, rng: random.Random) -> bytes:
-    """Return what a power loss might leave of a one-entry group being written at the end of the segment."""
+    """Return the bytes that a power loss might leave of a write of one log entry at the end of the segment."""
     command = rng.randbytes(_COMMAND_BYTES)
     group = form.group_record(segment.salt, segment.end, segment.end)
     records = form.entry_head(command, segment.last_index + 1, segment.last_term) + command

@@ -50,9 +50,10 @@ class _ClusterState(NamedTuple):
 
 
 class Nemesis:
-    """Injects faults.
+    """Injects faults into a cluster, and heals them.
 
-    `counts` counts them by name, `injected` lists them, and `on_fault` is called as each starts and ends.
+    `injected` lists the faults so far, and `counts` has their number by name. The callback `on_fault` is called when a
+    fault starts and when it ends.
     """
 
     def __init__(
@@ -188,7 +189,10 @@ def pairing_error(name: str) -> str:
 
 
 def _observed_effects(before: _ClusterState, after: _ClusterState, scope: EffectScope = EffectScope.ANY) -> list[str]:
-    """Describe the changes from `before` to `after` that count as effects for a fault with this `scope`."""
+    """Describe the changes between the cluster states `before` and `after`, as the effects of a fault.
+
+    `scope` restricts them to changes of nodes or of links.
+    """
     effects = []
     if scope is EffectScope.ANY and after.term > before.term:
         effects.append(f"election: term {before.term} to {after.term}")

@@ -38,9 +38,10 @@ FILLER_KEY: Final = b"nemesis/filler"
 
 
 class EffectScope(Enum):
-    """Whether a fault's effects show on nodes or on links, so that each fault of a pair is credited with its own.
+    """Where a fault's effects are visible: on the nodes, or on the links between them.
 
-    Faults with ANY are never paired.
+    When two faults overlap, this attributes each effect to the right one. A fault with the scope ANY never overlaps
+    another.
     """
 
     ANY = "any"
@@ -138,9 +139,9 @@ class FaultContext:
 
 @dataclass
 class Injection:
-    """One injection of a fault: its target nodes, a short description, and the `effects` that the fault observed.
+    """One injection of a fault: the target nodes, a short description, and the effects that were observed.
 
-    `duration_s` overrides the default duration of its kind.
+    `duration_s`, if set, replaces the default duration of this kind of fault.
     """
 
     nodes: list[str]
@@ -180,7 +181,7 @@ class Fault(ABC):
 
 
 class ToggleFault(Fault):
-    """A fault that is switched on and later off. By default it hits a minority, so the cluster stays available."""
+    """A fault that is switched on and later off. By default it targets a minority, so the cluster stays available."""
 
     @asynccontextmanager
     async def inject(self, context: FaultContext) -> AsyncIterator[Injection]:
@@ -205,7 +206,7 @@ class ToggleFault(Fault):
 
 
 class LeaderFault(ToggleFault):
-    """A fault that hits the current leader."""
+    """A fault that targets the current leader."""
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
         return [await context.leader_or_random_node()]

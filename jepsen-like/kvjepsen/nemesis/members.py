@@ -21,7 +21,10 @@ _POLL_S: Final = 0.05
 
 
 class Membership(Fault):
-    """Removes any member, even the leader, without force: it first hands over the writes it acknowledged at ONE."""
+    """Removes a random member, possibly the leader, then wipes it and adds it again.
+
+    The removal is not forced, so the member first hands over the writes that it acknowledged at level ONE.
+    """
 
     name = "membership"
     title = "a member is removed, wiped, and added again until it votes"
@@ -86,7 +89,9 @@ async def _request_until(
     condition: Callable[[dict[str, Any] | None], bool],
     failure: str,
 ) -> None:
-    """Repeat the request `request` at the other nodes until their member entry for `target` satisfies `condition`."""
+    """Send `request` to the other nodes repeatedly, until their description of member `target`
+    satisfies `condition`.
+    """
     others = [node.http for node in context.cluster.topology.nodes if node.name != target]
     deadline, problem = time.monotonic() + READY_S_MAX, ""
     async with AsyncClient(others, timeout_s=_RESPONSE_S_MAX, tls=context.cluster.tls) as client:
@@ -125,7 +130,10 @@ _SNAPSHOTS_INSTALLED_METRIC: Final = "kv_snapshots_installed_total"
 
 
 class Lag(Fault):
-    """Logs are compacted in whole segments, so this writes several segments while the victim is down."""
+    """Keeps a follower down until the others have compacted the entries that it lacks, so that it needs a snapshot.
+
+    Logs are compacted in whole segments, so the fault writes several segments of data meanwhile.
+    """
 
     name = "lag"
     title = "a follower stays down until the log is compacted, and then needs a snapshot"

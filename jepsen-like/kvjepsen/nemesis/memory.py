@@ -15,8 +15,10 @@ _PUTS_MAX: Final = 10
 
 
 class MemoryFull(Fault):
-    """Each node gets a different bound, a little above what it holds. A runaway client exceeds all of them, and its key
-    is deleted at the end.
+    """Makes the stored data exceed its size limit on every node.
+
+    Each node gets a different limit, slightly above its current size. One large key exceeds them all, and is deleted
+    when the fault ends.
     """
 
     name = "memory-full"

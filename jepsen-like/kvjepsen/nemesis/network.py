@@ -24,7 +24,7 @@ from kvjepsen.run.capabilities import Requirement
 
 
 class _LinkFault(ToggleFault):
-    """A fault on the link proxies. Stopping it heals all links at once."""
+    """A fault that is injected in the proxies between the nodes. Stopping it heals all links at once."""
 
     needs = frozenset({Requirement.PROCESSES, Requirement.LINKS})
     effect_scope = EffectScope.LINKS
@@ -60,7 +60,7 @@ _LOSS_PERCENT: Final = (2, 25)
 
 
 class Loss(ToggleFault):
-    """TCP retransmits lost packets, so the nodes see bursts of delay and hanging connections."""
+    """Drops some packets between the nodes. TCP retransmits them, so the nodes see delays and hanging connections."""
 
     name = "loss"
     title = "2 to 25 % of the packets between the nodes are lost"
@@ -146,7 +146,10 @@ _BYTES_BETWEEN_CUTS: Final = 6_000.0
 
 
 class CutClients(ToggleFault):
-    """Clients reach the nodes through proxies of this process, for the whole of the run."""
+    """Cuts client connections in the middle of requests and responses.
+
+    To allow that, clients connect through proxies in this process for the whole run.
+    """
 
     name = "cut-clients"
     title = "client connections are cut repeatedly, in the middle of requests and responses"
@@ -180,7 +183,7 @@ class CutClients(ToggleFault):
         self._cut_after(lambda: context.rng.expovariate(1 / _BYTES_BETWEEN_CUTS))
 
     def _cut_after(self, size: Callable[[], float]) -> None:
-        """Set how many bytes a connection may carry. The limit is read on connect, so reset all connections."""
+        """Make the proxies cut each connection after `size()` bytes. This applies to new connections, so reset all."""
         for link in self._links:
             link.cut_after = size
             link.reset()

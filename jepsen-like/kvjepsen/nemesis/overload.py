@@ -28,8 +28,10 @@ _RENEW_EVERY_S: Final = 0.5
 
 
 class Overload(Fault):
-    """Every operation whose protocol the nodes serve is sent once at its usual size, the first few to the leader. After
-    that they are drawn at random, some at their largest size.
+    """Sends one heavy but legal operation to a node, instead of injecting a fault.
+
+    First, every operation whose protocol the nodes serve is sent once at its typical size. Later operations are drawn
+    at random, and some have their maximum size.
     """
 
     name = OVERLOAD

@@ -23,7 +23,10 @@ _ALL_NODES_PROBABILITY: Final = 0.6
 
 
 class PowerLoss(Fault):
-    """Usually hits all nodes, because otherwise the others would restore the data that a victim has lost."""
+    """Simulates a power loss, in which nodes lose their unsynced data.
+
+    It usually targets all nodes, because surviving nodes would restore the lost data and hide a missing sync.
+    """
 
     name = "power"
     title = "power loss: unsynced data is gone, for one node, some, or all"

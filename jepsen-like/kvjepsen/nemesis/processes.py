@@ -61,7 +61,7 @@ class KillAll(Kill):
 
 
 class KillStarting(Kill):
-    """Kills a minority twice, the second time while it is loading its log or a snapshot."""
+    """Kills a minority of the nodes, restarts them, and kills them again while they load their data."""
 
     name = "kill-starting"
     title = "SIGKILL for a minority of the nodes, and again while they start"
@@ -157,7 +157,7 @@ _RESPONSE_S_MAX: Final = 0.5
 
 
 class ExhaustDescriptors(ToggleFault):
-    """Leaves each victim only two free file descriptors."""
+    """Leaves each target node only two free file descriptors."""
 
     name = "descriptors"
     title = "some nodes can open no more files or connections"

@@ -25,7 +25,10 @@ _KILL_AGENT_PROBABILITY: Final = 0.15
 
 
 class WebhookFault(Fault):
-    """Runs an agent and a receiver for the whole run, with the receiver behind a link proxy."""
+    """Disrupts webhook delivery: kills, pauses or disconnects the receiver, or kills the agent that sends to it.
+
+    The agent and the receiver run for the whole run, and the receiver is behind a proxy.
+    """
 
     name = "webhook"
     title = "the receiver of webhooks is killed, stopped or cut off, or the agent that sends to it is killed"

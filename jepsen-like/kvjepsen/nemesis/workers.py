@@ -61,7 +61,7 @@ class KillWorkers(_WorkerFault):
 
 
 class PauseWorkers(_WorkerFault):
-    """Pauses the workers. They resume with stale state and client requests waiting."""
+    """Pauses the worker processes. When they resume, their state is stale and client requests are waiting."""
 
     name = "pause-workers"
     title = "SIGSTOP for the workers of some nodes, SIGCONT after a while"
@@ -69,7 +69,10 @@ class PauseWorkers(_WorkerFault):
 
 
 class CutWorkers(_WorkerFault):
-    """Blocks the link to the main process while the workers keep their clients. The link then heals or breaks."""
+    """Disconnects the worker processes from their node's main process, but not from their clients.
+
+    When the fault ends, the link either recovers or is closed.
+    """
 
     name = "cut-workers"
     title = "the workers of some nodes are cut off from their main process"

@@ -53,7 +53,7 @@ _FAULTS_BY_NAME: Final[dict[Fault, ToggleFault]] = {"kill": Kill(), "pause": Pau
 
 
 class RealCluster:
-    """A real cluster for trials. Isolating nodes needs link proxies, unless the cluster has only one node."""
+    """A cluster of real processes for availability trials. The fault `isolate` needs proxies between its nodes."""
 
     def __init__(self, cluster: Cluster, fault: Fault, election_ms_max: int) -> None:
         self.cluster = cluster
@@ -162,9 +162,9 @@ RealClusterFactory = Callable[[int], AbstractAsyncContextManager[RealCluster]]
 def real_cluster_factory(
     fault: Fault, progress: Callable[[str], None], program: str = PROGRAM, more_env: Mapping[str, str] = NO_ENV
 ) -> RealClusterFactory:
-    """Return a factory of n-node clusters.
+    """Return a function that starts a temporary cluster of n nodes, as an async context manager.
 
-    For `program`, see kvcluster.supervisor.Cluster; `more_env` goes to the nodes.
+    The nodes run `program` (see kvcluster.supervisor.Cluster), with the additional environment `more_env`.
     """
     env = {**election_settings(), **more_env}
 
@@ -190,7 +190,10 @@ def real_cluster_factory(
 async def run_over_time_on_real_cluster(
     failure_model: FailureModel, progress: Callable[[str], None], probe_settings: ProbeSettings = REAL_PROBES
 ) -> OverTimeRecord | str:
-    """Run failures over time on a real cluster. Return the record, or an error line if the cluster did not recover."""
+    """Fail and repair the nodes of a real cluster at random, while probing its availability.
+
+    Return the record of the run, or an error message if the cluster did not recover.
+    """
     try:
         async with real_cluster_factory("kill", progress)(failure_model.n) as cluster:
             return await run_over_time(cluster, failure_model, probe_settings)
@@ -214,7 +217,10 @@ async def measure_failover(
     budget_s: float,
     progress: Callable[[str], None],
 ) -> None:
-    """Kill the leader of a cluster of n until `results` has `rounds` gaps, or the budget is used up."""
+    """Measure failover times by repeatedly killing the leader of an n-node cluster.
+
+    Stop when `results` has `rounds` measurements, or after `budget_s` seconds.
+    """
     until = time.monotonic() + budget_s
     if len(results.failovers_s) >= rounds or budget_s <= 0:
         return
@@ -230,7 +236,10 @@ async def measure_failover(
 
 
 def summarize_failover(gaps_s: Sequence[float]) -> dict[str, Any] | None:
-    """`failover_s` of odds.json: seconds from SIGKILL to the next acknowledged write; None if nothing was measured."""
+    """Summarize failover times for the field `failover_s` of odds.json. Return None if there are none.
+
+    Each is the time in seconds from the leader's SIGKILL to the next acknowledged write.
+    """
     if not gaps_s:
         return None
     return {

@@ -31,7 +31,11 @@ _VERIFIED_AT_A_TIME: Final = 8
 
 
 class ProbeSettings(NamedTuple):
-    """The interval between probes at each level, their deadline, and the wait before the next node is tried too."""
+    """The timing of probes, the writes that test availability.
+
+    `interval_s` is the time between probes of one level, and `deadline_s` the timeout of each. After
+    `next_node_after_s` without a response, a probe also tries the next node.
+    """
 
     interval_s: float
     deadline_s: float
@@ -53,7 +57,7 @@ class RestartableCluster(TrialCluster, Protocol):
 
 
 class Probe(NamedTuple):
-    """One write, with its start and end in seconds since the start of the run."""
+    """One write that tests availability, with its start and end in seconds since the start of the run."""
 
     since_s: float
     until_s: float
@@ -66,7 +70,7 @@ class Probe(NamedTuple):
 
 
 class OverTimeRecord(NamedTuple):
-    """The record of a run with failures over time. `violations` has one line each."""
+    """The record of a run in which nodes failed and recovered at random. `violations` describes each wrong result."""
 
     failure_model: FailureModel
     probe_settings: ProbeSettings
@@ -174,9 +178,9 @@ async def _verify_probes(cluster: RestartableCluster, probes: dict[str, list[Pro
 
 
 def evaluate_over_time(record: OverTimeRecord) -> dict[str, Any]:
-    """Return one element of `over_time` in odds.json. Shares are shares of time, as sampled by the probes.
+    """Compare a run with the formulas, and return its entry for the list `over_time` in odds.json.
 
-    A level that never had enough nodes is `untried`: the run was too short to test it.
+    All shares in it are shares of time. A level that never had enough live nodes is listed as `untried`.
     """
     failure_model = record.failure_model
     levels = {level: _evaluate_level(record, level) for level in LEVELS}

@@ -37,7 +37,7 @@ svg text { font: 10px system-ui, sans-serif; fill: #666; } svg .title { font-siz
 
 
 def render_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
-    """Render one panel as an SVG element. `cells` must be those for this n and level."""
+    """Render the plot for one cluster size and level as an SVG element. `cells` are its results, one per value of p."""
     return tag(
         "svg", draw_panel(n, level, cells), viewBox=f"0 0 {coordinate(WIDTH)} {coordinate(HEIGHT)}", role="img",
         aria_label=f"n = {n}, {level}: served over the chance that a node is down",

@@ -21,9 +21,10 @@ LEVELS: Final = ("one", "quorum", "all")
 
 
 class Trial(NamedTuple):
-    """One trial.
+    """One availability experiment: fail some of n nodes, then attempt a write at each level.
 
-    `failed` has node names in order. `p` and `number` identify a random trial; else they are None and 0.
+    `failed` has the sorted names of the failed nodes. For a random trial, `p` is the failure probability and `number`
+    its sequence number; otherwise they are None and 0.
     """
 
     n: int
@@ -34,7 +35,7 @@ class Trial(NamedTuple):
 
     @property
     def id(self) -> str:
-        """Unique among all trials with one seed and one fault."""
+        """The trial's name, which is unique among the trials with the same seed and kind of fault."""
         if self.p is not None:
             return f"n{self.n}/p{self.p!r}/{self.number}"
         return f"n{self.n}/{'+'.join(self.failed) or 'none'}/leader-{'in' if self.leader_failed else 'out'}"
@@ -52,12 +53,15 @@ def is_available(level: str, n: int, failures: int) -> bool:
 
 
 def is_available_as_documented(n: int, failures: int) -> bool:
-    """Whether the documented formula counts the cluster as consistent: fewer than a majority have failed."""
+    """Whether the cluster is available by the commonly documented formula: fewer than a majority have failed."""
     return failures < majority(n)
 
 
 def exhaustive_trials(n: int) -> list[Trial]:
-    """Return a trial for every subset of n nodes, with the leader inside and outside it: 2 (2^n - 1) trials."""
+    """Return the trials that fail every subset of n nodes, once with the leader in the subset and once without.
+
+    There are 2 (2^n - 1) of them.
+    """
     every = node_names(n)
     return [
         Trial(n, failed, inside)
@@ -76,7 +80,10 @@ def random_trial(n: int, p: float, number: int, seed: int) -> Trial:
 
 
 def plan_trials(nodes: Iterable[int], ps: Sequence[float], trials: int, seed: int, *, every: bool) -> list[Trial]:
-    """Return the trials to run: all subsets if `every`, then `trials` random ones for each p and cluster size."""
+    """Return the trials to run: `trials` random ones for each failure probability and cluster size.
+
+    If `every` is true, trials for all subsets of nodes come first.
+    """
     return list(_generate_trials(sorted(set(nodes)), ps, trials, seed, every=every))
 
 
@@ -99,7 +106,9 @@ def _generate_trials(nodes: list[int], ps: Sequence[float], trials: int, seed: i
 
 
 class FailureModel(NamedTuple):
-    """The parameters of a schedule: n nodes, their mean times to failure and to repair, and its duration."""
+    """The parameters of a run with random failures: n nodes, their mean times to failure and to repair, and the
+    duration.
+    """
 
     n: int
     mttf_s: float
@@ -129,7 +138,7 @@ class Outage(NamedTuple):
 
 
 def draw_schedule(failure_model: FailureModel) -> list[NodeChange]:
-    """Return the schedule in time order. It depends only on `failure_model`, and the nodes are independent."""
+    """Draw the times at which nodes fail and recover, in time order. The same model gives the same schedule."""
     changes = []
     for name in node_names(failure_model.n):
         rng = random.Random(f"lives {failure_model.seed} {failure_model.n} {name}")

@@ -35,7 +35,11 @@ class BadFolder(LocalError):
 
 @dataclass(slots=True)
 class Observation:
-    """A trial's result: `outcomes` by level, other violations (`wrong`), and the `leader` when the nodes failed."""
+    """The result of one availability trial.
+
+    `outcomes` has the outcome of the write at each level, `wrong` lists other violations, and `leader` is the node that
+    was leading when the nodes failed.
+    """
 
     trial: Trial
     leader: str
@@ -60,7 +64,7 @@ class Observation:
 
 
 def parse_observation(line: dict[str, Any]) -> Observation:
-    """The reverse of `to_json`. Raises KeyError, TypeError or ValueError for anything else."""
+    """Parse a line of trials.jsonl. Raises KeyError, TypeError or ValueError if it is not a valid observation."""
     trial = Trial(int(line["n"]), tuple(line["failed"]), bool(line["leader_failed"]), line["p"], int(line["number"]))
     outcomes = {level: line["outcomes"][level] for level in LEVELS}
     if trial.id != line["id"] or not set(outcomes.values()) <= {"acknowledged", "refused", "unknown"}:
@@ -87,7 +91,7 @@ def lock_folder(folder: Path | None) -> Iterator[None]:
 
 
 class Results:
-    """All observations with one seed and one fault. In memory alone if there is no folder."""
+    """The results of all trials with one seed and one kind of fault. They are persisted only if a folder is given."""
 
     def __init__(self, folder: Path | None, *, seed: int, fault: str, simulated: bool) -> None:
         """Load the results already in `folder`. Raises BadFolder."""

@@ -46,7 +46,7 @@ class SimulatedCluster:
         return self._cluster.names
 
     async def health(self) -> Health:
-        """Inspect the nodes directly, which takes no virtual time, and only then request the leader's view."""
+        """Return the cluster's health. The nodes are first inspected directly, because that takes no virtual time."""
         nodes = [node for name in self.names if (node := self._cluster.node(name)) is not None]
         if len(nodes) < len(self.names) or not self._cluster.linked():
             return Health(None, "not all nodes are connected")
@@ -150,7 +150,10 @@ def simulate(trial: Trial, fault: Fault, seed: int) -> Observation | str:
 
 
 def simulate_over_time(failure_model: FailureModel, probing: ProbeSettings = SIMULATED_PROBES) -> OverTimeRecord | str:
-    """Run failures over time in virtual time. Return the record, or an error line if an invariant broke."""
+    """Fail and repair the nodes of a simulated cluster at random, while probing its availability.
+
+    Return the record of the run, or an error message if an invariant was violated.
+    """
     silence_logs()
     cluster = SimCluster(node_names(failure_model.n), seed=f"lives {failure_model.seed} {failure_model.n}")
     try:

@@ -76,8 +76,9 @@ class _TrialQueue:
                 self._waiting.setdefault(trial.n, deque()).append(trial)
 
     def assign_size(self) -> int | None:
-        """Assign a worker to the cluster size where it helps most, and return that size. Release it with
-        `release_size`.
+        """Choose the cluster size that most needs another worker, and return it; None if no trial is left.
+
+        The worker calls `release_size` when it has finished with that size.
         """
         left = {n: trials for n, trials in self._waiting.items() if trials}
         if not left:
@@ -129,7 +130,7 @@ async def _run_queued_trials(runner: TrialRunner, n: int, queue: _TrialQueue, un
 
 
 class Health(NamedTuple):
-    """The leader if the cluster is healthy; otherwise None, and `why` it is not."""
+    """A cluster's health. If it is healthy, `leader` is set. Otherwise `leader` is None, and `why` gives the reason."""
 
     leader: str | None
     why: str = ""
@@ -173,7 +174,10 @@ POLL_S: Final = 0.02
 
 
 class TrialCluster(Protocol):
-    """A cluster that trials can fail and query. Unless stated otherwise, an unresponsive node raises no exception."""
+    """The interface through which trials fail and query nodes.
+
+    A method raises no exception for an unresponsive node unless its docstring says so.
+    """
 
     @property
     def names(self) -> Sequence[str]:
@@ -210,7 +214,7 @@ class TrialCluster(Protocol):
 
 
 class NoResponse(Exception):
-    """A node did not answer a request that it should have; it is retried on this node or another."""
+    """A node did not respond to a request. The caller retries, on this node or another."""
 
 
 async def run_trial(cluster: TrialCluster, trial: Trial, fault: Fault, election_ms_max: int) -> Observation:
@@ -229,7 +233,7 @@ async def run_trial(cluster: TrialCluster, trial: Trial, fault: Fault, election_
 
 
 def settle_s(election_ms_max: int) -> float:
-    """How long to wait after the fault, and before the writes."""
+    """Return the seconds to wait between failing the nodes and attempting the writes."""
     return SETTLE_ELECTIONS * election_ms_max / 1_000
 
 

@@ -37,9 +37,11 @@ Verdict = Literal["confirmed", "refuted", "incomplete"]
 
 
 class Evaluation(NamedTuple):
-    """The full result. `cells` and `subsets` have the shape of odds.json, and `notes` are human-readable lines.
+    """The comparison of all trials with the availability formulas.
 
-    `documented_refuted`: the cluster sizes at which trials contradict the documented formula.
+    `cells` has one result per cluster size, failure probability and level, and `subsets` one per set of failed nodes
+    and level. `notes` are lines for the user. `documented_refuted` lists the cluster sizes at which trials contradict
+    the commonly documented formula.
     """
 
     verdict: Verdict
@@ -56,10 +58,10 @@ def evaluate(
     problems: Sequence[str],
     over_time: Sequence[dict[str, Any]] = (),
 ) -> Evaluation:
-    """Evaluate `observations` for each p in `ps` and each p that a random trial used.
+    """Compare `observations` with the formulas, for the failure probabilities in `ps` and those of all random trials.
 
-    `unreached` are planned trials that were not run, and `problems` the errors of all runs. For `over_time`, see
-    `kvjepsen.odds.over_time`.
+    `unreached` lists planned trials that did not run, and `problems` the errors of all runs. `over_time` has the
+    results of `evaluate_over_time`.
     """
     nodes = sorted({each.trial.n for each in observations})
     ps = sorted({*ps, *(each.trial.p for each in observations if each.trial.p is not None)})
@@ -141,8 +143,9 @@ def _evaluate_cell(observations: Sequence[Observation], n: int, p: float, level:
 def stratified_estimate(
     exhaustive: Sequence[Observation], n: int, p: float, level: str
 ) -> tuple[float | None, Interval, bool]:
-    """Return the estimate stratified by number of failed nodes, a conservative interval, and whether all strata had
-    trials.
+    """Estimate availability by grouping the trials by their number of failed nodes, and weighting each group.
+
+    Return the estimate, a conservative confidence interval, and whether every group had trials.
     """
     by_count = [[each.served(level) for each in exhaustive if len(each.trial.failed) == k] for k in range(n + 1)]
     weights = [math.comb(n, k) * p**k * (1 - p) ** (n - k) for k in range(n + 1)]
@@ -246,7 +249,7 @@ def build_document(
 
 
 def table_rows(cells: Sequence[dict[str, Any]]) -> list[list[str]]:
-    """Return one table row per cell, matching COLUMNS."""
+    """Return the rows of the result table, one per cluster size, failure probability and level. See COLUMNS."""
     return [
         [
             str(cell["n"]),

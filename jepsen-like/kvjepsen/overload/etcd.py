@@ -51,7 +51,7 @@ async def _call_from_all_clients(clients: Sequence["EtcdClient"], method: str, r
 
 
 def _open_watches(client: "EtcdClient", numbers: Sequence[int], start: int = 0) -> AsyncGenerator[Any, None]:
-    """One stream with a watch for each of these keys."""
+    """Open one gRPC stream with a watch for each of these keys."""
     creations = (rpc_pb2.WatchCreateRequest(key=key(number).encode(), start_revision=start) for number in numbers)
     return client.watch(*(rpc_pb2.WatchRequest(create_request=creation) for creation in creations))
 
@@ -83,7 +83,7 @@ async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
-    """Watches of one key each resume together: 6,000 of them over 50,000 changes."""
+    """Many watches, each of one key, resume at once from an old revision. 6,000 watches replay 50,000 changes."""
     async with client_with_keys(target) as writer, _clients(target) as clients:
         start = await current_revision(writer) + 2  # etcd counts from 1
         changed = [number % watches for number in range(round(watches * _CHANGES_PER_WATCH))]
@@ -104,7 +104,7 @@ async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _range(target: Target, count: int) -> AsyncIterator[Run]:
-    """A whole range from several clients; then sorted, and sorted with a limit."""
+    """Several clients read a whole key range. The range is then read sorted, without and with a limit."""
     async with client_with_keys(target, count), _clients(target) as clients:
 
         async def run() -> None:
@@ -122,7 +122,7 @@ async def _range(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
-    """Ranges at revisions since which many keys have changed."""
+    """Read key ranges at old revisions, after many keys have changed."""
     async with client_with_keys(target, CLIENTS) as writer, _clients(target) as clients:
         then = await current_revision(writer) + 1
         await put_keys(writer, range(count))
@@ -137,7 +137,7 @@ async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
-    """Transactions that read a range, from several clients; then a delete that returns what it removed."""
+    """Several clients send transactions that read a key range. Then one delete returns all the removed keys."""
     async with client_with_keys(target, count), _clients(target) as clients:
 
         async def run() -> None:
@@ -155,7 +155,7 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _leases(target: Target, count: int) -> AsyncIterator[Run]:
-    """Many leases are listed; one with as many keys is read and revoked."""
+    """List many leases. Then read and revoke one lease that has many keys."""
     async with client_with_keys(target), _clients(target) as clients:
         client = clients[0]
         leases = await run_in_batches(count, lambda _: _call(client, "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=600)))

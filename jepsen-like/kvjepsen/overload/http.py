@@ -33,13 +33,13 @@ _LEASE_S: Final = 600
 
 
 class _Api:
-    """Requests to one node, each sent once."""
+    """A minimal HTTP client for one node, which never retries or splits a request."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:
         self._session = session
 
     async def open(self, method: str, path: str, body: Any = None, accept: str = JSON) -> aiohttp.ClientResponse:
-        """The response, with its body unread. Raises WrongReply for an error."""
+        """Send a request, and return the response without reading its body. Raises WrongReply for an error status."""
         path += f"{'&' if '?' in path else '?'}timeout_ms={TIMEOUT_S * 1000:.0f}" if path.startswith("/v1/") else ""
         response = await self._session.request(method, path, json=body, headers={"Accept": accept})
         if not response.ok:
@@ -108,7 +108,7 @@ async def _watch_fanout(target: Target, watchers: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _watch_resume(target: Target, watchers: int) -> AsyncIterator[Run]:
-    """Many watchers, each of one key, resume from a revision that is six changes per watcher old."""
+    """Many watchers, each of one key, resume at once from an old revision. Each replays six changes."""
     async with client_with_keys(target) as client, _open_api(target) as api:
         start = await current_revision(client) + 1
         await put_keys(client, [*range(watchers)] * 6)
@@ -150,7 +150,7 @@ async def _large_values(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _range(target: Target, count: int) -> AsyncIterator[Run]:
-    """The largest page in each format, and the whole range as a stream, from several clients."""
+    """Several clients read the largest allowed page of keys in each format, and the whole range as a stream."""
     async with client_with_keys(target, count), _open_api(target) as api:
 
         async def run() -> None:
@@ -183,7 +183,7 @@ async def _batch(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
-    """Transactions that read a range, from several clients, and one that deletes it."""
+    """Several clients send transactions that read a key range. Then one transaction deletes the range."""
     async with client_with_keys(target, count), _open_api(target) as api:
 
         async def run() -> None:
@@ -218,7 +218,7 @@ async def _append_events(api: _Api, streams: list[str]) -> None:
 
 @asynccontextmanager
 async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
-    """The most events that one request reads, consumes and acknowledges; then the stream is trimmed and removed."""
+    """Read, consume and acknowledge as many events as one request allows. Then trim and remove the stream."""
     async with _open_api(target) as api:
         path, limit = f"/v1/streams/{_STREAM}", min(count, limits.EVENTS_AT_ONCE_MAX)
         await _append_events(api, [_STREAM] * count)
@@ -239,7 +239,7 @@ async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
-    """Lists of many streams, and of the job queues among them."""
+    """List many streams, and list the job queues among them."""
     async with _open_api(target) as api:
         names = [f"{_STREAM}-{number}" for number in range(count)]
         await _append_events(api, names)
@@ -288,7 +288,7 @@ async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _maintenance(target: Target, count: int) -> AsyncIterator[Run]:
-    """A backup, a compaction of the whole history, and the largest reports."""
+    """Take a backup, compact the whole history, and request the largest diagnostic reports."""
     async with client_with_keys(target, count) as client, _open_api(target) as api:
 
         async def run() -> None:

@@ -26,7 +26,7 @@ _CONNECTING_MAX: Final = 100
 
 @dataclass(frozen=True)
 class Target:
-    """One node: its URL, and HOST:PORT of the other protocols that it serves."""
+    """The addresses of one node: its HTTP URL, and the HOST:PORT of its Redis and etcd listeners, if any."""
 
     http: str
     redis: str | None = None
@@ -88,7 +88,7 @@ async def run_concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
 
 
 async def run_in_batches(count: int, call: Callable[[int], Coroutine[Any, Any, T]]) -> list[T]:
-    """`call(0)` to `call(count - 1)`, a hundred at a time: more new connections would overflow the listen backlog."""
+    """Await `call(0)` to `call(count - 1)`, a hundred at a time, so that new connections fit the listen backlog."""
     results: list[T] = []
     for first in range(0, count, _CONNECTING_MAX):
         results += await run_concurrently(map(call, range(first, min(first + _CONNECTING_MAX, count))))

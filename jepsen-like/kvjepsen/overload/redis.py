@@ -44,7 +44,7 @@ def _connect(target: Target) -> closing[RedisClient]:
 
 @asynccontextmanager
 async def _empty_database(target: Target) -> AsyncIterator[RedisClient]:
-    """A client of the empty database."""
+    """Yield a client of the Redis database that is reserved for these operations."""
     with _connect(target) as client:
         await client.one(b"FLUSHDB", timeout_s=TIMEOUT_S)
         yield client
@@ -77,7 +77,10 @@ def _expand_template(template: str, size: int, numbers: range | None = None) -> 
 
 
 def _fill_pipelines(template: str, size: int) -> Iterator[list[Command]]:
-    """Pipelines that write `size` elements. A template that starts with `each` is sent once for every element."""
+    """Yield pipelines of commands that together write `size` elements.
+
+    If `template` starts with "each", there is one command per element. Otherwise each command writes many.
+    """
     for first in range(0, size, _FILL_BATCH_ELEMENTS):
         numbers = range(first, min(first + _FILL_BATCH_ELEMENTS, size))
         if template.startswith("each "):
@@ -91,8 +94,10 @@ def _fill_pipelines(template: str, size: int) -> Iterator[list[Command]]:
 def _collection_operation(
     name: str, sizes: tuple[int, int], fill: Sequence[str], reads: Sequence[str], writes: Sequence[str]
 ) -> Operation:
-    """Several clients send each of `reads` at once; then one sends `writes`. Above the usual size, a command may be
-    refused as too large.
+    """Build a heavy operation from three lists of command templates.
+
+    `fill` writes the data. Several clients then send each of `reads` at once, and one client sends `writes`. Above the
+    typical size, the server may refuse a command as too large.
     """
 
     async def send(client: RedisClient, template: str, size: int) -> None:
@@ -223,7 +228,7 @@ async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
-    """A transaction with many commands, and a script that sends as many."""
+    """Send a transaction with many commands, and a script that runs the same number of commands."""
     async with _empty_database(target) as client:
 
         async def run() -> None:
@@ -377,7 +382,7 @@ async def _publish(target: Target, count: int) -> AsyncIterator[Run]:
 
 @asynccontextmanager
 async def _subscriptions(target: Target, count: int) -> AsyncIterator[Run]:
-    """One subscriber takes many channels, and gets a keyspace notification for each key of one large write."""
+    """One client subscribes to many channels, and gets a keyspace notification for each key of one large write."""
     async with client_with_keys(target):
 
         async def run() -> None:

@@ -68,9 +68,10 @@ def send_command(cluster: Cluster, name: str, **command: Any) -> None:
 
 
 def set_boot_clocks(cluster: Cluster, name: str, wall_offset_ms: float, uptime_s: float) -> None:
-    """Set the clocks with which the stopped node `name` starts: the wall clock's offset, and the monotonic time.
+    """Set the clocks of the stopped node `name` for its next start, as if its host had rebooted.
 
-    The wall clock's offset applies to the next start only. The monotonic clock keeps its new origin.
+    Its wall clock is off by `wall_offset_ms` until the following restart. Its monotonic clock reads `uptime_s` now, and
+    keeps that origin.
     """
     offsets = [wall_offset_ms, uptime_s - SystemClock.monotonic()]
     write_atomically(cluster.topology.home(name) / _BOOT_CLOCKS, json.dumps(offsets))

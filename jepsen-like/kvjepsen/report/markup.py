@@ -42,7 +42,10 @@ def printable(text: str, chars_max: int = limits.REPORT_TEXT_CHARS_MAX) -> str:
 
 
 def tag(name: str, /, *children: Child, **attributes: str | float | None) -> Html:
-    """Build an element. Attributes that are None are omitted; `class_` becomes `class`, and `data_x` `data-x`."""
+    """Build an HTML element, omitting attributes that are None.
+
+    In attribute names, a trailing underscore is dropped and other underscores become hyphens.
+    """
     opened = "".join([name, *(_render_attribute(key, value) for key, value in attributes.items() if value is not None)])
     return Html(f"<{opened}>" if name in _VOID_ELEMENTS else f"<{opened}>{join(*children)}</{name}>")
 
@@ -82,7 +85,7 @@ def _truncate(text: str, chars_max: int) -> str:
 
 
 def _has_only_byte_surrogates(text: str) -> bool:
-    """Whether its surrogates, if any, stand for bytes that were not UTF-8 (PEP 383)."""
+    """Whether every surrogate code point in `text` stands for an undecodable byte (PEP 383)."""
     try:
         text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:

@@ -311,7 +311,7 @@ _ONE_OUTCOME_LABELS: Final = {
 
 
 def draw_level_one(run: Run) -> Html:
-    """The tables, or a note that there was no request at ONE."""
+    """Render the outcomes of writes and the staleness of reads at level ONE, or a note that there were none."""
     outcomes = _count_one_outcomes(run.history)
     checks = [check for check in run.results.checks if check.check in _LEVEL_ONE_CHECKS][: limits.REPORT_ROWS_MAX]
     if not outcomes and not checks:
@@ -431,7 +431,7 @@ def _replay_section(run: Run) -> list[Html]:
 
 
 def _untruncated(command: str) -> Html:
-    """Render a command in chunks that are too short to be truncated, so that it stays runnable."""
+    """Render a command in full. Long text is normally truncated, so it is passed in short pieces."""
     size = limits.REPORT_TEXT_CHARS_MAX
     return join(*(command[at : at + size] for at in range(0, len(command), size)))
 

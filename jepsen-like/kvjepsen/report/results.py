@@ -106,7 +106,7 @@ class Check(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """The whole file. `scenario`: the selected scenario, if any."""
+    """The contents of results.json. `scenario` is the name of the run's scenario, if it had one."""
 
     version: int
     verdict: RunVerdict

@@ -22,9 +22,10 @@ _MARGIN_NS_MIN: Final = 5_000_000
 
 @dataclass(frozen=True)
 class Window:
-    """`witness` are the operations of the witness, `neighbours` others on the same keys, `hidden` those left out.
+    """The part of a history that the report shows for one violation.
 
-    `observations` are the status reports of nodes that the witness names.
+    `witness` has the operations that prove it, and `neighbours` nearby operations on the same keys. `hidden` counts the
+    operations that did not fit. `observations` has the node states that belong to the proof.
     """
 
     witness: Sequence[Operation]
@@ -112,7 +113,7 @@ def _distance(op: Operation, anchors: Sequence[int]) -> int:
 
 
 def _first_and_last(operations: Sequence[Operation], most: int) -> list[Operation]:
-    """Keep at most `most` operations, from the start and the end, which are what matters in a witness."""
+    """Return at most `most` operations: the first and the last ones, which matter most in a witness."""
     if len(operations) <= most:
         return list(operations)
     return [*operations[: most // 2], *operations[len(operations) - most // 2 :]]
@@ -322,7 +323,7 @@ class Segment(NamedTuple):
 
 
 def draw_tracks(run: Run) -> Html:
-    """One lane each for the leader and the term, then one for each node."""
+    """Render the timeline of the cluster, with one lane for the leader, one for the term, and one for each node."""
     observations = run.history.observations
     if not observations:
         return markup.note("The nodes were not observed in this run.")
@@ -397,7 +398,7 @@ def _terms(run: Run, observations: Iterable[Observation]) -> list[Segment]:
 
 
 def _to_segments(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segment]:
-    """Convert state changes to segments, merging equal neighbours and dropping the state ""."""
+    """Convert (time, state) changes to intervals. Repeated states are merged, and intervals without a state omitted."""
     kept = [change for at, change in enumerate(changes) if at == 0 or changes[at - 1][1] != change[1]]
     ends = [*(began for began, _ in kept), end_ns][1:]
     return [Segment(began, end, state) for (began, state), end in zip(kept, ends, strict=True) if state]
@@ -437,7 +438,9 @@ def _label_if_fits(text: str, left: float, right: float, y: float) -> Html | Non
 
 
 def _node_lane(node: str, segments: Sequence[Segment], axis: TimeAxis, top: float) -> Html:
-    """Draw a node's lane as one path per state, which stays small even for an hour of flapping."""
+    """Draw one node's lane of the timeline. One SVG path per state keeps the page small, however often the state
+    changes.
+    """
     y = top + _BAR_HEIGHT / 2
     paths: dict[str, list[str]] = defaultdict(list)
     last: dict[str, float] = {}

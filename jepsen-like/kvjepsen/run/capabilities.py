@@ -26,7 +26,7 @@ class Requirement(StrEnum):
 
 
 class Capability(NamedTuple):
-    """Whether a Requirement is available and, if not, `why`."""
+    """Whether one requirement of faults is met for this run. If it is not, `why` gives the reason."""
 
     name: Requirement
     available: bool

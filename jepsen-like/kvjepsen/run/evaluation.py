@@ -27,7 +27,7 @@ _NON_COUNT_FIELDS: Final = frozenset({"verdict", "broken", "findings"})
 
 
 class Phase(NamedTuple):
-    """A part of the run, by `time.monotonic_ns`."""
+    """One phase of a run, with its start and end as `time.monotonic_ns` values."""
 
     name: Literal["before", "faults", "after", "final"]
     from_ns: int
@@ -64,7 +64,7 @@ def _workload_history(history: History, name: str) -> History:
 
 
 def run_verdict(results: Sequence[tuple[str | None, Check]], reasons: Sequence[str], problem: str | None) -> RunVerdict:
-    """Return the run's verdict from its checks, the reasons that it is vacuous, and any error that ended it."""
+    """Return the run's verdict, given its checks, the reasons why it proves nothing, and the error that ended it."""
     if problem is not None or any(check.result.verdict is Verdict.INVALID for _, check in results):
         return "failed"
     if any(isinstance(check.result, LinearizabilityResult) and check.result.undecided for _, check in results):
@@ -75,7 +75,7 @@ def run_verdict(results: Sequence[tuple[str | None, Check]], reasons: Sequence[s
 def vacuity_reasons(
     history: History, phases: Sequence[Phase], faults: Sequence[InjectedFault], *, faults_wanted: bool, last_write: bool
 ) -> list[str]:
-    """Return the reasons why the run is vacuous; empty if it is not."""
+    """Return the reasons why the run proves nothing, such as too few successful operations. Normally there are none."""
     reasons = []
     for phase, count in ok_by_phase(history, phases).items():
         if count < OK_PER_PHASE_MIN:

@@ -67,9 +67,9 @@ class _Entry:
 
 
 class Ledger:
-    """Tracks writes by key.
+    """Records the writes to each key and their outcomes, so that later reads can be checked against them.
 
-    `findings` holds the violations in responses alone; it and the counts are always current.
+    `findings` lists the violations that the responses to writes reveal without any read.
     """
 
     def __init__(self) -> None:
@@ -158,16 +158,16 @@ _PAGE_S_MAX: Final = 30.0
 
 
 class Audit(NamedTuple):
-    """The number of reads (normally keys times nodes times levels), and the violations found."""
+    """The result of an audit: the number of reads, and the violations that they found."""
 
     reads: int
     findings: list[Finding]
 
 
 async def audit(ledger: Ledger, nodes: Mapping[str, str], levels: Sequence[LevelName] = LEVELS) -> Audit:
-    """Read each key of `ledger` separately.
+    """Check the cluster against `ledger`, by reading each key through each node at each level.
 
-    `nodes` maps names to endpoints; a read never fails over to another node.
+    `nodes` maps names to endpoints. A read never fails over to another node.
     """
     findings: list[Finding] = list(ledger.findings)
     reads = 0

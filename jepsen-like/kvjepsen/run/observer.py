@@ -30,7 +30,10 @@ _RESPONSE_S_MAX: Final = 0.5
 
 
 class Observer:
-    """`nodes` maps names to URLs. `views` holds each node's latest self-reported state."""
+    """Polls every node for its state, and records each change in the history.
+
+    `nodes` maps names to URLs. `views` holds each node's latest state.
+    """
 
     def __init__(self, nodes: Mapping[str, str], recorder: Recorder, access: Access = NO_CREDENTIALS) -> None:
         self._nodes = nodes
@@ -88,13 +91,15 @@ class Convergence(NamedTuple):
 
 
 class NotConverged(Exception):
-    """Two digests differ at one index, or there was no index for which all nodes had reported theirs in time."""
+    """The replicas have different digests at one log index, or did not all report a digest for the
+    same index in time.
+    """
 
 
 async def wait_converged(cluster: Cluster, timeout_s: float = 30.0) -> Convergence:
-    """Wait until all nodes have reported digests for one index at or above what is committed now. Raises NotConverged.
+    """Wait until all nodes report the same digest at one log index, at or above the current commit index.
 
-    The load must have ended. Every digest reported on the way is compared too.
+    Call it after the load has ended. Raises NotConverged on a timeout, or as soon as two digests differ.
     """
     nodes = cluster.topology.nodes
     deadline = time.monotonic() + timeout_s
@@ -134,7 +139,7 @@ _LEADER_POLL_S: Final = 0.02
 
 
 class NoNewLeader(LocalError):
-    """No such leader was elected in time."""
+    """None of the expected nodes became the leader in time."""
 
 
 async def wait_for_leader(client: AsyncClient, among: Iterable[str]) -> str:

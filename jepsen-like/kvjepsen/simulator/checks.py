@@ -52,17 +52,18 @@ class DiskRollback(NamedTuple):
 
 
 class RecordedOperation:
-    """One operation of the history.
+    """One operation in the history of a simulated run.
 
-    - `floor`, `floor_all`: the highest revision observed, or acknowledged at level ALL, at its invocation.
-    - `shown`: the result of a read, key -> record or None.
-    - `level_one_count`: the number of writes at level ONE acknowledged before its invocation.
-    - `all_began_s`: the latest invocation time of a write at level ALL acknowledged before its invocation.
-    - `node_revision`: the revision that the queried node had applied, the lowest if several were queried.
+    - `floor`: the highest revision that any client had observed when it was invoked.
+    - `floor_all`: the highest revision that had been acknowledged at level ALL by then.
+    - `level_one_count`: the number of writes at level ONE that had been acknowledged by then.
+    - `all_began_s`: the latest invocation time among the writes acknowledged at level ALL by then.
+    - `shown`: the result of a read, as a record or None for each key.
+    - `node_revision`: the revision that the receiving node had applied; the lowest, if it was sent to several.
     - `receipt`: the receipt of a write at level ONE.
     - `sent`: the node and time of each attempt.
-    - `before_log_loss`: it was sent before the cluster lost the end of its log.
-    - `astray`: it was served locally (level ONE) by a node that did not yet know that it holds lost entries.
+    - `before_log_loss`: it was sent before the cluster lost committed entries.
+    - `astray`: a node served it at level ONE from entries that the cluster had lost.
     """
 
     __slots__ = (
@@ -136,7 +137,10 @@ class History:
         return operation
 
     def on_log_loss(self, committed: Sequence[Entry], start: int) -> None:
-        """Check and archive the history: the log `committed` was just lost from index `start` on. Raises Violation."""
+        """Handle the loss of the committed entries from index `start` on, which a restored disk can cause.
+
+        Check the history so far against the former log `committed`, then start a new history. Raises Violation.
+        """
         ended = [operation for operation in self.operations if operation.outcome == "ok" and not operation.astray]
         _, written = self._replay(committed, ended)
         _check_writes(ended, written)
@@ -151,7 +155,9 @@ class History:
         self._floors, self._last_read_revision = [(float("-inf"), 0)], {}
 
     def record_write(self, operation: RecordedOperation, revision: int, now_s: float) -> None:
-        """A write was acknowledged. Raises Violation."""
+        """Record that a write was acknowledged with `revision`. Raises Violation if that
+        contradicts real-time order.
+        """
         operation.outcome, operation.revision, operation.at_s = "ok", revision, now_s
         if operation.before_log_loss:
             return
@@ -163,7 +169,7 @@ class History:
             self._all_began_s = max(self._all_began_s, operation.began_s)
 
     def record_level_one_write(self, operation: RecordedOperation, receipt: str, now_s: float) -> None:
-        """A write at level ONE was acknowledged."""
+        """Record that a write at level ONE was acknowledged with `receipt`."""
         operation.outcome, operation.receipt, operation.at_s = "ok", receipt, now_s
         if not operation.before_log_loss:
             self.level_one.record_acknowledgement(operation)
@@ -220,10 +226,9 @@ class History:
     def check(
         self, committed: Sequence[Entry], lost_disks: Collection[str], rollbacks: Collection[DiskRollback] = ()
     ) -> Machine:
-        """Check every response against the log, and return the final state. Raises Violation.
+        """Check every response against the committed log, and return the final state. Raises Violation.
 
-        Writes that only one node acknowledged may be missing if that node is in `lost_disks`, or if they fall in one of
-        its `rollbacks` intervals.
+        A write at level ONE may be missing if its node is in `lost_disks`, or if one of `rollbacks` undid it.
         """
 
         def may_be_lost(write: RecordedOperation) -> bool:
@@ -274,7 +279,9 @@ class History:
     def _compare(
         self, machine: Machine, shown: list[tuple[RecordedOperation, bytes]]
     ) -> list[tuple[RecordedOperation, bytes, str]]:
-        """Those of `shown` that contradict `machine`, each with the reason."""
+        """Return the (read, key) pairs in `shown` whose result contradicts the state `machine`,
+        each with the reason.
+        """
         violations = []
         for operation, key in shown:
             record = operation.shown[key]

@@ -24,7 +24,10 @@ ATTEMPTS_MAX: Final = 4
 
 
 class _Session:
-    """One client's session. Its writes are sequential, so the floor equals the sequence number."""
+    """One client's session, which numbers its writes so that the store can recognize retries.
+
+    The client has only one write in flight, so the oldest write that it may retry is always the current one.
+    """
 
     def __init__(self, number: int) -> None:
         self._number = number
@@ -104,7 +107,10 @@ class Clients:
         condition: int | None,
         idempotency_token: IdempotencyToken | None,
     ) -> None:
-        """Send the operation. A session retries unknown outcomes; an idempotency key is always sent once more."""
+        """Send the operation. In a session, retry it while its outcome is unknown.
+
+        An operation with an idempotency key is always sent a second time, to test deduplication.
+        """
         unknown = False
         names = self._schedule.nodes
         name = operation.node

@@ -39,7 +39,10 @@ class ClockJumps:
         self.jumps = 0
 
     async def prepare(self) -> None:
-        """Write the data that the rules check, retrying at each node in turn until it is acknowledged."""
+        """Append an event to a stream with a maximum age, so that `check` can test the effects of clock jumps.
+
+        Each write is retried on one node after another until it is acknowledged.
+        """
         names, turn = self._cluster.first_names, 0
         for op in _PREPARATION:
             while not await self._write(names[turn % len(names)], op):
@@ -47,7 +50,7 @@ class ClockJumps:
         self._prepared = True
 
     def jump(self, fault: Fault) -> None:
-        """Set the clocks of the fault's nodes, if the run is prepared."""
+        """Shift the wall clocks of the fault's nodes. Does nothing before `prepare` has finished."""
         if self._prepared:
             self.jumps += 1
             self._active.append(fault)
@@ -62,7 +65,10 @@ class ClockJumps:
                 self._cluster.jump_clock(name, -fault.amount)
 
     async def check(self, name: str, until_s: float) -> None:
-        """Check the rules through the voter `name`, when all faults have ended. Raises Violation."""
+        """Check through the voter `name` that clock jumps neither expired an event nor an idempotency key.
+
+        Log time must also return to the wall clocks by `until_s`. Call it after all faults. Raises Violation.
+        """
         cluster = self._cluster
         node = cluster.node(name)
         if not self.jumps or node is None:

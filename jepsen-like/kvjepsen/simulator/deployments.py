@@ -181,7 +181,7 @@ class _Run:
     # -- events and faults
 
     def _request(self, work: Callable[[Deployments], Any]) -> Any:
-        """A request from one of the hosts; None if that cannot reach the store."""
+        """Send a request from a random host, and return the result; None if the host cannot reach the store."""
         host = self._rng.choice(sorted(self.hosts.agents))
         client: AsyncClient = self.hosts.clients[host]
         try:
@@ -215,7 +215,7 @@ class _Run:
         self._deploy(self._rng.choice((SHOP, SHOP, SINGLETON)), self._rng.choice(_RELEASE_KINDS))
 
     def _deploy_bad_releases(self) -> None:
-        """Checks that each kind of bad release fails with its true reason."""
+        """Deploys each kind of faulty release, and checks that it fails with the correct reason."""
         self._deploy(SHOP, "good")
         self._await_status(DeploymentStatus.SUCCESS, "good")
         for kind, reason in _FAILURE_REASONS.items():
@@ -226,7 +226,7 @@ class _Run:
                 raise Violation(f"a release that is {kind!r} failed for another reason: {reported}")
 
     def _await_status(self, status: DeploymentStatus, kind: str) -> str:
-        """Runs until the newest deployment of the shop has `status`, and returns its reason."""
+        """Runs until the newest deployment of the service `shop` has `status`, and returns the reported reason."""
         for second in range(2 * _QUIET_S):
             self.hosts.cluster.run_for(1.0)
             self._check()
@@ -291,7 +291,7 @@ class _Run:
         return sum(machine.serving(SHOP) for machine in self.hosts.machines.values())
 
     def _has_complete_release(self) -> bool:
-        """Whether a release of the shop is complete, also after it was removed."""
+        """Whether the service `shop` currently exists, and one of its releases was deployed completely."""
         services = self._request(lambda deployments: deployments.services()) or {}
         return SHOP in services and services[SHOP][1].good > 0
 

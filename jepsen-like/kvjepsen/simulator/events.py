@@ -66,7 +66,7 @@ class StreamCall:
 
 
 class StreamWorkload:
-    """The stream operations of one run, and their invariants."""
+    """The simulated clients that append to and consume one event stream, and the checks of their results."""
 
     def __init__(self, cluster: SimCluster, nodes: tuple[str, ...]) -> None:
         self._cluster = cluster
@@ -81,7 +81,7 @@ class StreamWorkload:
         self.acknowledged = 0
 
     def on_log_loss(self) -> None:
-        """The cluster has just lost the end of its log."""
+        """Forget the earlier operations, because the cluster has lost committed entries."""
         self._losses += 1
         self._floor = FIRST_ID
         self._appended.clear()

@@ -41,8 +41,10 @@ _RATE_MIN: Final = 0.9995
 
 @dataclass(slots=True)
 class _ExpiringItem:
-    """A key, or a lease if `name` is a number. `index`: an entry at which it existed. `served_s`: how long the cluster
-    had served writes when its time began; None if a keepalive with unknown outcome may have extended it.
+    """A key or a lease that is expected to expire. `name` is the key, or the lease's id.
+
+    `index` is a log index at which it existed. `served_s` is the cluster's total serving time when its time to live
+    began. It is None if a keepalive with unknown outcome may have renewed the lease.
     """
 
     name: bytes | int
@@ -57,7 +59,7 @@ class _ExpiringItem:
 
 
 class ExpiryWorkload:
-    """The times to live of one run, and the checks on them."""
+    """Creates keys and leases with times to live in a simulated run, and checks when they expire."""
 
     def __init__(self, cluster: SimCluster, seed: int) -> None:
         self._cluster = cluster
@@ -89,7 +91,7 @@ class ExpiryWorkload:
         await writing
 
     async def _create_and_check(self, number: int) -> None:
-        """Create one subject, perhaps renew it, and check that it does not expire early."""
+        """Create one key or lease, possibly renew it, and check that it does not expire early."""
         rng, time = random.Random(f"{self._seed} expiry {number}"), self._cluster.time
         kind = rng.choice(("string", "string", "list", "lease", "lease"))
         ttl_ms, key = rng.choice(_TTLS_MS[kind]), b"__db1__:expiring/%d" % number
@@ -131,7 +133,7 @@ class ExpiryWorkload:
                 raise Violation(f"expired late: {item}, and writes were served for {self._served_s:.2f} s")
 
     def _due_served_s(self, item: _ExpiringItem, began_s: float) -> float:
-        """The served time by which the subject must have expired, before slack."""
+        """Return the total serving time of the cluster at which `item` is due to expire, without any tolerance."""
         if not item.has_deadline:
             return max(began_s, self._term_served_from_s) + max(item.ttl_s, 1.0)
         if isinstance(item.name, int):
@@ -139,7 +141,7 @@ class ExpiryWorkload:
         return began_s + item.ttl_s
 
     async def _request(self, name: str, request: Callable[[SimNode], Coroutine[Any, Any, Any]]) -> Any:
-        """The result; None if the request has failed, or its outcome is unknown."""
+        """Send a request to node `name`, and return its result; None if it failed or its outcome is unknown."""
         try:
             return await asyncio.wait_for(self._cluster.call(name, request), 2 * _TIMEOUT_S)
         except (KvError, CannotConnect, ConnectionLost, TimeoutError):
@@ -147,13 +149,16 @@ class ExpiryWorkload:
 
 
 async def _probe(node: SimNode) -> SimNode:
-    """A write without an effect, which a full disk accepts too."""
+    """Test that the node serves writes, with a write that changes nothing and so succeeds even on a full disk."""
     await node.write(commands.close_session(0), timeout_s=_TIMEOUT_S)
     return node
 
 
 async def _create(node: SimNode, kind: str, key: bytes, ttl_ms: int) -> tuple[bytes | int, bool]:
-    """The key or the id of the lease, and whether it certainly has a deadline."""
+    """Create a key or lease with a time to live.
+
+    Return the key or the lease's id, and whether its remaining time is certain to survive a change of leader.
+    """
     if kind == "lease":
         has_deadline = node.machine.feature_level >= DEADLINES and ttl_ms > LONG_LEASE_MS
         return (await node.write(commands.grant(ttl_ms), timeout_s=_TIMEOUT_S)).result.revision, has_deadline

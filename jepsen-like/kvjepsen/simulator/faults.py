@@ -31,7 +31,7 @@ class _DiskCopy(NamedTuple):
 
 
 class SimNemesis:
-    """The active faults of a run. `started`: the hosts that should be running, members or not."""
+    """Injects and heals the faults of a simulated run. `started` has the hosts that should be running."""
 
     def __init__(self, cluster: SimCluster, members: tuple[str, ...]) -> None:
         self.cluster = cluster
@@ -156,9 +156,9 @@ class SimNemesis:
             self.cluster.loop.call_later(COPY_EVERY_S, self._copy_disk, fault)
 
     def _restore_copy(self, fault: Fault) -> None:
-        """Restore the oldest copy that has the node's current term and vote.
+        """Restore the node's data directory from the oldest copy that has its current term and vote.
 
-        Losing a vote could give one term two leaders, which nothing prevents and which stops both
+        A copy without that vote would let the node vote twice, and so allow two leaders in one term
         (docs/internals/consistency.md).
         """
         (name,) = fault.nodes
@@ -177,9 +177,10 @@ class SimNemesis:
             self.cluster.start_copy(name)
 
     def _stop_twin(self, fault: Fault) -> None:
-        """Discard the fenced one of original and copy; the copy if both are fenced.
+        """End the fault in which a node and a copy of it both run, keeping the data directory of only one.
 
-        If their votes differ, keep the one with the later vote instead: otherwise a term could have two leaders.
+        If their votes differ, keep the one with the later vote, so that no term gets two leaders. Otherwise keep the
+        copy, unless the cluster has fenced it off.
         """
         (name,) = fault.nodes
         cluster = self.cluster
@@ -203,7 +204,7 @@ class SimNemesis:
         )
 
     async def change_members(self, via: str, request: Callable[[Node], Any], until_s: float) -> bool:
-        """Send a membership change to the node `via`, retrying until `until_s`. Whether it is known to be done."""
+        """Send a membership change to node `via`, retrying until `until_s`. Return whether it was acknowledged."""
         cluster = self.cluster
         while cluster.time.now < until_s:
             try:
@@ -230,8 +231,8 @@ class SimNemesis:
     async def _replace(self, via: str, name: str, until_s: float) -> None:
         """Wipe the disk of `name`, then remove the member and add it again.
 
-        At most once per run, and only with three or more voters: otherwise the majority could be lost. Not before every
-        initial member has a log: the first election needs them all (M6), so no member could be removed.
+        This is done at most once per run, and only with three or more voters, so that a majority survives. It is also
+        skipped until every initial member has a log, because the first election needs them all.
         """
         configurations = {monitor.journal.configuration for monitor in self.cluster.monitors.values()}
         changing = sum(not task.done() for task in self._admin) > 1 or len(configurations) > 1

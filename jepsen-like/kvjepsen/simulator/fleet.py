@@ -217,7 +217,9 @@ class _GroundTruth:
     forgotten: dict[str, set[str]] = field(default_factory=lambda: {host: set() for host in HOSTS})
 
     def may_have_lost_lease(self, host: str, refreshed_s: float, now_s: float) -> bool:
-        """Whether a host was silent long enough to lose its lease, and may not have regained it by `refreshed_s`."""
+        """Whether `host` was unreachable for long enough to lose its lease, and may still have lacked it at
+        `refreshed_s`.
+        """
         return any(
             min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERS_S_MAX
             for fault in self.faults[host]
@@ -278,7 +280,7 @@ class _Run:
             self._register(self._rng.choice(sorted(self._hosts.agents)), self._rng.choice(SERVICES))
 
     def _random_instance(self, running: bool) -> str | None:
-        """A random instance on a host whose agent is running, or is down if not `running`."""
+        """Return a random registered instance, or None. `running` selects hosts whose agent is running, or is down."""
         alive = self._hosts.agents
         known = [
             name
@@ -293,7 +295,7 @@ class _Run:
             self._truth.instances[name].deregistered = True
 
     def _deregister_elsewhere(self) -> None:
-        """Deregisters an instance whose agent is down, by editing its row in the store from another host."""
+        """Deregisters an instance whose agent is down, by editing its record in the store from another host."""
         name = self._random_instance(running=False)
         helpers = sorted(self._hosts.agents)
         if name is None or not helpers:

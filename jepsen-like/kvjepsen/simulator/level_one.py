@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 
 
 class _LogOutcome:
-    """The outcome of one hint according to the log.
+    """The outcome of one write at level ONE, according to the log.
 
-    `winner` is the key's revision when the hint was superseded, 0 if it has none. `decided` is the index of the first
-    copy under its idempotency key, from any node; from that index on, this copy has no effect.
+    If a newer write superseded it, `winner` is the revision of that write, and otherwise 0. `decided` is the log index
+    of the first write with the same idempotency key; any later copy has no effect.
     """
 
     __slots__ = ("decided", "index", "key", "result", "stamp", "value", "winner")
@@ -109,10 +109,11 @@ class LevelOneWrites:
     def check_read(
         self, read: "RecordedOperation", key: bytes, record: Record | None, expected: Record | None, machine: Machine
     ) -> str | None:
-        """Check a read at level ONE that returned `record` where the log has `expected`; the violation, or None.
+        """Check a read at level ONE that returned `record`, where the log has `expected`. Return the violation, or
+        None.
 
-        Only a winning pending write of the read's own node may explain a difference (rule 3). `machine` is the state at
-        the read's revision.
+        They may differ only because of a pending write on the read's own node that will not be superseded. `machine` is
+        the state at the read's revision.
         """
         own_writes = [each for each in self._acknowledged if (each.node, each.key) == (read.node, key)]
         if record != expected:
@@ -140,7 +141,9 @@ class LevelOneWrites:
         return [each for each in self.attempts if each.key == key and read.node in dict(each.sent)]
 
     def _missed_pending_write(self) -> str | None:
-        """Report a read that missed a newer pending write, acknowledged earlier by the same node and process."""
+        """Describe a read that missed a pending write which the same process had acknowledged
+        earlier; or return None.
+        """
         for read, write, shown_stamp in self._reads_missing_write:
             outcome = self._outcomes.get(write.receipt or "")
             if outcome is None or outcome.decided <= read.applied_index or outcome.stamp <= shown_stamp:
@@ -150,9 +153,9 @@ class LevelOneWrites:
         return None
 
     def _deleted_since(self, read: "RecordedOperation", write: "RecordedOperation") -> bool:
-        """Whether a delete newer than `write` may have been pending at the node of `read`.
+        """Whether a delete that is newer than `write` may have been pending on the node that served `read`.
 
-        A delete does not count if any copy of it was already decided in the state that the read saw.
+        Such a delete explains an empty result, unless the node had already applied a copy of that delete.
         """
         for each in self._writes_sent_to(read, write.key):
             if each is write or each.kind != "delete":
@@ -171,11 +174,13 @@ class LevelOneWrites:
         lost: "Callable[[RecordedOperation], bool]",
         renaming: bool = False,
     ) -> str | None:
-        """The first violation of the rules above, or None.
+        """Check all writes at level ONE against the log, and return the first violation, or None.
 
-        Acknowledged writes must be in the log, superseded only by unseen writes, visible to later reads at level ALL,
-        and consistent with their receipts. `lost` selects writes that may have been lost with a disk.
-        `renaming`: a disk was restored from a copy, so any node may have given its writes other receipts.
+        An acknowledged write must be in the log, visible to later reads at level ALL, and consistent with its receipt.
+        Only a write that its node had not seen may supersede it.
+
+        `lost` tells whether a write may have been lost with a disk. `renaming` is true if a disk was restored from a
+        copy, after which nodes may have issued new receipts for their writes.
         """
         if self._violation is not None:
             return self._violation
@@ -201,7 +206,7 @@ class LevelOneWrites:
         return self._missed_pending_write() or self._check_receipts()
 
     def _find_renamed(self) -> None:
-        """Match acknowledged puts, by value, to log entries whose receipts no client received."""
+        """Find the log entries of puts that got a new receipt after a disk was restored, by matching their values."""
         unreported = {
             (receipt.partition(".")[0], outcome.key, outcome.value): outcome
             for receipt, outcome in self._outcomes.items()

@@ -65,8 +65,10 @@ _PORT_RULE: Final = re.compile(r"tcp dport \{ ([\d, ]+) \} (?:ip saddr (\S+)/32 
 
 @dataclass(slots=True)
 class Instance:
-    """A process. A `faulty` one fails every fifth request. For its first seconds it uses a whole CPU. `started_open`:
-    its port was open to any address when it started.
+    """The simulated process of a service instance. It uses a whole CPU for its first seconds.
+
+    A `faulty` instance fails every fifth request. `started_open` is true if no firewall protected its port when it
+    started.
     """
 
     host: str
@@ -102,8 +104,9 @@ class Instance:
 
 @dataclass(slots=True)
 class SimHAProxy:
-    """As `kvfleet.proxy.haproxy.RuntimeApi`. A new structure in its file is loaded at once, and restarts the
-    counters.
+    """A simulated HAProxy, with the interface of `kvfleet.proxy.haproxy.RuntimeApi`.
+
+    When its configuration file changes structurally, it reloads the file at once and resets its counters.
     """
 
     hosts: "LoadedHosts"
@@ -123,7 +126,7 @@ class SimHAProxy:
         self.responses.clear()
 
     async def query(self, _line: str) -> str:
-        """`show info`."""
+        """Simulate HAProxy's command `show info`."""
         if not self.runs:
             raise NoProxy("HAProxy does not run")
         if structure_digest(self.file.read_text()) != structure_digest(self.text):
@@ -131,7 +134,7 @@ class SimHAProxy:
         return f"description: {structure_digest(self.text)}"
 
     async def execute(self, commands: Iterable[str]) -> None:
-        """`set server`."""
+        """Simulate HAProxy's `set server` commands."""
         for command in commands if self.runs else ():
             _, _, slot, name, value, *rest = command.split()
             at = int(slot.rpartition("/s")[2]) - 1
@@ -142,7 +145,7 @@ class SimHAProxy:
                 self.slots[at] = server._replace(state=value) if name == "state" else server._replace(weight=int(value))
 
     async def stats(self) -> tuple[str, list[Stats], dict[tuple[str, str], int]]:
-        """`show stat`, without the slots that were never used."""
+        """Simulate HAProxy's command `show stat`, omitting the server slots that were never used."""
         if not self.runs:
             raise NoProxy("HAProxy does not run")
         servers = [
@@ -164,13 +167,13 @@ class SimHAProxy:
         return instance if instance is not None and instance.service == SHOP else None
 
     def admits(self, token: str) -> bool:
-        """Whether a request to the shop with this bearer token gets past the rules for callers."""
+        """Whether HAProxy lets a request with this bearer token through to the service `shop`."""
         names = {digest: name for name, digest in _TOKEN_RULE.findall(self.text)}
         caller = names.get(hashlib.sha256(token.encode()).hexdigest())
         return "only the callers" not in self.text or caller in _CALLER_RULE.findall(self.text)
 
     def serve(self) -> list[tuple[Instance, int, int]]:
-        """The requests of one second, by weighted round robin: each instance with its requests and failures."""
+        """Distribute one second's requests by weighted round robin. Return (instance, requests, failures) tuples."""
         usable = [
             (at, each.weight, instance)
             for at, each in enumerate(self.slots)
@@ -188,7 +191,7 @@ class SimHAProxy:
 
 
 class _Supervisor:
-    """As `kvfleet.process.supervisor.Supervisor`, for the processes of one host."""
+    """A stand-in for `kvfleet.process.supervisor.Supervisor` that manages the simulated processes of one host."""
 
     def __init__(self, hosts: "LoadedHosts", host: str, directory: Path) -> None:
         self._hosts, self._host, self._directory = hosts, host, directory
@@ -223,7 +226,7 @@ class _Supervisor:
 
 
 class _Runner(Runner):
-    """A runner that binds no real ports. It takes the lowest free port, so that services reuse each other's."""
+    """A runner that binds no real ports. It assigns the lowest free port, so that ports are reused across services."""
 
     def __init__(self, hosts: "LoadedHosts", agent: Agent, directory: Path) -> None:
         super().__init__(agent, directory, user=pwd.getpwuid(os.geteuid()).pw_name)
@@ -252,10 +255,15 @@ class _Runner(Runner):
 
 
 class LoadedHosts(DeployingHosts):
-    """`cpus`: the total CPU demand of the requests. `response_ms`: how long they take, however many instances there
-    are. `unmeasured_hosts`: hosts that cannot measure. `hangs`: the next instance never gets ready. Before
-    `stalled_until_s` no host ends an instance. `instances`: by host and id. `tables`: the ruleset of each host that has
-    one.
+    """Simulated hosts whose services receive requests through HAProxy. Scenarios set or read these attributes:
+
+    - `cpus`: the total CPU demand of the requests.
+    - `response_ms`: the response time, which does not depend on the number of instances.
+    - `unmeasured_hosts`: hosts that cannot measure CPU usage.
+    - `hangs`: if true, the next instance never becomes ready.
+    - `stalled_until_s`: no host stops an instance before this time.
+    - `instances`: the running instances, by host and id.
+    - `tables`: the firewall rules of each host.
     """
 
     def __init__(self, nodes: tuple[str, ...], directory: Path, seed: int) -> None:
@@ -276,7 +284,7 @@ class LoadedHosts(DeployingHosts):
         return _ADDRESSES[host]
 
     def start_agent(self, host: str) -> Agent:
-        """Starts the agent of a host. Every one may be the controller."""
+        """Starts the agent of a host. Any agent may become the deployment controller."""
         agent = Hosts.start_agent(self, host)
         self.run_on(host, self._begin)
         return agent
@@ -308,7 +316,7 @@ class LoadedHosts(DeployingHosts):
     # -- processes
 
     def start_instance(self, host: str, task_id: str, task: Task) -> None:
-        """A new process."""
+        """Start the simulated process of an instance."""
         ready_s, self.hangs = math.inf if self.hangs else self.now_s + self._instance_rng.uniform(1.0, 8.0), False
         instance = self.instances[host, task_id] = Instance(host, task, next(self._pids), self.now_s, ready_s)
         instance.started_open = self.is_open(instance, UNKNOWN_ADDRESS)
@@ -320,7 +328,7 @@ class LoadedHosts(DeployingHosts):
         return instance if instance is not None and instance.ready_s <= self.now_s else None
 
     async def check(self, instance: ServiceInstance) -> str | None:
-        """As `kvfleet.registry.checks.HealthChecker.problem`."""
+        """Simulate a health check. Return the problem, or None if the instance is healthy."""
         return None if self.listener(instance.host, instance.port) else "nothing listens"
 
     def _usage(self, host: str, pid: int, _with_memory: bool) -> Usage:
@@ -343,7 +351,7 @@ class LoadedHosts(DeployingHosts):
     # -- nftables
 
     async def nft(self, *arguments: str, text: str = "") -> str:
-        """As `kvfleet.proxy.firewall.nft`. The name of the table says on which host."""
+        """Simulate the `nft` command. The host is inferred from the name of the firewall table."""
         host = next(each for each in WORKERS if each.replace("-", "_") in (text or arguments[-1]))
         await asyncio.sleep(_NFT_S)
         if text:

@@ -38,7 +38,7 @@ _CRASHES_AFTER_S: Final = {"brief": 5.0, "unsteady": 40.0}
 
 @dataclass(slots=True)
 class Process:
-    """The process of an instance, with all its restarts. `listens_s`: from when it would first respond."""
+    """The simulated process of an instance, across all its restarts. `listens_s` is the time when it first responds."""
 
     service: str
     release: str
@@ -56,14 +56,16 @@ class Process:
         return self.command.partition(" ")[0]
 
     def healthy_since_s(self, now_s: float) -> float:
-        """Since when it has responded without a crash; a time in the future if it does not now."""
+        """Return the time since which the process has responded without a crash, or a future time if it is not
+        responding.
+        """
         if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
             return self.listens_s
         into_s = (now_s - self.listens_s) % (lasts_s + _RESTART_S)
         return now_s - into_s if into_s < lasts_s else _NEVER
 
     def late_exits(self, now_s: float) -> int:
-        """How often it has crashed after it was healthy."""
+        """Return how often the process has crashed after becoming healthy."""
         if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
             return 0
         return int((now_s - self.listens_s + _RESTART_S) // (lasts_s + _RESTART_S))
@@ -71,7 +73,7 @@ class Process:
 
 @dataclass(slots=True)
 class Machine:
-    """The processes of a host, which outlive its agent."""
+    """The simulated processes of one host. They keep running when the host's agent dies."""
 
     now: Callable[[], float]
     rng: random.Random
@@ -81,7 +83,7 @@ class Machine:
     """Since when every process crashes here."""
 
     def start_crashing(self) -> None:
-        """From now on every process crashes here."""
+        """Make every process on this host crash, until `heal` is called."""
         self.crashing_since_s = self.now()
         for process in self.processes.values():
             process.exits += process.late_exits(self.now())
@@ -97,18 +99,18 @@ class Machine:
             process.listens_s = self.listens_s(process.command)
 
     def listens_s(self, command: str) -> float:
-        """When a process that begins now responds."""
+        """Return the time at which a process that starts now with `command` will respond; infinite if it never will."""
         starts = not command.startswith(("late", "crashes")) and self.crashing_since_s is None
         return self.now() + self.rng.uniform(1.0, 8.0) if starts else _NEVER
 
     def exits(self, process: Process) -> int:
-        """How often it has crashed."""
+        """Return how often `process` has crashed so far."""
         since_s = process.began_s if process.kind == "crashes" else self.crashing_since_s
         at_start = 0 if since_s is None else int((self.now() - max(since_s, process.began_s)) / _CRASH_S)
         return process.exits + at_start + process.late_exits(self.now())
 
     def reap(self) -> None:
-        """Ends the processes whose time has come."""
+        """Remove the processes that have finished stopping, or whose lease has run out."""
         for task_id, process in [*self.processes.items()]:
             if process.ends_s <= self.now() or (process.lease and not self.may_run(task_id)):
                 del self.processes[task_id]
@@ -118,7 +120,7 @@ class Machine:
         return self.allowed.get(task_id, 0.0) > self.now() + STOP_S
 
     def responder(self, process: Process) -> Process:
-        """The process that a connection to the port of `process` reaches: the oldest that has that port."""
+        """Return the process that answers on the port of `process`. If several use that port, it is the oldest."""
         return next(each for each in self.processes.values() if each.port == process.port) if process.port else process
 
     def passes_proxy(self, process: Process) -> bool:
@@ -127,21 +129,21 @@ class Machine:
         return responder.healthy_since_s(self.now()) <= self.now() and responder.kind != "agent-only"
 
     def serving(self, service: str, *, staying: bool = False) -> int:
-        """The number of good processes of a service that respond here; `staying`: without those that are ending."""
+        """Count the healthy processes of a service on this host. With `staying`, omit those that are being stopped."""
         until_s = _NEVER if staying else self.now()
         good = [each for each in self.processes.values() if each.service == service and each.kind == "good"]
         return sum(self.responder(each) is each and self.passes_proxy(each) and each.ends_s >= until_s for each in good)
 
 
 def with_proxy_report(machines: Iterable[Machine], status: HostStatus) -> HostStatus:
-    """The status of a host whose HAProxy checks every instance."""
+    """Return `status` with the results of HAProxy's health checks of all instances added."""
     results = {key: each.passes_proxy(process) for each in machines for key, process in each.processes.items()}
     down = {key: "status 400" for key, passes in results.items() if not passes}
     return msgspec.structs.replace(status, proxy=ProxyStatus(tuple(sorted(results.keys() - down.keys())), down))
 
 
 class SimRunner:
-    """As `kvfleet.process.runner.Runner`, for a simulated machine."""
+    """A stand-in for `kvfleet.process.runner.Runner` that runs instances on a simulated machine."""
 
     def __init__(self, machine: Machine, directory: Path) -> None:
         self.problems: dict[str, str] = {}

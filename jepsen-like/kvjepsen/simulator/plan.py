@@ -35,10 +35,12 @@ class Fault(NamedTuple):
 
 
 class Operation(NamedTuple):
-    """A client's request, `pause_s` after its previous one. `condition` names a rule, see kvjepsen.simulator.clients.
+    """One planned client request, sent `pause_s` seconds after the client's previous one.
 
-    `repeat_at` is a node to which the same request is sent once more, under the same idempotency key, regardless of the
-    outcome. `staleness_s`: how stale a read at level ONE may be. `ttl_s`: how long a put lasts, None for ever.
+    - `condition`: the kind of precondition of a write, or a variant of a stream or queue operation.
+    - `repeat_at`: a node that gets the same request again under the same idempotency key, whatever the outcome.
+    - `staleness_s`: the staleness bound of a read at level ONE.
+    - `ttl_s`: the time to live of a put, or None.
     """
 
     pause_s: float
@@ -55,9 +57,11 @@ class Operation(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """The complete plan of a run. `tight`: the replication limits are so small that they are hit constantly. The first
-    `sessions` clients number their writes and retry those with an unknown outcome. `expiry`: keys and leases are
-    written and watched until they expire (`kvjepsen.simulator.expiry`).
+    """The complete plan of a simulated run: nodes, faults and client operations.
+
+    - `tight`: lower the replication limits so far that they are reached constantly.
+    - `sessions`: the number of clients that use a session, and so retry writes with an unknown outcome.
+    - `expiry`: also check that keys and leases expire on time (`kvjepsen.simulator.expiry`).
     """
 
     seed: int
@@ -140,14 +144,17 @@ def make_schedule(
     queues: bool = True,
     expiry: bool = True,
 ) -> Schedule:
-    """The plan of `seed`: faults begin within `seconds`, each client has so many operations.
+    """Generate the plan for `seed`. Faults start within `seconds`, and each client sends `operations` requests.
 
-    `members`: in a third of the plans, members are added, removed and replaced too. `ttls`: in a third of them, some
-    puts last for a time only. `copies`: in a quarter of those without changes of members, a data directory is put back
-    from a copy, or runs twice. `events`: in a third of them, further clients share a stream. `timing`: in
-    some, clocks are set far off, and in some, disks or links are slow. `queues`: in a third, further clients push and
-    pop jobs. `expiry`: in a third of those without copies, times to live are checked, and the cluster may be down for
-    seconds. All the rest of a plan is the same without them.
+    Each flag enables a feature in a share of the plans, and leaves the rest of the plan unchanged:
+
+    - `members`: members are added, removed and replaced (a third of the plans).
+    - `ttls`: some puts have a time to live (a third).
+    - `copies`: a data directory is restored from a copy, or runs twice (a quarter of those without membership changes).
+    - `events`: more clients share an event stream (a third).
+    - `timing`: wall clocks are set far off, or disks or links are slow.
+    - `queues`: more clients push and pop jobs (a third).
+    - `expiry`: expiry is checked, and the whole cluster may be down for seconds (a third of those without copies).
     """
     rng = random.Random(f"{seed} schedule")
     nodes = tuple(f"n{number + 1}" for number in range(rng.choice((3, 3, 3, 5))))
@@ -252,7 +259,7 @@ def _draw_stream_clients(
 def _draw_queue_clients(
     rng: random.Random, nodes: tuple[str, ...], pace_s: float, operations: int
 ) -> tuple[tuple[Operation, ...], ...]:
-    """A producer, and workers: some die or reset their connection before they have their job."""
+    """Draw the plans of one job producer and some workers. Some workers die or disconnect before a job reaches them."""
     if rng.random() > 0.35:
         return ()
 

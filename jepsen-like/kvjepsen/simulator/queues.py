@@ -34,7 +34,7 @@ _GRACE_S: Final = 0.5
 
 
 class QueueCall(NamedTuple):
-    """One finished request, as the trace shows it; `revision` is the hand-out of a pop."""
+    """One finished queue request, for the trace. For a pop, `revision` identifies the delivery of the job."""
 
     kind: str
     job: bytes
@@ -54,7 +54,7 @@ class _Services:
 
 
 class QueueWorkload:
-    """The requests to the queues in one run, and the checks on them."""
+    """The simulated clients that push and pop jobs, and the checks of their results."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -69,7 +69,7 @@ class QueueWorkload:
         return sum(push.outcome == "ok" for push in self._pushes)
 
     def on_log_loss(self) -> None:
-        """The cluster has just lost the end of its log."""
+        """Note that the cluster has lost committed entries, which disables the checks of individual requests."""
         self._log_was_lost = True
 
     async def operate(self, operation: Operation, job: bytes) -> QueueCall:
@@ -104,7 +104,9 @@ class QueueWorkload:
         return self._services_of(node).writer.write((), run, auth_revision=0, timeout_s=operation.timeout_s)
 
     async def _push(self, node: SimNode, operation: Operation, job: bytes) -> None:
-        """Push a job with a job library's bookkeeping, so that every type is replicated, expired and snapshotted."""
+        """Push a job, and also update a hash and an expiring set as job libraries do, so that all data types are
+        exercised.
+        """
         run: list[Step] = [
             (steps.HASH_SET, (b"details",), (job, bytes(operation.size)), 0),
             (steps.SET_ADD, (b"recent",), (job,)),
@@ -139,7 +141,7 @@ class QueueWorkload:
         return result
 
     def check(self, committed: Iterable[Entry]) -> None:
-        """Check the rules against the committed log. Raises Violation."""
+        """Check against the committed log that no job was lost or duplicated. Raises Violation."""
         if not self._pushes:
             return
         machine, present, left = Machine(), set[bytes](), set[bytes]()
@@ -177,7 +179,9 @@ def _released_handouts(ops: Sequence[Op]) -> list[int]:
 
 
 def _stored_jobs(machine: Machine, index: int) -> set[bytes]:
-    """The jobs in all queues and hand-outs. Raises Violation if one is in two places."""
+    """Return the jobs that are queued, or delivered but not yet confirmed. Raises Violation if a
+    job is stored twice.
+    """
     collections = machine.collections
     queues = (collections.get(name) for _, names in _QUEUES.values() for name in names)
     parts = [part for queue in queues if queue is not None for part in queue.flat()]

@@ -71,7 +71,10 @@ def _tight_bounds() -> Iterator[None]:
 
 
 def _expiry_limits(schedule: Schedule) -> AbstractContextManager[Any]:
-    """Wall clocks that are wrong while a downtime is credited may end keys early, so it is not credited then."""
+    """Lower the limits of expiry, so that a short run has long leases and subtracts downtime from deadlines.
+
+    Downtime is not subtracted in runs with wrong wall clocks, where that may legitimately expire keys early.
+    """
     wrong_clocks = any(fault.kind in (SET_CLOCK, "clock-jump") for fault in schedule.faults)
     delay_ms = limits.DOWNTIME_CREDIT_DELAY_MS if wrong_clocks else CREDIT_DELAY_MS
     return mock.patch.multiple(limits, LONG_LEASE_MS=LONG_LEASE_MS, DOWNTIME_CREDIT_DELAY_MS=delay_ms)
@@ -93,7 +96,7 @@ class Result:
 
 
 class Run:
-    """One run. `trace` receives human-readable lines; without it only the hash is kept."""
+    """One simulated run of a plan. If `trace` is given, it receives a readable line for every event."""
 
     CLUSTER: ClassVar[type[SimCluster]] = SimCluster
 
@@ -194,13 +197,16 @@ class Run:
             raise NotRecovered(f"the nodes hold digest {digest:x} at {index}, the log gives {machine.digest:x}")
 
     def _voters(self) -> tuple[str, ...]:
-        """The voters according to the leader. A removed node may not know of its removal, and guarantees nothing."""
+        """Return the voters according to the leader, because a removed node may still list itself."""
         leader = self.cluster.leader()
         node = None if leader is None else self.cluster.node(leader)
         return () if node is None else node.engine.configuration.voters
 
     def _reliable_voters(self) -> tuple[str, ...]:
-        """The voters bound by level ALL: those whose data directory was neither restored nor duplicated."""
+        """Return the voters that must have applied every write at level ALL.
+
+        Voters whose data directory was restored from a copy, or duplicated, are exempt.
+        """
         unreliable = {rollback.node for rollback in self.faults.rollbacks} | self.cluster.twins.keys()
         return tuple(name for name in self._voters() if name not in unreliable)
 
@@ -221,7 +227,10 @@ class Run:
     # -- the end
 
     async def _wait_stable_membership(self, until_s: float) -> tuple[str, ...]:
-        """Wait for a stable membership and return the voters. Removes only members whose lost disk is unreplaced."""
+        """Wait until no membership change is pending, and return the voters.
+
+        Members that lost their disk or diverged, and were not replaced, are removed first.
+        """
         cluster = self.cluster
         while cluster.time.now < until_s:
             await asyncio.sleep(0.2)
@@ -245,9 +254,7 @@ class Run:
         raise NotRecovered(f"the members are still changing after {HEAL_S_MAX:.0f} s")
 
     def _all_follow(self, voters: tuple[str, ...]) -> bool:
-        """Whether every voter is running and has accepted a leader. `_wait_stable_membership` removes those that have
-        diverged.
-        """
+        """Whether every voter is running and knows a leader."""
         nodes = [self.cluster.node(name) for name in voters]
         return all(node is not None and node.engine.leader is not None for node in nodes)
 
@@ -290,9 +297,9 @@ class Run:
 
 
 def run(schedule: Schedule, mutant: str | None = None, trace: Callable[[str], None] | None = None) -> Result:
-    """Execute `schedule`, with the rule that `mutant` names disabled, if given (kvjepsen.mutants.rules).
+    """Execute `schedule`, optionally with the bug named `mutant` (see kvjepsen.mutants.rules).
 
-    Disables logging permanently in this process.
+    This disables logging in the process permanently.
     """
     silence_logs()
     with {**MUTANTS, **TRIGGERS}[mutant]() if mutant else nullcontext():
@@ -375,9 +382,9 @@ def campaign(
     mutant: str | None = None,
     run_seed: Callable[[int], Result] | None = None,
 ) -> Generator[Result, None, None]:
-    """Yield the result of each seed as it completes, in any order if `jobs` > 1.
+    """Simulate many seeds, and yield each result as it completes; in any order if `jobs` is more than 1.
 
-    `run_seed` runs a seed; the default is `simulate`.
+    `run_seed` is the function that simulates one seed. The default is `simulate`.
     """
     run_seed = run_seed or partial(_simulate_with_deferred_gc, members=members, mutant=mutant)
     if jobs == 1:
@@ -433,7 +440,9 @@ _REPORTED_COUNTS: Final = (
 def write_report(
     seed: int, directory: Path, *, members: bool = False, mutant: str | None = None, runs_max: int = 200
 ) -> Path:
-    """Rerun `seed` and write a report: its plan, a shrunk plan that fails in the same way, and the latter's trace."""
+    """Rerun a failing seed, and write a report with its plan, a smaller plan that fails alike, and
+    that plan's trace.
+    """
 
     def verdict(schedule: Schedule) -> str | None:
         return run(schedule, mutant).problem

@@ -17,7 +17,7 @@ PlanRunner = Callable[[Schedule], str | None]
 
 
 def problem_kind(problem: str | None) -> str | None:
-    """The first words of a problem, which identify the violated rule but not the node or entry."""
+    """Return the first words of a violation's message. They identify the kind of violation, without its details."""
     return None if problem is None else " ".join(problem.split()[:3])
 
 
@@ -59,7 +59,7 @@ def _shrink_operations(schedule: Schedule, position: int, fails: Callable[[Sched
 
 
 def _delta_debug(items: Sequence[_T], fails: Callable[[Sequence[_T]], bool]) -> Sequence[_T]:
-    """As few of `items` as still fail: drops halves, quarters, and so on (delta debugging)."""
+    """Return a small subsequence of `items` for which `fails` is still true, by removing ever smaller pieces."""
     if not items or fails(()):
         return ()
     size = (len(items) + 1) // 2

@@ -169,7 +169,10 @@ class _Run:
             self._await_deployment(number, DeploymentStatus.SUCCESS if kind == "good" else DeploymentStatus.FAILED)
 
     def _check_observation_period(self, number: int, share: float, without: int = 0) -> None:
-        """Runs until the middle of the watch of a release."""
+        """Checks that release `number` gets `share` of the requests while it is observed before its promotion.
+
+        The previous release must keep all its instances, and the superseded release `without` must get no requests.
+        """
         good = self._rollout().good
         while (shares := self._rollout().traffic) is None or (shares.candidate, bool(shares.since_ms)) != (
             number,
@@ -214,7 +217,10 @@ class _Run:
                     raise Violation(f"HAProxy on {host} admits {ended[0]!r}, which no instance of the caller has")
 
     def _new_token(self, name: str) -> int:
-        """Deploys a new token and returns the release. The token is not sealed: simulated hosts have no keys."""
+        """Deploys a new bearer token for a service, and returns the release number.
+
+        The token is stored unencrypted, because simulated hosts have no keys.
+        """
         self._tokens.append(token := f"token {len(self._tokens)} of {name}")
         given = {TOKEN: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
         return int(self._request(lambda client: Deployments(client).configure(name, given))[1])
@@ -254,7 +260,7 @@ class _Run:
     # -- shared by all scenarios
 
     def _is_current(self, host: str) -> bool:
-        """Whether the agent of a host follows the store."""
+        """Whether the agent of `host` is up to date with the store, that is, has had no recent fault."""
         return self.hosts.now_s >= self._stale_until_s.get(host, 0.0)
 
     def _request(self, work: Callable[[AsyncClient], Coroutine[Any, Any, Any]]) -> Any:
@@ -364,7 +370,7 @@ def _deployment_resets_replicas() -> Iterator[None]:
 
 
 def _old_instances_end_before_the_shares_move() -> Any:
-    """The old release is replaced while the new one is on trial."""
+    """The old release's instances are replaced while the new release is still being evaluated."""
     return mock.patch.object(Rollout, "on_trial", False)
 
 
@@ -390,12 +396,12 @@ def _firewall_closes_after_start() -> Any:
 
 
 def _flushed_table_not_restored() -> Any:
-    """The firewall's table is loaded only when an instance starts."""
+    """Flushed firewall rules are not restored until the next instance starts."""
     return mock.patch.object(Firewall, "_run", mock.AsyncMock())
 
 
 def _token_expires_early() -> Any:
-    """Only the tokens of the newest and of the last complete release are valid."""
+    """A caller's token is revoked while instances that use it are still running."""
     return mock.patch.object(DeployedServices, "running_releases", return_value=set())
 
 

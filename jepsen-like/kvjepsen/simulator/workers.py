@@ -168,7 +168,7 @@ async def _collect_changes(start: int, received: list[_Change], node: NodeStore)
 
 
 async def _change_auth(change: tuple[Any, ...], node: NodeStore) -> None:
-    """Returns once `node` has applied it."""
+    """Change a user, a role or the auth settings, and wait until `node` has applied the change."""
     await node.view(queries.revision(), timeout_s=_TIMEOUT_S)
     op = commands.auth(*change)
     await node.write(commands.checked(op, node.auth.revision) if node.auth.enabled else op, timeout_s=_TIMEOUT_S)
@@ -197,7 +197,11 @@ _REQUESTS: Final[dict[str, Callable[[Store], Awaitable[object]]]] = {
 
 
 def simulate_workers(seed: int, mutant: str | None = None, trace: Callable[[str], None] | None = None) -> Result:
-    """The run of one seed. No data directory goes back to a copy: a watch might then see changes that are lost."""
+    """Simulate one seed with worker processes.
+
+    The plan never restores a data directory from a copy, because a watch could then deliver changes that are later
+    lost.
+    """
     silence_logs()
     with deferred_gc(), MUTANTS[mutant]() if mutant else nullcontext():
         run = WorkersRun(make_schedule(seed, members=True, copies=False, expiry=False), trace)

@@ -25,7 +25,7 @@ _CAS_ATTEMPTS: Final = 5
 
 
 class Append(Workload):
-    """Five clients on three lists at a time."""
+    """A workload in which five clients append to lists and read them, using three lists at a time."""
 
     name = "append"
     title = "append to lists by compare and set, and read them"

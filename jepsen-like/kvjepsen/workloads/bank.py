@@ -27,7 +27,7 @@ Balances = dict[str, int]
 
 
 class Bank(Workload):
-    """Eight clients, one bank."""
+    """A workload in which eight clients transfer money between accounts and read all balances."""
 
     name = "bank"
     title = "transfers between accounts in transactions; every read shows the same total"

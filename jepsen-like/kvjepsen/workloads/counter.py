@@ -32,7 +32,7 @@ _AMOUNT_MAX: Final = 3
 
 
 class Counters(Workload):
-    """Six clients on two counters at a time per protocol; over HTTP each in a session of its own."""
+    """A workload in which six clients increment and read counters, using two counters at a time per protocol."""
 
     name = "counter"
     title = "retried increments count once; over Redis, INCR without retries"

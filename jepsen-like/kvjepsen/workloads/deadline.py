@@ -28,7 +28,7 @@ _POLL_S: Final = 0.2
 
 
 class ExpiringKeys(Workload):
-    """Eight clients that share the keys not yet seen to expire."""
+    """A workload in which eight clients set keys with a time to live, and read them until they expire."""
 
     name = "deadline"
     title = "keys live for their time to live, and no longer"

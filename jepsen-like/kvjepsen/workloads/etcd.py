@@ -35,7 +35,7 @@ _PREV_KV_PROBABILITY: Final = 0.3
 
 
 class EtcdRegister:
-    """A register over the etcd protocol: conditions are on revisions, in transactions."""
+    """A register client for the etcd protocol. Its compare-and-set is a transaction that compares revisions."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -129,9 +129,9 @@ class EtcdLock:
 
 
 async def watch_changes(client: "EtcdClient", prefix: bytes, start: int) -> AsyncIterator[list[Change]]:
-    """Yield the changes under `prefix` from revision `start`, in whole revisions.
+    """Yield lists of the changes under `prefix`, from revision `start` on. A revision is never split across lists.
 
-    Raises Compacted, KvError, LocalError.
+    Raises Compacted, KvError or LocalError.
     """
     end = prefix_end(prefix) or b"\0"
     create = WatchCreateRequest(key=prefix, range_end=end, start_revision=start + 1)

@@ -48,7 +48,10 @@ _WEBHOOK_DELIVERY_S_MAX: Final = 120.0
 
 
 class Streams(Workload):
-    """Eight clients on two streams at a time, plus one stream that is delivered by webhook."""
+    """A workload in which eight clients publish and consume events, using two streams at a time.
+
+    If the run has a webhook receiver, one more stream is delivered to it.
+    """
 
     name = "events"
     title = "publish events, consume them in a group, and deliver them by webhook"

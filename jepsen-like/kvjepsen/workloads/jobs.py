@@ -19,7 +19,7 @@ _RETURN_S_MAX: Final = 3 * limits.HANDOUT_HOLD_MS / 1_000
 
 
 class Jobs(Workload):
-    """Eight clients, each a producer and a worker, on one queue."""
+    """A workload in which eight clients push jobs to one queue and pop them."""
 
     name = "jobs"
     title = "push jobs to a list, and take them with blocking pops"
@@ -56,7 +56,7 @@ class Jobs(Workload):
         return popped == [None]
 
     async def run_final_reads(self) -> None:
-        """Drain the queue, and wait for jobs that are still handed out."""
+        """Pop all remaining jobs, including those that return to the queue because their worker never received them."""
         context, loop = self.context, asyncio.get_running_loop()
         node = next(iter(context.nodes))
         async with (

@@ -39,7 +39,7 @@ class _LeasedKey:
 
 
 class LeasedKeys(Workload):
-    """Eight clients, each with one key at a time."""
+    """A workload in which each of eight clients keeps a leased key alive for a while, then lets it expire."""
 
     name = "lease"
     title = "keys persist while their leases are kept alive, and expire afterwards"

@@ -28,10 +28,9 @@ _STALENESS_MS: Final = (500, 2_000)
 
 
 class Levels(Workload):
-    """Eight clients.
+    """A workload in which eight clients read and write at all three consistency levels.
 
-    Each key is written at one level and read at all levels. A write at ONE or ALL is immediately followed by a read on
-    another node at the opposite level.
+    Each key is written at one level only. After a write at ONE, another node is read at ALL, and the reverse.
     """
 
     name = "levels"

@@ -26,7 +26,7 @@ _PAUSE_S_MAX: Final = 0.3
 
 
 class Locks(Workload):
-    """Eight clients, two locks and their counters."""
+    """A workload in which eight clients compete for two locks, each of which protects a counter."""
 
     name = "lock"
     title = "lock holders increment a counter; former holders are fenced off"

@@ -21,7 +21,7 @@ _SHARDS: Final = 12
 
 
 class Mixed(Workload):
-    """Four clients. Keys are grouped into shards, and each import or range read covers a whole shard."""
+    """A workload in which four clients write, delete and range-read groups of keys, called shards."""
 
     name = "mixed"
     title = "imports, deletes and range reads"

@@ -31,7 +31,10 @@ class NothingWritten(CannotConnect):
 
 
 class RedisRegister:
-    """A register over the Redis protocol: GET, SET and DEL; cas by SET NX or WATCH and EXEC. It has no revisions."""
+    """A register client for the Redis protocol, which reports no revisions.
+
+    It uses GET, SET and DEL. Its compare-and-set uses SET NX, or WATCH and EXEC.
+    """
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker

@@ -32,7 +32,10 @@ _AT_ONE_SHARE: Final = 0.2
 
 
 class Register(Workload):
-    """Eight clients on three keys at a time; at most 200 operations a key. All protocols use the same keys."""
+    """A workload in which eight clients read, write, compare-and-set and delete three keys at a time.
+
+    A key is retired after 200 operations. All protocols use the same keys.
+    """
 
     name = "register"
     title = "read, write, compare and set, delete, create"
@@ -88,7 +91,7 @@ def _register_for(worker: Worker) -> RegisterClient:
 
 
 class HttpRegister:
-    """A register over HTTP, using the client library. Its cas compares revisions."""
+    """A register client for the HTTP API. Its compare-and-set compares revisions."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker

@@ -20,7 +20,7 @@ _PAUSE_S: Final = 0.1
 
 
 class Roles(Workload):
-    """Four clients. A user's requests and the changes to its role use different connections."""
+    """A workload in which each of four clients grants and revokes a user's role, and sends requests as that user."""
 
     name = "roles"
     title = "no request is served under a role that has been revoked"

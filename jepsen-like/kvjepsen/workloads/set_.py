@@ -24,7 +24,7 @@ _OPS_PER_SET: Final = 250
 
 
 class Sets(Workload):
-    """Six clients on two sets at a time."""
+    """A workload in which six clients add elements to sets and read them, using two sets at a time."""
 
     name = "set"
     title = "add elements, and read all of them by range"

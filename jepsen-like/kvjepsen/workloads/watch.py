@@ -42,7 +42,7 @@ _EVENTS_PER_LINE: Final = 1_000
 
 @dataclass
 class _Watcher:
-    """A watcher, its endpoints and its events. `received` has all events below revision `start`."""
+    """One watcher and the events that it has received. It resumes at revision `start` after an interruption."""
 
     name: str
     endpoints: Sequence[str]
@@ -108,7 +108,7 @@ class _EtcdWatcher(_Watcher):
 
 
 class Watchers(Workload):
-    """Six clients that change keys, and the watchers."""
+    """A workload in which six clients change keys, while watchers on every node record the events."""
 
     name = "watch"
     title = "every change is delivered to every watcher once, in order, over all failures"

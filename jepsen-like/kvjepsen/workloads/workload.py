@@ -178,7 +178,10 @@ class Worker:
         to_value: Callable[[Any], Any] | None = None,
         **more: Any,
     ) -> None:
-        """A write whose response has no revision. `to_value` extracts the value to record; by default it is `value`."""
+        """Run and record a write whose response has no revision.
+
+        The history records `to_value(response)` as the result, or `value` if no such function is given.
+        """
         invocation = self._invoke(f, key, value, **more)
         response = await self._send(invocation, send)
         if self.succeeded:
@@ -375,7 +378,9 @@ class Workload(ABC):
         raise NotImplementedError
 
     def redis_keys(self) -> Iterable[str]:
-        """Return the keys that can be read back unchanged over the Redis protocol."""
+        """Return the keys for the final reads over the Redis protocol. By default these are all
+        keys of the workload.
+        """
         return self.keys()
 
     def history_value(self, record: Record) -> Any:
@@ -439,7 +444,10 @@ LINEARIZABILITY_GUARANTEE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinearizabilityResult(Result):
-    """`undecided`: keys whose check exceeded the bounds. UNKNOWN with no such keys means there was nothing to check."""
+    """The result of a run's linearizability check. `undecided` counts the keys whose search exceeded its bounds.
+
+    If the verdict is UNKNOWN although `undecided` is 0, there was nothing to check.
+    """
 
     keys: int
     ops: int
@@ -474,7 +482,10 @@ def _has_required_call(history: History) -> bool:
 
 
 class ReadResult(NamedTuple):
-    """The result of a read. For an absent key, `value` is None and `revision` 0. Without revisions, it is None."""
+    """The value and revision that a read returned. An absent key has the value None and the revision 0.
+
+    `revision` is None if the protocol reports no revisions.
+    """
 
     value: Any
     revision: int | None = None
@@ -491,4 +502,4 @@ class RegisterClient(Protocol):
     async def delete(self, key: str, level: LevelName) -> None: ...
 
     async def cas(self, key: str, seen: ReadResult, new: int, level: LevelName) -> None:
-        """Write `new` if the key is unchanged since `seen` was read."""
+        """Write `new` if the key has not changed since the read that returned `seen`."""
