@@ -1,6 +1,6 @@
 """Celery and RQ on three kvstore nodes, and on Redis with `appendfsync always` and one replica, in alternating runs.
 
-    python -m tests.bench.jobs DIR [--rounds 5] [--jobs 500] [--waiting 100000]
+    python -m tests.bench.jobs DIR [--rounds 5] [--jobs 300] [--waiting 100000]
 
 The libraries are installed into DIR if they are missing. In each run one producer enqueues empty jobs, and then one
 worker runs them. Memory is measured once: the growth of the leader, or of Redis's master, when copies of a job are
@@ -122,7 +122,7 @@ def main() -> None:
     parser.add_argument("libraries", type=Path, metavar="DIR")
     # Each run takes one of Redis's 16 databases.
     parser.add_argument("--rounds", type=int, default=5, choices=range(1, 7))
-    parser.add_argument("--jobs", type=int, default=500)
+    parser.add_argument("--jobs", type=int, default=300)
     parser.add_argument("--waiting", type=int, default=100_000, help="jobs whose memory is measured; 0 for none")
     markdown.add_page_option(parser)
     options = parser.parse_args()
