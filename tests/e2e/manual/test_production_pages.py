@@ -188,7 +188,9 @@ def bring_majority_back(hosts: Site) -> None:
 
 def replace_disk_and_host(hosts: Site) -> None:
     same_host, other_host = commands("runbooks/lost-disk")
-    hosts.hosts["kv2"].shell("systemctl kill --signal=KILL kvstore@kv2; rm -r /var/lib/kvstore/kv2")
+    stop(hosts, "kv2")
+    hosts.hosts["kv2"].shell("rm -r /var/lib/kvstore/kv2")
+    wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR, code=None)[0])
     follow(hosts, same_host)
     hosts.hosts["kv2"].destroy()
     hosts.type("kv --timeout 60 put shop/size large")
