@@ -18,13 +18,13 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal
 
-from kvcluster.topology import PROXIES, Topology, socket_path
+from kvcluster.topology import PROXIES_PROCESS, Topology, socket_path
 from kvstore.errors import LocalError
 
 Pair = tuple[str, str]
 """Source and target of a directed link."""
 
-_SEPARATOR: Final = "|"
+_GROUP_SEPARATOR: Final = "|"
 
 
 class BadPartition(LocalError):
@@ -35,7 +35,7 @@ class BadPartition(LocalError):
 
 def parse_groups(text: str, resolve: Callable[[str], str] = lambda name: name) -> list[list[str]]:
     """Parse the groups in `text`. `resolve` maps each word to a node name, or raises. Raises BadPartition."""
-    groups = [[word.strip() for word in part.split(",")] for part in text.split(_SEPARATOR)]
+    groups = [[word.strip() for word in part.split(",")] for part in text.split(_GROUP_SEPARATOR)]
     if len(groups) < 2 or not all(all(group) for group in groups):
         raise BadPartition(f"{text!r} does not name two groups of nodes; expected something like 'n1,n2|n3'")
     resolved = [[resolve(word) for word in group] for group in groups]
@@ -58,7 +58,7 @@ def cut_pairs(groups: Sequence[Sequence[str]], *, one_way: bool = False) -> list
     ]
 
 
-_RESPONSE_S_MAX: Final = 10.0
+_RESPONSE_TIMEOUT_S: Final = 10.0
 
 
 class NoProxies(LocalError):
@@ -147,8 +147,8 @@ def _send_command(
 
 def _exchange(topology: Topology, command: dict[str, Any]) -> dict[str, Any]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-        connection.settimeout(_RESPONSE_S_MAX)
-        with socket_path(topology.home(PROXIES)) as path:
+        connection.settimeout(_RESPONSE_TIMEOUT_S)
+        with socket_path(topology.home(PROXIES_PROCESS)) as path:
             connection.connect(path)
         connection.sendall(json.dumps(command).encode() + b"\n")
         with connection.makefile("rb") as responses:

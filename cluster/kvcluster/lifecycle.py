@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from kvcluster.supervisor import NO_ENV, PROGRAM, START_S_DEFAULT, Cluster, NodeEnded, Progress
+from kvcluster.supervisor import NO_ENV, PROGRAM, START_TIMEOUT_S, Cluster, NodeExited, Progress
 from kvcluster.topology import (
-    CLIENT,
+    CLIENT_CERT_NAME,
     FILE_NAME,
     BadClusterDirectory,
     Certificates,
@@ -24,7 +24,7 @@ _START_ATTEMPTS: Final = 3
 def bring_up(
     directory: Path,
     nodes: int | None = None,
-    timeout_s: float = START_S_DEFAULT,
+    timeout_s: float = START_TIMEOUT_S,
     progress: Progress = lambda line: None,
     env: Mapping[str, str] = NO_ENV,
     *,
@@ -38,7 +38,7 @@ def bring_up(
 
     `nodes` is the size of a new cluster (3 if None); for an existing one it must match or be None. A new cluster gets
     link proxies with `proxy`, listeners for `redis` and `etcd`, and a CA and certificates with `tls`; these cannot be
-    added later. `env` has the nodes' settings as variables; for `program` see Cluster. Raises NotReady, NodeEnded,
+    added later. `env` has the nodes' settings as variables; for `program` see Cluster. Raises NotReady, NodeExited,
     BadClusterDirectory, CertError; processes that were started keep running.
     """
     directory.mkdir(parents=True, exist_ok=True)
@@ -48,8 +48,8 @@ def bring_up(
         )
         try:
             cluster.up(timeout_s)
-        except NodeEnded as error:
-            stolen = _stolen_port(cluster, error.name) if created else None
+        except NodeExited as error:
+            stolen = _port_taken_by_other(cluster, error.name) if created else None
             if stolen is None:
                 raise
             progress(f"port {stolen} was taken before {error.name} could listen on it; trying others")
@@ -132,10 +132,10 @@ def _make_certificates(tls: Certificates, names: list[str]) -> None:
     authority.make_ca(tls.directory, force=True)
     for name in names:
         authority.make_node(tls.directory, name, force=True)
-    authority.make_client(tls.directory, CLIENT, force=True)
+    authority.make_client(tls.directory, CLIENT_CERT_NAME, force=True)
 
 
-def _stolen_port(cluster: Cluster, name: str) -> int | None:
+def _port_taken_by_other(cluster: Cluster, name: str) -> int | None:
     """A port of the dead process `name` that another program holds, or None."""
     return next((port for port in cluster.topology.ports(name) if not port_is_free(port)), None)
 

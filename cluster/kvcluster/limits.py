@@ -6,5 +6,5 @@ from typing import Final
 LINK_BUFFER_BYTES_MAX: Final = 8 << 20
 LINK_DELAY_MS_MAX: Final = 60_000
 # On a throttled link, connections take turns of this many bytes. A late timer is compensated for up to this time.
-LINK_TURN_BYTES: Final = 32 << 10
+LINK_THROTTLE_CHUNK_BYTES: Final = 32 << 10
 LINK_BURST_S_MAX: Final = 0.02

@@ -267,7 +267,7 @@ class _Flow:
 
     def _reserve(self, now: float) -> None:
         due, data = self._chunks.popleft()
-        head, rest = data[: limits.LINK_TURN_BYTES], data[limits.LINK_TURN_BYTES :]
+        head, rest = data[: limits.LINK_THROTTLE_CHUNK_BYTES], data[limits.LINK_THROTTLE_CHUNK_BYTES :]
         if rest:
             self._chunks.appendleft((due, rest))
         self._chunks.appendleft((max(due, self._link.reserve(len(head), now)), head))

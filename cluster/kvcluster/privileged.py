@@ -13,7 +13,7 @@ from kvstore.errors import LocalError
 # Much longer than a run, so that only synced data reaches the image, unless the kernel needs the memory.
 _MOUNT_OPTIONS: Final = "loop,noatime,commit=600"
 
-_BUSY_S_MAX: Final = 10.0
+_UNMOUNT_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.05
 
 
@@ -23,7 +23,7 @@ class MountFailed(LocalError):
     exit_code = 4
 
 
-class Image:
+class DiskImage:
     """An ext4 file system of `size` bytes in the file `path`, for simulating a power loss.
 
     Data that was written but not synced is in the page cache of the mounted file system, and at most partly in the
@@ -48,7 +48,7 @@ class Image:
         """Unmount, retrying while busy: a killed process's files are closed shortly after its exit.
         Raises MountFailed.
         """
-        deadline = time.monotonic() + _BUSY_S_MAX
+        deadline = time.monotonic() + _UNMOUNT_TIMEOUT_S
         while True:
             try:
                 _run("umount", str(mount_point))
@@ -58,10 +58,10 @@ class Image:
                     raise
                 time.sleep(_POLL_S)
 
-    def copy(self, path: Path) -> "Image":
+    def copy(self, path: Path) -> "DiskImage":
         """Copy the current content of the disk to a new image."""
         _run("cp", "--sparse=always", str(self.path), str(path))
-        return Image(path, self._size)
+        return DiskImage(path, self._size)
 
     def remove(self) -> None:
         """Delete the file."""
@@ -85,14 +85,14 @@ def _run(*command: str) -> None:
         raise MountFailed(f"{command[0]}: {result.stderr.strip() or f'status {result.returncode}'}")
 
 
-class PacketsFailed(LocalError):
+class NftFailed(LocalError):
     """An nft command failed."""
 
     exit_code = 4
 
 
-class Loss:
-    """Packet loss: between `begin` and `end`, drops `percent` of the loopback packets to and from `ports`. Each
+class PacketLoss:
+    """Packet loss: between `start` and `stop`, drops `percent` of the loopback packets to and from `ports`. Each
     process uses its own nftables table.
     """
 
@@ -102,8 +102,8 @@ class Loss:
         chance = f"numgen random mod 100 < {percent} " if percent < 100 else ""
         self._drop = f"{chance}counter drop"
 
-    def begin(self) -> None:
-        """Start dropping packets. Raises PacketsFailed."""
+    def start(self) -> None:
+        """Start dropping packets. Raises NftFailed."""
         table = self._table
         rules = [f"add table inet {table}", f"add chain inet {table} out {{ type filter hook output priority 0; }}"]
         rules += [
@@ -112,8 +112,8 @@ class Loss:
         ]
         _nft("-f", "-", rules="\n".join(rules) + "\n")
 
-    def end(self) -> int:
-        """Stop dropping packets, and return how many were dropped, from the rules' counters. Raises PacketsFailed."""
+    def stop(self) -> int:
+        """Stop dropping packets, and return how many were dropped, from the rules' counters. Raises NftFailed."""
         words = _nft("list", "table", "inet", self._table).split()
         _nft("delete", "table", "inet", self._table)
         return sum(int(words[at + 1]) for at, word in enumerate(words[:-1]) if word == "packets")
@@ -122,5 +122,5 @@ class Loss:
 def _nft(*words: str, rules: str = "") -> str:
     result = subprocess.run(["nft", *words], input=rules, capture_output=True, text=True)
     if result.returncode != 0:
-        raise PacketsFailed(f"nft failed: {result.stderr.strip()}")
+        raise NftFailed(f"nft failed: {result.stderr.strip()}")
     return result.stdout

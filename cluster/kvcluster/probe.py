@@ -9,7 +9,7 @@ from kvcluster.topology import HOST, NodeSpec
 from kvstore.client import Tls
 from kvstore.errors import LocalError
 
-PROBE_S: Final = 1.0
+PROBE_TIMEOUT_S: Final = 1.0
 
 
 def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
@@ -19,7 +19,7 @@ def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
     status, body = _get(node, "/readyz")
     if status == 200:
         view = cluster_view(node)
-        member = own_member(view) if view is not None and "members" in view else None
+        member = own_member_entry(view) if view is not None and "members" in view else None
         if member is not None and member["peer"] not in addresses:
             return f"does not own {node.http}: that port belongs to the node at {member['peer']}"
         return None
@@ -50,7 +50,7 @@ def metric(node: NodeSpec, name: str) -> float | None:
     return next((float(line.rpartition(" ")[2]) for line in lines if line.rpartition(" ")[0] == name), None)
 
 
-def own_member(view: dict[str, Any] | None) -> dict[str, Any] | None:
+def own_member_entry(view: dict[str, Any] | None) -> dict[str, Any] | None:
     """The entry of the responding node in its own `view`."""
     if view is None:
         return None
@@ -59,11 +59,11 @@ def own_member(view: dict[str, Any] | None) -> dict[str, Any] | None:
 
 
 def _get(node: NodeSpec, path: str) -> tuple[int, bytes]:
-    connection = http.client.HTTPConnection(HOST, node.http_port, timeout=PROBE_S)
+    connection = http.client.HTTPConnection(HOST, node.http_port, timeout=PROBE_TIMEOUT_S)
     try:
         if node.tls is not None:
             context = Tls(str(node.tls.ca), *map(str, node.tls.client)).context()
-            connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=PROBE_S, context=context)
+            connection = http.client.HTTPSConnection(HOST, node.http_port, timeout=PROBE_TIMEOUT_S, context=context)
         connection.request("GET", path)
         response = connection.getresponse()
         return response.status, response.read()

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from kvcluster import limits
 from kvcluster.link import Link
-from kvcluster.topology import HOST, PROXIES, Topology, socket_path
+from kvcluster.topology import HOST, PROXIES_PROCESS, Topology, socket_path
 from kvstore.errors import LocalError
 
 _LINE_BYTES_MAX: Final = 1 << 20
@@ -114,7 +114,7 @@ class Proxies:
 async def run(directory: Path) -> None:
     """Serve the links of the cluster in `directory` until SIGTERM or SIGINT. Raises OSError, BadClusterDirectory."""
     topology = Topology.load(directory)
-    home = topology.home(PROXIES)
+    home = topology.home(PROXIES_PROCESS)
     home.mkdir(parents=True, exist_ok=True)
     stopped, loop = asyncio.Event(), asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):

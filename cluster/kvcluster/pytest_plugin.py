@@ -19,13 +19,13 @@ import pytest
 
 import kvstore.installation  # noqa: F401
 from kvcluster.lifecycle import bring_up
-from kvcluster.supervisor import NO_ENV, PROGRAM, START_S_DEFAULT, Cluster
+from kvcluster.supervisor import NO_ENV, PROGRAM, START_TIMEOUT_S, Cluster
 from kvcluster.topology import FILE_NAME
 
 if TYPE_CHECKING:
     from kvstore.testing import InProcessStore
 
-_FAILED = pytest.StashKey[bool]()
+_TEST_FAILED_KEY = pytest.StashKey[bool]()
 
 
 class ClusterFactory(Protocol):
@@ -53,7 +53,7 @@ class ClusterFactory(Protocol):
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Record that the test failed, so that the fixture shows the nodes' logs."""
     report = yield
-    item.stash[_FAILED] = item.stash.get(_FAILED, False) or report.failed
+    item.stash[_TEST_FAILED_KEY] = item.stash.get(_TEST_FAILED_KEY, False) or report.failed
     return report
 
 
@@ -71,7 +71,7 @@ def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
 @pytest.fixture
 def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterFactory]:
     """A function that starts clusters. After the test they are killed; their files are kept only if it has failed."""
-    with _cluster_factory(tmp_path, lambda: request.node.stash.get(_FAILED, False)) as start:
+    with _cluster_factory(tmp_path, lambda: request.node.stash.get(_TEST_FAILED_KEY, False)) as start:
         yield start
 
 
@@ -92,7 +92,7 @@ def _cluster_factory(parent: Path, failed: Callable[[], bool]) -> Iterator[Clust
         nodes: int = 3,
         *,
         env: Mapping[str, str] = NO_ENV,
-        timeout_s: float = START_S_DEFAULT,
+        timeout_s: float = START_TIMEOUT_S,
         proxy: bool = False,
         redis: bool = False,
         etcd: bool = False,

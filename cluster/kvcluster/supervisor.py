@@ -1,6 +1,6 @@
 """The supervisor of a cluster directory: it starts, kills, pauses, resumes, restarts and stops the nodes.
 
-The link proxies, if any, are one more process, called PROXIES, which starts with the first node.
+The link proxies, if any, are one more process, called PROXIES_PROCESS, which starts with the first node.
 
 A node is `kv serve` in its own session, so it outlives its parent and does not receive the parent's Ctrl-C. Every call
 rereads the recorded processes, so several programs can manage one directory, also concurrently. Calls that start or
@@ -21,7 +21,7 @@ from typing import Any, Final, Literal
 
 from kvcluster import faults, probe, processes
 from kvcluster.processes import Process, State
-from kvcluster.topology import LOG, PROXIES, Topology, lock_directory, port_is_free
+from kvcluster.topology import LOG_FILE, PROXIES_PROCESS, Topology, lock_directory, port_is_free
 from kvstore.client import Tls
 from kvstore.config import SETTINGS
 from kvstore.errors import LocalError
@@ -29,12 +29,12 @@ from kvstore.util.atomic_file import write_atomically
 
 PROGRAM: Final = "kvcli"
 NO_ENV: Final[Mapping[str, str]] = {}
-START_S_DEFAULT: Final = 30.0
-STOP_S_MAX: Final = 10.0
-LEADER_S_DEFAULT: Final = 10.0
+START_TIMEOUT_S: Final = 30.0
+STOP_TIMEOUT_S: Final = 10.0
+LEADER_TIMEOUT_S: Final = 10.0
 
 _POLL_S: Final = 0.02
-_PORT_S_MAX: Final = 2.0
+_PORT_FREE_TIMEOUT_S: Final = 2.0
 _LOG_TAIL_BYTES: Final = 2_000
 _EXIT_CORRUPT: Final = 7
 _PACKAGES: Final = ("kvstore", "kvcli", "kvcluster")
@@ -49,7 +49,7 @@ class NotReady(LocalError):
     exit_code = 4
 
 
-class NodeEnded(NotReady):
+class NodeExited(NotReady):
     """The node `name` exited instead of becoming ready."""
 
     def __init__(self, name: str, message: str) -> None:
@@ -57,13 +57,13 @@ class NodeEnded(NotReady):
         self.name = name
 
 
-class NodeCorrupt(NodeEnded):
+class NodeCorrupt(NodeExited):
     """A node refused to start because one of its files is damaged."""
 
     exit_code = 7
 
 
-class PortTaken(NodeEnded):
+class PortTaken(NodeExited):
     """Another program listens on a node's port."""
 
 
@@ -116,7 +116,7 @@ class Cluster:
 
     def process(self, name: str) -> Process | None:
         """The process recorded for `name`, alive or not."""
-        if name != PROXIES:
+        if name != PROXIES_PROCESS:
             self.topology.node(name)
         try:
             return Process(*json.loads(self.topology.pid_path(name).read_text()))
@@ -147,7 +147,7 @@ class Cluster:
         views = self.views()
         description = self._describe(views)
         for node in description["nodes"]:
-            member = probe.own_member(views.get(node["name"]))
+            member = probe.own_member_entry(views.get(node["name"]))
             node["state"] = self.condition(node["name"])
             node["role"] = None if member is None else member["role"]
         if self.topology.links:
@@ -162,7 +162,7 @@ class Cluster:
         views = [view for view in self.views().values() if view is not None and view["leader"] is not None]
         return max(views, key=lambda view: int(view["term"]))["leader"] if views else None
 
-    def wait_leader(self, timeout_s: float = LEADER_S_DEFAULT) -> str:
+    def wait_leader(self, timeout_s: float = LEADER_TIMEOUT_S) -> str:
         """Like `leader`, but waits for an election in progress. Raises NotReady at the deadline, or at once if too few
         nodes run to elect a leader.
         """
@@ -186,8 +186,8 @@ class Cluster:
 
     # -- actions
 
-    def up(self, timeout_s: float = START_S_DEFAULT) -> None:
-        """Start or resume every node that is not running and wait until all are ready. Raises NotReady, NodeEnded."""
+    def up(self, timeout_s: float = START_TIMEOUT_S) -> None:
+        """Start or resume every node that is not running and wait until all are ready. Raises NotReady, NodeExited."""
         with lock_directory(self.topology.directory):
             running = [name for name in self.topology.names if self.state(name) == "running"]
             if running == self.topology.names:
@@ -209,7 +209,7 @@ class Cluster:
         process = self.process(name)
         if process is None or not processes.send(process, signal.SIGKILL):
             return False
-        if not processes.wait_dead(process, STOP_S_MAX):
+        if not processes.wait_dead(process, STOP_TIMEOUT_S):
             raise NotReady(f"{name} (pid {process.pid}) does not die: it hangs in the kernel")
         self.state(name)
         return True
@@ -222,8 +222,8 @@ class Cluster:
         """Send SIGCONT to a node. False if it was not paused."""
         return self.state(name) == "paused" and self._signal_and_wait(name, signal.SIGCONT, "running")
 
-    def restart(self, name: str, timeout_s: float = START_S_DEFAULT) -> None:
-        """Stop the node if it runs, start it, wait until it is ready. Raises NotReady, NodeEnded."""
+    def restart(self, name: str, timeout_s: float = START_TIMEOUT_S) -> None:
+        """Stop the node if it runs, start it, wait until it is ready. Raises NotReady, NodeExited."""
         with lock_directory(self.topology.directory):
             self._stop([name])
             self._start(name)
@@ -242,14 +242,14 @@ class Cluster:
             return bool(set(self._stop(self.topology.processes)) & set(self.topology.names))
 
     def wait_ready(self, names: Iterable[str], timeout_s: float) -> None:
-        """Wait until each of `names` is ready. Raises NodeEnded at once when one has died, NotReady at the deadline."""
+        """Wait until each of `names` is ready. Raises NodeExited at once if one has died, NotReady at the deadline."""
         deadline = time.monotonic() + timeout_s
         names = list(names)
         waiting = list(names)
         reasons: dict[str, str] = {}
         while True:
-            if self.topology.links and self.state(PROXIES) == "dead":
-                raise self._exit_error(PROXIES)
+            if self.topology.links and self.state(PROXIES_PROCESS) == "dead":
+                raise self._exit_error(PROXIES_PROCESS)
             for name in names:
                 if self.state(name) == "dead":
                     raise self._exit_error(name)
@@ -279,7 +279,7 @@ class Cluster:
         return [self._program] if os.path.isabs(self._program) else [sys.executable, "-m", self._program]
 
     def _spawn(self, command: Sequence[str], home: Path, settings: Mapping[str, str]) -> "subprocess.Popen[bytes]":
-        with (home / LOG).open("ab") as log:
+        with (home / LOG_FILE).open("ab") as log:
             return subprocess.Popen(
                 command,
                 stdin=subprocess.DEVNULL,
@@ -327,8 +327,8 @@ class Cluster:
             return dict(zip((node.name for node in running), pool.map(probe.cluster_view, running), strict=True))
 
     def _start(self, name: str) -> None:
-        if name != PROXIES and self.topology.links:
-            self._start(PROXIES)
+        if name != PROXIES_PROCESS and self.topology.links:
+            self._start(PROXIES_PROCESS)
         if self.state(name) != "dead":
             return
         self._wait_for_ports(name)
@@ -348,7 +348,7 @@ class Cluster:
         """Wait until a node's ports are free. The kernel closes the sockets of a killed process a little after it exits
         (with io_uring, 10 to 30 ms).
         """
-        deadline = time.monotonic() + _PORT_S_MAX
+        deadline = time.monotonic() + _PORT_FREE_TIMEOUT_S
         for port in self.topology.ports(name):
             while not port_is_free(port):
                 if time.monotonic() >= deadline:
@@ -356,7 +356,7 @@ class Cluster:
                 time.sleep(_POLL_S)
 
     def _command(self, name: str) -> list[str]:
-        if name == PROXIES:
+        if name == PROXIES_PROCESS:
             return [sys.executable, "-m", "kvcluster.proxies", "--dir", str(self.topology.directory)]
         spec = self.topology.node(name)
         command = [*self._kv_command(), "serve", "--name", name]
@@ -389,7 +389,7 @@ class Cluster:
                 continue
             processes.send(process, signal.SIGCONT)
             signalled.append((name, process))
-        deadline = time.monotonic() + STOP_S_MAX
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         for name, process in signalled:
             if not processes.wait_dead(process, deadline - time.monotonic()):
                 self._progress(f"{name} did not stop after SIGTERM; killing it")
@@ -403,21 +403,21 @@ class Cluster:
         process = self.process(name)
         if process is None or not processes.send(process, signum):
             return False
-        deadline = time.monotonic() + STOP_S_MAX
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         while (current := processes.state(process)) != wanted:
             if current == "dead":
                 return False
             if time.monotonic() >= deadline:
                 raise NotReady(
-                    f"{name} (pid {process.pid}) is {current}, not {wanted}, {STOP_S_MAX:g} s after the signal"
+                    f"{name} (pid {process.pid}) is {current}, not {wanted}, {STOP_TIMEOUT_S:g} s after the signal"
                 )
             time.sleep(_POLL_S)
         return True
 
-    def _exit_error(self, name: str) -> NodeEnded:
+    def _exit_error(self, name: str) -> NodeExited:
         child = self._children.get(name)
         code = None if child is None else child.poll()
-        kind = NodeCorrupt if code == _EXIT_CORRUPT else NodeEnded
+        kind = NodeCorrupt if code == _EXIT_CORRUPT else NodeExited
         how = "has ended" if code is None else f"ended with status {code}"
         log = f"{self.topology.log_path(name)} ends:\n{self.log_tail(name)}"
         return kind(name, f"{name} {how} instead of becoming ready. {log}")

@@ -29,12 +29,12 @@ from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
 
 FILE_NAME: Final = "cluster.json"
-LOG: Final = "log"
-PROXIES: Final = "proxies"
+LOG_FILE: Final = "log"
+PROXIES_PROCESS: Final = "proxies"
 HOST: Final = "127.0.0.1"
 
-_VERSION: Final = 1
-CLIENT: Final = "admin"
+_FORMAT_VERSION: Final = 1
+CLIENT_CERT_NAME: Final = "admin"
 _TLS_DIR_NAME: Final = "tls"
 _CONTROL_SOCKET_NAME: Final = "control"
 _EPHEMERAL_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -69,7 +69,7 @@ class Certificates:
     @property
     def client(self) -> tuple[Path, Path]:
         """The client certificate and its key."""
-        return self.directory / f"client-{CLIENT}.pem", self.directory / f"client-{CLIENT}-key.pem"
+        return self.directory / f"client-{CLIENT_CERT_NAME}.pem", self.directory / f"client-{CLIENT_CERT_NAME}-key.pem"
 
     def node(self, name: str) -> tuple[Path, Path]:
         """Certificate and key of the node called `name`."""
@@ -194,7 +194,7 @@ class Topology:
             for n in self.nodes
         ]
         links = [{"from": link.source, "to": link.target, "port": link.port} for link in self.links]
-        document: dict[str, Any] = {"version": _VERSION, "token": self.token, "nodes": nodes, "links": links}
+        document: dict[str, Any] = {"version": _FORMAT_VERSION, "token": self.token, "nodes": nodes, "links": links}
         if self.tls is not None:
             document["tls"] = True
         write_atomically(self.directory / FILE_NAME, json.dumps(document, indent=2) + "\n", mode=0o600)
@@ -219,12 +219,12 @@ class Topology:
 
     @property
     def processes(self) -> list[str]:
-        """Names of all processes: the nodes, and PROXIES if there are links."""
-        return [*self.names, PROXIES] if self.links else self.names
+        """Names of all processes: the nodes, and PROXIES_PROCESS if there are links."""
+        return [*self.names, PROXIES_PROCESS] if self.links else self.names
 
     def ports(self, name: str) -> list[int]:
         """The ports of the process called `name`."""
-        if name == PROXIES:
+        if name == PROXIES_PROCESS:
             return [link.port for link in self.links]
         return self.node(name).ports
 
@@ -254,7 +254,7 @@ class Topology:
 
     def log_path(self, name: str) -> Path:
         """Where the process's stderr goes."""
-        return self.home(name) / LOG
+        return self.home(name) / LOG_FILE
 
     def pid_path(self, name: str) -> Path:
         """The file that records the process; it is removed when the process is stopped on purpose."""
@@ -342,7 +342,7 @@ def _parse_node(stored: Any, tls: Certificates | None) -> NodeSpec:
 
 def _parse(document: Any, path: Path, tls_dir: Path) -> tuple[str, tuple[NodeSpec, ...], tuple[LinkSpec, ...]]:
     try:
-        if document["version"] != _VERSION:
+        if document["version"] != _FORMAT_VERSION:
             raise ValueError(f"version {document['version']!r} is not known to this build")
         tls = Certificates(tls_dir) if document.get("tls") else None
         nodes = tuple(_parse_node(n, tls) for n in document["nodes"])

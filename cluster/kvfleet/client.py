@@ -34,7 +34,7 @@ DEFAULT_AGENT: Final = "http://127.0.0.1:8490"
 _AGENT_VARIABLE: Final = "KV_AGENT"
 _REMEDY: Final = f"start one with 'kv agent', or set {_AGENT_VARIABLE}=http://HOST:PORT if it listens elsewhere"
 _RETRY_S: Final = 1.0
-_SILENCE_S_MAX: Final = 15.0
+_STREAM_IDLE_TIMEOUT_S: Final = 15.0
 
 
 class NoAgent(LocalError):
@@ -106,7 +106,9 @@ class AgentClient(Calls):
     async def watch(self) -> Stream:
         """Open the event stream of all services. Raises AttemptFailed, KvError."""
         request = Request("GET", "/v1/watch", "", {"Accept": "text/event-stream"}, None, write=False, timed=False)
-        stream = await self._transport.open(self.endpoints[0], request, begin_s=self._timeout_s, idle_s=_SILENCE_S_MAX)
+        stream = await self._transport.open(
+            self.endpoints[0], request, begin_s=self._timeout_s, idle_s=_STREAM_IDLE_TIMEOUT_S
+        )
         if stream.status != 200:
             try:
                 raise await refused(stream)

@@ -30,7 +30,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from kvcluster import lifecycle, probe
-from kvcluster.supervisor import Cluster, NodeEnded, NotReady
+from kvcluster.supervisor import Cluster, NodeExited, NotReady
 from kvjepsen.mutants.servers import DIRECTED_MUTANTS
 from kvjepsen.programs import fault_agent, mutant_server
 from kvjepsen.report.results import RunVerdict
@@ -141,7 +141,7 @@ class _Schedule:
         deadline = time.monotonic() + _STEP_S_MAX
         while time.monotonic() < deadline:
             for name in self._others:
-                own = probe.own_member(await in_thread(probe.cluster_view, self._cluster.topology.node(name)))
+                own = probe.own_member_entry(await in_thread(probe.cluster_view, self._cluster.topology.node(name)))
                 if own is not None and own["role"] == "leader":
                     await in_thread(self._cluster.kill, name)
                     self._progress(f"(b) {name} was elected, notified no peer, and is dead")
@@ -197,7 +197,7 @@ class _Schedule:
         while True:
             try:
                 await in_thread(self._cluster.wait_ready, names, _READY_POLL_S)
-            except NodeEnded:
+            except NodeExited:
                 raise
             except NotReady:
                 for name in names:

@@ -66,8 +66,8 @@ def fleet_rows(kv: Client) -> Iterator[None]:
         "mail-1": TaskStatus("mail", 1, crashes=3, restarts=3, last_exit="exit status 1"),
     }
     table: dict[str, Any] = {
-        f"{rows.HOSTS}web-1": Host("::1", "a", "1", 0, Roles(events=True)),
-        f"{rows.INSTANCES}web-1": HostInstances(tuple(instances)),
+        f"{rows.HOSTS_PREFIX}web-1": Host("::1", "a", "1", 0, Roles(events=True)),
+        f"{rows.INSTANCES_PREFIX}web-1": HostInstances(tuple(instances)),
         f"{releases.STATUSES}web-1": HostStatus(tasks=tasks, load={"api": Load(1, 1.82, 100.0)}),
         f"{releases.RELEASES}api/7": Release(ServiceSpec(memory_mib=200, scaling=ScalingPolicy(1, 1, cpus=2)), 0),
         "fleet/schedule/backup": Schedule(cron="0 3 * * *", stream="ticks"),
@@ -97,7 +97,7 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Monito
     tab.get_by_role("link", name="api", exact=True).click()
     assert [row[:6] for row in table_cells(tab, "Instances")] == [["api-1", "healthy", "web-1", "[::1]:1", "7", "1"]]
     assert [row[:4] for row in table_cells(tab, "Releases")] == [["#7", "api==1.4", "success", "ci"]]
-    kv.delete(f"{rows.HOSTS}web-1", level="all")
+    kv.delete(f"{rows.HOSTS_PREFIX}web-1", level="all")
     page.go("services").get_by_text("No agent runs schedules.").wait_for()
     assert [row[1].splitlines()[0] for row in table_cells(tab, "Services")] == [
         "agent down",

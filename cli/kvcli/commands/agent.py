@@ -62,7 +62,7 @@ def agent(
 
     from kvfleet.agent.server import serve, stop
     from kvfleet.agent.settings import load, local_assignments, services_from_commands
-    from kvfleet.process.procfiles import RELEASE, run_release
+    from kvfleet.process.procfiles import RELEASE_PROCESS_TYPE, run_release
     from kvstore.client import AsyncClient
     from kvstore.telemetry.logging import set_up
 
@@ -72,7 +72,7 @@ def agent(
             output.write_line(f"{each} has ended")
         return Exit.OK
     lines = services_from_commands(procfile, ())
-    if (release := lines.pop(RELEASE, None)) is not None:
+    if (release := lines.pop(RELEASE_PROCESS_TYPE, None)) is not None:
         asyncio.run(run_release(release, local_assignments(lines), Path(chosen.data_dir), chosen.user))
     services |= lines | services_from_commands(None, commands)
     if dev:

@@ -134,9 +134,9 @@ def token(name: str, detach: bool) -> int:
     requests reach the services that have it among their 'callers'. An earlier token is valid until its last instance
     stops.
     """
-    from kvfleet.deploy.configuration import TOKEN, new_token
+    from kvfleet.deploy.configuration import TOKEN_SETTING, new_token
 
-    return _report_change(name, {TOKEN: new_token()}, detach)
+    return _report_change(name, {TOKEN_SETTING: new_token()}, detach)
 
 
 @config.command(short_help="Let a reinstalled host read secrets.")

@@ -161,7 +161,7 @@ def _from_file(path: str, name: str | None, image: str | None) -> "tuple[str, Wo
     if name is None or name not in tables:
         raise click.UsageError(f"{path} has {', '.join(tables) or 'no [service.NAME]'}; name one service")
     spec = service_files.parse_spec(name, tables[name] | ({"image": image} if image else {}))
-    if tables[name].get(service_files.SOURCE) and not spec.image:
+    if tables[name].get(service_files.SOURCE_FIELD) and not spec.image:
         raise click.UsageError(_NEEDS_IMAGE.format(name=name))
     python = spec.python or PYTHON
     requirements = asyncio.run(lock(spec.package, python=python)) if spec.package and not spec.image else ""

@@ -254,7 +254,7 @@ def add_webhook(
 
     secret = read_secret(secret_file, "--secret-file") if secret_file else secret
     hook, begin = validate_webhook(Webhook(stream, url, structured, secret, tries)), _after(after)
-    if run_with_client(lambda client: set_webhook(client, name, hook, begin)).signs_with_text and secret:
+    if run_with_client(lambda client: set_webhook(client, name, hook, begin)).has_plain_text_secret and secret:
         output.message("the secret signs as text, not as base64: give the receiver's library its base64 encoding")
     output.write_result(
         {"name": name, "stream": stream, "url": url},

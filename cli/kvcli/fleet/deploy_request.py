@@ -11,7 +11,7 @@ from kvfleet.build import lock_files
 from kvfleet.deploy import projects, service_files
 from kvfleet.deploy.deployments import Deployments, default_service_name
 from kvfleet.deploy.releases import SHARED_FIELDS, ServiceSpec, validate_spec
-from kvfleet.deploy.service_files import BUILD_OPTIONS, SOURCE
+from kvfleet.deploy.service_files import BUILD_OPTIONS, SOURCE_FIELD
 from kvstore.errors import NotFound
 
 
@@ -28,12 +28,14 @@ class Request(NamedTuple):
     async def submit(self, deployments: Deployments) -> int:
         """Build or lock the code, write the release, and return its number."""
         tables = self.tables or {self.name: await self._previous_table(deployments)}
-        shared = {key: value for key, value in self.options.items() if key in (SOURCE, *BUILD_OPTIONS, *SHARED_FIELDS)}
+        shared = {
+            key: value for key, value in self.options.items() if key in (SOURCE_FIELD, *BUILD_OPTIONS, *SHARED_FIELDS)
+        }
         tables = {
             name: _overridden(table, self.options if name == self.name else shared) for name, table in tables.items()
         }
         specs = {name: validate_spec(name, service_files.parse_spec(name, table)) for name, table in tables.items()}
-        for key in (SOURCE, *BUILD_OPTIONS):
+        for key in (SOURCE_FIELD, *BUILD_OPTIONS):
             if any(table.get(key) != tables[self.name].get(key) for table in tables.values()):
                 raise click.UsageError(f"{key!r} is the same for all services of an application: set it in [app]")
         await deployments.check(self.name)  # before a build, which may take minutes
@@ -49,16 +51,18 @@ class Request(NamedTuple):
             if "command" not in self.options:
                 raise click.UsageError(f"{self.name} is new: give its command with --command or -f FILE") from None
             return {}
-        if SOURCE in self.options and (bundle := (await deployments.code(self.name)).bundle):
+        if SOURCE_FIELD in self.options and (bundle := (await deployments.code(self.name)).bundle):
             table |= {option: getattr(bundle, option) for option in BUILD_OPTIONS}
         return table
 
     async def _code(self, deployments: Deployments, spec: ServiceSpec, table: dict[str, Any]) -> projects.Code | None:
         """Return the code to ship; None if the spec needs none."""
         build_options = {option: [*filter(None, table.get(option, ()))] for option in BUILD_OPTIONS}
-        if source := table.get(SOURCE):
+        if source := table.get(SOURCE_FIELD):
             if spec.package:
-                raise click.UsageError(f"'package' and {SOURCE!r} cannot be combined: both name the source of the code")
+                raise click.UsageError(
+                    f"'package' and {SOURCE_FIELD!r} cannot be combined: both name the source of the code"
+                )
             code = await projects.build(source, spec.python, **build_options)
             if not code.lock_file and "==" in code.requirements and not source.endswith(".whl"):
                 names = ", ".join(lock_files.LOCK_FILE_NAMES)
@@ -80,7 +84,7 @@ class Request(NamedTuple):
 def parse(what: str | None, path: str | None, name: str | None, options: dict[str, Any]) -> Request:
     """Parse the command line. `what` is a source, a package, or a service name. Raises click.UsageError, BadRequest."""
     if what is not None and projects.is_source(what):
-        options = options | {SOURCE: what}
+        options = options | {SOURCE_FIELD: what}
     elif what is not None and any(sign in what for sign in "=<>@~[/"):
         options = options | {"package": what}
     else:
@@ -101,12 +105,12 @@ def parse(what: str | None, path: str | None, name: str | None, options: dict[st
 
 
 def _implied_name(options: dict[str, Any]) -> str:
-    if SOURCE in options:
-        return projects.source_name(options[SOURCE])
+    if SOURCE_FIELD in options:
+        return projects.source_name(options[SOURCE_FIELD])
     return default_service_name(options["package"]) if "package" in options else ""
 
 
 def _overridden(table: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     """A package on the command line replaces a source in the table, and the other way round."""
-    replaced = (SOURCE, "package") if options.keys() & {SOURCE, "package"} else ()
+    replaced = (SOURCE_FIELD, "package") if options.keys() & {SOURCE_FIELD, "package"} else ()
     return {key: value for key, value in table.items() if key not in replaced} | options

@@ -15,14 +15,14 @@ from typing import Final
 
 from kvcluster.production import installer
 from kvcluster.production.plan import Plan
-from kvcluster.production.wheel import DEPLOY, Wheel
+from kvcluster.production.wheel import DEPLOY_DIR, Wheel
 from kvstore.tls import authority
 from kvstore.util.atomic_file import replacing
 
 SUFFIX: Final = ".pyz"
 
 # Any Python 3 can run this, and so explain that it is too old.
-_MAIN: Final = """\
+_MAIN_SCRIPT: Final = """\
 import os
 import sys
 
@@ -48,14 +48,14 @@ def write(path: Path, plan: Plan, name: str, certificates: Path, wheel: Wheel, b
     )
     certificate, key = authority.paths(certificates, f"node-{name}")
     with replacing(path, mode=0o600) as file, zipfile.ZipFile(file, "w", strict_timestamps=False) as archive:
-        archive.writestr("__main__.py", _MAIN)
+        archive.writestr("__main__.py", _MAIN_SCRIPT)
         archive.write(installer.__file__, "installer.py")
-        archive.writestr(installer.MANIFEST, json.dumps(manifest._asdict(), indent=2))
+        archive.writestr(installer.MANIFEST_FILE, json.dumps(manifest._asdict(), indent=2))
         archive.writestr(wheel.name, wheel.content)
-        archive.write(DEPLOY / "systemd" / installer.UNIT, installer.UNIT)
-        archive.write(authority.paths(certificates, "ca")[0], installer.SECRETS["tls_ca"])
-        archive.write(certificate, installer.SECRETS["tls_cert"])
-        archive.write(key, installer.SECRETS["tls_key"])
-        archive.writestr(installer.SECRETS["cluster_token_file"], f"{plan.token}\n")
+        archive.write(DEPLOY_DIR / "systemd" / installer.UNIT_FILE, installer.UNIT_FILE)
+        archive.write(authority.paths(certificates, "ca")[0], installer.SECRET_FILES["tls_ca"])
+        archive.write(certificate, installer.SECRET_FILES["tls_cert"])
+        archive.write(key, installer.SECRET_FILES["tls_key"])
+        archive.writestr(installer.SECRET_FILES["cluster_token_file"], f"{plan.token}\n")
         if backup is not None:
-            archive.write(backup, installer.BACKUP)
+            archive.write(backup, installer.BACKUP_FILE)

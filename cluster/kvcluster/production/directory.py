@@ -26,7 +26,7 @@ from kvstore.util.atomic_file import write_atomically
 
 PLAN_FILE: Final = "cluster.json"
 
-_PROMETHEUS: Final = """\
+_PROMETHEUS_CONFIG: Final = """\
 # Written by kv cluster. To use a Prometheus that you have already, copy kvstore-* next to its configuration, and add
 # the job and the rule file to that. Paths are relative to the configuration file.
 global:
@@ -150,8 +150,8 @@ class Directory:
         folder.mkdir(exist_ok=True)
         certificate, key = authority.paths(self._ca, f"client-{METRICS_USER}")
         for name, source in (
-            ("kvstore-alerts.yml", wheel.DEPLOY / "prometheus" / "alerts.yml"),
-            ("kvstore-dashboard.json", wheel.DEPLOY / "grafana" / "kvstore.json"),
+            ("kvstore-alerts.yml", wheel.DEPLOY_DIR / "prometheus" / "alerts.yml"),
+            ("kvstore-dashboard.json", wheel.DEPLOY_DIR / "grafana" / "kvstore.json"),
             ("kvstore-ca.pem", self._ca / "ca.pem"),
             ("kvstore-client.pem", certificate),
         ):
@@ -160,7 +160,7 @@ class Directory:
         targets = [{"targets": [str(self.plan.address(name, "http")) for name in self.plan.members]}]
         _write(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
         if not self.prometheus.exists():  # the operator adds an Alertmanager to it
-            _write(self.prometheus, _PROMETHEUS.encode(), 0o644)
+            _write(self.prometheus, _PROMETHEUS_CONFIG.encode(), 0o644)
 
 
 def _write(path: Path, content: bytes, mode: int = 0o600) -> None:

@@ -34,10 +34,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 FORMAT: Final = 1
-MANIFEST: Final = "manifest.json"
-UNIT: Final = "kvstore@.service"
-BACKUP: Final = "backup.kvsnap"
-SECRETS: Final = {
+MANIFEST_FILE: Final = "manifest.json"
+UNIT_FILE: Final = "kvstore@.service"
+BACKUP_FILE: Final = "backup.kvsnap"
+SECRET_FILES: Final = {
     "tls_ca": "ca.pem",
     "tls_key": "node-key.pem",
     "tls_cert": "node.pem",
@@ -47,9 +47,9 @@ SECRETS: Final = {
 
 _USER: Final = "kvstore"
 _DATA_ID_FILE: Final = "bundle-data-id"
-_READY_S_MAX: Final = 60.0
+_READY_TIMEOUT_S: Final = 60.0
 # How long a new member looks for the other first members, which may not be installed yet.
-_FIRST_ELECTION_S: Final = 3.0
+_FIRST_ELECTION_WAIT_S: Final = 3.0
 # Parts of the reasons that /readyz gives meanwhile: for an empty member, and for a restored one.
 _FIRST_ELECTION_REASON: Final = "first election"
 _NO_QUORUM_REASON: Final = "no quorum"
@@ -124,7 +124,7 @@ def install(bundle: Path, options: Options, report: Callable[[str], None]) -> No
 
 def _read_manifest(archive: zipfile.ZipFile) -> Manifest:
     try:
-        document = json.loads(archive.read(MANIFEST))
+        document = json.loads(archive.read(MANIFEST_FILE))
         if document["format"] != FORMAT:
             raise InstallError(
                 f"this bundle is from another version of kvstore; run it: python3 {archive.filename}",
@@ -134,7 +134,7 @@ def _read_manifest(archive: zipfile.ZipFile) -> Manifest:
         if any(name != Path(name).name or name.startswith(".") for name in (manifest.name, manifest.wheel)):
             raise ValueError("a name is a path")
     except (KeyError, TypeError, ValueError) as error:
-        raise zipfile.BadZipFile(f"{MANIFEST}: {error}") from None
+        raise zipfile.BadZipFile(f"{MANIFEST_FILE}: {error}") from None
     return manifest
 
 
@@ -166,11 +166,11 @@ class _Installation:
         self._create_folders()
         if self._has_other_data():
             self._move_data_aside()
-        settings, unit, drop_in = self._render_settings(), self._archive.read(UNIT), self._render_drop_in()
-        for file in SECRETS.values():
+        settings, unit, drop_in = self._render_settings(), self._archive.read(UNIT_FILE), self._render_drop_in()
+        for file in SECRET_FILES.values():
             self._write(self._etc / file, self._archive.read(file), 0o640, self._owner[1])
         self._write(self._config, settings, 0o640, self._owner[1])
-        self._write(self._units / UNIT, unit, 0o644)
+        self._write(self._units / UNIT_FILE, unit, 0o644)
         self._write(self._units / f"{self._service}.service.d" / "bundle.conf", drop_in, 0o644)
         if not self._has_own_data():
             self._create_data()
@@ -202,7 +202,11 @@ class _Installation:
             )
         if self._has_other_data() and not self._systemd and self._data_is_locked():
             raise InstallError(f"a node is running in {self._data}; stop it first")
-        if self._manifest.origin == "restore" and not self._has_own_data() and BACKUP not in self._archive.namelist():
+        if (
+            self._manifest.origin == "restore"
+            and not self._has_own_data()
+            and BACKUP_FILE not in self._archive.namelist()
+        ):
             raise InstallError(
                 f"{name} was restored from a backup, and this host does not have that data. If the other members run: "
                 f"kv cluster replace {name}. Otherwise: kv cluster restore BACKUP"
@@ -264,7 +268,7 @@ class _Installation:
 
     def _render_settings(self) -> bytes:
         paths = {"data_dir": self._data, "backup_dir": self._backups}
-        paths |= {setting: self._etc / file for setting, file in SECRETS.items()}
+        paths |= {setting: self._etc / file for setting, file in SECRET_FILES.items()}
         settings = self._manifest.settings | {setting: str(path) for setting, path in paths.items()}
         # For strings, lists of strings and booleans, JSON is also TOML.
         lines = [f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items()]
@@ -296,7 +300,7 @@ class _Installation:
 
     def _move_data_aside(self) -> None:
         aside = self._data.with_name(f"{self._data.name}.replaced-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
-        if self._systemd and (self._units / UNIT).exists() and self._announce_step(f"stop {self._service}"):
+        if self._systemd and (self._units / UNIT_FILE).exists() and self._announce_step(f"stop {self._service}"):
             # Disabled, so that a reboot before the end does not start it in an empty directory.
             _run(["systemctl", "disable", "--quiet", "--now", self._service])
         if self._announce_step(f"move {self._data} to {aside}"):
@@ -307,7 +311,7 @@ class _Installation:
         if self._manifest.origin == "restore" and self._announce_step(f"restore the bundle's backup into {self._data}"):
             # Not in /tmp, which may be in memory.
             with tempfile.TemporaryDirectory(dir=self._data.parent, prefix=".restore.") as directory:
-                backup = self._archive.extract(BACKUP, directory)
+                backup = self._archive.extract(BACKUP_FILE, directory)
                 for path in (directory, backup):
                     os.chown(path, *self._owner)
                 _run([*self._kv, "snapshot", "restore", backup, "--config", str(self._config)], owner=self._owner)
@@ -334,8 +338,8 @@ class _Installation:
             self._wait_until_ready()
 
     def _wait_until_ready(self) -> None:
-        name, deadline = self._manifest.name, time.monotonic() + _READY_S_MAX
-        waiting = _NO_QUORUM_REASON if BACKUP in self._archive.namelist() else _FIRST_ELECTION_REASON
+        name, deadline = self._manifest.name, time.monotonic() + _READY_TIMEOUT_S
+        waiting = _NO_QUORUM_REASON if BACKUP_FILE in self._archive.namelist() else _FIRST_ELECTION_REASON
         waiting_since = None
         while (reason := self._readiness_error()) is not None:
             if not _succeeds("systemctl", "is-active", self._service):
@@ -344,13 +348,13 @@ class _Installation:
                 raise InstallError(f"{self._service} has exited. From journalctl -u {self._service}:\n{log}")
             if waiting in reason:
                 waiting_since = waiting_since or time.monotonic()
-                if time.monotonic() > waiting_since + _FIRST_ELECTION_S:
+                if time.monotonic() > waiting_since + _FIRST_ELECTION_WAIT_S:
                     port = self._manifest.settings["listen_peer"].rpartition(":")[2]
                     self._report(f"{name} is running; {reason}")
                     self._report(f"if their bundles are installed already, check that hosts reach each other at {port}")
                     return
             if time.monotonic() > deadline:
-                raise InstallError(f"{name} is running, but not ready after {_READY_S_MAX:g} s: {reason}")
+                raise InstallError(f"{name} is running, but not ready after {_READY_TIMEOUT_S:g} s: {reason}")
             time.sleep(_POLL_S)
         self._report(f"{name} is ready")
 
@@ -358,8 +362,8 @@ class _Installation:
         """The reason that /readyz gives for not being ready; None if the node is ready."""
         host, _, port = self._manifest.settings["listen"].rpartition(":")
         host = _WILDCARD_TO_LOOPBACK.get(host.strip("[]"), host.strip("[]"))
-        context = ssl.create_default_context(cafile=self._etc / SECRETS["tls_ca"])
-        context.load_cert_chain(self._etc / SECRETS["tls_cert"], self._etc / SECRETS["tls_key"])
+        context = ssl.create_default_context(cafile=self._etc / SECRET_FILES["tls_ca"])
+        context.load_cert_chain(self._etc / SECRET_FILES["tls_cert"], self._etc / SECRET_FILES["tls_key"])
         try:
             with closing(http.client.HTTPConnection(host, int(port))) as connection:
                 connection.sock = socket.create_connection((host, int(port)), timeout=5)

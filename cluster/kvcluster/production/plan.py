@@ -16,7 +16,7 @@ from kvstore.errors import LocalError
 from kvstore.model.auth import ROOT
 
 FORMAT: Final = 1
-PORTS: Final = {"http": 8480, "peer": 8481, "redis": 6379, "etcd": 2379}
+DEFAULT_PORTS: Final = {"http": 8480, "peer": 8481, "redis": 6379, "etcd": 2379}
 METRICS_USER: Final = "prometheus"
 
 Origin = Literal["first", "join", "restore"]
@@ -27,7 +27,7 @@ _RESERVED_SETTINGS: Final = (
     *("name", "data_dir", "peers", "join", "join_token_file", "advertise", "advertise_peer", "initial_users"),
     *("cluster_token", "cluster_token_file", "tls_cert", "tls_key", "tls_ca", "auth_required"),
 )
-_PATH_KINDS: Final = ("FILE", "DIR")
+_PATH_SETTING_KINDS: Final = ("FILE", "DIR")
 
 
 class PlanError(LocalError):
@@ -96,14 +96,14 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         if address.is_wildcard:
             raise PlanError(f"{host} is not an address that other machines can connect to")
         try:
-            name = parse_name(name or (self._numbered_name() if _ip_version(host) else host.partition(".")[0]))
+            name = parse_name(name or (self._next_numbered_name() if _ip_version(host) else host.partition(".")[0]))
         except ValueError as error:
             raise PlanError(str(error)) from None
         if name in (ROOT, METRICS_USER):
             raise PlanError(f"a node's certificate would log in as the user {name}; give another name as NAME={host}")
         return name, host
 
-    def _numbered_name(self) -> str:
+    def _next_numbered_name(self) -> str:
         return next(name for number in range(1, limits.MEMBERS_MAX + 2) if (name := f"n{number}") not in self.members)
 
     def member(self, name: str) -> Member:
@@ -125,7 +125,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
                 raise PlanError(f"no such setting: {name}" + (f". Did you mean {similar[0]}?" if similar else ""))
             if name in _RESERVED_SETTINGS:
                 raise PlanError(f"{name} cannot be set: kv cluster and the installer decide it")
-            if value and known[name].kind in _PATH_KINDS and not value.startswith("/"):
+            if value and known[name].kind in _PATH_SETTING_KINDS and not value.startswith("/"):
                 raise PlanError(f"{name}: {value!r} is not an absolute path on the hosts")
             settings = self.member(member).settings if member else self.settings
             if value:
@@ -174,7 +174,7 @@ def new_plan(
     members: Sequence[str], protocols: Sequence[str], ports: Mapping[str, int], settings: Sequence[str]
 ) -> Plan:
     """The plan of a new cluster. `protocols`: redis and etcd, if wanted; `ports` replace defaults. Raises PlanError."""
-    plan = Plan({protocol: PORTS[protocol] for protocol in ("http", "peer", *protocols)} | dict(ports))
+    plan = Plan({protocol: DEFAULT_PORTS[protocol] for protocol in ("http", "peer", *protocols)} | dict(ports))
     if len(set(plan.ports.values())) < len(plan.ports):
         raise PlanError("each protocol needs a port of its own")
     for member in members:

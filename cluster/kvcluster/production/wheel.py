@@ -15,7 +15,7 @@ from kvcluster.production.plan import PlanError
 PACKAGES: Final = ("kvstore", "kvcli", "kvcluster", "kvfleet", "kvjepsen")
 
 _PACKAGE_DIR: Final = Path(__file__).parents[1]
-DEPLOY: Final = _PACKAGE_DIR / "deploy" if (_PACKAGE_DIR / "deploy").is_dir() else _PACKAGE_DIR.parent / "deploy"
+DEPLOY_DIR: Final = _PACKAGE_DIR / "deploy" if (_PACKAGE_DIR / "deploy").is_dir() else _PACKAGE_DIR.parent / "deploy"
 """Units, alert rules and manifests: inside the package if it was installed from a wheel, else in cluster/deploy."""
 
 _WHEEL_METADATA: Final = b"Wheel-Version: 1.0\nGenerator: kvstore\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
@@ -51,7 +51,7 @@ def pack() -> Wheel:
 
 
 def _package_files() -> Iterator[tuple[str, Path]]:
-    folders = {"kvcluster/deploy": DEPLOY}
+    folders = {"kvcluster/deploy": DEPLOY_DIR}
     for package in PACKAGES:
         spec = importlib.util.find_spec(package)
         assert spec is not None

@@ -6,24 +6,24 @@ Every function here is idempotent, and adds only what is missing. The caller nee
 from collections.abc import Sequence
 from typing import Final
 
-from kvfleet.build.bundles import BUNDLES
-from kvfleet.deploy.configuration import CONFIGURATIONS, KEYS
+from kvfleet.build.bundles import BUNDLES_PREFIX
+from kvfleet.deploy.configuration import CONFIGURATIONS_PREFIX, SERVICE_KEYS_PREFIX
 from kvfleet.deploy.releases import CONTROLLER, RELEASES, ROLLOUTS, RUNS, SERVICES, STATUSES
-from kvfleet.deploy.remote_logs import LOGS
-from kvfleet.deploy.remote_run import JOBS
+from kvfleet.deploy.remote_logs import LOG_REQUESTS_PREFIX
+from kvfleet.deploy.remote_run import JOB_REQUESTS_PREFIX
 from kvfleet.events import schedules, webhooks
-from kvfleet.registry.events import DEPLOYMENTS, SCHEDULES, ensure_bounded
-from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
-from kvfleet.registry.rows import HOSTS, INSTANCES, validate_host_name, validate_service_name
+from kvfleet.registry.events import DEPLOYMENTS_STREAM, SCHEDULES_STREAM, ensure_bounded_stream
+from kvfleet.registry.events import SERVICES_STREAM as SERVICE_EVENTS
+from kvfleet.registry.rows import HOSTS_PREFIX, INSTANCES_PREFIX, validate_host_name, validate_service_name
 from kvstore.client import AsyncClient
 
 Permissions = dict[str, tuple[str, ...]]
 """Verbs by key, or by prefix if that ends in a slash."""
 
-_READ: Final[Permissions] = {"fleet/": ("read", "watch")}
-_WRITE: Final = ("write", "delete")
-_LEASE: Final = ("write", "delete", "lease")
-_PUBLISH: Final = ("read", "write")
+_READ_PERMISSIONS: Final[Permissions] = {"fleet/": ("read", "watch")}
+_WRITE_ACTIONS: Final = ("write", "delete")
+_LEASE_ACTIONS: Final = ("write", "delete", "lease")
+_PUBLISH_ACTIONS: Final = ("read", "write")
 
 
 def agent_user(host: str) -> str:
@@ -41,19 +41,28 @@ async def admit(client: AsyncClient, host: str, password: str | None, *, control
     Returns its roles. `password`: for a new user; None if the user exists.
     """
     roles = {
-        "agents": _READ | {SERVICE_EVENTS: _PUBLISH},
-        agent_user(host): {HOSTS + host: _LEASE, INSTANCES + host: _WRITE, STATUSES + host: _WRITE},
+        "agents": _READ_PERMISSIONS | {SERVICE_EVENTS: _PUBLISH_ACTIONS},
+        agent_user(host): {
+            HOSTS_PREFIX + host: _LEASE_ACTIONS,
+            INSTANCES_PREFIX + host: _WRITE_ACTIONS,
+            STATUSES + host: _WRITE_ACTIONS,
+        },
     }
     if controller:
-        roles["controllers"] = {RUNS: _WRITE, ROLLOUTS: _WRITE, f"{CONTROLLER}/": _LEASE, DEPLOYMENTS: _PUBLISH}
-        roles["schedulers"] = {
-            f"{schedules.ELECTION}/": _LEASE,
-            f"{webhooks.ELECTION}/": _LEASE,
-            schedules.RUNS: _WRITE,
-            SCHEDULES: _PUBLISH,
+        roles["controllers"] = {
+            RUNS: _WRITE_ACTIONS,
+            ROLLOUTS: _WRITE_ACTIONS,
+            f"{CONTROLLER}/": _LEASE_ACTIONS,
+            DEPLOYMENTS_STREAM: _PUBLISH_ACTIONS,
         }
-    for stream in (SERVICE_EVENTS, DEPLOYMENTS, SCHEDULES):  # agents may not set their bounds
-        await ensure_bounded(client, stream)
+        roles["schedulers"] = {
+            f"{schedules.ELECTION_KEY}/": _LEASE_ACTIONS,
+            f"{webhooks.ELECTION_KEY}/": _LEASE_ACTIONS,
+            schedules.LAST_RUNS_PREFIX: _WRITE_ACTIONS,
+            SCHEDULES_STREAM: _PUBLISH_ACTIONS,
+        }
+    for stream in (SERVICE_EVENTS, DEPLOYMENTS_STREAM, SCHEDULES_STREAM):  # agents may not set their bounds
+        await ensure_bounded_stream(client, stream)
     return await _ensure_user_and_roles(client, agent_user(host), password, roles)
 
 
@@ -62,10 +71,10 @@ async def grant(client: AsyncClient, user: str, services: Sequence[str], passwor
     Returns the user's new roles.
     """
     roles = {
-        f"deploys-{validate_service_name(name)}": _READ
-        | {f"{table}{name}": _WRITE for table in (SERVICES, KEYS, LOGS)}
-        | {f"{table}{name}/": _WRITE for table in (RELEASES, CONFIGURATIONS, BUNDLES)}
-        | {f"{JOBS}{name}/": _LEASE, DEPLOYMENTS: ("read",)}
+        f"deploys-{validate_service_name(name)}": _READ_PERMISSIONS
+        | {f"{table}{name}": _WRITE_ACTIONS for table in (SERVICES, SERVICE_KEYS_PREFIX, LOG_REQUESTS_PREFIX)}
+        | {f"{table}{name}/": _WRITE_ACTIONS for table in (RELEASES, CONFIGURATIONS_PREFIX, BUNDLES_PREFIX)}
+        | {f"{JOB_REQUESTS_PREFIX}{name}/": _LEASE_ACTIONS, DEPLOYMENTS_STREAM: ("read",)}
         for name in services
     }
     return await _ensure_user_and_roles(client, user, password, roles)

@@ -343,13 +343,13 @@ def _age_ms(agent: Agent) -> int:
     return -1 if age_s == float("inf") else int(1000 * age_s)
 
 
-def instance_to_json(placed: RegisteredInstance, service: Service) -> dict[str, Any]:
+def instance_to_json(registered: RegisteredInstance, service: Service) -> dict[str, Any]:
     """An instance in the form of a response. `healthy`: whether the registry considers it fit for requests."""
     return {
-        **row_to_dict(placed.instance),
-        "host_name": placed.host_name,
-        "connected": placed.connected,
-        "healthy": placed in service.healthy,
+        **row_to_dict(registered.instance),
+        "host_name": registered.host_name,
+        "connected": registered.connected,
+        "healthy": registered in service.healthy,
     }
 
 

@@ -164,9 +164,9 @@ class ConsulApi:
         host = self._registry.hosts.get(name)
         return {} if host is None or host.roles is None else host.roles.labels
 
-    def _instance_node_json(self, placed: RegisteredInstance) -> dict[str, Any]:
-        host = self._registry.hosts.get(placed.host_name)
-        return self._node_json(placed.host_name, placed.instance.host if host is None else host.address)
+    def _instance_node_json(self, registered: RegisteredInstance) -> dict[str, Any]:
+        host = self._registry.hosts.get(registered.host_name)
+        return self._node_json(registered.host_name, registered.instance.host if host is None else host.address)
 
     def _node_json(self, name: str, address: str) -> dict[str, Any]:
         return {
@@ -178,14 +178,14 @@ class ConsulApi:
             "Meta": self._labels(name),
         }
 
-    def _check_json(self, placed: RegisteredInstance, *, usable: bool) -> dict[str, Any]:
-        instance = placed.instance
+    def _check_json(self, registered: RegisteredInstance, *, usable: bool) -> dict[str, Any]:
+        instance = registered.instance
         return {
-            "Node": placed.host_name,
+            "Node": registered.host_name,
             "CheckID": f"service:{instance.id}",
             "Name": f"Service {instance.service_name!r} check",
             "Status": "passing" if usable else "critical",
-            "Notes": "" if placed.connected else "the agent of this host is silent",
+            "Notes": "" if registered.connected else "the agent of this host is silent",
             "Output": instance.maintenance or instance.health_status.error_message,
             "ServiceID": instance.id,
             "ServiceName": instance.service_name,

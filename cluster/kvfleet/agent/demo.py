@@ -30,10 +30,10 @@ from kvstore.client import AsyncClient
 _PACKAGE: Final = "datasette"
 _GOOD_VERSIONS: Final = ("0.65.2", "0.65.5")
 _BAD_VERSION: Final = "0.65.1"  # fails: it needs a package that current environments no longer include
-_CLIENTS: Final = 8
-_PAUSE_S: Final = 0.02
-_AGENT_START_S: Final = 30.0
-_OBSERVE_S: Final = 3.0
+_CLIENT_COUNT: Final = 8
+_REQUEST_PAUSE_S: Final = 0.02
+_AGENT_START_TIMEOUT_S: Final = 30.0
+_WAIT_AFTER_FAULT_S: Final = 3.0
 
 
 class LoadGenerator:
@@ -69,13 +69,13 @@ class LoadGenerator:
                     self.interrupted += 1
                     continue
                 self.failed.append(str(error) or type(error).__name__)
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_REQUEST_PAUSE_S)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the clients while the block executes."""
         async with aiohttp.ClientSession() as session:
-            clients = [asyncio.create_task(self._request(session)) for _ in range(_CLIENTS)]
+            clients = [asyncio.create_task(self._request(session)) for _ in range(_CLIENT_COUNT)]
             try:
                 yield
             finally:
@@ -93,7 +93,9 @@ class _Addresses(NamedTuple):
 
 
 async def run(write: Callable[[str], None]) -> bool:
-    """Run the demo, reporting progress to `write`; return whether no request failed. Raises NoProxy, CannotInstall."""
+    """Run the demo, reporting progress to `write`. Returns True if no request failed. Raises ProxyUnavailable,
+    CannotInstall.
+    """
     find_executable()
     started_at = time.monotonic()
 
@@ -116,19 +118,21 @@ async def run(write: Callable[[str], None]) -> bool:
                 requests = LoadGenerator(f"http://{addresses.proxy}/-/versions.json")
                 await _deploy(client, _GOOD_VERSIONS[0], locked[0], report)
                 async with requests.running():
-                    report(f"http://{addresses.proxy}/ gets continuous requests from {_CLIENTS} clients from now on")
+                    report(
+                        f"http://{addresses.proxy}/ gets continuous requests from {_CLIENT_COUNT} clients from now on"
+                    )
                     for version, requirements in zip(versions[1:], locked[1:], strict=True):
                         await _deploy(client, version, requirements, report)
                     requests.kill(await _instance_pid(addresses))
                     report("one of the three instances is killed")
-                    await asyncio.sleep(_OBSERVE_S)
+                    await asyncio.sleep(_WAIT_AFTER_FAULT_S)
                     if requests.interrupted:
                         report(
                             f"    responses that were interrupted, and retried by the clients: {requests.interrupted}"
                         )
                     await asyncio.to_thread(cluster.kill, cluster.topology.names[0])
                     report("the store is killed")
-                    await asyncio.sleep(_OBSERVE_S)
+                    await asyncio.sleep(_WAIT_AFTER_FAULT_S)
         finally:
             await asyncio.to_thread(purge, cluster)
     for problem in dict.fromkeys(requests.failed):
@@ -173,7 +177,7 @@ async def _run_agent(directory: Path, store: str) -> AsyncIterator[_Addresses]:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
     try:
         async with AgentClient(f"http://{agent}") as client:
-            deadline = time.monotonic() + _AGENT_START_S
+            deadline = time.monotonic() + _AGENT_START_TIMEOUT_S
             while time.monotonic() < deadline:
                 with suppress(NoAgent):
                     await client.ask("GET", "/v1/agent")

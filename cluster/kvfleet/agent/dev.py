@@ -18,7 +18,7 @@ from kvfleet.registry.rows import Check
 from kvstore.client import AsyncClient
 
 _LOOPBACK: Final = "127.0.0.1"
-_EXAMPLES: Final = ("shop", "news")
+_EXAMPLE_SERVICES: Final = ("shop", "news")
 
 
 async def run(settings: Settings, services: dict[str, LocalService], write: Callable[..., None]) -> None:
@@ -38,20 +38,22 @@ async def run(settings: Settings, services: dict[str, LocalService], write: Call
             listen_dns=settings.listen_dns or f"{_LOOPBACK}:8600",
             listen_consul=settings.listen_consul or f"{_LOOPBACK}:8500",
         )
-        ports = free_ports(len(_EXAMPLES))
-        for name, port in zip(_EXAMPLES, ports, strict=True):
+        ports = free_ports(len(_EXAMPLE_SERVICES))
+        for name, port in zip(_EXAMPLE_SERVICES, ports, strict=True):
             stack.enter_context(_run_example_server(Path(directory) / name, port))
         check = Check(http="/", interval_s=1.0)
-        examples = {name: LocalService(port=port, check=check) for name, port in zip(_EXAMPLES, ports, strict=True)}
+        examples = {
+            name: LocalService(port=port, check=check) for name, port in zip(_EXAMPLE_SERVICES, ports, strict=True)
+        }
 
         def ready(listeners: dict[str, str]) -> None:
             host, port = listeners["dns"].rsplit(":", 1)
             write(
-                f"{_EXAMPLES[0]} and {_EXAMPLES[1]} are running until Ctrl-C. To discover them:",
+                f"{_EXAMPLE_SERVICES[0]} and {_EXAMPLE_SERVICES[1]} are running until Ctrl-C. To discover them:",
                 f"    {endpoint}/ui#/services",
-                f"    dig @{host} -p {port} {_EXAMPLES[0]}.service.consul SRV",
-                f"    curl http://{listeners['http']}/v1/services/{_EXAMPLES[0]}",
-                f"    KV_AGENT=http://{listeners['http']} kv service show {_EXAMPLES[0]}",
+                f"    dig @{host} -p {port} {_EXAMPLE_SERVICES[0]}.service.consul SRV",
+                f"    curl http://{listeners['http']}/v1/services/{_EXAMPLE_SERVICES[0]}",
+                f"    KV_AGENT=http://{listeners['http']} kv service show {_EXAMPLE_SERVICES[0]}",
             )
 
         try:

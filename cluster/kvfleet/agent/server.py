@@ -41,7 +41,7 @@ from kvfleet.process.runner import TASKS_DIR, Assignment, Runner
 from kvfleet.process.supervisor import Supervisor
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.firewall import Firewall
-from kvfleet.proxy.proxy import TASK as PROXY_TASK
+from kvfleet.proxy.proxy import HAPROXY_TASK_ID as PROXY_TASK
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.registry.agent import Agent
 from kvfleet.registry.checks import truncate_line
@@ -52,7 +52,7 @@ from kvstore.errors import BadRequest
 log = structlog.get_logger("kvfleet")
 
 _PID_FILE: Final = "pid"
-_STOP_S_MAX: Final = 60.0
+_AGENT_EXIT_WAIT_S: Final = 60.0
 
 
 def _log_listeners(listeners: dict[str, str]) -> None:
@@ -207,7 +207,7 @@ async def stop(directory: Path) -> list[str]:
     supervisor, agent = Supervisor(directory / TASKS_DIR), _read_pid_file(directory)
     running = [task_id for task_id, status in supervisor.statuses().items() if status.state != "ended"]
     if agent is not None and processes.send(agent, signal.SIGQUIT):
-        while not await asyncio.to_thread(processes.wait_dead, agent, _STOP_S_MAX):
+        while not await asyncio.to_thread(processes.wait_dead, agent, _AGENT_EXIT_WAIT_S):
             processes.send(agent, signal.SIGTERM)
     await stop_tasks(directory)
     return running

@@ -23,9 +23,9 @@ from kvfleet.process.program import User
 from kvstore.client import AsyncClient, txn
 from kvstore.errors import PreconditionFailed
 
-BUNDLES: Final = "fleet/bundle/"
-FILES: Final = "app"
-WHEELS: Final = "wheels"
+BUNDLES_PREFIX: Final = "fleet/bundle/"
+FILES_DIR: Final = "app"
+WHEELS_DIR: Final = "wheels"
 
 _PART_BYTES: Final = 512 << 10
 
@@ -71,8 +71,8 @@ def pack(files: Mapping[str, Path]) -> bytes:
 
 
 def unpack(data: bytes, directory: Path, user: User | None) -> None:
-    """Extracts an archive into a new directory. FILES and WHEELS in it then belong to `user`, and only this user reads
-    them. Raises CannotInstall, OSError.
+    """Extract an archive into a new directory. Its folders FILES_DIR and WHEELS_DIR then belong to `user`, and no other
+    user can read them. Raises CannotInstall, OSError.
     """
     directory.mkdir(mode=0o700)
     try:
@@ -81,13 +81,13 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
                 raise CannotInstall("the bundle is too large")
             for entry in archive.infolist():
                 top, _, rest = entry.filename.partition("/")
-                if top not in (FILES, WHEELS) or {"", ".", ".."} & {*rest.split("/")}:
+                if top not in (FILES_DIR, WHEELS_DIR) or {"", ".", ".."} & {*rest.split("/")}:
                     raise CannotInstall(f"the bundle has a file outside its folders: {entry.filename!r}")
                 # zipfile creates only regular files, so no link can lead a later entry elsewhere.
                 os.chmod(archive.extract(entry, directory), 0o755 if entry.external_attr >> 16 & 0o100 else 0o644)
     except zipfile.BadZipFile as error:
         raise CannotInstall(f"the bundle is damaged: {error}") from None
-    for top in (FILES, WHEELS):
+    for top in (FILES_DIR, WHEELS_DIR):
         (directory / top).mkdir(exist_ok=True)
         (directory / top).chmod(0o700)
     if user is not None:
@@ -131,13 +131,13 @@ async def deletion_steps(client: AsyncClient, name: str, kept: Container[str]) -
     stored = [key.decode().rpartition("/")[2] async for key, _ in client.scan(prefix=_index_key(name, ""))]
     steps: list[txn.Step] = []
     for digest in [each for each in stored if each not in kept][: limits.FLEET_BUNDLES_KEPT]:
-        steps += [txn.Delete(_index_key(name, digest)), txn.DeleteRange(prefix=f"{BUNDLES}{name}/{digest}/")]
+        steps += [txn.Delete(_index_key(name, digest)), txn.DeleteRange(prefix=f"{BUNDLES_PREFIX}{name}/{digest}/")]
     return steps
 
 
 def _index_key(name: str, digest: str) -> str:
-    return f"{BUNDLES}{name}/index/{digest}"
+    return f"{BUNDLES_PREFIX}{name}/index/{digest}"
 
 
 def _part_key(name: str, bundle: Bundle, offset: int) -> str:
-    return f"{BUNDLES}{name}/{bundle.digest}/{offset // _PART_BYTES}"
+    return f"{BUNDLES_PREFIX}{name}/{bundle.digest}/{offset // _PART_BYTES}"

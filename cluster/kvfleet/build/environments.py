@@ -25,7 +25,7 @@ BUNDLE_URL_PREFIX: Final = "bundle:"
 """In requirements, in place of the URL of the folder with the wheels of a release's bundle."""
 
 # As pip does. By default uv takes a package only from the first index that has its name.
-_ALL_INDEXES: Final = "--index-strategy=unsafe-best-match"
+_SEARCH_ALL_INDEXES_FLAG: Final = "--index-strategy=unsafe-best-match"
 _CACHE_PREFIX: Final = "cache-"
 _PYTHONS_PREFIX: Final = "python-"
 _READY_FILE: Final = "ready"
@@ -52,7 +52,7 @@ async def resolve(lines: Sequence[str], python: str, user: User | None = None, d
         command += ["--no-emit-index-url", "--python-version", python]
         command += [] if sys.platform == "linux" else ["--python-platform", "linux"]
         if "PIP_EXTRA_INDEX_URL" in os.environ or any(line.startswith("--extra-index-url") for line in lines):
-            command += [] if "UV_INDEX_STRATEGY" in os.environ else [_ALL_INDEXES]
+            command += [] if "UV_INDEX_STRATEGY" in os.environ else [_SEARCH_ALL_INDEXES_FLAG]
         return await installers.run(command, directory, stdin=text, user=user)
     if (interpreter := installers.pythons().get(python)) is None:
         raise CannotInstall(f"packages for Python {python} cannot be resolved here: install it, or uv")
@@ -158,7 +158,7 @@ class Environments:
         options = ["--require-hashes", "--no-deps", "--no-compile", "--quiet", "-r", "/dev/stdin"]
         if uv := installers.uv():
             # any index is safe: hashes are checked
-            command = [uv, "pip", "install", "--python", python, _ALL_INDEXES, *options]
+            command = [uv, "pip", "install", "--python", python, _SEARCH_ALL_INDEXES_FLAG, *options]
         else:
             command = [*installers.pip(python), "install", "--no-input", *options]
         await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))

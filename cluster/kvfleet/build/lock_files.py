@@ -67,12 +67,12 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
             if hashed and groups:
                 raise CannotInstall(f"{name} is locked without groups: export it again with {groups[0]!r}")
             return Dependencies(name, [*lines, *_declared_groups(project, groups)], hashed)
-    _refuse_unlocked(project)
+    _require_lock_file(project)
     lines = [] if project.is_package else project.table("project").get("dependencies", [])
     return Dependencies("", [*lines, *_declared_groups(project, groups)], False)
 
 
-def _refuse_unlocked(project: Project) -> None:
+def _require_lock_file(project: Project) -> None:
     """Raise CannotInstall if the project needs a lock file: without one it would get no packages, or other ones than
     its own tool installs.
     """
@@ -121,7 +121,7 @@ def _read_poetry_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterato
             continue
         marker, source = package.get("markers", ""), package.get("source", {})
         if isinstance(marker, dict):
-            marker = _any_of([marker.get(group, "") for group in selected])
+            marker = _join_markers_with_or([marker.get(group, "") for group in selected])
         if package.get("optional") and selected == ["main"] and "extra" not in marker:
             continue
         marker = re.sub(r"""extra\s*([=!])=\s*["'][^"']*["']""", lambda test: _constant_marker(test[1] == "!"), marker)
@@ -183,7 +183,7 @@ def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterat
             yield _requirement_line(f"{name}{package['version']}", marker, hashes)
 
 
-def _any_of(markers: Sequence[str]) -> str:
+def _join_markers_with_or(markers: Sequence[str]) -> str:
     """Join environment markers with "or". An empty marker is always true."""
     if len(markers) == 1 or not all(markers):
         return min(markers)

@@ -15,7 +15,7 @@ from kvfleet.build.installers import CannotInstall
 _PRIVATE_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
 _GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
 # setuptools adds these to the next wheel, although their sources may have been deleted since.
-_STALE_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
+_STALE_BUILD_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
 
 
 async def shipped_files(folder: Path) -> list[str]:
@@ -71,7 +71,7 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
     else:
         names = _walk(root, _PRIVATE_PATTERNS + _GENERATED_PATTERNS)
     for path in {*(root / name for name in names), *extra}:
-        stale = path.is_relative_to(folder) and _STALE_OUTPUT.match(path.relative_to(folder).as_posix())
+        stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
         if path.is_relative_to(root) and not stale:
             copy = target / path.relative_to(root)
             copy.parent.mkdir(parents=True, exist_ok=True)

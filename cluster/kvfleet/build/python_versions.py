@@ -11,7 +11,7 @@ from kvfleet.build import git, installers
 from kvfleet.build.installers import PYTHON, CannotInstall
 from kvfleet.build.project import read_text
 
-_PINNED: Final = re.compile(r"(?m)^[ \t]*[\w@-]*?(3\.\d+)")
+_PINNED_VERSION: Final = re.compile(r"(?m)^[ \t]*[\w@-]*?(3\.\d+)")
 _MINOR_VERSIONS: Final = range(8, 30)
 _PATCH_VERSIONS: Final = range(40)
 
@@ -21,7 +21,7 @@ async def pinned_version(folder: Path) -> str:
     top = await git.top_level(folder)
     for directory in (folder, *folder.parents):
         if (file := directory / ".python-version").is_file():
-            return version[1] if (version := _PINNED.search(read_text(file))) else ""
+            return version[1] if (version := _PINNED_VERSION.search(read_text(file))) else ""
         if directory == top:
             break
     return ""

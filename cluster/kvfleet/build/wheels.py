@@ -15,7 +15,7 @@ from urllib.parse import unquote, urlsplit
 from packaging.utils import canonicalize_name
 
 from kvfleet.build import installers, project_files
-from kvfleet.build.bundles import WHEELS
+from kvfleet.build.bundles import WHEELS_DIR
 from kvfleet.build.environments import BUNDLE_URL_PREFIX
 from kvfleet.build.git import Repository
 from kvfleet.build.installers import CannotInstall, without_credentials
@@ -43,7 +43,7 @@ class Wheels:
         self._scratch = scratch
         self._interpreter = installers.pythons().get(python)
         self._included = included
-        self._folder = scratch / WHEELS
+        self._folder = scratch / WHEELS_DIR
         self._folder.mkdir()
         self._built: dict[str, Path] = {}
 
@@ -74,7 +74,7 @@ class Wheels:
 
     def files(self) -> dict[str, Path]:
         """The built wheels, by their names in the bundle."""
-        return {f"{WHEELS}/{path.name}": path for path in self._built.values()}
+        return {f"{WHEELS_DIR}/{path.name}": path for path in self._built.values()}
 
     def rewrite_urls(self, requirements: str) -> str:
         """Rewrite the wheels' local URLs to refer to the bundle. Raises CannotInstall if a line has credentials."""

@@ -8,7 +8,7 @@ from kvfleet.controller.rollout import HostState
 from kvfleet.deploy.releases import DeploymentStatus, Rollout, Service, ServiceSpec, scaling_policy, serving_target
 from kvfleet.deploy.scaling import RESPONSE, DemandHistory, LoadMetric, Observation, Scaled, aggregate_metrics, decide
 from kvfleet.deploy.traffic import Traffic
-from kvfleet.registry.events import DEPLOYMENTS
+from kvfleet.registry.events import DEPLOYMENTS_STREAM
 from kvstore.client import txn
 
 
@@ -51,7 +51,7 @@ class Autoscaler:
                 measured=sum(each.instances for each in loads),
                 serving=_serving_instances(name, rollout, hosts),
                 requests_per_s=sum(each.requests_per_s for each in loads),
-                may_shrink=_is_settled(service, rollout) and not response_time_unknown,
+                may_shrink=_is_rollout_settled(service, rollout) and not response_time_unknown,
             )
             scaled = decide(policy, scaled, observation, self._histories.setdefault(name, DemandHistory()), now_ms)
         return msgspec.structs.replace(rollout, scaled=scaled)
@@ -73,7 +73,7 @@ def _serving_instances(name: str, rollout: Rollout, hosts: Mapping[str, HostStat
     )
 
 
-def _is_settled(service: Service, rollout: Rollout) -> bool:
+def _is_rollout_settled(service: Service, rollout: Rollout) -> bool:
     latest = rollout.latest
     return latest.release == service.release and latest.status in (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
 
@@ -90,4 +90,4 @@ def scaling_events(name: str, service: Service, before: Rollout, after: Rollout)
     else:
         return []
     fields = {"type": f"deployment.{kind}", "subject": name, "from": str(last.replicas), "to": str(target)}
-    return [txn.Append(DEPLOYMENTS, fields | {"reason": current.reason})]
+    return [txn.Append(DEPLOYMENTS_STREAM, fields | {"reason": current.reason})]

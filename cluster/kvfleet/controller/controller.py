@@ -36,7 +36,7 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.leader_election import ElectedWorker
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.events import DEPLOYMENTS, EventWriter
+from kvfleet.registry.events import DEPLOYMENTS_STREAM, EventWriter
 from kvfleet.registry.registry import Registry
 from kvstore import limits as store_limits
 from kvstore.client import AsyncClient, txn
@@ -64,7 +64,7 @@ class Controller(ElectedWorker):
     def __init__(self, client: AsyncClient, name: str, registry: Registry) -> None:
         """`name`: this host's name. `registry`: shows which hosts are alive."""
         self._registry = registry
-        self._writer = EventWriter(client, DEPLOYMENTS)
+        self._writer = EventWriter(client, DEPLOYMENTS_STREAM)
         self._services: Cache[Service] = services_table(client).cache()
         self._rollouts: Cache[Rollout] = rollouts_table(client).cache()
         self._runs: Cache[HostRun] = assignments_table(client).cache()
@@ -252,7 +252,7 @@ class Controller(ElectedWorker):
         key = rollouts_table(self._client).key(name)
         compare = [~txn.exists(services_table(self._client).key(name)), txn.exists(key)]
         steps: list[txn.Step] = [txn.Delete(key)] if done else []
-        events = [txn.Append(DEPLOYMENTS, {"type": "deployment.removed", "subject": name})] if done else []
+        events = [txn.Append(DEPLOYMENTS_STREAM, {"type": "deployment.removed", "subject": name})] if done else []
         if await self._write(election, compare, steps, runs, events) and done:
             log.info("removed", service=name)
 
@@ -309,5 +309,5 @@ def _status_events(name: str, before: Rollout, after: Rollout) -> list[txn.Appen
             statuses.insert(0, DeploymentStatus.ROLLBACK)
         fields = {"subject": name, "release": str(each.release)}
         fields |= {"version": each.version or "none", "reason": each.reason or "none"}
-        events += [txn.Append(DEPLOYMENTS, {"type": f"deployment.{status}", **fields}) for status in statuses]
+        events += [txn.Append(DEPLOYMENTS_STREAM, {"type": f"deployment.{status}", **fields}) for status in statuses]
     return events

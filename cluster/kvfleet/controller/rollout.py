@@ -103,7 +103,7 @@ class AssignedTask(NamedTuple):
         return self.ready and not self.status.failed and not self.status.crashes
 
 
-class Goal(NamedTuple):
+class ReplicaTarget(NamedTuple):
     """A target number of instances of one release (0: no release). `serving_replicas`: how many serve until it is
     reached.
     """
@@ -121,7 +121,7 @@ class Failure(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Plan:
+class _StepPlan:
     """The changes of one step to the rows of hosts. `skipped`: hosts that could not prepare the newest release."""
 
     name: str
@@ -206,7 +206,7 @@ def step(
     peers: applications.Peers | None = None,
 ) -> tuple[Rollout, dict[str, HostRun]]:
     """Return the updated rollout, and the new rows of the hosts whose assignments change."""
-    plan, release = _Plan(name, hosts, peers=peers or {}), release_of(service.release)
+    plan, release = _StepPlan(name, hosts, peers=peers or {}), release_of(service.release)
     routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
     tasks = _assigned_tasks(name, hosts, routed)
     if not rollout.deployments or rollout.deployments[-1].release != service.release:
@@ -216,9 +216,9 @@ def step(
         return rollout, {}
     if rollout.latest.status in _ACTIVE_STATUSES:
         rollout = _skip_unprepared_hosts(rollout, release, plan, now_ms)
-    if target := _goals(service, rollout, release)[0].release:
+    if target := _replica_targets(service, rollout, release)[0].release:
         plan.skipped = rollout.latest.skipped if target == service.release else {}
-        rollout = _mark_crashing_for_move(rollout, target, release_of(target), tasks, plan)
+        rollout = _mark_crashing_tasks_to_move(rollout, target, release_of(target), tasks, plan)
     if (failure := _find_failure(service, rollout, release, tasks, plan, now_ms)) is not None:
         rollout, plan.skipped = _with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {}
         if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
@@ -233,8 +233,10 @@ def step(
         plan.prepare((), "")
     ready = sum(task.ready and task.release == service.release for task in tasks)
     rollout = trials.advance(service, rollout, release, ready, _proxy_reports(plan), now_ms)
-    tasks = _stop_excluded(service, rollout, tasks, plan)
-    complete = _converge_all(_goals(service, rollout, release), release_of, tasks, plan) and not rollout.on_trial
+    tasks = _stop_excluded_releases(service, rollout, tasks, plan)
+    complete = (
+        _converge_all(_replica_targets(service, rollout, release), release_of, tasks, plan) and not rollout.on_trial
+    )
     if complete:
         plan.unassign_lost(removed=True)
     return _finish_if_done(rollout, release, complete, plan, now_ms), plan.runs
@@ -244,7 +246,7 @@ def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, H
     """One step of removing a service. Returns whether all its instances have ended, and the new rows of the hosts that
     still name it. A lost host stops its instances when it returns.
     """
-    plan = _Plan(name, hosts)
+    plan = _StepPlan(name, hosts)
     plan.prepare((), "")
     plan.assign_job("", "")
     must_wait = False
@@ -283,7 +285,7 @@ def _update_latest(rollout: Rollout, **fields: Any) -> Rollout:
     return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
 
 
-def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _Plan, now_ms: int) -> Rollout:
+def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _StepPlan, now_ms: int) -> Rollout:
     """Finish the newest deployment if its goals are `complete`, or its rollback is overdue."""
     latest = rollout.latest
     if latest.status is DeploymentStatus.IN_PROGRESS:
@@ -314,20 +316,20 @@ def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
     return now_ms - rollout.latest.updated_at_ms < 1000 * limits.FLEET_PROBATION_S
 
 
-def _goals(service: Service, rollout: Rollout, release: Release) -> list[Goal]:
+def _replica_targets(service: Service, rollout: Rollout, release: Release) -> list[ReplicaTarget]:
     """The current targets, the newest release first: two during a trial, otherwise one."""
     serving, serving_replicas = serving_target(service, rollout)
     if rollout.on_trial:
         return [
-            Goal(service.release, trials.trial_replicas(service, rollout, release), 0),
-            Goal(serving, serving_replicas, serving_replicas),
+            ReplicaTarget(service.release, trials.trial_replicas(service, rollout, release), 0),
+            ReplicaTarget(serving, serving_replicas, serving_replicas),
         ]
     if rollout.latest.status in _ACTIVE_STATUSES:
-        return [Goal(service.release, desired_replicas(service, rollout), serving_replicas)]
-    return [Goal(serving, serving_replicas, serving_replicas)]
+        return [ReplicaTarget(service.release, desired_replicas(service, rollout), serving_replicas)]
+    return [ReplicaTarget(serving, serving_replicas, serving_replicas)]
 
 
-def _proxy_reports(plan: _Plan) -> trials.ProxyReports:
+def _proxy_reports(plan: _StepPlan) -> trials.ProxyReports:
     proxies = {name: host.status.proxy for name, host in sorted(plan.hosts.items()) if host.status.proxy is not None}
     return trials.ProxyReports(
         {name: each.trials[plan.name] for name, each in proxies.items() if plan.name in each.trials},
@@ -335,7 +337,9 @@ def _proxy_reports(plan: _Plan) -> trials.ProxyReports:
     )
 
 
-def _stop_excluded(service: Service, rollout: Rollout, tasks: list[AssignedTask], plan: _Plan) -> list[AssignedTask]:
+def _stop_excluded_releases(
+    service: Service, rollout: Rollout, tasks: list[AssignedTask], plan: _StepPlan
+) -> list[AssignedTask]:
     """Stop the instances of excluded releases if enough others are ready; return the remaining instances."""
     excluded = () if rollout.traffic is None else rollout.traffic.excluded
     kept = [task for task in tasks if task.release not in excluded]
@@ -366,7 +370,7 @@ def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int])
 # -- preparation
 
 
-def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _Plan, now_ms: int) -> Rollout:
+def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _StepPlan, now_ms: int) -> Rollout:
     """Record the hosts that cannot prepare the release, or exceed half the deadline while another host is done."""
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
@@ -379,7 +383,7 @@ def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _Plan, now_
     return _update_latest(rollout, skipped=skipped | latest.skipped)
 
 
-def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _Plan, now_ms: int) -> Rollout:
+def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _StepPlan, now_ms: int) -> Rollout:
     """Move a pending deployment to IN_PROGRESS once its hosts are prepared and the release command has succeeded."""
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
@@ -399,7 +403,7 @@ def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _P
     return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
 
 
-def _job_status(host: str, key: str, plan: _Plan) -> JobStatus:
+def _job_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
     """The status of the release command of `key` on `host`."""
     job = plan.hosts[host].status.jobs.get(key, JobStatus()) if host in plan.hosts else JobStatus()
     if not job.ended and (host not in plan.hosts or plan.hosts[host].lost):
@@ -407,7 +411,7 @@ def _job_status(host: str, key: str, plan: _Plan) -> JobStatus:
     return job
 
 
-def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
+def _prepare(number: int, release: Release, replicas: int, plan: _StepPlan) -> bool:
     """Make the hosts that will run the release prepare it; True when all of them have."""
     chosen, key = _choose_hosts(release, replicas, plan, ()), release_key(plan.name, number)
     if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
@@ -421,7 +425,7 @@ def _prepare(number: int, release: Release, replicas: int, plan: _Plan) -> bool:
 
 
 def _find_failure(
-    service: Service, rollout: Rollout, release: Release, tasks: list[AssignedTask], plan: _Plan, now_ms: int
+    service: Service, rollout: Rollout, release: Release, tasks: list[AssignedTask], plan: _StepPlan, now_ms: int
 ) -> Failure | None:
     """Why the newest deployment has failed, if it has: its trial, a peer, its release command, preparation, a failed or
     crashing instance, or the deadline.
@@ -447,12 +451,12 @@ def _find_failure(
     for task in new:
         if task.status.crashing and not _host_may_be_at_fault(task, new):
             return _task_failure(task)
-    waited_s = (now_ms - latest.updated_at_ms - trials.watched_ms(rollout, now_ms)) / 1000
+    waited_s = (now_ms - latest.updated_at_ms - trials.watch_elapsed_ms(rollout, now_ms)) / 1000
     deadline_s = release.spec.strategy.deadline_s
     if desired_replicas(service, rollout) and not plan.eligible(release) and waited_s >= limits.FLEET_LEASE_S:
         alive = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
         return Failure(no_eligible_host_message(plan.name, release, alive))
-    if _waits_for_peers(latest, release, plan):  # they have deadlines of their own
+    if _waits_for_peer_services(latest, release, plan):  # they have deadlines of their own
         return None
     if waited_s < deadline_s + release.spec.strategy.min_ready_s * (1 + sum(task.ready for task in new)):
         return None
@@ -462,7 +466,7 @@ def _find_failure(
     return Failure(f"not ready within {deadline_s:g} s: {reason}", log)
 
 
-def _waits_for_peers(latest: Deployment, release: Release, plan: _Plan) -> bool:
+def _waits_for_peer_services(latest: Deployment, release: Release, plan: _StepPlan) -> bool:
     if not plan.peers or None in plan.peers.values():
         return False
     if latest.status is DeploymentStatus.PENDING:
@@ -470,7 +474,7 @@ def _waits_for_peers(latest: Deployment, release: Release, plan: _Plan) -> bool:
     return latest.stage is Stage.COMPLETE
 
 
-def _release_command_failure(latest: Deployment, release: Release, plan: _Plan, now_ms: int) -> Failure | None:
+def _release_command_failure(latest: Deployment, release: Release, plan: _StepPlan, now_ms: int) -> Failure | None:
     """A failure if the release command has failed, has missed the deadline, or ran on a host that is now lost."""
     if latest.status is not DeploymentStatus.PENDING or not latest.job_host:
         return None
@@ -486,7 +490,7 @@ def _task_failure(task: AssignedTask) -> Failure:
     return Failure(f"{task.task_id} on {task.host}: {task.status.problem or 'is not ready'}", task.status.log)
 
 
-def _preparation_failure(key: str, release: Release, plan: _Plan) -> Failure | None:
+def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure | None:
     """A failure if no host is left to prepare the release, or several have failed to and none has succeeded."""
     if not plan.skipped:
         return None
@@ -523,8 +527,8 @@ def _host_may_be_at_fault(task: AssignedTask, tasks: Sequence[AssignedTask]) -> 
     )
 
 
-def _mark_crashing_for_move(
-    rollout: Rollout, target: int, release: Release, tasks: list[AssignedTask], plan: _Plan
+def _mark_crashing_tasks_to_move(
+    rollout: Rollout, target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan
 ) -> Rollout:
     """Mark crashing instances for replacement on another host, if the release is stable elsewhere and an untried host
     exists. The only instance of a complete release is moved too: only trying shows whether it is stable elsewhere.
@@ -544,7 +548,7 @@ def _mark_crashing_for_move(
 # -- placement
 
 
-def _choose_hosts(release: Release, count: int, plan: _Plan, tasks: Iterable[AssignedTask]) -> list[str]:
+def _choose_hosts(release: Release, count: int, plan: _StepPlan, tasks: Iterable[AssignedTask]) -> list[str]:
     """Choose hosts for `count` new instances, given the existing `tasks` of that release. Hosts are preferred in this
     order: not draining, no instance given up there, fewest instances of the release, its fixed port free, fewest
     instances of other services.
@@ -583,7 +587,7 @@ def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[Assi
 
 
 def _converge_all(
-    goals: list[Goal], release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _Plan
+    goals: list[ReplicaTarget], release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
 ) -> bool:
     """Take one step towards each goal; return whether all are reached. A goal applies to the instances of its release,
     and the last goal also to those of all other releases.
@@ -596,7 +600,9 @@ def _converge_all(
     return all(reached)
 
 
-def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _Plan) -> bool:
+def _converge(
+    goal: ReplicaTarget, release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
+) -> bool:
     """Take one step in replacing `tasks` by the instances of `goal`, keeping enough ready. True if it is reached."""
     target, replicas, serving_replicas = goal
     if not target:  # no release of this service was ever complete
@@ -629,12 +635,12 @@ def _converge(goal: Goal, release_of: Callable[[int], Release], tasks: list[Assi
     for host in _choose_hosts(release, to_start, plan, new):
         plan.assign(host, target)
     surplus = _most_crowded_first(new, new)[: max(0, len(new) - replicas)] if len(new) > replicas else []
-    for task in _tasks_to_stop(old, surplus, tasks, min_ready) or _port_holders(old, new):
+    for task in _tasks_to_stop(old, surplus, tasks, min_ready) or _tasks_blocking_ports(old, new):
         plan.unassign(task)
     return not old and len(new) == replicas and all(task.ready for task in new)
 
 
-def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], plan: _Plan) -> list[str]:
+def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan) -> list[str]:
     """The ids of the instances that should move: off a draining host, or from a crowded host to a returning one."""
     usable = [host for host in plan.eligible(release) if host not in plan.skipped and not plan.hosts[host].draining]
     if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
@@ -665,7 +671,7 @@ def _tasks_to_stop(
     return to_stop
 
 
-def _port_holders(old: list[AssignedTask], new: list[AssignedTask]) -> list[AssignedTask]:
+def _tasks_blocking_ports(old: list[AssignedTask], new: list[AssignedTask]) -> list[AssignedTask]:
     """The old instance to stop because a new one needs its port; at most one, and only when every new instance is
     either ready or waiting for such a port.
     """
@@ -674,7 +680,9 @@ def _port_holders(old: list[AssignedTask], new: list[AssignedTask]) -> list[Assi
     return [] if None in waiting else [task for task in waiting[:1] if task is not None]
 
 
-def _tasks_on_unfit_hosts(target: int, release: Release, tasks: list[AssignedTask], plan: _Plan) -> list[AssignedTask]:
+def _tasks_on_unfit_hosts(
+    target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan
+) -> list[AssignedTask]:
     """The instances that do not run because their host refuses or cannot prepare them, while another host could."""
     refusing = plan.skipped.keys() | {
         name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)
@@ -684,7 +692,7 @@ def _tasks_on_unfit_hosts(target: int, release: Release, tasks: list[AssignedTas
     return [task for task in tasks if task.release == target and not task.status.ready and task.host in refusing]
 
 
-def _has_unassigned_processes(plan: _Plan) -> bool:
+def _has_unassigned_processes(plan: _StepPlan) -> bool:
     """Whether a host reports a process of the service that is no longer assigned to it."""
     return any(
         task.service_name == plan.name and task_id not in plan.run(host_name).tasks

@@ -18,14 +18,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from kvfleet.deploy.releases import Release, Rollout, Service, StrategyType, desired_replicas
-from kvfleet.deploy.reports import Trial
+from kvfleet.deploy.reports import TrialReport
 from kvfleet.deploy.traffic import Phase, Traffic
 
 
 class ProxyReports(NamedTuple):
     """The trial reports of the HAProxy hosts for one service, and the names of the HAProxy hosts that are silent."""
 
-    trials: Mapping[str, Trial]
+    trials: Mapping[str, TrialReport]
     silent: Sequence[str]
 
 
@@ -105,7 +105,7 @@ def failure_reason(rollout: Rollout, release: Release, proxies: ProxyReports, no
     return ""
 
 
-def watched_ms(rollout: Rollout, now_ms: int) -> int:
+def watch_elapsed_ms(rollout: Rollout, now_ms: int) -> int:
     """The time spent in the watch period so far, which does not count towards the deadline."""
     if (traffic := rollout.traffic) is None or traffic.phase is Phase.STARTING:
         return 0

@@ -9,7 +9,7 @@ from kvfleet.deploy.configuration import Configuration
 from kvfleet.deploy.releases import Release, ServiceSpec
 from kvfleet.registry.checks import truncate_line
 
-_NAMES_MAX: Final = 4
+_NAMES_SHOWN_MAX: Final = 4
 
 
 def same_code(one: Release, other: Release) -> bool:
@@ -51,5 +51,5 @@ def _bundle_digest(release: Release) -> str:
 
 
 def _format_names(title: str, names: Sequence[str]) -> str:
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return f"{title}{', '.join(names[:_NAMES_MAX])}{more}" if names else ""
+    more = f" and {len(names) - _NAMES_SHOWN_MAX} more" if len(names) > _NAMES_SHOWN_MAX else ""
+    return f"{title}{', '.join(names[:_NAMES_SHOWN_MAX])}{more}" if names else ""

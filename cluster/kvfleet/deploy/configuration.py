@@ -21,17 +21,17 @@ from typing import Final
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal, seal_for
+from kvfleet.deploy.sealing import CannotDecrypt, PrivateKey, seal, seal_for
 from kvfleet.registry.checks import wall_ms
 from kvstore.auth import passwords
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import BadRequest
 
-CONFIGURATIONS: Final = "fleet/config/"
-KEYS: Final = "fleet/key/"
+CONFIGURATIONS_PREFIX: Final = "fleet/config/"
+SERVICE_KEYS_PREFIX: Final = "fleet/key/"
 
-TOKEN: Final = "SERVICE_TOKEN"
+TOKEN_SETTING: Final = "SERVICE_TOKEN"
 
 _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -69,12 +69,12 @@ class ServiceKey(msgspec.Struct, frozen=True):
 
 def configurations_table(client: AsyncClient) -> Table[Configuration]:
     """The table of settings versions, by NAME/N."""
-    return Table(client, CONFIGURATIONS, Configuration)
+    return Table(client, CONFIGURATIONS_PREFIX, Configuration)
 
 
 def service_keys_table(client: AsyncClient) -> Table[ServiceKey]:
     """The table of service keys, by service name."""
-    return Table(client, KEYS, ServiceKey)
+    return Table(client, SERVICE_KEYS_PREFIX, ServiceKey)
 
 
 def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
@@ -142,14 +142,14 @@ def _secrets_digest(configuration: Configuration, changes: Mapping[str, Value | 
 
 
 def new_token() -> Value:
-    """A new plaintext value for the setting TOKEN, which identifies a service as a caller."""
+    """A new plaintext value for the setting TOKEN_SETTING, which identifies a service as a caller."""
     token = secrets.token_urlsafe(32)
     return Value(token, encrypted=True, sha256=hashlib.sha256(token.encode()).hexdigest())
 
 
 def token_sha256(configuration: Configuration | None) -> str:
     """The SHA-256 hash of the service's token; "" without a token."""
-    return "" if configuration is None else configuration.values.get(TOKEN, Value("")).sha256
+    return "" if configuration is None else configuration.values.get(TOKEN_SETTING, Value("")).sha256
 
 
 def has_secrets(configuration: Configuration | None) -> bool:
@@ -158,13 +158,13 @@ def has_secrets(configuration: Configuration | None) -> bool:
 
 
 def decrypt_settings(name: str, configuration: Configuration, key: PrivateKey | None) -> dict[str, str]:
-    """Every setting in plaintext, including the secrets. Raises CannotOpen."""
+    """Every setting in plaintext, including the secrets. Raises CannotDecrypt."""
     plaintext = {}
     for setting, value in configuration.values.items():
         if not _VARIABLE_NAME.fullmatch(
             setting
         ):  # it may name a file, and the row's writer may not have used `apply_changes`
-            raise CannotOpen(f"{setting!r} in the settings of {name!r} is not the name of a variable")
+            raise CannotDecrypt(f"{setting!r} in the settings of {name!r} is not the name of a variable")
         text = value.value
         if value.encrypted:
             assert key is not None

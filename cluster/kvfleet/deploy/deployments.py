@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from kvfleet import limits
-from kvfleet.build.bundles import BUNDLES
+from kvfleet.build.bundles import BUNDLES_PREFIX
 from kvfleet.build.environments import PYTHON, lock
 from kvfleet.deploy.changes import same_code
 from kvfleet.deploy.compatibility import require_current_agents
@@ -36,9 +36,9 @@ from kvfleet.deploy.configuration import (
 )
 from kvfleet.deploy.projects import Code
 from kvfleet.deploy.release_store import (
-    CONCURRENT_CHANGE,
-    DELETIONS_MAX,
-    NOT_DEPLOYED,
+    CONCURRENT_CHANGE_MESSAGE,
+    DELETIONS_PER_TXN_MAX,
+    NOT_DEPLOYED_MESSAGE,
     NewSettings,
     ReleaseGroup,
     ReleaseStore,
@@ -65,7 +65,7 @@ from kvfleet.deploy.releases import (
     with_scaling_range,
     with_serving_replicas,
 )
-from kvfleet.deploy.remote_logs import LOGS
+from kvfleet.deploy.remote_logs import LOG_REQUESTS_PREFIX
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import hosts_table, validate_service_name
 from kvstore.client import AsyncClient, txn
@@ -149,7 +149,7 @@ class Deployments:
         command runs only for a release that was never complete. Raises NotFound.
         """
         await self._store.service(name)
-        target = await self._last_release_with_other_code(name) if number is None else number
+        target = await self._last_release_with_different_code(name) if number is None else number
         group = await self._store.group(name, await self._store.release(name, target))
         if number is None:
             group = _replace_in_group(group, config=await self.configured(name))
@@ -159,7 +159,7 @@ class Deployments:
         repeated = group[name].repeated or _was_complete(await self._store.rollout(name), target)
         return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
 
-    async def _last_release_with_other_code(self, name: str) -> int:
+    async def _last_release_with_different_code(self, name: str) -> int:
         """The number of the last complete release whose code differs from the newest. Raises NotFound."""
         service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
         newest = await self._store.newest(name)
@@ -187,7 +187,7 @@ class Deployments:
     ) -> tuple[int, int]:
         """Change settings of a service: `given` has plaintext values, or None to remove a setting. Returns the new
         version of the settings, and the release that deploys it (0 if nothing is deployed yet). Raises BadRequest,
-        CannotOpen.
+        CannotDecrypt.
 
         With `if_changed`, repeating the last such call changes nothing and returns (0, 0). To recognize a repetition,
         one password hash of all its secrets is stored.
@@ -217,10 +217,10 @@ class Deployments:
             settings = NewSettings(configuration, unused, steps)
             numbers = await store.write(_replace_in_group(group, config=number), settings=settings)
             return number, numbers[name]
-        old = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_MAX]
+        old = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_PER_TXN_MAX]
         steps += [txn.Delete(store.configurations.key(release_key(owner, each))) for each in old]
         if not (await self._client.txn(unused, steps)).succeeded:
-            raise PreconditionFailed(CONCURRENT_CHANGE.format(name))
+            raise PreconditionFailed(CONCURRENT_CHANGE_MESSAGE.format(name))
         return number, 0
 
     async def _public_key(
@@ -376,12 +376,12 @@ class Deployments:
         if first == name and others:
             raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
         with suppress(Forbidden, NotFound):  # a deployer need not have permission for the logs
-            await self._client.delete(LOGS + name)
+            await self._client.delete(LOG_REQUESTS_PREFIX + name)
         while True:  # uses raw records, so that a damaged row is deleted too
             record = await self._client.get(key)
             steps: list[txn.Step] = [txn.Delete(key), txn.DeleteRange(prefix=store.releases.key(f"{name}/"))]
             # Delete only what exists: each prefix needs a separate permission.
-            for prefix in (store.configurations.key(f"{name}/"), f"{BUNDLES}{name}/".encode()):
+            for prefix in (store.configurations.key(f"{name}/"), f"{BUNDLES_PREFIX}{name}/".encode()):
                 steps += [txn.DeleteRange(prefix=prefix) async for _ in self._client.scan(prefix=prefix, limit=1)]
             if await self._client.get(store.keys.key(name)) is not None:
                 steps.append(txn.Delete(store.keys.key(name)))
@@ -391,7 +391,7 @@ class Deployments:
                 continue
             deleted = any(isinstance(each, txn.DeleteDone) and each.deleted for each in result.results)
             if not deleted and not await store.is_being_removed(name):
-                raise NotFound(NOT_DEPLOYED.format(name))
+                raise NotFound(NOT_DEPLOYED_MESSAGE.format(name))
             return
 
     async def ending(self, name: str) -> list[str]:

@@ -16,18 +16,18 @@ from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import NotFound
 
-_DRAINING: Final = 0
+_NOT_ENDED: Final = 0
 
 
 class Drain(msgspec.Struct, frozen=True):
     """The drain of a host. `ended_at_ms`: when the host was put back into service, 0 until then."""
 
-    ended_at_ms: int = _DRAINING
+    ended_at_ms: int = _NOT_ENDED
 
     @property
     def active(self) -> bool:
         """Whether the host should run no instances."""
-        return self.ended_at_ms == _DRAINING
+        return self.ended_at_ms == _NOT_ENDED
 
     def is_returning(self, now_ms: int) -> bool:
         """Whether instances should move back to the host."""

@@ -17,14 +17,14 @@ import msgspec
 from kvfleet import limits
 from kvfleet.deploy.releases import STATUSES, Assigned, statuses_table
 from kvfleet.deploy.remote_logs import SEAL_CONTEXT, LogRequest, log_requests_table, seal_response, trim_logs
-from kvfleet.deploy.sealing import CannotOpen, PrivateKey
+from kvfleet.deploy.sealing import CannotDecrypt, PrivateKey
 from kvfleet.process.logs import LogReader
 from kvfleet.registry.checks import wall_ms
 from kvstore.client import AsyncClient
 from kvstore.client.tables import NotARow
 
-_REPEAT_S: Final = 10.0
-_EXPIRES_S: Final = 3 * _REPEAT_S
+_REQUEST_REPEAT_S: Final = 10.0
+_FOLLOWER_TTL_S: Final = 3 * _REQUEST_REPEAT_S
 _FOLLOWERS_MAX: Final = 4
 
 
@@ -63,7 +63,7 @@ class LogFollowers:
 
     def on_request(self, service: str, request: LogRequest) -> None:
         """Add a follower, or renew it. A follower expires if it does not repeat its request."""
-        expires_at = asyncio.get_running_loop().time() + _EXPIRES_S
+        expires_at = asyncio.get_running_loop().time() + _FOLLOWER_TTL_S
         if request.public_key in self._followers:
             self._followers[request.public_key].expires_at = expires_at
         elif len(self._followers) < _FOLLOWERS_MAX:
@@ -123,13 +123,13 @@ async def follow_logs(
     client: AsyncClient, name: str, lines: int, *, exclude_host: str = ""
 ) -> AsyncIterator[ReceivedBatch]:
     """Yield the last `lines` of each instance of a service on every host except `exclude_host`, then each new line.
-    Raises Forbidden, and CannotOpen if `cryptography` is not installed.
+    Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
     """
     key, loop, numbers = PrivateKey(), asyncio.get_running_loop(), dict[str, int]()
     async with client.watch(prefix=STATUSES) as changes:
         while True:
             await log_requests_table(client).put(name, LogRequest(key.public, lines, follow=True))
-            repeat_at = loop.time() + _REPEAT_S
+            repeat_at = loop.time() + _REQUEST_REPEAT_S
             while loop.time() < repeat_at:
                 try:
                     async with asyncio.timeout_at(repeat_at):
@@ -138,7 +138,7 @@ async def follow_logs(
                     break
                 host, batch = event.key.decode(errors="replace").removeprefix(STATUSES), None
                 if event.record is not None and host != exclude_host:
-                    with suppress(NotARow, CannotOpen, KeyError, msgspec.DecodeError):
+                    with suppress(NotARow, CannotDecrypt, KeyError, msgspec.DecodeError):
                         box = statuses_table(client).entry(event.key, event.record).row.said[_follower_key(key.public)]
                         batch = msgspec.json.decode(key.open(box, SEAL_CONTEXT.format(name)), type=LogBatch)
                 if batch is not None and batch.number != numbers.get(host):

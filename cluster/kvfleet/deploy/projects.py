@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from kvfleet.build import git, lock_files, project_files, python_versions
-from kvfleet.build.bundles import FILES, Bundle, pack
+from kvfleet.build.bundles import FILES_DIR, Bundle, pack
 from kvfleet.build.environments import resolve
 from kvfleet.build.git import Repository
 from kvfleet.build.installers import CannotInstall, without_credentials
@@ -78,7 +78,7 @@ async def _build_from_project(
 ) -> Code:
     folder = project.folder
     included = project_files.included_files(folder, include)
-    files = {f"{FILES}/{each}": folder / each for each in [*await project_files.shipped_files(folder), *included]}
+    files = {f"{FILES_DIR}/{each}": folder / each for each in [*await project_files.shipped_files(folder), *included]}
     if not files:
         raise CannotInstall(f"{folder} has no files, or git ignores all of them")
     origin, lines, locked, locked_for = await lock_files.read(project, groups)

@@ -48,11 +48,13 @@ from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
 
 ReleaseGroup = Mapping[str, Release]
 
-CONCURRENT_CHANGE: Final = "{} was changed concurrently; check its current state and try again"
-NOT_DEPLOYED: Final = "no service {!r} is deployed"
-DELETIONS_MAX: Final = 50  # in one transaction, which has a limited number of steps
+CONCURRENT_CHANGE_MESSAGE: Final = "{} was changed concurrently; check its current state and try again"
+NOT_DEPLOYED_MESSAGE: Final = "no service {!r} is deployed"
+DELETIONS_PER_TXN_MAX: Final = 50  # in one transaction, which has a limited number of steps
 
-_STILL_STOPPING: Final = "{} was removed, and its instances are still stopping; deploy it when they have stopped"
+_STILL_STOPPING_MESSAGE: Final = (
+    "{} was removed, and its instances are still stopping; deploy it when they have stopped"
+)
 _FAILED_STATUSES: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
 
 
@@ -89,7 +91,7 @@ class ReleaseStore:
     async def service(self, name: str) -> Entry[Service]:
         """The row of a deployed service. Raises NotFound."""
         if (entry := await self.services.get(name)) is None:
-            raise NotFound(NOT_DEPLOYED.format(name))
+            raise NotFound(NOT_DEPLOYED_MESSAGE.format(name))
         return entry
 
     async def rollout(self, name: str) -> Rollout:
@@ -122,10 +124,10 @@ class ReleaseStore:
         """The release that a change is based on: the newest, or the serving one if the newest has failed, with the
         currently desired number of instances. Raises NotFound, NotARow.
         """
-        number, service, rollout = await self._base_rows(name)
+        number, service, rollout = await self._base_release_rows(name)
         return with_replicas(await self.release(name, number), service, rollout)
 
-    async def _base_rows(self, name: str) -> tuple[int, Service, Rollout]:
+    async def _base_release_rows(self, name: str) -> tuple[int, Service, Rollout]:
         """The number of the `base_release` release, and the rows that give its size. Raises NotFound, NotARow."""
         service, rollout = (await self.service(name)).row, await self.rollout(name)
         failed = any(
@@ -170,7 +172,7 @@ class ReleaseStore:
                 own = release if member == name else await self.release(member, release.members[member])
                 group[member] = own
                 with suppress(NotFound, NotARow):
-                    _, service, rollout = await self._base_rows(member)
+                    _, service, rollout = await self._base_release_rows(member)
                     group[member] = with_replicas(own, service, rollout)
         return group
 
@@ -238,8 +240,8 @@ class ReleaseStore:
         if not (await self._client.txn(compare, steps)).succeeded:
             for name in group:
                 if before[name] is None and await self.is_being_removed(name):
-                    raise PreconditionFailed(_STILL_STOPPING.format(name))
-            raise PreconditionFailed(CONCURRENT_CHANGE.format(owner))
+                    raise PreconditionFailed(_STILL_STOPPING_MESSAGE.format(name))
+            raise PreconditionFailed(CONCURRENT_CHANGE_MESSAGE.format(owner))
         return numbers
 
     async def is_being_removed(self, name: str) -> bool:
@@ -360,13 +362,16 @@ class ReleaseStore:
             keys[:0] = [self.releases.key(release_key(name, each)) for each in old]
             kept = [first, *(release for each, release in stored.items() if each not in old)] if name == owner else []
         if not kept:
-            return [txn.Delete(key) for key in keys[:DELETIONS_MAX]]
+            return [txn.Delete(key) for key in keys[:DELETIONS_PER_TXN_MAX]]
         if with_settings:
             unused = [*await self.settings_versions(owner)][:-1]
             unused = [number for number in unused if number not in {release.config for release in kept}]
             keys += [self.configurations.key(release_key(owner, number)) for number in unused]
         digests = {release.bundle.digest for release in kept if release.bundle is not None}
-        return [*map(txn.Delete, keys[:DELETIONS_MAX]), *await bundles.deletion_steps(self._client, owner, digests)]
+        return [
+            *map(txn.Delete, keys[:DELETIONS_PER_TXN_MAX]),
+            *await bundles.deletion_steps(self._client, owner, digests),
+        ]
 
     async def _stored_releases(self, name: str) -> dict[int, Release]:
         """The releases of a service that can be read."""

@@ -29,7 +29,7 @@ from kvfleet.deploy.reports import Load, ProxyStatus
 from kvfleet.deploy.scaling import Scaled, ScalingPolicy, check_policy
 from kvfleet.deploy.traffic import Traffic
 from kvfleet.process.program import Program, validate_program
-from kvfleet.registry.events import SERVICES as SERVICE_EVENTS
+from kvfleet.registry.events import SERVICES_STREAM as SERVICE_EVENTS
 from kvfleet.registry.events import EventWriter
 from kvfleet.registry.rows import (
     Check,
@@ -61,11 +61,11 @@ NEW_KEY: Final = "has a new key (if it was reinstalled: 'kv config trust {name} 
 SHARED_FIELDS: Final = ("package", "python", "release", "build")
 """The fields of a spec that are the same in all services of an application."""
 
-_PYTHON: Final = re.compile(r"3\.\d{1,2}")
+_PYTHON_VERSION: Final = re.compile(r"3\.\d{1,2}")
 _PORT_NAME: Final = re.compile(r"[a-z][a-z0-9_]{0,30}")
-_PACKAGE: Final = re.compile(r"\s*([A-Za-z0-9][A-Za-z0-9._-]*)")
-_PINNED: Final = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)(?:\[.*?\])?==([^\s;]+)", re.MULTILINE)
-_SUPERSEDED: Final = re.compile(r"release \d+ came before it ")
+_PACKAGE_NAME: Final = re.compile(r"\s*([A-Za-z0-9][A-Za-z0-9._-]*)")
+_PINNED_REQUIREMENT: Final = re.compile(r"^([A-Za-z0-9][A-Za-z0-9._-]*)(?:\[.*?\])?==([^\s;]+)", re.MULTILINE)
+_SUPERSEDED_REASON: Final = re.compile(r"release \d+ came before it ")
 _ROUTE_OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted")
 
 Balance = Literal["roundrobin", "leastconn", "source"]
@@ -219,7 +219,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def pinned(self) -> dict[str, str]:
         """The version of each locked package, by its normalized name."""
-        return {package_name(name): version for name, version in _PINNED.findall(self.requirements)}
+        return {package_name(name): version for name, version in _PINNED_REQUIREMENT.findall(self.requirements)}
 
     @property
     def version(self) -> str:
@@ -414,7 +414,7 @@ class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def superseded(self) -> bool:
         """Whether it has failed only because a newer release came first."""
-        return self.status is DeploymentStatus.FAILED and _SUPERSEDED.match(self.reason) is not None
+        return self.status is DeploymentStatus.FAILED and _SUPERSEDED_REASON.match(self.reason) is not None
 
     @classmethod
     def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> "Deployment":
@@ -571,7 +571,7 @@ def release_key(name: str, number: int) -> str:
 
 def package_name(requirement: str) -> str:
     """The normalized name in a requirement: "my-shop" for "My_Shop[fast]==1.4"; "" if it begins with none."""
-    match = _PACKAGE.match(requirement)
+    match = _PACKAGE_NAME.match(requirement)
     return "" if match is None else re.sub(r"[._-]+", "-", match[1]).lower()
 
 
@@ -590,7 +590,7 @@ def validate_spec(name: str, spec: ServiceSpec) -> ServiceSpec:
     parse_routes(spec.route)
     if " " in spec.route and len(spec.route) > limits.FLEET_TEXT_CHARS_MAX:
         raise BadRequest(f"the routes of a service have at most {limits.FLEET_TEXT_CHARS_MAX} characters together")
-    if spec.python and not _PYTHON.fullmatch(spec.python):
+    if spec.python and not _PYTHON_VERSION.fullmatch(spec.python):
         raise BadRequest(f'python must be a version such as "3.12", not {spec.python!r}')
     if "\0" in spec.build + spec.release:
         raise BadRequest("a program's settings must not contain a zero byte")

@@ -17,18 +17,18 @@ import msgspec
 
 from kvfleet import limits
 from kvfleet.deploy.releases import Assigned, find_statuses, statuses_table
-from kvfleet.deploy.sealing import CannotOpen, PrivateKey, seal_for
+from kvfleet.deploy.sealing import CannotDecrypt, PrivateKey, seal_for
 from kvfleet.process.logs import last_lines
 from kvfleet.registry.rows import hosts_table
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache, Table
 
-LOGS: Final = "fleet/logs/"
+LOG_REQUESTS_PREFIX: Final = "fleet/logs/"
 
 _RESPONSE_TTL_S: Final = 15.0
 _CONCURRENT_REQUESTS_MAX: Final = 4
 SEAL_CONTEXT: Final = "logs of {}"
-_ESCAPED_BYTES_MAX: Final = 6  # of one character, in JSON
+_ESCAPED_CHAR_BYTES_MAX: Final = 6  # of one character, in JSON
 
 
 class LogRequest(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class LogRequest(msgspec.Struct, frozen=True):
 
 def log_requests_table(client: AsyncClient) -> Table[LogRequest]:
     """The newest request for each service, by its name."""
-    return Table(client, LOGS, LogRequest)
+    return Table(client, LOG_REQUESTS_PREFIX, LogRequest)
 
 
 class LogResponder:
@@ -106,7 +106,7 @@ def seal_response(public_key: str, text: bytes, service: str) -> dict[str, str]:
     """Return {public: `text` sealed for that key}, or {} if it cannot be sealed."""
     try:
         return seal_for({public_key: public_key}, text, SEAL_CONTEXT.format(service))
-    except CannotOpen:
+    except CannotDecrypt:
         return {}  # without `cryptography` this host cannot respond
 
 
@@ -118,7 +118,7 @@ def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
         for at in range(last, -1, -1):
             room -= len(msgspec.json.encode(lines[at])) + 1
             if room < 0:
-                lines[: at + 1] = [lines[at][: share // _ESCAPED_BYTES_MAX]] if at == last else []
+                lines[: at + 1] = [lines[at][: share // _ESCAPED_CHAR_BYTES_MAX]] if at == last else []
                 break
     return logs
 
@@ -127,7 +127,7 @@ async def read_logs(
     client: AsyncClient, name: str, lines: int, *, exclude_host: str = "", within_s: float = 5.0
 ) -> dict[str, dict[str, list[str]] | None]:
     """The last lines of each instance of a service on every host except `exclude_host`, by host and id. None for a host
-    that has not responded in time. Raises Forbidden, and CannotOpen if `cryptography` is not installed.
+    that has not responded in time. Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
     """
     key = PrivateKey()
     alive = {each.key async for each in hosts_table(client).scan()}
@@ -152,7 +152,7 @@ async def read_logs(
                         each for each in pending if each in statuses and key.public in statuses[each].row.said
                     ]:
                         pending.discard(host)
-                        with suppress(CannotOpen, msgspec.DecodeError):  # an unreadable response counts as none
+                        with suppress(CannotDecrypt, msgspec.DecodeError):  # an unreadable response counts as none
                             text = key.open(statuses[host].row.said[key.public], SEAL_CONTEXT.format(name))
                             logs[host] = msgspec.json.decode(text, type=dict[str, list[str]])
         except TimeoutError:

@@ -24,10 +24,10 @@ from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import LocalError, NotFound
 
-JOBS: Final = "fleet/job/"
+JOB_REQUESTS_PREFIX: Final = "fleet/job/"
 
 _LEASE_S: Final = 60.0
-_START_S_MAX: Final = 60.0
+_START_TIMEOUT_S: Final = 60.0
 
 
 class JobRequest(msgspec.Struct, frozen=True):
@@ -48,7 +48,7 @@ class JobFailed(LocalError):
 
 def job_requests_table(client: AsyncClient) -> Table[JobRequest]:
     """The table of job requests, by NAME/ID."""
-    return Table(client, JOBS, JobRequest)
+    return Table(client, JOB_REQUESTS_PREFIX, JobRequest)
 
 
 def output_context(key: str, offset: int) -> str:
@@ -58,14 +58,14 @@ def output_context(key: str, offset: int) -> str:
 
 async def run(client: AsyncClient, name: str, command: Sequence[str], write: Callable[[bytes], None]) -> int:
     """Run `command` for the service `name`, pass its output to `write`, and return its exit status. Cancelling the call
-    stops the command. Raises NotFound, JobFailed, CannotOpen.
+    stops the command. Raises NotFound, JobFailed, CannotDecrypt.
     """
     host, release = await _choose_host(client, validate_service_name(name))
     private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", job_requests_table(client)
     request, loop = JobRequest(host, release, tuple(command), private.public), asyncio.get_running_loop()
     async with client.lease(_LEASE_S) as lease, client.watch(statuses_table(client).key(host)) as changes:
         await table.put(key, request, lease=lease.id)
-        start_by = loop.time() + _START_S_MAX
+        start_by = loop.time() + _START_TIMEOUT_S
         while True:
             entry = await statuses_table(client).get(host)
             job = (HostStatus() if entry is None else entry.row).jobs.get(key)
@@ -82,7 +82,9 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
             if await hosts_table(client).get(host) is None:
                 raise JobFailed(f"the agent of {host!r} is not alive any more; the command may or may not have run")
             if job is None and loop.time() >= start_by:
-                raise JobFailed(f"{host!r} has not started the command within {_START_S_MAX:g} s; see its agent's log")
+                raise JobFailed(
+                    f"{host!r} has not started the command within {_START_TIMEOUT_S:g} s; see its agent's log"
+                )
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.FLEET_LEASE_S / 2):
                     await anext(changes)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 
-class Trial(msgspec.Struct, frozen=True, omit_defaults=True):
+class TrialReport(msgspec.Struct, frozen=True, omit_defaults=True):
     """A release on trial that has had requests from one HAProxy. `verdict`: why it is rejected, "" if it is not."""
 
     release: int
@@ -19,7 +19,7 @@ class ProxyStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
     up: tuple[str, ...] = ()
     down: dict[str, str] = {}
-    trials: dict[str, Trial] = {}
+    trials: dict[str, TrialReport] = {}
 
 
 class Load(msgspec.Struct, frozen=True, omit_defaults=True):

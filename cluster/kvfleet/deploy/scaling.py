@@ -205,11 +205,13 @@ def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, f
         metric
         for name, metric in observation.figures.items()
         if metric.ratio * (1 if name == RESPONSE else known) > 1
-        and (name not in tried or _has_helped(metric, observation.requests_per_s, *tried[name]))
+        and (name not in tried or _scale_up_has_helped(metric, observation.requests_per_s, *tried[name]))
     ]
     return max(causes, key=lambda metric: metric.ratio, default=None)
 
 
-def _has_helped(metric: LoadMetric, requests_per_s: float, value_before: float, requests_before: float) -> bool:
+def _scale_up_has_helped(
+    metric: LoadMetric, requests_per_s: float, value_before: float, requests_before: float
+) -> bool:
     more_served = metric.name == RESPONSE and requests_per_s > (1 + _IMPROVEMENT_MIN) * requests_before
     return more_served or metric.value <= (1 - _IMPROVEMENT_MIN) * value_before

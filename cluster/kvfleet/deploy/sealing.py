@@ -18,7 +18,7 @@ _HKDF_INFO: Final = b"kvstore fleet secret"
 LIBRARY_MISSING: Final = "secrets need the package cryptography: pip install cryptography"
 
 
-class CannotOpen(LocalError):
+class CannotDecrypt(LocalError):
     """A secret cannot be decrypted: this host lacks the key, or the library `cryptography`."""
 
     exit_code = 6
@@ -28,7 +28,7 @@ class PrivateKey:
     """A private key, which opens the boxes that were sealed with its `public` key."""
 
     def __init__(self, private: bytes | None = None) -> None:
-        """Generate a key, unless `private` is given. Raises CannotOpen without the library."""
+        """Generate a key, unless `private` is given. Raises CannotDecrypt without the library."""
         x25519, _, _ = _import_library()
         self._key = x25519.X25519PrivateKey.generate() if private is None else _load_private_key(private)
         self.public = to_base64(self._key.public_key().public_bytes_raw())
@@ -40,7 +40,7 @@ class PrivateKey:
         return raw
 
     def open(self, box: str, context: str) -> bytes:
-        """Decrypt a box that was sealed for this key. Raises CannotOpen."""
+        """Decrypt a box that was sealed for this key. Raises CannotDecrypt."""
         try:
             data = base64.b64decode(box, validate=True)
             ephemeral_public, sealed = data[:KEY_BYTES], data[KEY_BYTES:]
@@ -48,12 +48,12 @@ class PrivateKey:
             cipher = _derive_cipher(shared, ephemeral_public, base64.b64decode(self.public))
             return cipher.open(bytes(NONCE_BYTES), sealed, context.encode())
         except (BrokenSeal, ValueError):
-            raise CannotOpen(f"{context} was not sealed for this key, or has changed") from None
+            raise CannotDecrypt(f"{context} was not sealed for this key, or has changed") from None
 
 
 def seal(public: str, plain: bytes, context: str) -> str:
-    """Encrypt `plain` for the holder of `public`. The box opens only with the same `context`. Raises CannotOpen without
-    the library, and ValueError for an invalid key.
+    """Encrypt `plain` for the holder of `public`. The box opens only with the same `context`. Raises CannotDecrypt
+    if `cryptography` is not installed, and ValueError for an invalid key.
     """
     x25519, _, _ = _import_library()
     ephemeral, recipient = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
@@ -80,7 +80,9 @@ def to_base64(raw: bytes) -> str:
 
 
 def load_or_create_key(path: str) -> PrivateKey | None:
-    """Load the key from a file, or create both; None without the library. Raises CannotOpen if the file is invalid."""
+    """Load the private key in the file `path`, or generate one and save it there. Returns None if `cryptography` is not
+    installed. Raises CannotDecrypt if the file is invalid.
+    """
     if not installed():
         return None
     try:
@@ -92,7 +94,7 @@ def load_or_create_key(path: str) -> PrivateKey | None:
         try:
             return PrivateKey(raw)
         except ValueError:
-            raise CannotOpen(f"{path} is not a key. Move it away, and this host generates a new one") from None
+            raise CannotDecrypt(f"{path} is not a key. Move it away, and this host generates a new one") from None
     key = PrivateKey()
     write_atomically(Path(path), key.private, mode=0o600)
     return key
@@ -117,7 +119,7 @@ def _load_public_key(raw: bytes) -> Any:
 
 def _import_library() -> tuple[Any, Any, Any]:
     if not installed():
-        raise CannotOpen(LIBRARY_MISSING)
+        raise CannotDecrypt(LIBRARY_MISSING)
     from cryptography.hazmat.primitives.asymmetric import x25519
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF

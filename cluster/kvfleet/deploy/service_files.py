@@ -10,7 +10,7 @@ from kvfleet.deploy.releases import ServiceSpec
 from kvstore.errors import BadRequest
 from kvstore.util.text_files import NotText, text_of
 
-SOURCE: Final = "from"
+SOURCE_FIELD: Final = "from"
 BUILD_OPTIONS: Final = ("groups", "include")
 """Lists that say how the source is built. Like the source, they are not part of the spec."""
 
@@ -47,20 +47,20 @@ def _merge_table(defaults: dict[str, Any], overrides: dict[str, Any], path: Path
         if isinstance(defaults.get(name), dict) and isinstance(overrides.get(name), dict)
     ]
     table = defaults | overrides | {name: defaults[name] | overrides[name] for name in both}
-    if not isinstance(source := table.get(SOURCE, ""), str):
-        raise BadRequest(f"{path}: {SOURCE!r} must be a folder, a wheel or a git URL, in quotes")
+    if not isinstance(source := table.get(SOURCE_FIELD, ""), str):
+        raise BadRequest(f"{path}: {SOURCE_FIELD!r} must be a folder, a wheel or a git URL, in quotes")
     for option in BUILD_OPTIONS:
         if not isinstance(values := table.get(option, []), list) or not all(isinstance(each, str) for each in values):
             raise BadRequest(f'{path}: {option!r} must be a list of names in quotes, such as ["a", "b"]')
     if source and "git+" not in source:
-        table[SOURCE] = str((path.parent / source).resolve())
+        table[SOURCE_FIELD] = str((path.parent / source).resolve())
     return table
 
 
 def parse_spec(name: str, table: dict[str, Any]) -> ServiceSpec:
     """The spec in a table, without its source and build options. Raises BadRequest."""
     try:
-        fields = {key: value for key, value in table.items() if key not in (SOURCE, *BUILD_OPTIONS)}
+        fields = {key: value for key, value in table.items() if key not in (SOURCE_FIELD, *BUILD_OPTIONS)}
         if isinstance(routes := fields.get("route"), list | tuple):
             fields["route"] = " ".join(msgspec.convert(routes, list[str]))
         return msgspec.convert(fields, ServiceSpec)

@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.reports import Trial
+from kvfleet.deploy.reports import TrialReport
 from kvfleet.registry.rows import ServiceInstance
 
-_FAILURES_MIN: Final = 5
+_FAILURES_TO_REJECT_MIN: Final = 5
 _ERROR_RATE_TOLERANCE: Final = 0.01
-_BUCKET_S: Final = 10.0
-_BUCKETS_MAX: Final = 360
+_BASELINE_BUCKET_S: Final = 10.0
+_BASELINE_BUCKETS_MAX: Final = 360
 
 
 class Phase(StrEnum):
@@ -112,7 +112,7 @@ def rejection_reason(new: RequestTally, old: RequestTally) -> str:
     """Why a candidate is rejected, or "" if it is not: it has at least five failures, and an error rate above twice the
     old release's plus 1 %.
     """
-    if new.failures < _FAILURES_MIN or new.error_rate <= _ERROR_RATE_TOLERANCE + 2 * old.error_rate:
+    if new.failures < _FAILURES_TO_REJECT_MIN or new.error_rate <= _ERROR_RATE_TOLERANCE + 2 * old.error_rate:
         return ""
     return (
         f"{new.failures} of {new.requests} requests failed, against {old.failures} of {old.requests} of the old release"
@@ -168,14 +168,14 @@ class CanaryAnalyzer:
             return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
         return traffic
 
-    def trials(self) -> dict[str, Trial]:
+    def trials(self) -> dict[str, TrialReport]:
         """The state of each trial whose candidate has had requests, for the host's report to the controller."""
         analyses = self._analyses.items()
-        return {name: Trial(each.traffic.candidate, each.verdict) for name, each in analyses if each.new.requests}
+        return {name: TrialReport(each.traffic.candidate, each.verdict) for name, each in analyses if each.new.requests}
 
     def _record_baseline(self, name: str, tally: RequestTally, now_s: float) -> None:
-        buckets = self._recent.setdefault(name, deque(maxlen=_BUCKETS_MAX))
-        if buckets and now_s - buckets[-1][0] < _BUCKET_S:
+        buckets = self._recent.setdefault(name, deque(maxlen=_BASELINE_BUCKETS_MAX))
+        if buckets and now_s - buckets[-1][0] < _BASELINE_BUCKET_S:
             buckets[-1] = buckets[-1][0], buckets[-1][1].plus(tally)
         else:
             buckets.append((now_s, tally))
@@ -183,5 +183,5 @@ class CanaryAnalyzer:
     def _baseline(self, name: str, traffic: Traffic, now_s: float) -> RequestTally:
         """The old release's requests from before the trial. With blue-green it gets none during the watch period."""
         recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
-        tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BUCKET_S]
+        tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BASELINE_BUCKET_S]
         return RequestTally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))

@@ -35,7 +35,7 @@ from kvfleet.process import job
 from kvfleet.process.program import Program, Task, build_task, task_to_json
 from kvfleet.process.trust import check_store, check_user
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.events import SCHEDULES, EventWriter
+from kvfleet.registry.events import SCHEDULES_STREAM, EventWriter
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache, Entry
 from kvstore.errors import BadRequest, KvError, LocalError
@@ -122,7 +122,7 @@ class ScheduledRuns:
         """Why this host runs no schedules; "" if it does."""
         self._task_in_release = task_in_release
         self._client = client
-        self._writer = EventWriter(client, SCHEDULES)
+        self._writer = EventWriter(client, SCHEDULES_STREAM)
         self._host = host
         self._agent_id = agent_id
         self._allowed = allowed

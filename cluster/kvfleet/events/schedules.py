@@ -32,7 +32,7 @@ from kvfleet import limits
 from kvfleet.leader_election import ElectedWorker
 from kvfleet.process.program import Program, validate_program
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.events import SCHEDULES, EventWriter
+from kvfleet.registry.events import SCHEDULES_STREAM, EventWriter
 from kvfleet.registry.rows import Host, hosts_table
 from kvstore.client import AsyncClient, txn
 from kvstore.client.locks import AsyncElection
@@ -41,9 +41,9 @@ from kvstore.errors import BadRequest, Forbidden, LocalError, StreamFull, TooLar
 
 log = structlog.get_logger("kvfleet")
 
-ELECTION: Final = "fleet/schedules"
-RUNS: Final = "fleet/scheduled/"
-_WRITE_S_MAX: Final = 2.0
+ELECTION_KEY: Final = "fleet/schedules"
+LAST_RUNS_PREFIX: Final = "fleet/scheduled/"
+_WRITE_TIMEOUT_S: Final = 2.0
 # Errors that concern only one schedule, or the row of its last run.
 _SCHEDULE_ERRORS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
 _CRON_FIELDS: Final = 5
@@ -56,7 +56,7 @@ _CRON_MACROS: Final = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-_CLOCK_JUMP_S: Final = 1.0
+_CLOCK_JUMP_THRESHOLD_S: Final = 1.0
 _LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
@@ -109,7 +109,7 @@ def schedules_table(client: AsyncClient) -> Table[Schedule]:
 
 def last_runs_table(client: AsyncClient) -> Table[Run]:
     """The last run of each schedule, by name."""
-    return Table(client, RUNS, Run)
+    return Table(client, LAST_RUNS_PREFIX, Run)
 
 
 def validate_schedule(schedule: Schedule) -> Schedule:
@@ -182,7 +182,7 @@ class Scheduler(ElectedWorker):
     """Starts the runs that are due, whenever this host is the leader."""
 
     def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
-        self._writer = EventWriter(client, SCHEDULES)
+        self._writer = EventWriter(client, SCHEDULES_STREAM)
         self._now_ms = now_ms
         self._schedules: Cache[Schedule] = schedules_table(client).cache()
         self._runs: Cache[Run] = last_runs_table(client).cache()
@@ -191,7 +191,7 @@ class Scheduler(ElectedWorker):
         self._problems: dict[str, str] = {}
         # Each schedule's next due time, cached by (schedule, start time): computing it is slow for rare schedules.
         self._next_due: dict[str, tuple[tuple[Schedule, int], int]] = {}
-        super().__init__(client, ELECTION, host, self._schedules, self._runs, self._hosts)
+        super().__init__(client, ELECTION_KEY, host, self._schedules, self._runs, self._hosts)
 
     def _log_problem(self, problem: str) -> None:
         log.info("cannot lead schedules", problem=problem)
@@ -206,7 +206,7 @@ class Scheduler(ElectedWorker):
             now_ms = self._now_ms()
             # This offset changes only if the wall clock is set, or the machine was suspended.
             offset_s = now_ms / 1_000 - asyncio.get_running_loop().time()
-            if abs(offset_s - checked_offset_s) > _CLOCK_JUMP_S:
+            if abs(offset_s - checked_offset_s) > _CLOCK_JUMP_THRESHOLD_S:
                 await self._check_clock(election, now_ms)
                 checked_offset_s = offset_s
             for name in self._problems.keys() - self._schedules.keys():
@@ -319,7 +319,7 @@ class Scheduler(ElectedWorker):
             outcome_event(name, each) for each in (lost, run if run.ended and not steps else None) if each is not None
         ]
         result = await self._writer.write(
-            [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_S_MAX
+            [election.guard, unchanged], [table.step(name, run), *steps], events, _WRITE_TIMEOUT_S
         )
         if not result.succeeded:
             election.check()
@@ -345,4 +345,4 @@ def outcome_event(name: str, run: Run) -> txn.Append:
     """The event for the end of a run."""
     due = datetime.fromtimestamp(run.due_ms / 1_000, UTC)
     fields = {"type": f"schedule.{run.state}", "subject": name, "due": due.isoformat(), "host": run.host}
-    return txn.Append(SCHEDULES, {**fields, "attempt": str(run.attempt), "reason": run.reason or "none"})
+    return txn.Append(SCHEDULES_STREAM, {**fields, "attempt": str(run.attempt), "reason": run.reason or "none"})

@@ -36,7 +36,7 @@ import structlog
 
 from kvfleet import limits
 from kvfleet.leader_election import ElectedWorker
-from kvfleet.registry.events import ensure_bounded
+from kvfleet.registry.events import ensure_bounded_stream
 from kvstore import __version__
 from kvstore.client import AsyncClient, Event, txn
 from kvstore.client.locks import AsyncElection
@@ -58,10 +58,10 @@ from kvstore.util.cloudevents import of_event, to_binary, to_structured
 log = structlog.get_logger("kvfleet")
 
 DEAD_LETTER_SUFFIX: Final = ".dead"
-ELECTION: Final = "fleet/events"
+ELECTION_KEY: Final = "fleet/events"
 _BASE64_PREFIX: Final = "whsec_"
 _BATCH_SIZE: Final = 100
-_WAIT_S: Final = 10.0
+_CONSUME_WAIT_S: Final = 10.0
 _RETRY_S: Final = 2.0
 
 
@@ -79,7 +79,7 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
     timeout_s: float = 10.0
 
     @property
-    def signs_with_text(self) -> bool:
+    def has_plain_text_secret(self) -> bool:
         """Whether the secret is used as plain text instead of base64, which Standard Webhooks libraries do not
         expect.
         """
@@ -180,7 +180,7 @@ class AllowedNetworks:
             return any(ip in network for network in self._networks)
         return not (ip.is_link_local or ip.is_multicast or ip.is_unspecified)
 
-    def socket_to(self, address: tuple[Any, ...]) -> socket.socket:
+    def create_socket(self, address: tuple[Any, ...]) -> socket.socket:
         """A socket for an address as `getaddrinfo` returns it. Raises OSError."""
         family, kind, protocol, _, sockaddr = address
         if not self.allows(sockaddr[0]):
@@ -196,7 +196,7 @@ class WebhookDispatcher(ElectedWorker):
         """Why events of a webhook do not arrive."""
         self._networks = networks or AllowedNetworks()
         self._webhooks: Cache[Webhook] = webhooks_table(client).cache()
-        super().__init__(client, ELECTION, host, self._webhooks)
+        super().__init__(client, ELECTION_KEY, host, self._webhooks)
 
     def _log_problem(self, problem: str) -> None:
         log.info("cannot lead webhook delivery", problem=problem)
@@ -262,7 +262,7 @@ def _http_session(networks: AllowedNetworks) -> aiohttp.ClientSession:
     block the others.
     """
     return aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(limit=0, socket_factory=networks.socket_to),
+        connector=aiohttp.TCPConnector(limit=0, socket_factory=networks.create_socket),
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=limits.WEBHOOK_CONNECT_S_MAX),
         headers={"User-Agent": f"kvstore/{__version__}"},
         auto_decompress=False,
@@ -320,7 +320,7 @@ class WebhookSender:
         """
         stream = self._webhook.stream
         consume = partial(self._client.consume, stream, self._group, self._host, limit=_BATCH_SIZE, idle_s=0.0)
-        events = await consume(wait_s=_WAIT_S)
+        events = await consume(wait_s=_CONSUME_WAIT_S)
         if events and all(event.deliveries == 1 for event in events):
             groups = (await self._client.stream(stream))["groups"]
             if any(each["name"] == self._group and each["pending"] > len(events) for each in groups):
@@ -371,7 +371,7 @@ class WebhookSender:
         """Append a dead letter for an event, and acknowledge the event in the same transaction."""
         if not self._dead_letters_bounded:
             with suppress(Forbidden, StreamFull):  # appending the dead letter then reports the error
-                await ensure_bounded(self._client, self._webhook.stream + DEAD_LETTER_SUFFIX)
+                await ensure_bounded_stream(self._client, self._webhook.stream + DEAD_LETTER_SUFFIX)
             self._dead_letters_bounded = True
         details = {"deadid": event.id, "deadgroup": self._group, "deadreason": reason[:500], "deadtries": str(tries)}
         acknowledge = txn.Acknowledge(self._webhook.stream, self._group, [event.id])

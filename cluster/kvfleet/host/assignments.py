@@ -55,9 +55,9 @@ from kvstore.errors import Forbidden, KvError, LocalError
 log = structlog.get_logger("kvfleet")
 
 _FORBIDDEN_RETRY_S: Final = 30.0
-_SINGLE_MARGIN_S: Final = 2.0
+_SINGLETON_STOP_MARGIN_S: Final = 2.0
 _KEY_SHARING_INTERVAL_S: Final = 5.0
-_DEPLOYED_ID: Final = re.compile(r".+-\d+-\d+")
+_DEPLOYED_INSTANCE_ID: Final = re.compile(r".+-\d+-\d+")
 _ID_CONFLICT_MESSAGE: Final = (
     "the agent's configuration file has an instance with this id; deploy again to get another id"
 )
@@ -286,7 +286,7 @@ class AssignmentSync:
         self._preparer.update()
         for task_id, each in state.run.tasks.items():
             if state.releases[each.key].spec.single and self._singleton_deadline_s() > _boottime_s():
-                self._runner.supervisor.allow_until(task_id, self._singleton_deadline_s())
+                self._runner.supervisor.set_lease_deadline(task_id, self._singleton_deadline_s())
         self._runner.set_desired(self._runnable_assignments())
         await self._one_offs.update()
         await self._preparer.remove_unused()
@@ -298,7 +298,7 @@ class AssignmentSync:
         over. 0 until the row has been read under the current lease.
         """
         current = self._lease and self._lease == self._agent.lease
-        return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLE_MARGIN_S if current else 0.0
+        return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLETON_STOP_MARGIN_S if current else 0.0
 
     def _runnable_assignments(self) -> dict[str, Assignment]:
         """Every instance that can run now."""
@@ -376,7 +376,7 @@ class AssignmentSync:
             self._status,
             prepared=dict(self._preparer.results),
             tasks=tasks,
-            taken=tuple(sorted(each for each in others if _DEPLOYED_ID.fullmatch(each))),
+            taken=tuple(sorted(each for each in others if _DEPLOYED_INSTANCE_ID.fullmatch(each))),
             said=self._logs.responses(known, task_dir) | self._followers.batches(known, task_dir),
             heard=state.revision,
             jobs=self._one_offs.statuses(),

@@ -13,7 +13,7 @@ import msgspec
 
 from kvfleet.deploy.configuration import Configuration, ServiceKey, decrypt_settings, has_secrets, service_keys_table
 from kvfleet.deploy.releases import Service, find_release, find_statuses, release_key, services_table
-from kvfleet.deploy.sealing import LIBRARY_MISSING, CannotOpen, PrivateKey, load_or_create_key, seal_for
+from kvfleet.deploy.sealing import LIBRARY_MISSING, CannotDecrypt, PrivateKey, load_or_create_key, seal_for
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.util.atomic_file import write_atomically
@@ -74,9 +74,9 @@ class HostKeys:
         return tuple(sorted(key.public for key in self._keys.values()))
 
     async def fetch_service_key(self, service: str) -> bool:
-        """Fetch a service's current key; return whether this host has it. Raises CannotOpen without the library."""
+        """Fetch a service's current key; return whether this host has it. Raises CannotDecrypt without the library."""
         if self._host_key is None:
-            raise CannotOpen(LIBRARY_MISSING)
+            raise CannotDecrypt(LIBRARY_MISSING)
         self._import_own_keys()
         if service not in self._key_rows:
             return False
@@ -101,7 +101,7 @@ class HostKeys:
             self._save()
 
     def decrypt(self, service: str, configuration: Configuration) -> dict[str, str]:
-        """All settings in plaintext. Raises CannotOpen."""
+        """All settings in plaintext. Raises CannotDecrypt."""
         return decrypt_settings(
             service, configuration, self._service_key(service) if has_secrets(configuration) else None
         )
@@ -138,7 +138,7 @@ class HostKeys:
             return False
         try:
             key = PrivateKey(self._host_key.open(box, service))
-        except (CannotOpen, ValueError):
+        except (CannotDecrypt, ValueError):
             return False  # sealed for an earlier host with this name
         if public not in (None, key.public):
             return False
@@ -151,5 +151,5 @@ class HostKeys:
 
     def _service_key(self, service: str) -> PrivateKey:
         if service not in self._keys:
-            raise CannotOpen(f"this host has no key for the secrets of {service}")
+            raise CannotDecrypt(f"this host has no key for the secrets of {service}")
         return self._keys[service]

@@ -29,7 +29,7 @@ from kvfleet.proxy.request_counts import RequestCounts
 log = structlog.get_logger("kvfleet")
 
 _SIGNIFICANT_CHANGE: Final = 0.1
-_REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer new ones it describes the past
+_RECENT_REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer new ones it describes the past
 
 
 class Usage(NamedTuple):
@@ -144,7 +144,7 @@ class LoadMeter:
             memory_mib = fmean(sample.memory_mib for each in windows.values() for sample in each)
             load = Load(len(windows), round(fmean(map(_rate, windows.values())), 4), round(memory_mib, 1))
         if requests is not None and self._requests is not None:
-            recent = requests[-1].total - requests[0].total >= _REQUESTS_MIN
+            recent = requests[-1].total - requests[0].total >= _RECENT_REQUESTS_MIN
             response_ms = self._requests.current[name].response_ms if recent else 0
             load = msgspec.structs.replace(load, response_ms=response_ms, requests_per_s=round(_rate(requests), 2))
         return load

@@ -17,10 +17,10 @@ import msgspec
 from kvfleet import limits
 from kvfleet.deploy.releases import JobStatus, release_key
 from kvfleet.deploy.remote_run import JobRequest, job_requests_table, output_context
-from kvfleet.deploy.sealing import CannotOpen, seal
+from kvfleet.deploy.sealing import CannotDecrypt, seal
 from kvfleet.host.local_state import StartedJob, StateFile
 from kvfleet.host.preparation import ReleasePreparer
-from kvfleet.process.logs import LOG, last_lines
+from kvfleet.process.logs import LOG_FILE, last_lines
 from kvfleet.process.supervisor import Status, Supervisor
 from kvfleet.registry.checks import truncate_line
 from kvstore.client import AsyncClient
@@ -102,7 +102,7 @@ class OneOffJobs:
             task = msgspec.structs.replace(task, once=True, log_bytes_max=limits.FLEET_LOG_MIB_MAX << 20, log_files=2)
             if key == release_name:  # a release command: stop it at the deployment's deadline
                 until_s = time.clock_gettime(time.CLOCK_BOOTTIME) + release.spec.strategy.deadline_s + task.stop_s
-                self._supervisor.allow_until(_task_id(key, job), until_s)
+                self._supervisor.set_lease_deadline(_task_id(key, job), until_s)
                 task = msgspec.structs.replace(task, lease=True)
             self._supervisor.start(_task_id(key, job), task)
         except (BadRequest, OSError) as error:
@@ -145,14 +145,14 @@ class OneOffJobs:
         if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:
             problem = f"was stopped: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
             return JobStatus(problem=problem, offset=offset)
-        with suppress(FileNotFoundError), (task_dir / LOG).open("rb") as file:
+        with suppress(FileNotFoundError), (task_dir / LOG_FILE).open("rb") as file:
             file.seek(offset)
             data = file.read(limits.FLEET_LOG_RESPONSE_BYTES_MAX)
         # reuse the box: sealing again gives different bytes, which would cause a write
         if self._output_parts.get(key, ())[:2] != (offset, len(data)):
             try:
                 box = seal(request.public_key, data, output_context(key, offset)) if data else ""
-            except (ValueError, CannotOpen) as error:
+            except (ValueError, CannotDecrypt) as error:
                 return JobStatus(problem=truncate_line(f"cannot send its output: {error}"), offset=offset)
             self._output_parts[key] = offset, len(data), box
         result = result if len(data) < limits.FLEET_LOG_RESPONSE_BYTES_MAX else JobStatus()

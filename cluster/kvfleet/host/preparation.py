@@ -18,7 +18,7 @@ from kvfleet.build import bundles, installers
 from kvfleet.build.environments import CannotInstall, Environment, Environments
 from kvfleet.deploy.configuration import configurations_table, has_secrets
 from kvfleet.deploy.releases import Release, validate_spec
-from kvfleet.deploy.sealing import CannotOpen
+from kvfleet.deploy.sealing import CannotDecrypt
 from kvfleet.host.host_keys import HostKeys
 from kvfleet.host.local_state import StateFile
 from kvfleet.host.release_dirs import ReleaseDirs
@@ -125,7 +125,7 @@ class ReleasePreparer:
                     _write_private(path, variables[name], resolve_user(release.spec, self._user))
                 variables[name] = str(path)
         release_dir, directory = self._release_dir(key), release.spec.directory
-        directory = directory if release_dir is None else str(release_dir / bundles.FILES / directory)
+        directory = directory if release_dir is None else str(release_dir / bundles.FILES_DIR / directory)
         return msgspec.structs.replace(_release_program(release), env=release.spec.env | variables, directory=directory)
 
     def task(self, key: str, command: str | Sequence[str]) -> Task:
@@ -207,7 +207,7 @@ class ReleasePreparer:
                 await asyncio.to_thread(
                     self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)
                 )
-            await self._make_environment(key, release_dir / bundles.WHEELS)
+            await self._make_environment(key, release_dir / bundles.WHEELS_DIR)
             task = self.task(key, release.spec.build or release.spec.command)
             if release.spec.build and not complete:
                 await _build(task)
@@ -250,7 +250,7 @@ class ReleasePreparer:
         deadline = asyncio.get_running_loop().time() + _KEY_WAIT_S_MAX
         while has_secrets(entry.row) and not await self._keys.fetch_service_key(name):
             if asyncio.get_running_loop().time() >= deadline:
-                raise CannotOpen(
+                raise CannotDecrypt(
                     f"no live host can share the key of {name}: set its secrets again with 'kv config set'"
                 )
             await asyncio.sleep(limits.FLEET_CONTROLLER_STEP_S)

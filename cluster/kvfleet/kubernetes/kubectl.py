@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvfleet import limits
-from kvfleet.kubernetes.manifest import MANAGER, Object
+from kvfleet.kubernetes.manifest import MANAGER_NAME, Object
 from kvstore.errors import LocalError
 
 
@@ -61,5 +61,5 @@ class Kubectl(NamedTuple):
 
     def apply(self, objects: Sequence[Object], *, dry_run: bool = False) -> None:
         """Server-side apply. It overwrites fields that others have changed since, for example with `kubectl scale`."""
-        options = ["--server-side", f"--field-manager={MANAGER}", "--force-conflicts"]
+        options = ["--server-side", f"--field-manager={MANAGER_NAME}", "--force-conflicts"]
         self.run("apply", *options, *(("--dry-run=server",) if dry_run else ()), objects=objects)

@@ -23,13 +23,13 @@ Object = dict[str, Any]
 
 NAME_LABEL: Final = "app.kubernetes.io/name"
 MANAGER_LABEL: Final = "app.kubernetes.io/managed-by"
-MANAGER: Final = "kv"
+MANAGER_NAME: Final = "kv"
 TEMPLATE_LABEL: Final = "kv/template"
 
 _DEFAULT_PORT: Final = 8080
 _SERVICE_PORT: Final = 80
 _USER_ID: Final = 65532  # "nonroot" of common base images
-_ENDPOINT_REMOVAL_S: Final = 5  # a terminating pod receives requests until every proxy has learned of it
+_ENDPOINT_REMOVAL_WAIT_S: Final = 5  # a terminating pod receives requests until every proxy has learned of it
 _SCALING_STEP_S: Final = 30
 _VENV: Final = "/opt/venv"
 _REQUIREMENTS_DIR: Final = "/etc/kv"
@@ -75,7 +75,7 @@ class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def service_labels(name: str) -> dict[str, str]:
     """The labels of every object of a service."""
-    return {NAME_LABEL: name, MANAGER_LABEL: MANAGER}
+    return {NAME_LABEL: name, MANAGER_LABEL: MANAGER_NAME}
 
 
 def render_secret(name: str, variables: Mapping[str, str]) -> Object:
@@ -192,7 +192,7 @@ def _pod(name: str, workload: Workload, settings: Object | None, requirements: O
         "terminationGracePeriodSeconds": math.ceil(spec.stop_s),
     }
     if spec.wanted_check is not None and spec.drain_s:
-        delay_s = min(math.ceil(spec.drain_s), _ENDPOINT_REMOVAL_S)
+        delay_s = min(math.ceil(spec.drain_s), _ENDPOINT_REMOVAL_WAIT_S)
         container["lifecycle"] = {"preStop": {"sleep": {"seconds": delay_s}}}
         pod["terminationGracePeriodSeconds"] = math.ceil(spec.drain_s + spec.stop_s)
     if spec.labels:

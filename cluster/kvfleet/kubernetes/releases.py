@@ -24,7 +24,7 @@ _STATUS_ANNOTATION: Final = "kv/status"
 _REASON_ANNOTATION: Final = "kv/reason"
 _RECORD_KEY: Final = "release.json"
 # By name, so that custom resources of the same kind do not match.
-_KINDS: Final = (
+_MANAGED_KINDS: Final = (
     "deployments.apps,services,configmaps,secrets,horizontalpodautoscalers.autoscaling,"
     "ingresses.networking.k8s.io,networkpolicies.networking.k8s.io"
 )
@@ -96,11 +96,16 @@ class Releases:
 
     def remove(self, *, wait: bool) -> None:
         """Delete every object of the service; with `wait`, wait until its pods have ended. Raises NotFound."""
-        if not self._kubectl.get(_KINDS, self._selector):
+        if not self._kubectl.get(_MANAGED_KINDS, self._selector):
             raise NotFound(f"{self._name!r} is not deployed in this namespace")
         timeout_s = limits.FLEET_STOP_S_MAX if wait else limits.FLEET_KUBECTL_S_MAX
         self._kubectl.run(
-            "delete", _KINDS, self._selector, "--cascade=foreground", f"--wait={str(wait).lower()}", timeout_s=timeout_s
+            "delete",
+            _MANAGED_KINDS,
+            self._selector,
+            "--cascade=foreground",
+            f"--wait={str(wait).lower()}",
+            timeout_s=timeout_s,
         )
 
     def _updated_history(self) -> list[Release]:
@@ -135,7 +140,7 @@ class Releases:
 
     def _prune(self, objects: Sequence[Object]) -> None:
         """Deletes everything but `objects` and what recent releases need for a rollback."""
-        existing = self._kubectl.get(_KINDS, self._selector)
+        existing = self._kubectl.get(_MANAGED_KINDS, self._selector)
         history = self.history()  # read second: a concurrent deployment writes its record before its objects
         needed = set(map(_kind_and_name, objects))
         for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful(history)]):

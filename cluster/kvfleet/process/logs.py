@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 from typing import BinaryIO, Final
 
-LOG: Final = "log"
+LOG_FILE: Final = "log"
 _CHUNK_BYTES: Final = 1 << 16
 
 
@@ -16,7 +16,7 @@ class LogReader:
     def __init__(self, task_dir: Path, *, from_start: bool = False) -> None:
         self._task_dir = task_dir
         self._partial_line = b""
-        self._file = _open_if_exists(task_dir / LOG)
+        self._file = _open_if_exists(task_dir / LOG_FILE)
         self._start_offset = 0 if self._file is None or from_start else self._file.seek(0, os.SEEK_END)
 
     def last(self, count: int) -> list[bytes]:
@@ -42,7 +42,7 @@ class LogReader:
     def lines(self) -> list[bytes]:
         """The lines written since the last call. An incomplete last line is held back."""
         if self._file is None:
-            self._file = _open_if_exists(self._task_dir / LOG)
+            self._file = _open_if_exists(self._task_dir / LOG_FILE)
         data = [self._partial_line]
         while self._file is not None:
             next_file = self._open_next_file()  # checked first: all output up to now is then in the open file
@@ -92,8 +92,11 @@ def log_files(task_dir: Path) -> list[Path]:
         names = os.listdir(task_dir)
     except FileNotFoundError:
         return []
-    numbered = {int(name.removeprefix(f"{LOG}.")): name for name in names if name[len(LOG) + 1 :].isdecimal()}
-    return [*([task_dir / LOG] if LOG in names else []), *(task_dir / numbered[number] for number in sorted(numbered))]
+    numbered = {int(name.removeprefix(f"{LOG_FILE}.")): name for name in names if name[len(LOG_FILE) + 1 :].isdecimal()}
+    return [
+        *([task_dir / LOG_FILE] if LOG_FILE in names else []),
+        *(task_dir / numbered[number] for number in sorted(numbered)),
+    ]
 
 
 def last_lines(task_dir: Path, count: int) -> list[bytes]:

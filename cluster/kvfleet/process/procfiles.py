@@ -14,7 +14,7 @@ from kvfleet.process.runner import TASKS_DIR
 from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import LocalError
 
-RELEASE: Final = "release"
+RELEASE_PROCESS_TYPE: Final = "release"
 _DIRECTORY: Final = "procfile"
 _POLL_S: Final = 0.05
 
@@ -33,14 +33,18 @@ async def run_release(program: Program, others: Iterable[str], directory: Path, 
         return
     supervisor = Supervisor(directory / _DIRECTORY)
     try:
-        if supervisor.status(RELEASE).state == "ended":  # otherwise an agent was killed while it waited for it
-            supervisor.remove(RELEASE)
-            supervisor.start(RELEASE, msgspec.structs.replace(build_task(program, {}, user=user), once=True))
-        while (status := supervisor.status(RELEASE)).state != "ended":
+        if (
+            supervisor.status(RELEASE_PROCESS_TYPE).state == "ended"
+        ):  # otherwise an agent was killed while it waited for it
+            supervisor.remove(RELEASE_PROCESS_TYPE)
+            supervisor.start(
+                RELEASE_PROCESS_TYPE, msgspec.structs.replace(build_task(program, {}, user=user), once=True)
+            )
+        while (status := supervisor.status(RELEASE_PROCESS_TYPE)).state != "ended":
             await asyncio.sleep(_POLL_S)
     finally:
-        await supervisor.stop(RELEASE)
+        await supervisor.stop(RELEASE_PROCESS_TYPE)
     if status.code != 0:
-        tail = last_lines(supervisor.task_dir(RELEASE), limits.FLEET_ERROR_LOG_LINES)
+        tail = last_lines(supervisor.task_dir(RELEASE_PROCESS_TYPE), limits.FLEET_ERROR_LOG_LINES)
         first = f"the Procfile's release command {status.last or 'was interrupted'}, so nothing was started"
         raise ReleaseFailed("\n".join([first, *(line.decode(errors="replace") for line in tail)]))

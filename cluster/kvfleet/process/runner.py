@@ -33,18 +33,18 @@ TASKS_DIR: Final = "tasks"
 _ENDED_STATUS: Final = Status("ended")
 _DRAIN_S: Final = 10.0
 _POLL_S: Final = 0.05
-_PUBLISH_S_MAX: Final = 2.0
+_PUBLISH_TIMEOUT_S: Final = 2.0
 _HEARTBEAT_S: Final = 5.0
-_TTL_S: Final = 30.0
+_CHECK_TTL_S: Final = 30.0
 _DRAINING_REASON: Final = "ends"
-_PORT_RELEASE_S: Final = 0.2
+_PORT_RELEASE_WAIT_S: Final = 0.2
 
 
 class Assignment(msgspec.Struct, frozen=True):
     """One instance that this host should run. `port`: 0 means any free port; without `exact_port`, the first free one
     from `port` upwards. `drain_s`: how long it may take to finish its requests in flight. `path`: the directory of its
     release's executables. `version`: identifies the release. `lease`: it runs only until the time set by
-    `Supervisor.allow_until`. `extra_ports`: names of further free ports, listed in its metadata as port_NAME.
+    `Supervisor.set_lease_deadline`. `extra_ports`: names of further free ports, listed in its metadata as port_NAME.
     """
 
     service_name: str
@@ -109,7 +109,7 @@ class Runner:
         while self._actions or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
         with suppress(TimeoutError):
-            async with asyncio.timeout(_PUBLISH_S_MAX):
+            async with asyncio.timeout(_PUBLISH_TIMEOUT_S):
                 while self._agent.name in self._agent.registry.hosts and not self._agent.is_published:
                     await asyncio.sleep(_POLL_S)
 
@@ -203,7 +203,7 @@ class Runner:
             log.info("task has changed", task=task_id)
             await self._stop_task(task_id, status, registered)
             return
-        check, host = assignment.check or Check(ttl_s=_TTL_S), assignment.host or self._agent.address
+        check, host = assignment.check or Check(ttl_s=_CHECK_TTL_S), assignment.host or self._agent.address
         registration = (assignment.tags, assignment.weight, assignment.metadata | extra, check)
         self.supervisor.task_dir(task_id).mkdir(mode=0o700, parents=True, exist_ok=True)
         wanted = ServiceInstance(task_id, assignment.service_name, host, port, 0, *registration)
@@ -264,7 +264,7 @@ class Runner:
 
     def _has_lost_port(self, instance: ServiceInstance, status: Status) -> bool:
         """Whether another program listens at the port of an instance that is waiting for its next start."""
-        waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASE_S
+        waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASE_WAIT_S
         if not waiting or not ports.is_listening(instance.port) or ports.is_free(instance.port, instance.host):
             return False
         return self.supervisor.status(instance.id) == status

@@ -31,10 +31,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
-_LOG: Final = "log"
-_STATUS: Final = "status"
-_LOCK: Final = "lock"
-_LEASE: Final = "lease"
+_LOG_FILE: Final = "log"
+_STATUS_FILE: Final = "status"
+_LOCK_FILE: Final = "lock"
+_LEASE_FILE: Final = "lease"
 _PIPE_BYTES: Final = 1 << 20
 _BACKOFF_S_MIN: Final = 0.5
 _BACKOFF_S_MAX: Final = 60.0
@@ -116,7 +116,7 @@ class Shim:
     def __init__(self, directory: str, task: dict[str, Any]) -> None:
         self._directory = directory
         self._task = task
-        self._log = RotatingLog(os.path.join(directory, _LOG), task["log_bytes_max"], task["log_files"])
+        self._log = RotatingLog(os.path.join(directory, _LOG_FILE), task["log_bytes_max"], task["log_files"])
         self._output, self._input = os.pipe()
         with suppress(OSError):  # the user's pipe quota is used up; a smaller pipe works too
             fcntl.fcntl(self._output, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
@@ -307,7 +307,7 @@ class Shim:
         write fails. The service must then not start, because an unrecorded process could later be started twice; the
         forked child that is waiting to start exits on its own.
         """
-        path = os.path.join(self._directory, _STATUS)
+        path = os.path.join(self._directory, _STATUS_FILE)
         try:
             with open(path + ".new", "w") as file:
                 json.dump(self._status, file)
@@ -425,7 +425,7 @@ def pss_bytes(pid: int) -> int:
 def lease_left_s(directory: str) -> float:
     """The seconds left on the task's lease."""
     try:
-        with open(os.path.join(directory, _LEASE)) as file:
+        with open(os.path.join(directory, _LEASE_FILE)) as file:
             return float(file.read()) - time.clock_gettime(time.CLOCK_BOOTTIME)
     except (OSError, ValueError):
         return 0.0
@@ -434,7 +434,7 @@ def lease_left_s(directory: str) -> float:
 def kill_leftovers(directory: str, wait: Callable[[float], None]) -> None:
     """Kill the processes that a killed shim has left behind, so that the service never runs twice."""
     try:
-        with open(os.path.join(directory, _STATUS)) as file:
+        with open(os.path.join(directory, _STATUS_FILE)) as file:
             process = json.load(file)["process"]
     except (OSError, ValueError, KeyError, TypeError):
         return
@@ -460,7 +460,7 @@ def main(directory: str) -> None:
         task = json.load(sys.stdin)
     except ValueError:
         return  # the agent has ended before it had sent the whole task
-    lock = os.open(os.path.join(directory, _LOCK), os.O_RDWR | os.O_CREAT, 0o600)
+    lock = os.open(os.path.join(directory, _LOCK_FILE), os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

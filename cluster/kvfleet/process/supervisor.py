@@ -23,13 +23,13 @@ import msgspec
 from kvcluster import processes
 from kvcluster.processes import Process
 from kvfleet.process import shim
-from kvfleet.process.logs import LOG
+from kvfleet.process.logs import LOG_FILE
 from kvfleet.process.program import Task, task_to_json
 from kvstore.util.atomic_file import write_atomically
 
-_LOCK: Final = "lock"
-_STATUS: Final = "status"
-_LEASE: Final = "lease"
+_LOCK_FILE: Final = "lock"
+_STATUS_FILE: Final = "status"
+_LEASE_FILE: Final = "lease"
 _POLL_S: Final = 0.05
 
 
@@ -101,7 +101,7 @@ class Supervisor:
         """Starts the shim of a task, which starts the task unless another shim has it already. Raises OSError."""
         task_dir = self.task_dir(task_id)
         task_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with open(task_dir / LOG, "ab", opener=partial(os.open, mode=0o600)) as log_file:
+        with open(task_dir / LOG_FILE, "ab", opener=partial(os.open, mode=0o600)) as log_file:
             child = subprocess.Popen(
                 [sys.executable, "-I", "-S", shim.__file__, str(task_dir)],
                 stdin=subprocess.PIPE,
@@ -142,7 +142,7 @@ class Supervisor:
     def remove(self, task_id: str) -> bool:
         """Remove the directory of an ended task, including its logs. False if a shim holds its lock."""
         try:
-            lock = os.open(self.task_dir(task_id) / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+            lock = os.open(self.task_dir(task_id) / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         except FileNotFoundError:
             return True
         try:
@@ -155,9 +155,9 @@ class Supervisor:
             os.close(lock)
         return True
 
-    def allow_until(self, task_id: str, boot_s: float) -> None:
+    def set_lease_deadline(self, task_id: str, boot_s: float) -> None:
         """Allow a task with a lease to run until `boot_s`, a time on CLOCK_BOOTTIME."""
-        path = self.task_dir(task_id) / _LEASE
+        path = self.task_dir(task_id) / _LEASE_FILE
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(path, repr(boot_s), durable=False)
 
@@ -173,6 +173,6 @@ class Supervisor:
 
     def _read_status_file(self, task_id: str) -> _StatusFile | None:
         try:
-            return msgspec.json.decode((self.task_dir(task_id) / _STATUS).read_bytes(), type=_StatusFile)
+            return msgspec.json.decode((self.task_dir(task_id) / _STATUS_FILE).read_bytes(), type=_StatusFile)
         except (OSError, msgspec.DecodeError):
             return None  # not written yet, or damaged by a power loss

@@ -27,7 +27,7 @@ from kvstore.errors import BadRequest
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9._:-]+")
 _SHA256: Final = re.compile(r"[0-9a-f]{64}")
 
-Members = dict[Server, ServiceInstance]
+BackendMembers = dict[Server, ServiceInstance]
 """The servers of a backend, each with its instance."""
 
 
@@ -89,7 +89,7 @@ def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[st
     return tokens
 
 
-def backend_members(service: Service, route: Route, resolve: Callable[[str], str | None]) -> Members:
+def backend_members(service: Service, route: Route, resolve: Callable[[str], str | None]) -> BackendMembers:
     """The instances that get requests, and those that are draining. If none is healthy, all that have been checked are
     kept, and HAProxy's own checks decide. `resolve`: returns the IP address of a host.
     """
@@ -105,7 +105,7 @@ def backend_members(service: Service, route: Route, resolve: Callable[[str], str
     return dict(by_address.values())
 
 
-def with_shares(members: Members, traffic: Traffic, route: Route) -> Members:
+def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route) -> BackendMembers:
     """The members with the weights that give each release its share of the requests."""
     ready = {server: release_number(instance) for server, instance in members.items() if server.state == "ready"}
     new_weights = dict(

@@ -36,7 +36,7 @@ _EXTERNAL_FIREWALL: Final = "*"
 _NFT_S_MAX: Final = 30.0
 
 
-class NoFirewall(LocalError):
+class FirewallUnavailable(LocalError):
     """Ports cannot be closed on this host."""
 
 
@@ -63,20 +63,20 @@ def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
 
 
 async def nft(*arguments: str, text: str = "") -> str:
-    """The output of nft. Raises NoFirewall."""
+    """The output of nft. Raises FirewallUnavailable."""
     program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
     if program is None:
-        raise NoFirewall("nftables is not installed (apt-get install nftables)")
+        raise FirewallUnavailable("nftables is not installed (apt-get install nftables)")
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(program, *arguments, stdin=pipe, stdout=pipe, stderr=pipe)
     try:
         output, errors = await asyncio.wait_for(process.communicate(text.encode()), _NFT_S_MAX)
     except TimeoutError:
         process.kill()
-        raise NoFirewall("nft does not respond") from None
+        raise FirewallUnavailable("nft does not respond") from None
     if process.returncode:
         reason = errors.decode(errors="replace").strip().partition("\n")[0]
-        raise NoFirewall(f"nft fails (it needs root or CAP_NET_ADMIN): {reason}")
+        raise FirewallUnavailable(f"nft fails (it needs root or CAP_NET_ADMIN): {reason}")
     return output.decode(errors="replace")
 
 
@@ -139,7 +139,7 @@ class Firewall:
 
     async def before_start(self, instance: ServiceInstance, ports: Sequence[int]) -> None:
         """Close the ports of a registered instance with `callers` before its process starts, and reopen ports that
-        other instances reuse. Raises NoFirewall, OSError.
+        other instances reuse. Raises FirewallUnavailable, OSError.
         """
         restricted = is_restricted(instance.metadata)
         if restricted:
@@ -147,7 +147,7 @@ class Firewall:
         if self._allowed:
             await self._update()
         if restricted and (problem := self.report(HostStatus()).no_firewall):
-            raise NoFirewall(f"its port cannot be closed: {problem}")
+            raise FirewallUnavailable(f"its port cannot be closed: {problem}")
 
     def _closed_ports(self) -> dict[str, tuple[int, ...]]:
         registered = {each.id for each in self._agent.instances}
@@ -169,14 +169,14 @@ class Firewall:
                 ports = [port for each in self._closed_ports().values() for port in each]
                 await self._load(ruleset(self._table, ports, self._allowed_sources()))
                 self.problem = ""
-            except (NoFirewall, OSError, ValueError) as error:
+            except (FirewallUnavailable, OSError, ValueError) as error:
                 if self.problem != str(error):
                     log.warning("firewall", problem=str(error))
                 self.problem = str(error)
 
     async def _load(self, text: str) -> None:
         if text == self._loaded_ruleset:
-            with suppress(NoFirewall):
+            with suppress(FirewallUnavailable):
                 if await nft("list", "table", "inet", self._table) == self._listed_ruleset:
                     return
             log.warning("the firewall's table was changed by something else, and is restored", table=self._table)

@@ -34,7 +34,7 @@ Slot = tuple[str, str]
 """The names of a backend and of a server in it."""
 
 
-class NoProxy(LocalError):
+class ProxyUnavailable(LocalError):
     """HAProxy is not installed, does not run, or rejects its configuration."""
 
     exit_code = 4
@@ -58,10 +58,10 @@ class Stats(NamedTuple):
 
 
 def find_executable() -> str:
-    """The path of HAProxy. Raises NoProxy if it is not installed."""
+    """The path of HAProxy. Raises ProxyUnavailable if it is not installed."""
     path = shutil.which("haproxy", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
     if path is None:
-        raise NoProxy("routes need HAProxy, which is not installed here (apt-get install haproxy)")
+        raise ProxyUnavailable("routes need HAProxy, which is not installed here (apt-get install haproxy)")
     return path
 
 
@@ -72,7 +72,7 @@ def worker_user() -> str:
             return pwd.getpwnam(name).pw_name
         except KeyError:
             continue
-    raise NoProxy("this host has neither a user 'haproxy' nor 'nobody'")
+    raise ProxyUnavailable("this host has neither a user 'haproxy' nor 'nobody'")
 
 
 def command_lines(commands: Iterable[str]) -> Iterator[str]:
@@ -128,7 +128,7 @@ def socket_path(directory: Path, name: str) -> Iterator[str]:
 
 
 class RuntimeApi:
-    """The socket of the HAProxy that runs in a directory. Every method raises NoProxy or OSError."""
+    """The socket of the HAProxy that runs in a directory. Every method raises ProxyUnavailable or OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -138,7 +138,7 @@ class RuntimeApi:
         for line in command_lines(commands):
             response = await self.query(line)
             if errors := [each for each in response.splitlines() if each and not each.startswith(_SUCCESS_RESPONSES)]:
-                raise NoProxy(f"HAProxy: {errors[0]}")
+                raise ProxyUnavailable(f"HAProxy: {errors[0]}")
 
     async def stats(self) -> tuple[str, list[Stats], dict[tuple[str, str], int]]:
         """The pid of the worker, which a reload replaces; every backend and server; and the refused requests."""
@@ -153,12 +153,12 @@ class RuntimeApi:
             try:
                 reader, writer = await asyncio.open_unix_connection(path)
             except (FileNotFoundError, ConnectionRefusedError):
-                raise NoProxy("HAProxy does not run; its log says why ('kv logs haproxy')") from None
+                raise ProxyUnavailable("HAProxy does not run; its log says why ('kv logs haproxy')") from None
         try:
             async with asyncio.timeout(limits.FLEET_PROXY_RESPONSE_S_MAX):
                 writer.write(line.encode() + b"\n")
                 return (await reader.read()).decode(errors="replace")
         except TimeoutError:
-            raise NoProxy("HAProxy does not respond") from None
+            raise ProxyUnavailable("HAProxy does not respond") from None
         finally:
             writer.close()

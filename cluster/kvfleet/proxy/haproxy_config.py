@@ -30,7 +30,7 @@ from kvstore.config import Address
 SLOTS_MIN: Final = 8
 CHECK_INTERVAL_S: Final = 1
 LOG_SOCKET: Final = "haproxy-log.sock"
-_CLIENT_S_MIN: Final = 60
+_CLIENT_TIMEOUT_S_MIN: Final = 60
 _EMPTY_SLOT_ADDRESS: Final = ("127.0.0.1", 1)
 _GLOBAL_SECTIONS: Final = """# Written by kv agent, again with each change.
 global
@@ -156,7 +156,7 @@ def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mappin
         log_level=level,
         log_socket=LOG_SOCKET,
         line_bytes=limits.FLEET_PROXY_LINE_BYTES_MAX,
-        client_s=max(frontend.idle_s, _CLIENT_S_MIN),  # for HTTP/2 this is the idle timeout
+        client_s=max(frontend.idle_s, _CLIENT_TIMEOUT_S_MIN),  # for HTTP/2 this is the idle timeout
         idle_s=frontend.idle_s,
         tunnel_s=limits.FLEET_TUNNEL_IDLE_S,
     )

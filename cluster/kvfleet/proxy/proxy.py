@@ -27,17 +27,17 @@ from kvfleet.deploy.traffic import CanaryAnalyzer, release_number
 from kvfleet.process.program import Program
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.proxy.backends import (
-    Members,
+    BackendMembers,
     Resolver,
     backend_members,
     caller_tokens,
     common_probe,
     current_route,
-    with_shares,
+    with_traffic_weights,
 )
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.frozen_servers import FrozenServers
-from kvfleet.proxy.haproxy import NoProxy, RuntimeApi, Slot, Stats, find_executable, worker_user
+from kvfleet.proxy.haproxy import ProxyUnavailable, RuntimeApi, Slot, Stats, find_executable, worker_user
 from kvfleet.proxy.haproxy_config import (
     CHECK_INTERVAL_S,
     SLOTS_MIN,
@@ -60,12 +60,12 @@ from kvstore.util.atomic_file import write_atomically
 
 log = structlog.get_logger("kvfleet")
 
-TASK: Final = "haproxy-1"
+HAPROXY_TASK_ID: Final = "haproxy-1"
 _MISSING_SERVER_GRACE_S: Final = 3.0
-_STARTUP_S: Final = 5.0
+_STARTUP_GRACE_S: Final = 5.0
 _POLL_S: Final = 0.1
 _RETRY_S: Final = 0.5
-_RELOADS_MAX: Final = 10
+_RELOAD_ATTEMPTS_MAX: Final = 10
 
 
 class _SlotState(NamedTuple):
@@ -114,7 +114,7 @@ class Proxy:
         deployed: DeployedServices,
         certificates: Certificates,
     ) -> None:
-        """Raises NoProxy if HAProxy is not installed."""
+        """Raises ProxyUnavailable if HAProxy is not installed."""
         self.problem = ""
         self.reloads = self.failures = 0
         self.requests = RequestCounts()
@@ -158,7 +158,7 @@ class Proxy:
         """Add HAProxy's check results and trials to the host's status. If HAProxy is not running they are omitted: it
         has no requests to lose, and must not hold up deployments.
         """
-        runs = self._runner.supervisor.status(TASK).state == "running"
+        runs = self._runner.supervisor.status(HAPROXY_TASK_ID).state == "running"
         own = msgspec.structs.replace(self._check_results.status(), trials=self._analyzer.trials())
         return msgspec.structs.replace(status, proxy=own if runs else None)
 
@@ -214,9 +214,9 @@ class Proxy:
 
     def _is_starting(self) -> bool:
         """Whether HAProxy is being started for the first time."""
-        status = self._runner.supervisor.status(TASK)
-        started = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTUP_S
-        return TASK not in self._runner.problems and not status.exits and not started
+        status = self._runner.supervisor.status(HAPROXY_TASK_ID)
+        started = status.state == "running" and wall_ms() - status.since_ms >= 1000 * _STARTUP_GRACE_S
+        return HAPROXY_TASK_ID not in self._runner.problems and not status.exits and not started
 
     async def _poll_stats(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -245,7 +245,7 @@ class Proxy:
                 continue
             self.requests.routes[name] = route.label
             members = backend_members(service, route, self._resolver.resolve)
-            members = with_shares(members, self._analyzer.traffic(name), route)
+            members = with_traffic_weights(members, self._analyzer.traffic(name), route)
             checked = members.values() or [each.instance for each in service.instances]
             backends.append(backend := Backend(name, route, common_probe(checked)))
             slots[name] = self._assign_slots(name, members)
@@ -263,7 +263,7 @@ class Proxy:
         tokens = caller_tokens(self._deployed.services, self._deployed.running_releases)
         return render_config(self._frontend._replace(tls=self._certificates.refresh(), tokens=tokens), backends, slots)
 
-    def _assign_slots(self, name: str, members: Members) -> list[Server]:
+    def _assign_slots(self, name: str, members: BackendMembers) -> list[Server]:
         """The new slots of a backend. A server that disappears without being drained is kept for a moment, because
         after a restore of the store it soon reappears.
         """
@@ -302,19 +302,19 @@ class Proxy:
 
     async def _reload(self, digest: str) -> None:
         """Make HAProxy reload its file, unless it already has. The old workers finish their requests, and the new one
-        takes over their sockets. Raises NoProxy, OSError.
+        takes over their sockets. Raises ProxyUnavailable, OSError.
         """
-        for _ in range(_RELOADS_MAX):
+        for _ in range(_RELOAD_ATTEMPTS_MAX):
             if f"description: {digest}" in await self._api.query("show info"):
                 self._loaded_digest = digest
                 return
-            pid = self._runner.supervisor.status(TASK).pid
+            pid = self._runner.supervisor.status(HAPROXY_TASK_ID).pid
             if pid is not None:
                 log.info("haproxy reloads")
                 self.reloads += 1
                 os.kill(pid, signal.SIGUSR2)  # retried, because a signal that arrives during a reload is lost
             await asyncio.sleep(_RETRY_S)
-        raise NoProxy("HAProxy does not reload; its log says why ('kv logs haproxy')")
+        raise ProxyUnavailable("HAProxy does not reload; its log says why ('kv logs haproxy')")
 
     def _write(self, text: str) -> None:
         self._directory.mkdir(parents=True, exist_ok=True)
@@ -322,7 +322,7 @@ class Proxy:
         self._text = text
 
     async def _validate(self, text: str) -> None:
-        """Raises NoProxy for a file that HAProxy would reject."""
+        """Raises ProxyUnavailable for a file that HAProxy would reject."""
         new = self._file.with_suffix(".new")
         write_atomically(new, text, mode=0o600)
         process = await asyncio.create_subprocess_exec(
@@ -335,4 +335,4 @@ class Proxy:
         if process.returncode:
             lines = errors.decode(errors="replace").splitlines()
             reason = next((line for line in lines if "ALERT" in line), " ".join(lines)).rpartition(") : ")[2]
-            raise NoProxy(f"HAProxy rejects its configuration: {reason[:500]}")
+            raise ProxyUnavailable(f"HAProxy rejects its configuration: {reason[:500]}")

@@ -26,7 +26,7 @@ _METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "O
 _STATUSES: Final = range(100, 600)
 _BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _LINES_PER_READ_MAX: Final = 256
-_OTHER: Final = "other"
+_OTHER_LABEL: Final = "other"
 
 
 class RequestDurations:
@@ -62,9 +62,13 @@ class RequestDurations:
         method, status, milliseconds, service = (field.decode("latin-1") for field in match.groups())
         if service not in self._routed or status == "101":  # the duration of a WebSocket is not a latency
             return
-        labels = service, method if method in _METHODS else _OTHER, status if int(status) in _STATUSES else _OTHER
+        labels = (
+            service,
+            method if method in _METHODS else _OTHER_LABEL,
+            status if int(status) in _STATUSES else _OTHER_LABEL,
+        )
         if labels not in self.histograms and len(self.histograms) >= limits.FLEET_PROXY_SERIES_MAX:
-            labels = service, _OTHER, _OTHER
+            labels = service, _OTHER_LABEL, _OTHER_LABEL
         if labels not in self.histograms:
             self.histograms[labels] = Seconds(_BUCKETS)
         self.histograms[labels].observe(int(milliseconds) / 1000)

@@ -25,7 +25,7 @@ import structlog
 
 from kvfleet import limits
 from kvfleet.registry.checks import HealthChecker, HealthTracker, is_own_address, truncate_line, wall_ms
-from kvfleet.registry.events import SERVICES, EventWriter
+from kvfleet.registry.events import SERVICES_STREAM, EventWriter
 from kvfleet.registry.registry import Registry
 from kvfleet.registry.rows import (
     HealthState,
@@ -114,7 +114,7 @@ class Agent:
         """Removes secrets from the reason why an instance is unhealthy, before that is kept or published."""
         self._client = client
         self._directory = directory
-        self._writer = EventWriter(client, SERVICES)
+        self._writer = EventWriter(client, SERVICES_STREAM)
         self._state = AgentState(uuid.uuid4().hex)
         self._health: dict[str, HealthTracker] = {}
         self._checks: dict[str, asyncio.Task[None]] = {}

@@ -19,9 +19,9 @@ from kvfleet.registry.rows import Check, HealthState, HealthStatus, ServiceInsta
 from kvstore.errors import BadRequest
 
 _OUTPUT_BYTES_MAX: Final = 4_096
-_STARTUP_INTERVAL_S: Final = 1.0
+_STARTUP_CHECK_INTERVAL_S: Final = 1.0
 _LOOPBACK: Final = "127.0.0.1"
-_LOOPBACK_S_MAX: Final = 1.0
+_LOOPBACK_CONNECT_TIMEOUT_S: Final = 1.0
 
 
 class Probe(NamedTuple):
@@ -72,7 +72,7 @@ class HealthTracker:
     @property
     def next_check_s(self) -> float:
         """How long to wait before the next check."""
-        return min(self._check.interval_s, _STARTUP_INTERVAL_S) if self._starting else self._check.interval_s
+        return min(self._check.interval_s, _STARTUP_CHECK_INTERVAL_S) if self._starting else self._check.interval_s
 
     def record(self, problem: str | None) -> bool:
         """Record the result of a check (None for a success); return whether the status has changed."""
@@ -160,7 +160,7 @@ async def _explain_refusal(instance: ServiceInstance) -> str:
     """Explain a refused connection. Many programs listen on loopback by default, which other hosts cannot reach."""
     where = f"{instance.host}:{instance.port}"
     try:
-        async with asyncio.timeout(_LOOPBACK_S_MAX):
+        async with asyncio.timeout(_LOOPBACK_CONNECT_TIMEOUT_S):
             await _connect(msgspec.structs.replace(instance, host=_LOOPBACK))
     except (OSError, TimeoutError):
         return f"nothing listens at {where}"

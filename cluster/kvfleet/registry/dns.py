@@ -25,12 +25,12 @@ from kvfleet import limits
 from kvfleet.registry.registry import Registry
 
 _TTL: Final = 0
-_UDP_BYTES: Final = 512
+_UDP_BYTES_DEFAULT: Final = 512
 _UDP_BYTES_MAX: Final = 8_192
 _TCP_BYTES_MAX: Final = 0x3FFF  # the largest offset of a name compression pointer
 _RECORD_BYTES_MIN: Final = 16
-_SHUFFLES_CACHED: Final = 8
-_CACHED_MAX: Final = 1_000
+_CACHED_ORDERINGS_PER_RESPONSE: Final = 8
+_CACHE_ENTRIES_MAX: Final = 1_000
 _TCP_IDLE_S: Final = 10.0
 _ID_BYTES: Final = 2
 _PORT_TRIES: Final = 5
@@ -74,11 +74,11 @@ class DnsResponder:
         until the registry changes.
         """
         state = self._registry.index, self._has_registry()
-        if self._state != state or len(self._cache) > _CACHED_MAX:
+        if self._state != state or len(self._cache) > _CACHE_ENTRIES_MAX:
             self._state = state
             self._cache.clear()
         cached = self._cache.setdefault(packet[_ID_BYTES:] + (b"u" if udp else b"t"), [])
-        if len(cached) >= _SHUFFLES_CACHED:
+        if len(cached) >= _CACHED_ORDERINGS_PER_RESPONSE:
             return packet[:_ID_BYTES] + random.choice(cached)
         try:
             query = DNSRecord.parse(packet)
@@ -93,7 +93,7 @@ class DnsResponder:
     def _respond(self, query: DNSRecord, *, udp: bool) -> bytes:
         reply = DNSRecord(DNSHeader(id=query.header.id, qr=1, aa=1, rd=query.header.rd), q=query.q)
         edns = next((each for each in query.ar if each.rtype == QTYPE.OPT), None)
-        size = _UDP_BYTES if edns is None else min(max(edns.edns_len, _UDP_BYTES), _UDP_BYTES_MAX)
+        size = _UDP_BYTES_DEFAULT if edns is None else min(max(edns.edns_len, _UDP_BYTES_DEFAULT), _UDP_BYTES_MAX)
         if edns is not None and edns.edns_ver:
             return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_BADVERS)])
         options: list[RR] = [] if edns is None else [EDNS0(udp_len=_UDP_BYTES_MAX)]

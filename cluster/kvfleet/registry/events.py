@@ -14,9 +14,9 @@ from kvstore.client import AsyncClient, txn
 from kvstore.client.txn import TxnResult
 from kvstore.errors import BadRequest, Forbidden, RouteNotFound, StreamFull, StreamNotFound, TooLarge, UpgradeIncomplete
 
-DEPLOYMENTS: Final = "deployments"
-SCHEDULES: Final = "schedules"
-SERVICES: Final = "services"
+DEPLOYMENTS_STREAM: Final = "deployments"
+SCHEDULES_STREAM: Final = "schedules"
+SERVICES_STREAM: Final = "services"
 
 _EVENTS_KEPT: Final = 10_000
 _RETRY_S: Final = 60.0
@@ -26,7 +26,7 @@ _EVENT_REFUSALS: Final = (Forbidden, StreamFull, UpgradeIncomplete, RouteNotFoun
 log = structlog.get_logger("kvfleet")
 
 
-async def ensure_bounded(client: AsyncClient, stream: str) -> None:
+async def ensure_bounded_stream(client: AsyncClient, stream: str) -> None:
     """Creates a missing stream so that it keeps only its last events: without a bound it would fill the memory."""
     try:
         await client.stream(stream)
@@ -60,7 +60,7 @@ class EventWriter:
         if events and now_s >= self._retry_at_s:
             try:
                 if now_s - self._bounded_s >= _RETRY_S:  # the stream may have been deleted
-                    await ensure_bounded(self._client, self._stream)
+                    await ensure_bounded_stream(self._client, self._stream)
                     self._bounded_s = now_s
                 result = await self._client.txn(compare, [*steps, *events], timeout_s=timeout_s)
                 self._refusal = ""

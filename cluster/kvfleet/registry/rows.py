@@ -15,13 +15,13 @@ from typing import Any, Final, Literal
 import msgspec
 
 from kvfleet import limits
-from kvfleet.registry.events import SERVICES, EventWriter
+from kvfleet.registry.events import SERVICES_STREAM, EventWriter
 from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import Table
 from kvstore.errors import BadRequest, NotFound
 
-HOSTS: Final = "fleet/up/"
-INSTANCES: Final = "fleet/at/"
+HOSTS_PREFIX: Final = "fleet/up/"
+INSTANCES_PREFIX: Final = "fleet/at/"
 
 # Service names are DNS labels; host names are machine names.
 _DNS_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -30,7 +30,7 @@ _ROUTE_HOST: Final = re.compile(r"[A-Za-z0-9*]([A-Za-z0-9.-]*[A-Za-z0-9])?")
 URL_PATH: Final = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]*")
 _INSTANCE_ID: Final = re.compile(r"[A-Za-z0-9_.:@-]{1,128}")
 _PORT_MAX: Final = 65_535
-_EVENTS_MAX: Final = 100  # leaves room for the rest of the transaction
+_EVENTS_PER_TXN_MAX: Final = 100  # leaves room for the rest of the transaction
 
 
 class HealthState(StrEnum):
@@ -142,12 +142,12 @@ def row_to_dict(row: msgspec.Struct) -> dict[str, Any]:
 
 def hosts_table(client: AsyncClient) -> Table[Host]:
     """The hosts whose agents are alive, by name."""
-    return Table(client, HOSTS, Host)
+    return Table(client, HOSTS_PREFIX, Host)
 
 
 def instances_table(client: AsyncClient) -> Table[HostInstances]:
     """The instances of each host, by host name."""
-    return Table(client, INSTANCES, HostInstances)
+    return Table(client, INSTANCES_PREFIX, HostInstances)
 
 
 async def edit_instance(
@@ -156,7 +156,7 @@ async def edit_instance(
     """Change an instance by editing its host's row. The host's agent may be down: it applies the edit when it returns.
     If `change` returns None, the instance is removed. Raises NotFound.
     """
-    table, writer = instances_table(client), EventWriter(client, SERVICES, quiet=True)
+    table, writer = instances_table(client), EventWriter(client, SERVICES_STREAM, quiet=True)
     while (entry := await table.get(host)) is not None:
         before = entry.row
         instance = next((each for each in before.instances if each.id == instance_id), None)
@@ -186,9 +186,9 @@ def change_events(host: str, before: HostInstances | None, after: HostInstances)
             changes.append((health, instance, instance.health_status.error_message))
     changes[:0] = [("deregistered", each, "") for each in previous.values()]
     events = []
-    for kind, each, reason in changes[:_EVENTS_MAX]:
+    for kind, each, reason in changes[:_EVENTS_PER_TXN_MAX]:
         fields = {"type": f"service.{kind}", "subject": each.service_name, "instance": each.id, "host": host}
-        events.append(txn.Append(SERVICES, {**fields, "reason": reason or "none"}))
+        events.append(txn.Append(SERVICES_STREAM, {**fields, "reason": reason or "none"}))
     return events
 
 

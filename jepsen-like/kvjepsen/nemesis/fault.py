@@ -72,7 +72,7 @@ class FaultContext:
         self.overloads: Iterator[tuple[Operation, int]] = iter(())
         self.held_disks = False
         self.can_drop_packets = False
-        self.loss: privileged.Loss | None = None
+        self.loss: privileged.PacketLoss | None = None
         self.client_urls: dict[str, str] = {}
         self.vault = NO_KEYS
         self.receiver: Receiver | None = None

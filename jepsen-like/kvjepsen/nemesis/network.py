@@ -81,8 +81,8 @@ class Loss(ToggleFault):
 
 async def _start_dropping(context: FaultContext, ports: Sequence[int], percent: int) -> None:
     """Start dropping `percent` of the packets to and from these ports."""
-    loss = privileged.Loss(ports, percent)
-    await context.in_thread(loss.begin)
+    loss = privileged.PacketLoss(ports, percent)
+    await context.in_thread(loss.start)
     context.loss = loss
 
 
@@ -91,7 +91,7 @@ async def _stop_dropping(context: FaultContext, injection: Injection) -> None:
     if context.loss is None:
         return
     loss, context.loss = context.loss, None
-    if dropped := await context.in_thread(loss.end):
+    if dropped := await context.in_thread(loss.stop):
         injection.effects.append(f"{dropped:,} packets dropped")
 
 

@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from kvcluster.privileged import Image, copy_tree
+from kvcluster.privileged import DiskImage, copy_tree
 from kvjepsen.nemesis.fault import READY_S_MAX, Fault, FaultContext, Injection
 from kvjepsen.run.capabilities import Requirement
 
@@ -87,7 +87,7 @@ class _DiskImagePower:
         self._data = context.cluster.topology.data_dir(name)
         home = context.cluster.topology.home(name)
         self._original_data = home / "data.aside"
-        self._image: Image = Image(home / "disk.1", _IMAGE_BYTES)
+        self._image: DiskImage = DiskImage(home / "disk.1", _IMAGE_BYTES)
         self._spare_image = home / "disk.2"
         self._mounted = False
 
@@ -104,7 +104,7 @@ class _DiskImagePower:
         self._mount(self._image)
         copy_tree(self._original_data, self._data)
 
-    def _mount(self, image: Image) -> None:
+    def _mount(self, image: DiskImage) -> None:
         image.mount(self._data)
         self._image, self._mounted = image, True
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from kvcluster.supervisor import Cluster
-from kvcluster.topology import CLIENT
+from kvcluster.topology import CLIENT_CERT_NAME
 from kvstore import limits
 from kvstore.client import AsyncClient, Client, Tls
 from kvstore.encryption.cipher import KEY_BYTES
@@ -90,9 +90,9 @@ def secure_cluster(cluster: Cluster) -> Access:
     with Client(cluster.endpoints, tls=cluster.tls) as client:
         client.enable_auth(password)
     with Client(cluster.endpoints, tls=cluster.tls, user="root", password=password) as root:
-        root.add_role(CLIENT)
-        root.grant_permission(CLIENT, ("read", "write", "delete", "watch", "lease", "admin"), prefix=b"")
-        root.add_user(CLIENT)
-        root.grant_role(CLIENT, CLIENT)
+        root.add_role(CLIENT_CERT_NAME)
+        root.grant_permission(CLIENT_CERT_NAME, ("read", "write", "delete", "watch", "lease", "admin"), prefix=b"")
+        root.add_user(CLIENT_CERT_NAME)
+        root.grant_role(CLIENT_CERT_NAME, CLIENT_CERT_NAME)
         token, _ = root.get_token("root", password)
     return Access(cluster.tls, token)

@@ -10,7 +10,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-from kvcluster.privileged import Image, Loss, MountFailed, PacketsFailed
+from kvcluster.privileged import DiskImage, MountFailed, NftFailed, PacketLoss
 from kvcluster.supervisor import Cluster
 
 
@@ -64,7 +64,7 @@ def why_no_mounts() -> str:
     if shutil.which("mkfs.ext4") is None:
         return "mkfs.ext4 is not installed"
     with tempfile.TemporaryDirectory(prefix="kv-mount-") as directory:
-        image = Image(Path(directory) / "image", 16 << 20)
+        image = DiskImage(Path(directory) / "image", 16 << 20)
         try:
             image.make()
             image.mount(Path(directory))
@@ -81,10 +81,10 @@ def why_no_nftables() -> str:
     if shutil.which("nft") is None:
         return "nftables is not installed"
     try:
-        loss = Loss([9], 1)
-        loss.begin()
-        loss.end()
-    except PacketsFailed as error:
+        loss = PacketLoss([9], 1)
+        loss.start()
+        loss.stop()
+    except NftFailed as error:
         return str(error)
     return ""
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 from kvcluster import probe
-from kvcluster.probe import own_member
+from kvcluster.probe import own_member_entry
 from kvcluster.supervisor import Cluster
 from kvjepsen.records import Recorder
 from kvjepsen.run.access import NO_CREDENTIALS, Access
@@ -71,7 +71,7 @@ class Observer:
 
 def _own_state(document: dict[str, Any]) -> dict[str, Any]:
     """Extract the responding node's own state from its cluster document."""
-    own = own_member(document)
+    own = own_member_entry(document)
     if own is None:
         return {"role": None}
     view = {"term": document["term"], "role": own["role"], "commit_index": document["commit_index"]}

@@ -392,7 +392,9 @@ def _old_instances_end_too_early() -> Any:
     """An old instance ends before the new one is ready."""
     converge = rollout._converge
 
-    def converge_early(goal: rollout.Goal, release_of: Any, tasks: list[rollout.AssignedTask], plan: Any) -> bool:
+    def converge_early(
+        goal: rollout.ReplicaTarget, release_of: Any, tasks: list[rollout.AssignedTask], plan: Any
+    ) -> bool:
         return converge(goal, release_of, [task._replace(ready=True) for task in tasks], plan)
 
     return mock.patch.object(rollout, "_converge", converge_early)

@@ -30,8 +30,8 @@ from kvfleet.process.supervisor import Status
 from kvfleet.proxy import firewall, proxy
 from kvfleet.proxy.backends import Resolver
 from kvfleet.proxy.certificates import Certificates
-from kvfleet.proxy.firewall import Firewall, NoFirewall
-from kvfleet.proxy.haproxy import NoProxy, Stats
+from kvfleet.proxy.firewall import Firewall, FirewallUnavailable
+from kvfleet.proxy.haproxy import ProxyUnavailable, Stats
 from kvfleet.proxy.haproxy_config import Frontend, Server, read_slots, structure_digest
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.proxy.request_durations import RequestDurations
@@ -128,7 +128,7 @@ class SimHAProxy:
     async def query(self, _line: str) -> str:
         """Simulate HAProxy's command `show info`."""
         if not self.runs:
-            raise NoProxy("HAProxy does not run")
+            raise ProxyUnavailable("HAProxy does not run")
         if structure_digest(self.file.read_text()) != structure_digest(self.text):
             self.load()
         return f"description: {structure_digest(self.text)}"
@@ -147,7 +147,7 @@ class SimHAProxy:
     async def stats(self) -> tuple[str, list[Stats], dict[tuple[str, str], int]]:
         """Simulate HAProxy's command `show stat`, omitting the server slots that were never used."""
         if not self.runs:
-            raise NoProxy("HAProxy does not run")
+            raise ProxyUnavailable("HAProxy does not run")
         servers = [
             Stats(SHOP, f"s{at + 1}", "" if self._instance_at(each) else "refused", self._status_class_counts([at]))
             for at, each in enumerate(self.slots)
@@ -211,7 +211,7 @@ class _Supervisor:
         return {task_id: self.status(task_id) for task_id in sorted(self._homes)}
 
     def status(self, task_id: str) -> Status:
-        if task_id == proxy.TASK:
+        if task_id == proxy.HAPROXY_TASK_ID:
             return Status("running" if self._hosts.haproxies[self._host].runs else "waiting", exits=1)
         if (instance := self._hosts.instances.get((self._host, task_id))) is None:
             return Status("ended")
@@ -357,7 +357,7 @@ class LoadedHosts(DeployingHosts):
         if text:
             self.tables[host] = text
         if host not in self.tables:
-            raise NoFirewall("no such table")
+            raise FirewallUnavailable("no such table")
         return self.tables[host]
 
     def is_open(self, instance: Instance, source: str) -> bool:

@@ -149,7 +149,7 @@ class SimRunner:
         self.problems: dict[str, str] = {}
         self.blocked: dict[str, str] = {}
         self.supervisor = SimpleNamespace(
-            task_dir=lambda task_id: directory / task_id, allow_until=machine.allowed.__setitem__
+            task_dir=lambda task_id: directory / task_id, set_lease_deadline=machine.allowed.__setitem__
         )
         self._machine = machine
 

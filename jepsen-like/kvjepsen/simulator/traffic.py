@@ -38,7 +38,7 @@ from msgspec.structs import replace
 from kvfleet import limits
 from kvfleet.controller import rollout, trials
 from kvfleet.deploy import deployments, release_store, scaling, traffic
-from kvfleet.deploy.configuration import TOKEN, Value
+from kvfleet.deploy.configuration import TOKEN_SETTING, Value
 from kvfleet.deploy.deployed_services import DeployedServices
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.releases import (
@@ -52,7 +52,7 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.deploy.scaling import ScalingPolicy
 from kvfleet.proxy.firewall import Firewall
-from kvfleet.registry.events import DEPLOYMENTS
+from kvfleet.registry.events import DEPLOYMENTS_STREAM
 from kvjepsen.simulator.fleet import NODES, Violation
 from kvjepsen.simulator.loaded_hosts import (
     PROXIES,
@@ -137,7 +137,7 @@ class _Run:
 
     def _expect_scaling(self, when: str, first: int, last: int) -> None:
         """Checks that the instance count went monotonically from `first` to `last` since the last call."""
-        events = self._request(lambda client: client.events(DEPLOYMENTS, limit=1000))
+        events = self._request(lambda client: client.events(DEPLOYMENTS_STREAM, limit=1000))
         steps = [int(each.text("to")) for each in events if each.text("type") == "deployment.scaled"]
         numbers, self._steps_seen = [first, *steps[self._steps_seen :]], len(steps)
         running = sum(not each.ending for each in self.hosts.instances.values())
@@ -222,7 +222,7 @@ class _Run:
         The token is stored unencrypted, because simulated hosts have no keys.
         """
         self._tokens.append(token := f"token {len(self._tokens)} of {name}")
-        given = {TOKEN: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
+        given = {TOKEN_SETTING: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
         return int(self._request(lambda client: Deployments(client).configure(name, given))[1])
 
     def _flush(self, host: str) -> None:
@@ -250,7 +250,7 @@ class _Run:
             for (_, task_id), instance in hosts.instances.items():
                 if instance.service == SHOP or instance.ready_s > hosts.now_s:
                     continue
-                admitted = haproxy.admits(instance.task.env[TOKEN])
+                admitted = haproxy.admits(instance.task.env[TOKEN_SETTING])
                 if admitted and instance.service != _CALLER:
                     raise Violation(f"HAProxy on {host} admits {task_id}")
                 informed = haproxy.runs and self._is_current(host) and self._is_current(instance.host)
@@ -353,7 +353,7 @@ def _starting_instances_are_measured() -> Any:
 
 def _useless_steps_are_repeated() -> Any:
     """Scaling up continues although it does not help, as with a slow database."""
-    return mock.patch.object(scaling, "_has_helped", return_value=True)
+    return mock.patch.object(scaling, "_scale_up_has_helped", return_value=True)
 
 
 @contextmanager

@@ -12,7 +12,7 @@ import pytest
 
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvcluster.topology import CLIENT
+from kvcluster.topology import CLIENT_CERT_NAME
 from tests.support.commands import kv
 from tests.support.programs.etcd import Clients
 from tests.support.programs.patroni import SCOPE, PatroniCluster, Writer, time_until
@@ -34,7 +34,7 @@ def enable_auth(cluster: Cluster, directory: Path) -> None:
         ["role", "grant", USER, "read,watch,write,delete,lease", "--prefix", f"/service/{SCOPE}/"],
         ["user", "add", USER, "--new-password-file", str(directory / "user")],
         ["user", "grant", USER, USER],
-        ["user", "add", CLIENT, "--no-password"],  # the user in this test's certificate
+        ["user", "add", CLIENT_CERT_NAME, "--no-password"],  # the user in this test's certificate
         ["auth", "enable", "--new-password-file", str(directory / "root")],
     ):
         done = kv(*command, *connection)

@@ -7,7 +7,7 @@ from kvfleet.events.scheduled_runs import ScheduledRuns
 from kvfleet.events.schedules import Schedule, Scheduler, schedules_table
 from kvfleet.process.program import Program
 from kvfleet.registry.checks import wall_ms
-from kvfleet.registry.events import SCHEDULES
+from kvfleet.registry.events import SCHEDULES_STREAM
 from kvstore.client import AsyncClient
 from tests.support.fleet.hosts import RUN_AS
 from tests.support.steady import eventually
@@ -32,8 +32,8 @@ async def test_admitted_host_runs_schedules_or_reports_the_missing_permission(st
             await component.start()
         try:
             if controller:
-                await eventually(lambda: root.events(SCHEDULES))
-                assert (await root.events(SCHEDULES))[0].text("type") == "schedule.done"
+                await eventually(lambda: root.events(SCHEDULES_STREAM))
+                assert (await root.events(SCHEDULES_STREAM))[0].text("type") == "schedule.done"
             else:
                 await eventually(lambda: scheduler.problem == "write is not allowed on the key 'fleet/schedules/'")
         finally:

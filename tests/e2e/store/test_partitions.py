@@ -14,7 +14,7 @@ from kvcluster import faults, probe
 from kvcluster.lifecycle import bring_up
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
-from kvcluster.topology import PROXIES
+from kvcluster.topology import PROXIES_PROCESS
 from kvjepsen.run.ledger import Ledger, audit
 from kvjepsen.run.observer import wait_converged
 from kvstore.client import AsyncClient
@@ -170,10 +170,10 @@ def test_partition_commands_control_their_background_process(tmp_path: Path) -> 
         assert json.loads(healed.stdout)["links"] == []
 
         cluster = Cluster.open(directory)
-        ports = cluster.topology.ports(PROXIES)
+        ports = cluster.topology.ports(PROXIES_PROCESS)
         assert kv("cluster", "down", "--dir", str(directory)).returncode == 0
         assert [cluster.state(name) for name in cluster.topology.processes] == ["dead"] * 4
-        assert bring_up(directory).topology.ports(PROXIES) == ports
+        assert bring_up(directory).topology.ports(PROXIES_PROCESS) == ports
     finally:
         cluster = Cluster.open(directory)
         for name in cluster.topology.processes:

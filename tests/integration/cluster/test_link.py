@@ -14,7 +14,7 @@ from kvcluster import faults, limits
 from kvcluster.faults import BadPartition, NoProxies, faulty_links
 from kvcluster.link import Link
 from kvcluster.proxies import run
-from kvcluster.topology import HOST, PROXIES, Topology, UnknownNode
+from kvcluster.topology import HOST, PROXIES_PROCESS, Topology, UnknownNode
 
 QUIET_S = 0.1
 PATIENCE_S = 10.0
@@ -238,7 +238,7 @@ async def topology(tmp_path: Path) -> AsyncIterator[Topology]:
     created = Topology.create(directory, 3, proxy=True)
     created.save()
     running = asyncio.create_task(run(directory))
-    while not (created.home(PROXIES) / "control").exists():
+    while not (created.home(PROXIES_PROCESS) / "control").exists():
         assert not running.done(), running.exception()
         await asyncio.sleep(0.005)
     yield created

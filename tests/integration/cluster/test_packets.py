@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from kvcluster.privileged import Loss
+from kvcluster.privileged import PacketLoss
 from kvjepsen.run.capabilities import why_no_nftables
 
 
@@ -13,12 +13,12 @@ def test_total_packet_loss_blocks_connections_silently() -> None:
         pytest.skip(reason)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         address = listening.getsockname()[:2]
-        loss = Loss([address[1]], 100)
-        loss.begin()
+        loss = PacketLoss([address[1]], 100)
+        loss.start()
         try:
             with pytest.raises(TimeoutError):  # neither refused nor reset
                 socket.create_connection(address, timeout=0.2)
         finally:
-            dropped = loss.end()
+            dropped = loss.stop()
         assert dropped > 0
         socket.create_connection(address, timeout=10).close()

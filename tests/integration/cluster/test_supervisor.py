@@ -13,7 +13,7 @@ import pytest
 
 from kvcluster import lifecycle, processes, topology
 from kvcluster.lifecycle import bring_up
-from kvcluster.supervisor import Cluster, NodeCorrupt, NodeEnded, NotReady, PortTaken
+from kvcluster.supervisor import Cluster, NodeCorrupt, NodeExited, NotReady, PortTaken
 from kvcluster.topology import FILE_NAME, BadClusterDirectory, NodeSpec, Topology
 
 # Answers /readyz on its port with the status in the file `ready` (200 if there is none); `mode` spoils the start.
@@ -186,7 +186,7 @@ def test_a_reused_pid_is_left_alone(directory: Path) -> None:
 def test_node_that_ignores_termination_is_killed(
     directory: Path, failure_modes: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvcluster.supervisor.STOP_S_MAX", 0.2)
+    monkeypatch.setattr("kvcluster.supervisor.STOP_TIMEOUT_S", 0.2)
     failure_modes["n1"] = "stubborn"
     cluster = bring_up(directory, 1)
     cluster.down()
@@ -212,7 +212,7 @@ def test_node_not_ready_in_time_is_reported_with_the_reason(directory: Path) -> 
 
 def test_node_exit_is_reported_immediately_with_its_log_tail(directory: Path, failure_modes: dict[str, str]) -> None:
     failure_modes["n2"] = "1"
-    with pytest.raises(NodeEnded, match=r"(?s)n2 ended with status 1.*cannot trust this file"):
+    with pytest.raises(NodeExited, match=r"(?s)n2 ended with status 1.*cannot trust this file"):
         bring_up(directory, 2, timeout_s=60)
 
 

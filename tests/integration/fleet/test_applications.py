@@ -17,7 +17,7 @@ from kvfleet.deploy.configuration import Configuration, Value, decrypt_settings
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.projects import Code
 from kvfleet.deploy.releases import DeploymentStatus, Release, Rollout, releases_table, rollouts_table
-from kvfleet.deploy.sealing import CannotOpen
+from kvfleet.deploy.sealing import CannotDecrypt
 from kvfleet.events.scheduled_runs import ScheduledRuns
 from kvfleet.events.schedules import Run, RunState, Schedule, last_runs_table, schedules_table
 from kvfleet.process.program import Program
@@ -163,5 +163,5 @@ async def test_application_cannot_be_split(client: AsyncClient) -> None:
 
 @pytest.mark.parametrize("setting", ["../outside", "/outside", ""])
 def test_a_host_refuses_a_setting_whose_name_is_a_path(setting: str) -> None:
-    with pytest.raises(CannotOpen, match="is not the name of a variable"):
+    with pytest.raises(CannotDecrypt, match="is not the name of a variable"):
         decrypt_settings("shop", Configuration(0, {setting: Value("text", file=True)}), None)

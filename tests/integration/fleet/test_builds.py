@@ -35,7 +35,7 @@ def installed_packages(environment: Path) -> dict[str, str]:
 async def install_like_a_host(tmp_path, source, settings=None, **options) -> dict[str, str]:
     code = await projects.build(str(source), **options)
     bundles.unpack(code.archive, tmp_path / "release", None)
-    environment, wheels = Environment(code.requirements, None), tmp_path / "release" / bundles.WHEELS
+    environment, wheels = Environment(code.requirements, None), tmp_path / "release" / bundles.WHEELS_DIR
     commands = await Environments(tmp_path / "host").make(
         environment, wheels, installers.index_variables(settings or {})
     )

@@ -45,7 +45,7 @@ from kvfleet.deploy.releases import (
     statuses_table,
 )
 from kvfleet.deploy.remote_logs import read_logs, trim_logs
-from kvfleet.deploy.sealing import CannotOpen, load_or_create_key
+from kvfleet.deploy.sealing import CannotDecrypt, load_or_create_key
 from kvfleet.errors import InvalidSettings
 from kvfleet.host.preparation import _write_private
 from kvfleet.process.logs import last_lines
@@ -243,7 +243,7 @@ def test_host_key_is_intact_or_regenerated(tmp_path: Path) -> None:
     key = load_or_create_key(str(path))
     assert load_or_create_key(str(path)).public == key.public
     path.write_bytes(b"?")
-    with pytest.raises(CannotOpen, match="is not a key. Move it away"):
+    with pytest.raises(CannotDecrypt, match="is not a key. Move it away"):
         load_or_create_key(str(path))
 
 
@@ -378,7 +378,7 @@ async def test_reinstalled_host_reads_secrets_only_after_approval(client: AsyncC
         is DeploymentStatus.SUCCESS
     )
     await eventually(lambda: (len(one.pids()), len(other.pids())) == (0, 2))
-    with pytest.raises(CannotOpen):
+    with pytest.raises(CannotDecrypt):
         one.assignments._keys._service_key("shop")
 
     assert await final_status(deployments, "shop", await deployments.trust("shop", "one")) is DeploymentStatus.SUCCESS

@@ -75,7 +75,7 @@ async def test_registered_instance_is_visible_on_other_hosts_once_healthy(
 async def test_service_listening_only_on_loopback_is_reported(
     listening_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_S_MAX", 60.0)
+    monkeypatch.setattr("kvfleet.registry.checks._LOOPBACK_CONNECT_TIMEOUT_S", 60.0)
     checker = HealthChecker()
     elsewhere = msgspec.structs.replace(instance("shop", listening_port), host="127.0.0.2")
     expected = (

@@ -232,7 +232,7 @@ async def test_host_with_a_fast_clock_delays_no_run(node: HttpFixture, client: A
 
 
 async def test_unusable_schedule_blocks_no_other(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "_WRITE_S_MAX", 0.2)
+    monkeypatch.setattr(schedules, "_WRITE_TIMEOUT_S", 0.2)
     clock = Clock()
     await client.bound_stream("full", events=1)
     await client.add_group("full", "nobody", after="0")

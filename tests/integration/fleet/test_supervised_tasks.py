@@ -199,10 +199,10 @@ def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
     task = msgspec.structs.replace(
         build_task(Program(command="exec sleep 99", stop_s=0.2), {}, user=RUN_AS), lease=True
     )
-    supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 2 * PATIENCE_S)
+    supervisor.set_lease_deadline("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 2 * PATIENCE_S)
     supervisor.start("a", task)
     wait_for(lambda: supervisor.status("a").state == "running")
-    supervisor.allow_until("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 0.3)
+    supervisor.set_lease_deadline("a", time.clock_gettime(time.CLOCK_BOOTTIME) + 0.3)
     wait_for(lambda: supervisor.status("a").state == "ended")
     assert supervisor.status("a").last == "its lease has expired, so this host may no longer run it"
 

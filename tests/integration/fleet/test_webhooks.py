@@ -82,7 +82,7 @@ async def receiver() -> AsyncIterator[Receiver]:
 @pytest.fixture
 async def client(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncClient]:
     monkeypatch.setattr(fleet_limits, "WEBHOOK_PAUSE_S_MIN", 0.01)
-    monkeypatch.setattr(webhooks, "_WAIT_S", 0.1)
+    monkeypatch.setattr(webhooks, "_CONSUME_WAIT_S", 0.1)
     host, port = node.server.address
     async with AsyncClient(f"http://{host}:{port}") as client:
         await client.add_group("orders", consumer_group_name("billing"), after="0")

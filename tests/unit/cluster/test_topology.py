@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvcluster import topology
-from kvcluster.topology import PROXIES, BadClusterDirectory, Topology, UnknownNode, free_ports, port_is_free
+from kvcluster.topology import PROXIES_PROCESS, BadClusterDirectory, Topology, UnknownNode, free_ports, port_is_free
 
 
 @pytest.fixture
@@ -38,8 +38,8 @@ def test_node_dials_peer_through_its_proxy_or_directly(tmp_path: Path) -> None:
     proxied, direct = Topology.create(tmp_path, 3, proxy=True), Topology.create(tmp_path, 3)
     assert len({proxied.dial_address(source, "n3") for source in ("n1", "n2")} | {proxied.node("n3").peer}) == 3
     assert direct.dial_address("n1", "n3") == direct.node("n3").peer
-    assert PROXIES in proxied.processes
-    assert PROXIES not in direct.processes
+    assert PROXIES_PROCESS in proxied.processes
+    assert PROXIES_PROCESS not in direct.processes
 
 
 @pytest.mark.parametrize("count", [0, -1, 16])

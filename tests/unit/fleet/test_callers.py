@@ -22,7 +22,7 @@ from kvfleet.process.program import Program
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.proxy import firewall
 from kvfleet.proxy.backends import caller_tokens, current_route
-from kvfleet.proxy.firewall import Firewall, NoFirewall, ruleset
+from kvfleet.proxy.firewall import Firewall, FirewallUnavailable, ruleset
 from kvfleet.proxy.haproxy import parse_refusals
 from kvfleet.proxy.request_counts import RequestCounts
 from kvfleet.registry.rows import Host, ServiceInstance
@@ -113,7 +113,7 @@ async def test_a_flushed_table_is_restored_and_a_silent_proxy_keeps_its_address(
 async def test_a_host_that_cannot_close_ports_refuses_the_service(
     nft: AsyncMock, tmp_path: Path, allowed: list[str], reason: str
 ) -> None:
-    nft.side_effect = NoFirewall("not permitted")
+    nft.side_effect = FirewallUnavailable("not permitted")
     host_firewall = Firewall(agent_with(RESTRICTED), tmp_path, allowed, NOT_RUNNING)
     await host_firewall.before_start(OPEN, [8002])
     status = host_firewall.report(HostStatus(("*",)))
@@ -136,7 +136,7 @@ async def test_a_process_starts_only_once_its_port_is_closed(nft: AsyncMock, tmp
     if works:
         await start
     else:
-        nft.side_effect = NoFirewall("not permitted")
-        with pytest.raises(NoFirewall):
+        nft.side_effect = FirewallUnavailable("not permitted")
+        with pytest.raises(FirewallUnavailable):
             await start
     assert closed_at_start == [True] * works

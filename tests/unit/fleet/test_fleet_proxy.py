@@ -23,9 +23,9 @@ from kvfleet.process.supervisor import Status
 from kvfleet.proxy.backends import Resolver, backend_members, common_probe, current_route, registered_route
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.frozen_servers import FrozenServers
-from kvfleet.proxy.haproxy import NoProxy, Stats, command_lines, parse_stats
+from kvfleet.proxy.haproxy import ProxyUnavailable, Stats, command_lines, parse_stats
 from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, fill_slots, render_config, slot_commands
-from kvfleet.proxy.proxy import TASK, CheckResults, Proxy
+from kvfleet.proxy.proxy import HAPROXY_TASK_ID, CheckResults, Proxy
 from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry.checks import HealthChecker, Probe, probe_for
 from kvfleet.registry.registry import RegisteredInstance, Service
@@ -175,7 +175,7 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
     runner = Mock(problems={})
     runner.supervisor.status.return_value = Status("ended")
     proxy = Proxy(Mock(), runner, tmp_path, Frontend(Address("127.0.0.1", 80)), Mock(), Mock())
-    update = AsyncMock(side_effect=NoProxy("HAProxy does not run"))
+    update = AsyncMock(side_effect=ProxyUnavailable("HAProxy does not run"))
     monkeypatch.setattr(proxy, "_update", update)
 
     async def several_updates() -> None:
@@ -188,7 +188,7 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
         await proxy.start()
         await several_updates()
         assert (logs, proxy.problem) == ([], "")
-        runner.problems[TASK] = "the disk is full"
+        runner.problems[HAPROXY_TASK_ID] = "the disk is full"
         await several_updates()
         await proxy.stop()
     assert [each["problem"] for each in logs] == ["HAProxy does not run"]

@@ -12,10 +12,10 @@ from kvfleet.deploy.releases import (
     StrategyType,
     validate_spec,
 )
-from kvfleet.deploy.reports import ProxyStatus, Trial
+from kvfleet.deploy.reports import ProxyStatus, TrialReport
 from kvfleet.deploy.routes import Route
 from kvfleet.deploy.traffic import CanaryAnalyzer, Phase, RequestTally, Traffic, rejection_reason, weights
-from kvfleet.proxy.backends import with_shares
+from kvfleet.proxy.backends import with_traffic_weights
 from kvfleet.proxy.haproxy_config import Server
 from kvfleet.registry.rows import ServiceInstance
 from kvstore.errors import BadRequest
@@ -46,7 +46,7 @@ def test_no_cookie_keeps_a_client_on_a_rejected_release() -> None:
         for number in (1, 2)
     }
     for traffic, state in ((Traffic(2, excluded=(2,)), "maint"), (Traffic(2, 0.0), "ready")):
-        assert [each.state for each in with_shares(members, traffic, Route((("", ""),), sticky=True))] == [
+        assert [each.state for each in with_traffic_weights(members, traffic, Route((("", ""),), sticky=True))] == [
             "ready",
             state,
         ]
@@ -66,7 +66,7 @@ def test_a_rejected_candidate_gets_nothing_without_the_store_and_its_verdict_out
     analyzer = CanaryAnalyzer()
     analyzer.update_traffic({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
     assert not analyzer.observe([("shop", 1, RequestTally(90, 0)), ("shop", 2, RequestTally(10, 2))], 1.0)
-    assert analyzer.trials() == {"shop": Trial(2)}
+    assert analyzer.trials() == {"shop": TrialReport(2)}
     assert analyzer.observe([("shop", 2, RequestTally(15, 3))], 2.0)
     assert analyzer.traffic("shop").is_idle(2)
     analyzer.update_traffic({"shop": Traffic(2)}, 3.0)
@@ -109,7 +109,7 @@ class FleetInTrial(SimulatedFleet):
     def releases_running(self) -> list[int]:
         return sorted(task.release for run in self.runs.values() for task in run.tasks.values())
 
-    def add_proxy(self, **trials: Trial) -> None:
+    def add_proxy(self, **trials: TrialReport) -> None:
         healthy_ids = tuple(f"shop-{release}-{number}" for release in range(1, 4) for number in range(1, 9))
         self.names.append("lb")
         self.runs["lb"], self.statuses["lb"] = HostRun(), HostStatus(proxy=ProxyStatus(healthy_ids, {}, trials))
@@ -131,7 +131,7 @@ def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadlin
 def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType) -> None:
     fleet = FleetInTrial(strategy)
     started = len(fleet.started)
-    fleet.add_proxy(shop=Trial(2, "5 of 25"))
+    fleet.add_proxy(shop=TrialReport(2, "5 of 25"))
     assert fleet.run() is DeploymentStatus.FAILED
     assert (fleet.rollout.latest.reason, len(fleet.started)) == ("rejected by HAProxy on lb: 5 of 25", started)
     assert (fleet.releases_running(), fleet.rollout.traffic.is_idle(2)) == ([1] * 4, True)
@@ -139,7 +139,7 @@ def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType)
 
 def test_promote_ends_the_watch() -> None:
     fleet = FleetInTrial(CANARY)
-    fleet.add_proxy(shop=Trial(2))
+    fleet.add_proxy(shop=TrialReport(2))
     fleet.service = replace(fleet.service, promoted=2)
     assert (fleet.run(90), fleet.rollout.latest.reason) == (DeploymentStatus.SUCCESS, "")
 
