@@ -33,9 +33,8 @@ async def run_release(program: Program, others: Iterable[str], directory: Path, 
         return
     supervisor = Supervisor(directory / _DIRECTORY)
     try:
-        if (
-            supervisor.status(RELEASE_PROCESS_TYPE).state == "ended"
-        ):  # otherwise an agent was killed while it waited for it
+        # If the command is still running, an earlier agent was killed while waiting for it.
+        if supervisor.status(RELEASE_PROCESS_TYPE).state == "ended":
             supervisor.remove(RELEASE_PROCESS_TYPE)
             supervisor.start(
                 RELEASE_PROCESS_TYPE, msgspec.structs.replace(build_task(program, {}, user=user), once=True)

@@ -14,7 +14,7 @@ from kvfleet import limits
 from kvfleet.events import scheduled_runs, schedules
 from kvfleet.events.scheduled_runs import ScheduledRuns
 from kvfleet.events.schedules import (
-    SCHEDULES,
+    SCHEDULES_STREAM,
     Run,
     RunState,
     Schedule,
@@ -150,10 +150,10 @@ async def test_command_runs_on_one_host_and_its_result_is_published(client: Asyn
     for each in (leader, *hosts):
         await each.start()
     clock.now_ms += 60_000
-    await eventually(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES_STREAM))
     for each in (leader, *hosts):
         await each.stop()
-    (event,) = await client.events(SCHEDULES)
+    (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("subject")) == ("schedule.failed", "backup")
     assert event.text("reason") == "ended with exit code 3"
     assert event.text("host") in ("h1", "h2")
@@ -201,10 +201,10 @@ async def test_run_on_a_dead_host_is_reported_and_retried_only_if_configured(
     await hosts_table(client).put("h1", Host("127.0.0.1", "b", "1", 0))
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
-    await eventually(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES_STREAM))
     await asyncio.sleep(0.2)
     await scheduler.stop()
-    (event,) = await client.events(SCHEDULES)
+    (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("reason")) == ("schedule.lost", "dead is silent")
     entry = await last_runs_table(client).get("backup")
     assert entry is not None
@@ -261,7 +261,7 @@ async def test_command_not_started_by_the_next_due_time_is_reported(client: Asyn
         clock.now_ms += 60_000
         await eventually(lambda: is_due_at(client, clock.now_ms - 30_000))
     await scheduler.stop()
-    (event,) = await client.events(SCHEDULES)
+    (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("due")) == ("schedule.lost", "2026-01-01T00:01:00+00:00")
 
 
@@ -279,9 +279,9 @@ async def test_unclaimed_command_is_not_started_hours_later(node: HttpFixture, c
     node.store.advance_log_time(3_601_000)
     scheduler = Scheduler(client, "h1", clock)
     await scheduler.start()
-    await eventually(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES_STREAM))
     await scheduler.stop()
-    (event,) = await client.events(SCHEDULES)
+    (event,) = await client.events(SCHEDULES_STREAM)
     assert (event.text("type"), event.text("reason")) == ("schedule.lost", "no host has started it")
 
 
@@ -314,9 +314,9 @@ async def test_the_next_agent_adopts_a_running_command(
     await second.start()
     await eventually(AsyncMock(side_effect=lambda: second._running))
     (tmp_path / "go").touch()
-    await eventually(lambda: client.events(SCHEDULES))
+    await eventually(lambda: client.events(SCHEDULES_STREAM))
     await second.stop()
-    assert [each.text("reason") for each in await client.events(SCHEDULES)] == ["ended with exit code 3"]
+    assert [each.text("reason") for each in await client.events(SCHEDULES_STREAM)] == ["ended with exit code 3"]
     assert trace.read_text().split() == ["start", "end"] * (1 + declared_lost)
 
 
