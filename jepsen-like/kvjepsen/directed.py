@@ -44,8 +44,8 @@ _OBSERVE_S: Final = 1.5  # thirty heartbeats: a leader that commits by counting 
 _POLL_S: Final = 0.02
 _READY_POLL_S: Final = 1.0
 _KEY: Final = b"figure8"
-_FIRST: Final = "n1"
-_SECOND: Final = "n2"
+_FIRST_NODE: Final = "n1"
+_SECOND_NODE: Final = "n2"
 
 
 @dataclass
@@ -98,7 +98,7 @@ class _Schedule:
         self._progress = progress
         self._shown = False
         self._before, self._write = b"before %d" % number, b"older %d" % number
-        self._others = [name for name in cluster.topology.names if name not in (_FIRST, _SECOND)]
+        self._others = [name for name in cluster.topology.names if name not in (_FIRST_NODE, _SECOND_NODE)]
 
     async def run(self) -> None:
         """Run all steps. Raises NotReady, NoNewLeader."""
@@ -111,30 +111,32 @@ class _Schedule:
     async def _prepare(self) -> int:
         """Make n1 the leader, sync all nodes and restrict replication. Return the index of the next entry."""
         async with AsyncClient(self._cluster.topology.endpoints, sessions=False, timeout_s=_STEP_S_MAX) as client:
-            if await in_thread(self._cluster.leader) != _FIRST:
-                await client.transfer_leader(_FIRST)
+            if await in_thread(self._cluster.leader) != _FIRST_NODE:
+                await client.transfer_leader(_FIRST_NODE)
             await client.put(_KEY, self._before, level="all")
-        view = await self._wait_for_view(_FIRST, lambda view: view["leader"] == _FIRST, "does not lead")
+        view = await self._wait_for_view(_FIRST_NODE, lambda view: view["leader"] == _FIRST_NODE, "does not lead")
         index = int(view["commit_index"]) + 1
-        await self._restrict_replication(_FIRST, [_SECOND], None)
-        await self._restrict_replication(_SECOND, self._others, index)
+        await self._restrict_replication(_FIRST_NODE, [_SECOND_NODE], None)
+        await self._restrict_replication(_SECOND_NODE, self._others, index)
         for name in self._others:
             await self._restrict_replication(name, [], None)
         return index
 
     async def _replicate_to_one_follower(self, index: int) -> None:
         """Step (a): replicate a write to n2 only, then pause n2 and kill n1."""
-        async with AsyncClient([self._url(_FIRST)], sessions=False, timeout_s=_STEP_S_MAX) as client:
+        async with AsyncClient([self._url(_FIRST_NODE)], sessions=False, timeout_s=_STEP_S_MAX) as client:
             writing = asyncio.create_task(client.put(_KEY, self._write))
             await self._wait_for_view(
-                _FIRST, lambda view: _has_replicated(view, _SECOND, index), f"has not sent {index} to {_SECOND}"
+                _FIRST_NODE,
+                lambda view: _has_replicated(view, _SECOND_NODE, index),
+                f"has not sent {index} to {_SECOND_NODE}",
             )
-            await in_thread(self._cluster.pause, _SECOND)
-            await in_thread(self._cluster.kill, _FIRST)
+            await in_thread(self._cluster.pause, _SECOND_NODE)
+            await in_thread(self._cluster.kill, _FIRST_NODE)
             with suppress(KvError, LocalError):
                 await writing
                 self._outcome.findings.append("a write was acknowledged that only two of five nodes had")
-        self._progress(f"(a) {_FIRST} is dead, {_SECOND} holds entry {index} alone")
+        self._progress(f"(a) {_FIRST_NODE} is dead, {_SECOND_NODE} holds entry {index} alone")
 
     async def _elect_and_kill_third(self) -> str:
         """Step (b): wait for a new leader, kill it, and return its name."""
@@ -152,16 +154,18 @@ class _Schedule:
     async def _replicate_to_majority(self, index: int, third: str) -> None:
         """Step (c): let n2 replicate the old write to a majority, and record whether a read shows it."""
         left = [name for name in self._others if name != third]
-        await in_thread(self._cluster.resume, _SECOND)
+        await in_thread(self._cluster.resume, _SECOND_NODE)
         await self._wait_for_view(
-            _SECOND,
-            lambda view: view["leader"] == _SECOND and all(_has_replicated(view, name, index) for name in left),
+            _SECOND_NODE,
+            lambda view: view["leader"] == _SECOND_NODE and all(_has_replicated(view, name, index) for name in left),
             f"does not lead, or has not sent entry {index} to {', '.join(left)}",
         )
         self._outcome.copies += 3
-        self._progress(f"(c) {_SECOND}, {', '.join(left)} hold entry {index}, of an older term than {_SECOND} leads in")
+        self._progress(
+            f"(c) {_SECOND_NODE}, {', '.join(left)} hold entry {index}, of an older term than {_SECOND_NODE} leads in"
+        )
         deadline = time.monotonic() + _OBSERVE_S
-        async with AsyncClient([self._url(_SECOND)], sessions=False) as client:
+        async with AsyncClient([self._url(_SECOND_NODE)], sessions=False) as client:
             while time.monotonic() < deadline:
                 with suppress(KvError, LocalError):
                     if await client.get_value(_KEY, level="one", timeout_s=1.0) == self._write:
@@ -172,11 +176,11 @@ class _Schedule:
 
     async def _overwrite(self, third: str) -> None:
         """Step (d): let `third` overwrite the write, then check every node's final value."""
-        await in_thread(self._cluster.kill, _SECOND)
+        await in_thread(self._cluster.kill, _SECOND_NODE)
         await in_thread(self._cluster.start, third)
         if not await self._wait_ready(self._others):
             return
-        for name in (_FIRST, _SECOND):
+        for name in (_FIRST_NODE, _SECOND_NODE):
             await in_thread(self._cluster.start, name)
         if not await self._wait_ready(self._cluster.topology.names):
             return
@@ -188,7 +192,7 @@ class _Schedule:
                 self._outcome.findings.append(f"{name} holds {found!r} in the end, not {self._before!r}")
             elif self._shown:
                 self._outcome.findings.append(
-                    f"{_SECOND} showed {self._write!r}, and {name} holds {found!r} in the end"
+                    f"{_SECOND_NODE} showed {self._write!r}, and {name} holds {found!r} in the end"
                 )
 
     async def _wait_ready(self, names: Sequence[str]) -> bool:

@@ -28,7 +28,7 @@ _LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
 # PROCESS :TYPE :F VALUE, with tabs or spaces between.
 _JEPSEN_LINE: Final = re.compile(r"jepsen\.util - (:?[\w-]+)\s+:(invoke|ok|fail|info)\s+:([\w-]+)\s*(.*)")
 _LOG_LINE: Final = re.compile(r"(?:\S+ )*(?:TRACE|DEBUG|INFO|WARN|ERROR)\b")
-_PAIR: Final = re.compile(r"\[(\S+) (\S+)\]")
+_PAIR_PATTERN: Final = re.compile(r"\[(\S+) (\S+)\]")
 
 _EDN_FIELD: Final = re.compile(r':([a-z]+)\s+(?:(-?\d+)|:([\w-]+)|(nil)|"((?:[^"\\]|\\.)*)")\s*,?\s*')
 _ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
@@ -116,7 +116,7 @@ def _parse_clojure_value(text: str) -> tuple[Any, str | None]:
     """Parse a value in a Jepsen log, and return (value, error). A Clojure keyword such as `:timed-out` is the error."""
     if text.startswith(":"):
         return None, text[1:]
-    pair = _PAIR.fullmatch(text)
+    pair = _PAIR_PATTERN.fullmatch(text)
     if pair is not None:
         return [_parse_clojure_value(part)[0] for part in pair.groups()], None
     if text in ("nil", ""):

@@ -256,7 +256,7 @@ class SimDisk:
     def mkdir(self, directory: str) -> None:
         self.take_step("mkdir")
         here = self._root
-        for name in self._parts(directory):
+        for name in self._split_path(directory):
             if name not in here.names:
                 here.change(None, name, _Directory())
             below = here.names[name]
@@ -347,12 +347,12 @@ class SimDisk:
 
     @staticmethod
     @lru_cache(maxsize=1_024)
-    def _parts(path: str) -> tuple[str, ...]:
+    def _split_path(path: str) -> tuple[str, ...]:
         return tuple(part for part in PurePosixPath(path).parts if part not in ("/", "."))
 
     def _find(self, path: str) -> _Inode | _Directory:
         here: _Inode | _Directory = self._root
-        for name in self._parts(path):
+        for name in self._split_path(path):
             if not isinstance(here, _Directory) or name not in here.names:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
             here = here.names[name]

@@ -33,7 +33,7 @@ from kvstore.storage.journal import Journal
 Entry = tuple[bytes, int, int]
 
 ONE_VOTE = "one vote a term"
-_CONFIGURATION = b"\x04"
+_CONFIGURATION_ENTRY_TAG = b"\x04"
 
 
 class InvariantBroken(AssertionError):
@@ -146,7 +146,7 @@ class Invariants:
         changes = [
             index
             for command, index, term in uncommitted
-            if command[:1] == _CONFIGURATION and not self.is_committed(index, term)
+            if command[:1] == _CONFIGURATION_ENTRY_TAG and not self.is_committed(index, term)
         ]
         if len(changes) > 1:
             raise InvariantBroken("one change at a time", f"{node} holds uncommitted configurations at {changes}")

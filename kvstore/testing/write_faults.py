@@ -16,7 +16,7 @@ from kvstore.http.server import HttpServer
 _BACKGROUND_PATHS: Final = ("/v1/sessions", "/v1/auth/token", "/v1/leases/keepalive")
 # Longer than any timeout, so the client raises the error at once instead of retrying until its deadline.
 _NO_RETRY_HEADER: Final = b"Retry-After: %d\r\n" % (2 * limits.TIMEOUT_MS_MAX // 1000)
-_DETAIL: Final = "this failure was requested by fail_next_write()"
+_ERROR_DETAIL: Final = "this failure was requested by fail_next_write()"
 
 
 class WriteFault(NamedTuple):
@@ -33,12 +33,12 @@ class WriteFault(NamedTuple):
         if outcome == "unknown":
             if applied is None:
                 raise ValueError("An unknown outcome needs applied=True or applied=False. Test both.")
-            return cls(DeadlineExceeded(_DETAIL), applied)
+            return cls(DeadlineExceeded(_ERROR_DETAIL), applied)
         if applied not in (None, outcome == "committed"):
             raise ValueError(f"applied={applied} contradicts the outcome {outcome}")
         if outcome == "committed":
-            return cls(DeadlineExceeded(_DETAIL, outcome="committed"), True)
-        return cls(NoQuorum(_DETAIL), False)
+            return cls(DeadlineExceeded(_ERROR_DETAIL, outcome="committed"), True)
+        return cls(NoQuorum(_ERROR_DETAIL), False)
 
 
 class FaultyHttpServer(HttpServer):

@@ -39,9 +39,9 @@ from kvstore.model.results import ClusterView
 
 # Trials on a real cluster: its processes are killed, paused or isolated, and queried over plain HTTP.
 
-_REQUEST_S: Final = 1.0
-_READ_S: Final = 5.0
-_JSON: Final = {"Accept": "application/json"}
+_REQUEST_TIMEOUT_S: Final = 1.0
+_READ_TIMEOUT_S: Final = 5.0
+_ACCEPT_JSON_HEADERS: Final = {"Accept": "application/json"}
 
 
 def election_settings() -> dict[str, str]:
@@ -74,14 +74,16 @@ class RealCluster:
 
     async def _view(self, name: str) -> ClusterView | None:
         try:
-            response = await self._request(name, "GET", "/v1/cluster", _REQUEST_S)
+            response = await self._request(name, "GET", "/v1/cluster", _REQUEST_TIMEOUT_S)
         except NoResponse:
             return None
         return parse_cluster(response.json()) if response.status == 200 else None
 
     async def transfer(self, leader: str, to: str) -> None:
         try:
-            await self._request(leader, "POST", "/v1/cluster/leader", _REQUEST_S, json.dumps({"name": to}).encode())
+            await self._request(
+                leader, "POST", "/v1/cluster/leader", _REQUEST_TIMEOUT_S, json.dumps({"name": to}).encode()
+            )
         except NoResponse:
             return  # the leader is queried next anyway
 
@@ -117,20 +119,22 @@ class RealCluster:
                 connection.close()
 
     async def read(self, name: str, key: str) -> bytes | None:
-        response = await self._request(name, "GET", f"/v1/kv/{key}?level=quorum", _READ_S)
+        response = await self._request(name, "GET", f"/v1/kv/{key}?level=quorum", _READ_TIMEOUT_S)
         if response.status == 404:
             return None
         return base64.b64decode(_require_ok(response).json()["value_base64"])
 
     async def receipt(self, name: str, receipt: str) -> str:
-        return str(_require_ok(await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_S)).json()["state"])
+        return str(
+            _require_ok(await self._request(name, "GET", f"/v1/receipts/{receipt}", _READ_TIMEOUT_S)).json()["state"]
+        )
 
     async def _request(self, name: str, method: str, target: str, timeout_s: float, body: bytes = b"") -> HttpResponse:
         try:
             async with asyncio.timeout(timeout_s):
                 connection = await Connection.open(self.cluster.topology.node(name).http_port)
                 try:
-                    return await connection.request(method, target, body, _JSON)
+                    return await connection.request(method, target, body, _ACCEPT_JSON_HEADERS)
                 finally:
                     connection.close()
         except (OSError, EOFError, TimeoutError) as error:
@@ -205,8 +209,8 @@ async def run_over_time_on_real_cluster(
 #
 # It is measured separately, because trials wait out the longest election before they write.
 
-WRITERS: Final = 2
-ATTEMPT_S: Final = 0.1
+FAILOVER_WRITER_COUNT: Final = 2
+FAILOVER_ATTEMPT_TIMEOUT_S: Final = 0.1
 
 
 async def measure_failover(
@@ -226,7 +230,7 @@ async def measure_failover(
         return
     try:
         async with open_cluster(n) as real_cluster:
-            measured = Failover(real_cluster.cluster, WRITERS, ATTEMPT_S, progress)
+            measured = Failover(real_cluster.cluster, FAILOVER_WRITER_COUNT, FAILOVER_ATTEMPT_TIMEOUT_S, progress)
             # One round at a time, so that the budget never interrupts a restart.
             while len(results.failovers_s) < rounds and time.monotonic() < until:
                 await measured.run(1, 0)

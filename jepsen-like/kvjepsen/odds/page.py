@@ -19,7 +19,7 @@ from kvstore.availability import documented_survival, level_availability
 
 WIDTH: Final = 300.0
 HEIGHT: Final = 220.0
-_LEFT, _TOP, _RIGHT, _BOTTOM = 34.0, 10.0, 8.0, 36.0
+_MARGIN_LEFT, _MARGIN_TOP, _MARGIN_RIGHT, _MARGIN_BOTTOM = 34.0, 10.0, 8.0, 36.0
 _CURVE_STEPS: Final = [step / 80 for step in range(81)]
 _TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
 _ERROR_BAR_CAP: Final = 3.0
@@ -52,7 +52,7 @@ def render_svg(document: dict[str, Any]) -> str:
     panels = [
         tag(
             "g",
-            tag("text", _title(n), x=_LEFT, y=-4.0, class_="title"),
+            tag("text", _title(n), x=_MARGIN_LEFT, y=-4.0, class_="title"),
             draw_panel(n, "quorum", [cell for cell in cells if cell["n"] == n]),
             transform=f"translate({coordinate(at % _COLUMNS * WIDTH)} {coordinate(above + at // _COLUMNS * row)})",
         )
@@ -84,7 +84,7 @@ def _legend(y: float) -> Html:
         (_legend_line("documented"), "documented: no majority has failed", 210.0),
         (tag("circle", cx=12.0, cy=-3.0, r=3.0, class_="point"), "observed, with 95 % intervals", 0.0),
     ]
-    drawn, x = [], _LEFT
+    drawn, x = [], _MARGIN_LEFT
     for mark, text, room in marks:
         drawn.append(
             tag("g", mark, tag("text", text, x=30.0, y=0.0), transform=f"translate({coordinate(x)} {coordinate(y)})")
@@ -106,7 +106,7 @@ def draw_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
         parts.append(tag("polygon", points=Html(_points([*documented_curve, *reversed(exact)])), class_="gap"))
     for tick in _TICKS:
         parts.append(tag("line", x1=_x(0), x2=_x(1), y1=_y(tick), y2=_y(tick), class_="grid"))
-        parts.append(tag("text", f"{tick:g}", x=_LEFT - 5, y=_y(tick) + 3, class_="end"))
+        parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=_y(tick) + 3, class_="end"))
         parts.append(tag("text", f"{tick:g}", x=_x(tick), y=HEIGHT - 22, class_="middle"))
     parts.append(tag("text", "chance that a node is down", x=_x(0.5), y=HEIGHT - 8, class_="middle"))
     parts.append(tag("polyline", points=Html(_points(exact)), class_="exact"))
@@ -134,11 +134,11 @@ def _points(curve: Sequence[tuple[float, float]]) -> str:
 
 
 def _x(p: float) -> float:
-    return _LEFT + p * (WIDTH - _LEFT - _RIGHT)
+    return _MARGIN_LEFT + p * (WIDTH - _MARGIN_LEFT - _MARGIN_RIGHT)
 
 
 def _y(value: float) -> float:
-    return _TOP + (1 - value) * (HEIGHT - _TOP - _BOTTOM)
+    return _MARGIN_TOP + (1 - value) * (HEIGHT - _MARGIN_TOP - _MARGIN_BOTTOM)
 
 
 # The HTML page for odds.json, in the style of all reports: verdict, plots, table of cells, failures over time, and

@@ -28,7 +28,7 @@ from kvjepsen.overload.operation import (
 from kvstore import limits
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
 
-_STREAM: Final = "overload-stream"
+_STREAM_KEY: Final = "overload-stream"
 _LEASE_S: Final = 600
 
 
@@ -220,8 +220,8 @@ async def _append_events(api: _Api, streams: list[str]) -> None:
 async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
     """Read, consume and acknowledge as many events as one request allows. Then trim and remove the stream."""
     async with _open_api(target) as api:
-        path, limit = f"/v1/streams/{_STREAM}", min(count, limits.EVENTS_AT_ONCE_MAX)
-        await _append_events(api, [_STREAM] * count)
+        path, limit = f"/v1/streams/{_STREAM_KEY}", min(count, limits.EVENTS_AT_ONCE_MAX)
+        await _append_events(api, [_STREAM_KEY] * count)
         await api.read("POST", f"{path}/groups", {"group": "g", "after": "0"})
 
         async def run() -> None:
@@ -231,7 +231,7 @@ async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
             await api.from_all_clients("GET", f"{path}/info")
             await api.read("POST", f"{path}/acknowledge", {"group": "g", "ids": [event["id"] for event in events]})
             await api.read("PUT", f"{path}/bounds", {"events": count // 2, "discard": True})
-            await _append_events(api, [_STREAM])
+            await _append_events(api, [_STREAM_KEY])
             await api.read("DELETE", path)
 
         yield run
@@ -241,11 +241,11 @@ async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
 async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
     """List many streams, and list the job queues among them."""
     async with _open_api(target) as api:
-        names = [f"{_STREAM}-{number}" for number in range(count)]
+        names = [f"{_STREAM_KEY}-{number}" for number in range(count)]
         await _append_events(api, names)
 
         async def run() -> None:
-            listed = await api.from_all_clients("GET", f"/v1/streams?prefix={_STREAM}-")
+            listed = await api.from_all_clients("GET", f"/v1/streams?prefix={_STREAM_KEY}-")
             expect_equal("streams", len(listed["streams"]), count)
             await api.from_all_clients("GET", "/v1/jobs")
 
@@ -302,7 +302,7 @@ async def _maintenance(target: Target, count: int) -> AsyncIterator[Run]:
         yield run
 
 
-_WATCH: Final = "GET /v1/watch"
+_WATCH_ROUTE: Final = "GET /v1/watch"
 _STREAM_ROUTES: Final = tuple(
     f"{method} /v1/streams/{{stream}}{rest}"
     for method, rest in (
@@ -319,9 +319,9 @@ _MAINTENANCE_ROUTES: Final = ("GET /v1/snapshot", "POST /v1/compact", "GET /v1/o
 
 # One address may have 6,144 connections.
 OPERATIONS: Final = (
-    Operation("http-watch-fanout", "http", (_WATCH,), 3_000, 6_000, _watch_fanout),
-    Operation("http-watch-resume", "http", (_WATCH,), 600, 6_000, _watch_resume),
-    Operation("http-watched-delete", "http", (_WATCH, "DELETE /v1/kv"), 1_000, CHANGES_MAX, _watched_delete),
+    Operation("http-watch-fanout", "http", (_WATCH_ROUTE,), 3_000, 6_000, _watch_fanout),
+    Operation("http-watch-resume", "http", (_WATCH_ROUTE,), 600, 6_000, _watch_resume),
+    Operation("http-watched-delete", "http", (_WATCH_ROUTE, "DELETE /v1/kv"), 1_000, CHANGES_MAX, _watched_delete),
     Operation("http-large-values", "http", ("PUT /v1/kv/{key}",), 80, 800, _large_values, link_mbit=100),
     Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _range),
     Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _batch),

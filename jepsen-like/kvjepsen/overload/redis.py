@@ -30,7 +30,7 @@ _FILL_BATCH_ELEMENTS: Final = 2_000
 _TRANSACTION_COMMANDS: Final = 100
 _ARGUMENTS_MAX: Final = 10_000
 """Elements in one command; half of what it may have, since some take two arguments."""
-_PART_MAX: Final = 100_000
+_POP_ELEMENTS_MAX: Final = 100_000
 """A pop of more elements would exceed the bound on its reply."""
 _ELEMENTS_MAX: Final = 1_000_000
 _EXPIRY_LEAD: Final = 4
@@ -65,7 +65,7 @@ async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[An
 
 
 def _expand_template(template: str, size: int, numbers: range | None = None) -> Command:
-    part = max(1, min(size // 10, _PART_MAX))
+    part = max(1, min(size // 10, _POP_ELEMENTS_MAX))
     arguments: list[str] = []
     for word in template.format(all=size, half=size // 2, part=part, bound=f"m{part:07}").split():
         if "#" not in word:
@@ -133,7 +133,7 @@ def _split_commands(text: str) -> list[str]:
     return [command.strip() for command in text.split(";")]
 
 
-_HASH: Final = _collection_operation(
+_HASH_OPERATION: Final = _collection_operation(
     "redis-hash",
     (200_000, _ELEMENTS_MAX),
     ["HSET h m#,v"],
@@ -142,7 +142,7 @@ _HASH: Final = _collection_operation(
     ),
     _split_commands("RENAME h renamed; RENAMENX renamed h; HDEL h m#; HMSET h m#,w; DEL h"),
 )
-_LIST: Final = _collection_operation(
+_LIST_OPERATION: Final = _collection_operation(
     "redis-list",
     (100_000, 900_000),
     ["RPUSH l m#"],
@@ -152,7 +152,7 @@ _LIST: Final = _collection_operation(
         RPOP l {part}; LMPOP 1 l LEFT COUNT {part}; BLMPOP 1 1 l LEFT COUNT {part}; LTRIM l {part} -1; UNLINK l"""
     ),
 )
-_SET: Final = _collection_operation(
+_SET_OPERATION: Final = _collection_operation(
     "redis-set",
     (100_000, _ELEMENTS_MAX),
     ["SADD s m#", "SADD t m#"],
@@ -162,14 +162,14 @@ _SET: Final = _collection_operation(
     ),
     _split_commands("SREM s m#; SPOP s {part}"),
 )
-_SET_STORE: Final = _collection_operation(
+_SET_STORE_OPERATION: Final = _collection_operation(
     "redis-set-store",
-    (10_000, _PART_MAX),
+    (10_000, _POP_ELEMENTS_MAX),
     ["SADD s m#", "SADD t m#"],
     [],
     _split_commands("SINTERSTORE u s t; SUNIONSTORE u s t; SDIFFSTORE u s absent"),
 )
-_SORTED_SET: Final = _collection_operation(
+_SORTED_SET_OPERATION: Final = _collection_operation(
     "redis-sorted-set",
     (100_000, _ELEMENTS_MAX),
     ["ZADD z 0,m#"],
@@ -187,14 +187,14 @@ _SORTED_SET: Final = _collection_operation(
 _LARGE_REMOVAL: Final = _collection_operation(
     "redis-large-removal", (100_000, _ELEMENTS_MAX), ["ZADD z 0,m#"], [], ["ZREMRANGEBYRANK z 1 {half}"]
 )
-_STRINGS: Final = _collection_operation(
+_STRING_OPERATION: Final = _collection_operation(
     "redis-strings",
     (10_000, limits.REDIS_KEYS_MAX),
     ["MSET k#,v"],
     _split_commands("MGET k#; EXISTS k#; TOUCH k#; KEYS *7*; SCAN 0 MATCH *7* COUNT 10000; DBSIZE"),
     _split_commands("WATCH k#; UNWATCH; DEL k#; MSETNX k#,v; MSET k#,w; FLUSHDB"),
 )
-_STREAM: Final = _collection_operation(
+_STREAM_OPERATION: Final = _collection_operation(
     "redis-stream",
     (10_000, 100_000),
     ["each XADD x 1-1# text v"],
@@ -405,15 +405,15 @@ _SUBSCRIPTION_COMMANDS: Final = ("SUBSCRIBE", "UNSUBSCRIBE", "PSUBSCRIBE", "PUNS
 
 # One address may have 3,072 connections.
 OPERATIONS: Final = (
-    _HASH,
+    _HASH_OPERATION,
     Operation("redis-scan-pages", "redis", ("HSCAN",), 200_000, _ELEMENTS_MAX, _scan_pages),
-    _LIST,
-    _SET,
-    _SET_STORE,
-    _SORTED_SET,
+    _LIST_OPERATION,
+    _SET_OPERATION,
+    _SET_STORE_OPERATION,
+    _SORTED_SET_OPERATION,
     _LARGE_REMOVAL,
-    _STRINGS,
-    _STREAM,
+    _STRING_OPERATION,
+    _STREAM_OPERATION,
     Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _transaction),
     Operation("redis-script-replies", "redis", ("EVAL",), 10_000, 100_000, _script_replies),
     Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),

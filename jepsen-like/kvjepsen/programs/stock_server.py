@@ -65,7 +65,10 @@ class Store(SyncObj):
 
     @replicated
     def change(self, key: bytes, value: bytes | None, condition: int | None, name: str | None) -> tuple[str, int, int]:
-        """Put, or delete if `value` is None. Returns the outcome, revision and version. `name`: idempotency key."""
+        """Put `key`, or delete it if `value` is None, and return the outcome, the revision and the version.
+
+        `name` is the idempotency key: a repeated call with the same name returns the first call's result.
+        """
         if name in self.results:
             return self.results[name]
         answer = self._change(key, value, condition)
@@ -186,7 +189,7 @@ class HttpApi:
         return self._store.lookup_locally(key, prefix)
 
     async def change(self, request: web.Request) -> web.Response:
-        """Put or delete through the log."""
+        """Handle a PUT or DELETE request by proposing the write to the replicated log."""
         key, name = _key(request), request.headers.get("KV-Session", request.headers.get("Idempotency-Key"))
         if name is not None and "KV-Session" in request.headers:
             name = name.rpartition("/")[0]  # without the floor

@@ -13,8 +13,8 @@ from kvjepsen.report.results import FaultRecord, Run
 # The axes: time runs from left to right, the same in all plots, and values from bottom to top.
 
 WIDTH: Final = 1080.0
-LEFT: Final = 64.0
-RIGHT: Final = 1068.0
+PLOT_LEFT_X: Final = 64.0
+PLOT_RIGHT_X: Final = 1068.0
 _TICKS_MAX: Final = 12
 _STEPS_S: Final = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 14_400, 28_800)
 
@@ -33,7 +33,7 @@ class TimeAxis(NamedTuple):
     def x(self, t_ns: int) -> float:
         """Return the x coordinate of a time."""
         share = (t_ns - self.start_ns) / (self.end_ns - self.start_ns)
-        return LEFT + min(1.0, max(0.0, share)) * (RIGHT - LEFT)
+        return PLOT_LEFT_X + min(1.0, max(0.0, share)) * (PLOT_RIGHT_X - PLOT_LEFT_X)
 
     def draw(self, top: float, bottom: float) -> Html:
         """Draw grid lines from `top` to `bottom`, with time labels below."""
@@ -69,8 +69,8 @@ class ValueAxis(NamedTuple):
         drawn = []
         for value, label in ticks:
             y = self.y(value)
-            drawn.append(tag("path", d=Html(f"M{LEFT:.0f} {y:.1f}H{RIGHT:.0f}"), class_="grid"))
-            drawn.append(tag("text", label, x=LEFT - 8, y=y + 4, class_="tick end"))
+            drawn.append(tag("path", d=Html(f"M{PLOT_LEFT_X:.0f} {y:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid"))
+            drawn.append(tag("text", label, x=PLOT_LEFT_X - 8, y=y + 4, class_="tick end"))
         return join(*drawn)
 
 
@@ -91,8 +91,8 @@ def svg_figure(name: str, height: float, *drawn: Html | None, timed: TimeAxis | 
         role="img",
         aria_label=name,
         data_seconds=None if timed is None else f"{(timed.end_ns - timed.start_ns) / 1e9:.3f}",
-        data_left=None if timed is None else LEFT,
-        data_right=None if timed is None else RIGHT,
+        data_left=None if timed is None else PLOT_LEFT_X,
+        data_right=None if timed is None else PLOT_RIGHT_X,
     )
     return tag("div", svg, class_="picture")
 
@@ -132,7 +132,7 @@ def draw_fault_strip(
         length = _CHAR_WIDTH * len(label) + 8
         if right - left >= length:
             placement, begins, ends = "inside", left, right
-        elif right + length < RIGHT:
+        elif right + length < PLOT_RIGHT_X:
             placement, begins, ends = "behind", left, right + length
         else:
             placement, begins, ends = "before", left - length, right
@@ -145,7 +145,7 @@ def draw_fault_strip(
     bottom = top + LANE_HEIGHT * len(lanes)
     if hidden:
         text = f"and {markup.plural(hidden, 'fault')} more; see the table of faults"
-        drawn.append(tag("text", text, x=RIGHT, y=bottom + 12, class_="label end quiet"))
+        drawn.append(tag("text", text, x=PLOT_RIGHT_X, y=bottom + 12, class_="label end quiet"))
         bottom += LANE_HEIGHT
     return join(*drawn), bottom
 
@@ -202,7 +202,7 @@ OUTCOMES: Final[dict[Outcome, str]] = {
 }
 
 _LATENCY_TOP: Final = 8.0
-_HEIGHT: Final = 250.0
+_PLOT_HEIGHT: Final = 250.0
 _DECADES_MS: Final = (0.01, 0.1, 1.0, 10.0, 100.0, 1_000.0, 10_000.0, 100_000.0)
 _SHAPES: Final[dict[Outcome, str]] = {"ok": "h0", "fail": "m-3 -3l6 6m-6 0l6 -6", "info": "m0 -4l4 7h-8z"}
 # Marks nearer to each other than this look like one.
@@ -266,7 +266,7 @@ def _legend_entry(outcome: Outcome, meaning: str) -> Html:
 def _latency_axis(latencies: Sequence[float], top: float) -> ValueAxis:
     low = max((ms for ms in _DECADES_MS if ms <= max(min(latencies), _DECADES_MS[0])), default=_DECADES_MS[0])
     high = min((ms for ms in _DECADES_MS if ms >= max(latencies)), default=_DECADES_MS[-1])
-    return ValueAxis(low, max(high, 10 * low), top, top + _HEIGHT, logarithmic=True)
+    return ValueAxis(low, max(high, 10 * low), top, top + _PLOT_HEIGHT, logarithmic=True)
 
 
 def _downsample(marks: dict[Outcome, list[Point]]) -> tuple[dict[Outcome, list[Point]], int]:
@@ -314,7 +314,7 @@ def _latency_caption(shown: int, answered: int, last: int, unanswered: int) -> H
 # The throughput plot: responses per second, stacked by outcome.
 
 _THROUGHPUT_TOP: Final = 10.0
-_BOTTOM: Final = 170.0
+_THROUGHPUT_BOTTOM: Final = 170.0
 
 
 def draw_throughput(run: Run) -> Html:
@@ -325,7 +325,7 @@ def draw_throughput(run: Run) -> Html:
     rates = {outcome: [number / width_s for number in buckets[outcome]] for outcome in OUTCOMES}
     totals = [sum(column) for column in zip(*rates.values(), strict=True)]
     high = round_up(max(totals, default=0))
-    scale = ValueAxis(0, high, _THROUGHPUT_TOP, _BOTTOM)
+    scale = ValueAxis(0, high, _THROUGHPUT_TOP, _THROUGHPUT_BOTTOM)
     layers, below = [], [0.0] * len(totals)
     for outcome, rate in rates.items():
         above = [low + more for low, more in zip(below, rate, strict=True)]
@@ -333,12 +333,12 @@ def draw_throughput(run: Run) -> Html:
         below = above
     svg = svg_figure(
         "Operations answered in each second, stacked by outcome",
-        _BOTTOM + 44,
-        shade_faults(run, axis.x, _THROUGHPUT_TOP, _BOTTOM),
+        _THROUGHPUT_BOTTOM + 44,
+        shade_faults(run, axis.x, _THROUGHPUT_TOP, _THROUGHPUT_BOTTOM),
         scale.draw([(share * high, f"{share * high:,.6g}/s") for share in (0, 0.5, 1)]),
-        axis.draw(_THROUGHPUT_TOP, _BOTTOM),
+        axis.draw(_THROUGHPUT_TOP, _THROUGHPUT_BOTTOM),
         *layers,
-        draw_phases(run, axis.x, _BOTTOM + 22),
+        draw_phases(run, axis.x, _THROUGHPUT_BOTTOM + 22),
         timed=axis,
     )
     mean = "" if width_s == 1 else f" Each step is the mean of {width_s} s."

@@ -11,7 +11,7 @@ from kvjepsen import limits
 from kvjepsen.records import Observation, Operation, answered, requested
 from kvjepsen.report import markup, plots
 from kvjepsen.report.markup import Html, join, tag
-from kvjepsen.report.plots import LEFT, RIGHT, TimeAxis, svg_figure
+from kvjepsen.report.plots import PLOT_LEFT_X, PLOT_RIGHT_X, TimeAxis, svg_figure
 from kvjepsen.report.results import Check, FindingRecord, Run
 
 # Selects the operations to show for a finding: its witness, and the operations around it. Pure.
@@ -63,7 +63,7 @@ class CompressedTimeAxis:
     A witness may be a one-millisecond write and a read a minute later, which a linear scale would not show.
     """
 
-    def __init__(self, moments: Iterable[int], left: float, right: float = RIGHT) -> None:
+    def __init__(self, moments: Iterable[int], left: float, right: float = PLOT_RIGHT_X) -> None:
         self._moments = sorted(set(moments))
         widths = [0.0]
         for before, after in zip(self._moments, self._moments[1:], strict=False):
@@ -124,7 +124,7 @@ def _first_and_last(operations: Sequence[Operation], most: int) -> list[Operatio
 # The witness is highlighted, the surrounding operations are pale, and faults are shaded behind. A table below lists the
 # witness's operations too.
 
-_LEFT: Final = 96.0
+_TIMELINE_LEFT_X: Final = 96.0
 _ROW_HEIGHT: Final = 20.0
 _OPERATION_BAR_HEIGHT: Final = 9.0
 _CHAR_WIDTH: Final = 6.3
@@ -164,7 +164,7 @@ def _draw_window(run: Run, window: Window) -> Html:
     all_moments = operation_times(window.operations)
     # Leave room at both ends: an operation with unknown outcome extends past the last response.
     low, high = min(all_moments), max(all_moments)
-    scale = CompressedTimeAxis([*all_moments, low - 1_000_000, high + 1_000_000], _LEFT)
+    scale = CompressedTimeAxis([*all_moments, low - 1_000_000, high + 1_000_000], _TIMELINE_LEFT_X)
     faults = [fault for fault in run.results.faults if fault.from_ns <= high and run.end_of(fault) >= low]
     strip, y = plots.draw_fault_strip(run, scale.x, _LANES_TOP, faults)
     witness = {op.i for op in window.witness}
@@ -197,8 +197,8 @@ def _lane(
 ) -> tuple[Html, float]:
     """Draw one client's operations, using extra rows where labels would overlap."""
     rows: list[float] = []
-    line = tag("path", d=Html(f"M4 {top:.1f}H{RIGHT:.0f}"), class_="grid")
-    drawn = [line, tag("text", _client_name(client), x=_LEFT - 10, y=top + 14, class_="label end")]
+    line = tag("path", d=Html(f"M4 {top:.1f}H{PLOT_RIGHT_X:.0f}"), class_="grid")
+    drawn = [line, tag("text", _client_name(client), x=_TIMELINE_LEFT_X - 10, y=top + 14, class_="label end")]
     for op in operations:
         layout = _lay_out_bar(op, scale)
         row = next((row for row, until in enumerate(rows) if until + 6 <= layout.begins), len(rows))
@@ -209,14 +209,14 @@ def _lane(
 
 def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
     left = scale.x(op.t_ns or 0)
-    right = RIGHT if op.answered_ns is None else max(left + _BAR_WIDTH_MIN, scale.x(op.answered_ns))
+    right = PLOT_RIGHT_X if op.answered_ns is None else max(left + _BAR_WIDTH_MIN, scale.x(op.answered_ns))
     node = f", {op.node}" if op.node else ""
     label = f"{requested(op, markup.short_value)}: {answered(op, markup.short_value)}{node}"
     length = _CHAR_WIDTH * len(label) + 6
     ends = right + length
-    before = ends > RIGHT
+    before = ends > PLOT_RIGHT_X
     if op.outcome == "info":
-        return BarLayout(op, left, right, label, before, left - length if before else left, RIGHT)
+        return BarLayout(op, left, right, label, before, left - length if before else left, PLOT_RIGHT_X)
     return BarLayout(op, left, right, label, before, left - length if before else left, right if before else ends)
 
 
@@ -225,7 +225,7 @@ def _bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
     tail = None
     if op.outcome == "info":
         # It may take effect at any later time, so its line extends to the right edge.
-        line = Html(f"M{layout.right:.1f} {middle:.1f}H{RIGHT:.0f}")
+        line = Html(f"M{layout.right:.1f} {middle:.1f}H{PLOT_RIGHT_X:.0f}")
         tail = tag("path", d=line, class_="tail info")
     anchor = layout.left - 4 if layout.before else layout.right + 4
     return tag(
@@ -251,7 +251,7 @@ def _ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html:
     for moment in scale.ticks(apart=78):
         x = scale.x(moment)
         drawn.append(tag("path", d=Html(f"M{x:.1f} {_LANES_TOP:.1f}V{bottom:.1f}"), class_="grid"))
-        place = "middle" if x < RIGHT - 30 else "end"
+        place = "middle" if x < PLOT_RIGHT_X - 30 else "end"
         drawn.append(tag("text", _precise_time(run, moment), x=x, y=bottom + 15, class_=f"tick {place}"))
     return join(*drawn)
 
@@ -307,7 +307,7 @@ STATES: Final = {
     "down": "no answer",
 }
 
-_TOP: Final = 10.0
+_MARGIN_TOP: Final = 10.0
 _LANE_HEIGHT: Final = 24.0
 _BAR_HEIGHT: Final = 12.0
 _TRACK_CHAR_WIDTH: Final = 6.6
@@ -330,18 +330,18 @@ def draw_tracks(run: Run) -> Html:
     axis = TimeAxis.for_run(run)
     by_node = _segments_by_node(run, observations)
     drawn = [
-        _labelled_lane("leader", _leaders(run, observations), axis, _TOP, "leading"),
-        _labelled_lane("term", _terms(run, observations), axis, _TOP + _LANE_HEIGHT, "term"),
+        _labelled_lane("leader", _leaders(run, observations), axis, _MARGIN_TOP, "leading"),
+        _labelled_lane("term", _terms(run, observations), axis, _MARGIN_TOP + _LANE_HEIGHT, "term"),
     ]
-    top = _TOP + 2 * _LANE_HEIGHT + 6
+    top = _MARGIN_TOP + 2 * _LANE_HEIGHT + 6
     for node, segments in by_node.items():
         drawn += [_node_lane(node, segments, axis, top), _fault_markers(run, node, axis, top)]
         top += _LANE_HEIGHT
     svg = svg_figure(
         "Leader, term and state of each node over time",
         top + 44,
-        plots.shade_faults(run, axis.x, _TOP, top),
-        axis.draw(_TOP, top),
+        plots.shade_faults(run, axis.x, _MARGIN_TOP, top),
+        axis.draw(_MARGIN_TOP, top),
         *drawn,
         plots.draw_phases(run, axis.x, top + 22),
         timed=axis,
@@ -407,7 +407,7 @@ def _to_segments(changes: Sequence[tuple[int, str]], end_ns: int) -> list[Segmen
 def _labelled_lane(name: str, segments: Sequence[Segment], axis: TimeAxis, top: float, class_: str) -> Html:
     """Draw a lane of segments, each labelled with its state if the label fits."""
     drawn = [_lane_name(name, top)]
-    last = LEFT - 1
+    last = PLOT_LEFT_X - 1
     for segment in segments:
         left, right = axis.x(segment.from_ns), axis.x(segment.to_ns)
         if right - last < _TRACK_WIDTH_MIN:
@@ -465,7 +465,7 @@ def _fault_markers(run: Run, node: str, axis: TimeAxis, top: float) -> Html:
 
 
 def _lane_name(name: str, top: float) -> Html:
-    return tag("text", markup.short_value(name)[:10], x=LEFT - 8, y=top + 11, class_="label end")
+    return tag("text", markup.short_value(name)[:10], x=PLOT_LEFT_X - 8, y=top + 11, class_="label end")
 
 
 def _swatch(state: str) -> Html:

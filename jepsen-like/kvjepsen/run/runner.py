@@ -56,7 +56,7 @@ _QUIET_SHARE: Final = 0.12
 _QUIET_PHASE_S_MIN: Final = 2.0
 _QUIET_EXTENSION_S_MAX: Final = 10.0
 _BETWEEN_FAULTS_S: Final = (0.05, 0.5)
-_STATUS_S: Final = 0.25
+_STATUS_INTERVAL_S: Final = 0.25
 _LAST_WRITE_S_MAX: Final = 20.0
 
 
@@ -419,7 +419,7 @@ class _PhaseRunner:
             while self._nemesis.counts.total() < self._faults_min and not any(
                 task.done() for task in [*load, nemesis_task]
             ):
-                await asyncio.sleep(_STATUS_S)
+                await asyncio.sleep(_STATUS_INTERVAL_S)
             stop_nemesis.set()
             await nemesis_task
             last = self._record.phases.pop()
@@ -444,7 +444,7 @@ class _PhaseRunner:
         done, _ = await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         until = time.monotonic() + (0.0 if name == "faults" else _QUIET_EXTENSION_S_MAX)
         while not done and self._workload_context.counts["ok"] < wanted and time.monotonic() < until:
-            done, _ = await asyncio.wait(tasks, timeout=_STATUS_S, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(tasks, timeout=_STATUS_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
         self._record.phases.append(Phase(name, from_ns, time.monotonic_ns()))
         for task in done:
             task.result()
@@ -481,4 +481,4 @@ class _PhaseRunner:
             status.leader = self._observer.leader
             self._on_status(status)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._finished.wait(), _STATUS_S)
+                await asyncio.wait_for(self._finished.wait(), _STATUS_INTERVAL_S)

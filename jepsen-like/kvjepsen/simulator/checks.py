@@ -30,7 +30,7 @@ from kvstore.state.machine import Machine
 # exceptions are requests in flight at that moment, and nodes that still hold the former log without knowing that it is
 # lost (`astray`), which may serve it at level ONE only.
 
-REGULAR: Final = b"\x00"
+REGULAR_ENTRY_TAG: Final = b"\x00"
 # How much faster or slower a simulated clock may run.
 CLOCK_RATE_ERROR: Final = 1e-3
 
@@ -254,7 +254,7 @@ class History:
         written: WritesByRevision = {}
         violations = self._compare(machine, _keys_shown(reads.pop(0, [])))
         for command, index, term in committed:
-            if command[:1] != REGULAR:
+            if command[:1] != REGULAR_ENTRY_TAG:
                 machine.skip(index, term)
                 continue
             decoded = commands.decode(command[1:])

@@ -11,7 +11,16 @@ from typing import Any, Final
 
 from kvjepsen.simulator.checks import History, RecordedOperation, Violation
 from kvjepsen.simulator.events import StreamCall, StreamWorkload
-from kvjepsen.simulator.plan import DELETE, GET, KEYS, PUT, QUEUE_OPERATIONS, STREAM_OPERATIONS, Operation, Schedule
+from kvjepsen.simulator.plan import (
+    DELETE,
+    GET,
+    KEY_COUNT,
+    PUT,
+    QUEUE_OPERATIONS,
+    STREAM_OPERATIONS,
+    Operation,
+    Schedule,
+)
 from kvjepsen.simulator.queues import QueueCall, QueueWorkload
 from kvstore.errors import CannotConnect, ConnectionLost, KvError, MembersUnreachable
 from kvstore.model.commands import MUST_BE_ABSENT, MUST_EXIST, IdempotencyToken
@@ -217,7 +226,7 @@ class Clients:
             staleness_s = operation.staleness_s
             return lambda node: node.get(key, level=level, max_staleness_s=staleness_s, timeout_s=timeout_s)
         return lambda node: node.range(
-            b"k", None, level=level, limit=KEYS, after=None, reverse=False, timeout_s=timeout_s
+            b"k", None, level=level, limit=KEY_COUNT, after=None, reverse=False, timeout_s=timeout_s
         )
 
     def _record_response(
@@ -237,7 +246,7 @@ class Clients:
             shown = {key: response.record}
             self._known_revisions[key] = response.record.mod_revision if response.record else MUST_BE_ABSENT
         else:
-            shown = dict.fromkeys(f"k{number}".encode() for number in range(KEYS))
+            shown = dict.fromkeys(f"k{number}".encode() for number in range(KEY_COUNT))
             shown.update(response.records)
         self._history.record_read(
             recorded, shown, response.revision, response.applied_index, incarnation, now_s, operation.staleness_s

@@ -16,14 +16,14 @@ from kvstore.testing.loop import EPOCH_MS
 JUMP_ACCEPTED_S: Final = 1.5
 """In place of `limits.CLOCK_JUMP_ACCEPTED_S`, so that a short run has both jumps that are ignored and others."""
 
-_STREAM: Final = b"aging"
-_APPEND: Final = commands.stream(
-    STREAM_ADD, _STREAM, b"", pack_fields([b"v", b"1"]), None, 0, idempotency_token=b"before the jump"
+_STREAM_KEY: Final = b"aging"
+_APPEND_COMMAND: Final = commands.stream(
+    STREAM_ADD, _STREAM_KEY, b"", pack_fields([b"v", b"1"]), None, 0, idempotency_token=b"before the jump"
 )
-_PREPARATION: Final = (
+_SETUP_COMMANDS: Final = (
     commands.set_setting(FEATURE_LEVEL, CLOCK_STEPS),
-    _APPEND,
-    commands.stream(STREAM_BOUND, _STREAM, 0, 0, 7_200_000, 1),
+    _APPEND_COMMAND,
+    commands.stream(STREAM_BOUND, _STREAM_KEY, 0, 0, 7_200_000, 1),
 )
 _TIMEOUT_S: Final = 1.0
 _CLOCK_TOLERANCE_MS: Final = 3_000
@@ -44,7 +44,7 @@ class ClockJumps:
         Each write is retried on one node after another until it is acknowledged.
         """
         names, turn = self._cluster.first_names, 0
-        for op in _PREPARATION:
+        for op in _SETUP_COMMANDS:
             while not await self._write(names[turn % len(names)], op):
                 turn += 1
         self._prepared = True
@@ -74,14 +74,14 @@ class ClockJumps:
         if not self.jumps or node is None:
             return
         while True:
-            repeated = await self._write(name, _APPEND)
+            repeated = await self._write(name, _APPEND_COMMAND)
             await asyncio.sleep(0.3)
             off_ms = node.machine.last_stamp.ms - EPOCH_MS - int(cluster.time.now * 1000)
             if repeated and abs(off_ms) < _CLOCK_TOLERANCE_MS:
                 break
             if cluster.time.now > until_s:
                 raise Violation(f"log time stays {off_ms} ms from the wall clocks")
-        stream = node.machine.streams.get(_STREAM)
+        stream = node.machine.streams.get(_STREAM_KEY)
         if stream is None or len(stream) != stream.added:
             raise Violation("an event was dropped for its age after a clock jump")
         if stream.added != 1:

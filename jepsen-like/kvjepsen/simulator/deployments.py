@@ -60,7 +60,7 @@ SHOP: Final = "shop"
 SINGLETON: Final = "lonely"
 
 _FAULT_PHASE_S: Final = 240
-_QUIET_S: Final = 150
+_FAULT_FREE_PHASE_S: Final = 150
 _CLOSE_ATTEMPTS_MAX: Final = 20
 _READY_KNOWN_S: Final = 15  # the longest a controller takes to learn that an instance is ready
 _STRATEGY: Final = DeploymentStrategy(deadline_s=60.0)
@@ -167,7 +167,7 @@ class _Run:
             if hosts.now_s < ends_s and rng.random() < 0.1:
                 rng.choice(events)()
             self._check()
-        for _ in range(_QUIET_S):
+        for _ in range(_FAULT_FREE_PHASE_S):
             hosts.cluster.run_for(1.0)
             self._check()
         self._check_final_state()
@@ -227,7 +227,7 @@ class _Run:
 
     def _await_status(self, status: DeploymentStatus, kind: str) -> str:
         """Runs until the newest deployment of the service `shop` has `status`, and returns the reported reason."""
-        for second in range(2 * _QUIET_S):
+        for second in range(2 * _FAULT_FREE_PHASE_S):
             self.hosts.cluster.run_for(1.0)
             self._check()
             if second % 5 == 4:
@@ -247,7 +247,7 @@ class _Run:
     def _remove_and_check(self, name: str) -> None:
         """Removes a service, and checks that it is reported as removed only after all its processes have ended."""
         self._request(lambda deployments: deployments.remove(name))
-        for _ in range(_QUIET_S):
+        for _ in range(_FAULT_FREE_PHASE_S):
             if not self._request(partial(_is_ending, name)):
                 break
             self.hosts.cluster.run_for(1.0)

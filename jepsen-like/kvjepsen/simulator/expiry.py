@@ -2,7 +2,8 @@
 
 1. Never early. On no node is a key or lease gone before its time to live has passed since its write, or its last
    acknowledged keepalive, was requested.
-2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_SLACK_S`. The same holds for
+2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_LATENESS_ALLOWED_S`. The same
+holds for
    a long lease, except that each new leader may give it `LONG_LEASE_MS`. A short lease, and any time to live from
    before feature level 8, starts again with each leader.
 
@@ -28,15 +29,15 @@ LONG_LEASE_MS: Final = 1_500
 CREDIT_DELAY_MS: Final = 1_500
 """These replace the limits, so that a short run has long leases and credits downtime."""
 
-_ITEMS: Final = 10
+_EXPIRING_ITEM_COUNT: Final = 10
 _TTLS_MS: Final = {"string": (50, 700, 3_000, 6_000), "list": (300, 4_000), "lease": (1_000, 4_000, 6_000)}
 _TIMEOUT_S: Final = 1.0
-_PROBE_S: Final = 0.1
+_PROBE_INTERVAL_S: Final = 0.1
 _PROBE_GAP_S_MAX: Final = 0.19
 # A refused expiry is tried again after a second.
-_SLACK_S: Final = 1.2
+_LATENESS_ALLOWED_S: Final = 1.2
 # Simulated monotonic clocks are off by up to 0.02 %.
-_RATE_MIN: Final = 0.9995
+_CLOCK_RATE_MIN: Final = 0.9995
 
 
 @dataclass(slots=True)
@@ -71,10 +72,10 @@ class ExpiryWorkload:
 
     async def run(self) -> None:
         """Write keys and leases, and watch them until all are gone. Raises Violation."""
-        writing = asyncio.gather(*(self._create_and_check(number) for number in range(_ITEMS)))
+        writing = asyncio.gather(*(self._create_and_check(number) for number in range(_EXPIRING_ITEM_COUNT)))
         last_term, last_s = 0, 0.0
         while not writing.done() or self._unexpired:
-            await asyncio.sleep(_PROBE_S)
+            await asyncio.sleep(_PROBE_INTERVAL_S)
             leader = self._cluster.leader()
             node = None if leader is None else await self._request(leader, _probe)
             if node is None or not node.engine.leads:
@@ -102,7 +103,7 @@ class ExpiryWorkload:
             return
         (name, has_deadline), ttl_s = created, ttl_ms / 1000
         index = self._cluster.invariants.commit_index
-        item = _ExpiringItem(name, ttl_s, index, began_s + ttl_s * _RATE_MIN, self._served_s, has_deadline)
+        item = _ExpiringItem(name, ttl_s, index, began_s + ttl_s * _CLOCK_RATE_MIN, self._served_s, has_deadline)
         self._unexpired.append(item)
         if isinstance(name, int) and rng.random() < 0.6:
             await asyncio.sleep(max(began_s + rng.uniform(0.5, 0.9) * ttl_s - time.now, 0.0))
@@ -110,7 +111,7 @@ class ExpiryWorkload:
             began_s, item.served_s = time.now, None
             via = rng.choice(self._cluster.first_names)
             if await self._request(via, lambda node: node.keep_alive([name], timeout_s=_TIMEOUT_S)) == [ttl_ms]:
-                item.guaranteed_until_s, item.served_s = began_s + ttl_s * _RATE_MIN, self._served_s
+                item.guaranteed_until_s, item.served_s = began_s + ttl_s * _CLOCK_RATE_MIN, self._served_s
         await asyncio.sleep(max(item.guaranteed_until_s - time.now - 1e-4, 0.0))
         self._check_not_early(item)
 
@@ -129,7 +130,10 @@ class ExpiryWorkload:
             if not item.exists(machine):
                 self._unexpired.remove(item)
                 self.expired += 1
-            elif item.served_s is not None and self._served_s > self._due_served_s(item, item.served_s) + _SLACK_S:
+            elif (
+                item.served_s is not None
+                and self._served_s > self._due_served_s(item, item.served_s) + _LATENESS_ALLOWED_S
+            ):
                 raise Violation(f"expired late: {item}, and writes were served for {self._served_s:.2f} s")
 
     def _due_served_s(self, item: _ExpiringItem, began_s: float) -> float:

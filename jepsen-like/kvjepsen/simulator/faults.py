@@ -19,7 +19,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import PORT
 from kvstore.testing.disk import SimDisk
 
-COPY_EVERY_S: Final = 0.1
+DISK_COPY_INTERVAL_S: Final = 0.1
 
 
 class _DiskCopy(NamedTuple):
@@ -119,7 +119,7 @@ class SimNemesis:
             elif count == 0:
                 self.cluster.network.heal(*pair)
 
-    def _reset(self, fault: Fault) -> None:
+    def _reset_connections(self, fault: Fault) -> None:
         self.cluster.network.reset(fault.nodes[0], fault.nodes[1])
 
     def _change_latency(self, fault: Fault, sign: int) -> None:
@@ -134,7 +134,7 @@ class SimNemesis:
     def _limit_links(self, fault: Fault) -> None:
         self.cluster.network.bytes_per_s.update(dict.fromkeys(fault.nodes, fault.amount))
 
-    def _jump(self, fault: Fault) -> None:
+    def _jump_clock(self, fault: Fault) -> None:
         for name in fault.nodes:
             self.cluster.jump_clock(name, fault.amount)
 
@@ -148,12 +148,12 @@ class SimNemesis:
         return monitor.durable()[:2]
 
     def _copy_disk(self, fault: Fault) -> None:
-        """Copy the node's data directory now and every COPY_EVERY_S until the fault ends."""
+        """Copy the node's data directory now and every DISK_COPY_INTERVAL_S until the fault ends."""
         (name,) = fault.nodes
         if (vote := self._durable_vote(name)) is not None:
             self._copies.append(_DiskCopy(self.cluster.time.now, vote, self.cluster.copy_disk(name)))
-        if self.cluster.time.now + COPY_EVERY_S < fault.until_s:
-            self.cluster.loop.call_later(COPY_EVERY_S, self._copy_disk, fault)
+        if self.cluster.time.now + DISK_COPY_INTERVAL_S < fault.until_s:
+            self.cluster.loop.call_later(DISK_COPY_INTERVAL_S, self._copy_disk, fault)
 
     def _restore_copy(self, fault: Fault) -> None:
         """Restore the node's data directory from the oldest copy that has its current term and vote.
@@ -216,19 +216,19 @@ class SimNemesis:
                 return True
         return False
 
-    async def _add(self, via: str, name: str, until_s: float) -> None:
+    async def _add_member(self, via: str, name: str, until_s: float) -> None:
         self.started.add(name)
         self._start_if_healed(name)
         await self.change_members(via, lambda node: node.membership.add(name, f"{name}:{PORT}", 0.8), until_s)
 
-    async def _remove(self, via: str, name: str, until_s: float) -> None:
+    async def _remove_member(self, via: str, name: str, until_s: float) -> None:
         if not self.cluster.wiped:
             await self.change_members(via, lambda node: node.membership.remove(name, 0.8), until_s)
 
-    async def _transfer(self, via: str, name: str, until_s: float) -> None:
+    async def _transfer_leadership(self, via: str, name: str, until_s: float) -> None:
         await self.change_members(via, lambda node: node.membership.transfer(name, 0.8), until_s)
 
-    async def _replace(self, via: str, name: str, until_s: float) -> None:
+    async def _replace_member(self, via: str, name: str, until_s: float) -> None:
         """Wipe the disk of `name`, then remove the member and add it again.
 
         This is done at most once per run, and only with three or more voters, so that a majority survives. It is also
@@ -243,7 +243,7 @@ class SimNemesis:
         self.cluster.wipe(name)
         self.started.discard(name)
         if await self.change_members(via, lambda node: node.membership.remove(name, 0.8, force=True), until_s):
-            await self._add(via, name, until_s)
+            await self._add_member(via, name, until_s)
 
     # -- the end
 
@@ -308,12 +308,12 @@ _INJECTORS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "one-way": lambda faults, fault: faults._change_partition(fault, 1),
     "bridge": lambda faults, fault: faults._change_partition(fault, 1),
     "ring": lambda faults, fault: faults._change_partition(fault, 1),
-    "reset": SimNemesis._reset,
+    "reset": SimNemesis._reset_connections,
     "slow": lambda faults, fault: faults._change_latency(fault, 1),
     "disk-full": SimNemesis._fill_disk,
     "bad-sync": lambda faults, fault: faults._fail_disk(fault, "sync"),
     "bad-write": lambda faults, fault: faults._fail_disk(fault, "pwrite"),
-    "clock-jump": SimNemesis._jump,
+    "clock-jump": SimNemesis._jump_clock,
     SET_CLOCK: lambda faults, fault: faults.clocks.jump(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, 1),
     SLOW_LINK: SimNemesis._limit_links,
@@ -339,7 +339,7 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
     "disk-full": SimNemesis._heal_disk,
     "bad-sync": SimNemesis._heal_disk,
     "bad-write": SimNemesis._heal_disk,
-    "clock-jump": lambda faults, fault: faults._jump(fault._replace(amount=-fault.amount)),
+    "clock-jump": lambda faults, fault: faults._jump_clock(fault._replace(amount=-fault.amount)),
     SET_CLOCK: lambda faults, fault: faults.clocks.jump_back(fault),
     SLOW_SYNC: lambda faults, fault: faults._slow_syncs(fault, -1),
     SLOW_LINK: lambda faults, fault: faults.cluster.network.bytes_per_s.clear(),
@@ -349,8 +349,8 @@ _HEALERS: dict[str, Callable[[SimNemesis, Fault], Any]] = {
 }
 
 _MEMBERSHIP_CHANGES: dict[str, Callable[..., Coroutine[Any, Any, None]]] = {
-    "add": SimNemesis._add,
-    "remove": SimNemesis._remove,
-    "replace": SimNemesis._replace,
-    "transfer": SimNemesis._transfer,
+    "add": SimNemesis._add_member,
+    "remove": SimNemesis._remove_member,
+    "replace": SimNemesis._replace_member,
+    "transfer": SimNemesis._transfer_leadership,
 }

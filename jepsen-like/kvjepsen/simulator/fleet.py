@@ -43,11 +43,11 @@ HOSTS: Final = tuple(f"web-{number}" for number in range(6))
 SERVICES: Final = ("shop", "news")
 
 _FAULT_PHASE_S: Final = 180
-_QUIET_S: Final = 60
+_FAULT_FREE_PHASE_S: Final = 60
 _STEP_S_MAX: Final = 60.0
 # A lease is renewed every third of its TTL, so a host that is silent for less than this keeps its lease.
 _SILENT_S_MIN: Final = limits.FLEET_LEASE_S / 2
-_RECOVERS_S_MAX: Final = 40.0
+_RECOVERY_S_MAX: Final = 40.0
 
 
 class Hosts:
@@ -221,7 +221,7 @@ class _GroundTruth:
         `refreshed_s`.
         """
         return any(
-            min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERS_S_MAX
+            min(now_s, fault.until_s) - fault.since_s >= _SILENT_S_MIN and refreshed_s - fault.until_s < _RECOVERY_S_MAX
             for fault in self.faults[host]
         )
 
@@ -261,7 +261,7 @@ class _Run:
             if hosts.now_s < ends_s and rng.random() < 0.25:
                 rng.choice(events)()
             self._check_agents()
-        hosts.cluster.run_for(_QUIET_S)
+        hosts.cluster.run_for(_FAULT_FREE_PHASE_S)
         self._check_agents()
         self._check_final_state()
         return hosts.now_s

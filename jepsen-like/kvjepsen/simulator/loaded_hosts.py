@@ -55,8 +55,8 @@ REQUESTS_PER_S: Final = 100
 _ADDRESSES: Final = {host: f"10.0.0.{number}" for number, host in enumerate((*WORKERS, *PROXIES), 1)}
 _WARM_UP_S: Final = 15.0
 _DRAIN_S: Final = 1.5
-_STOP_S: Final = 0.5
-_NFT_S: Final = 0.02
+_STOP_DURATION_S: Final = 0.5
+_FIREWALL_LOAD_DURATION_S: Final = 0.02
 _CPU_NOISE: Final = 0.1
 _TOKEN_RULE: Final = re.compile(r"str\((\S+)\) if \{ var\(txn\.token\) -m str (\w+) \}")
 _CALLER_RULE: Final = re.compile(r"acl caller var\(txn\.caller\) -m str (\S+)")
@@ -221,7 +221,7 @@ class _Supervisor:
         self._hosts.start_instance(self._host, task_id, task)
 
     async def stop(self, task_id: str) -> None:
-        await asyncio.sleep(_STOP_S)
+        await asyncio.sleep(_STOP_DURATION_S)
         self._hosts.instances.pop((self._host, task_id), None)
 
 
@@ -353,7 +353,7 @@ class LoadedHosts(DeployingHosts):
     async def nft(self, *arguments: str, text: str = "") -> str:
         """Simulate the `nft` command. The host is inferred from the name of the firewall table."""
         host = next(each for each in WORKERS if each.replace("-", "_") in (text or arguments[-1]))
-        await asyncio.sleep(_NFT_S)
+        await asyncio.sleep(_FIREWALL_LOAD_DURATION_S)
         if text:
             self.tables[host] = text
         if host not in self.tables:

@@ -31,8 +31,8 @@ from kvstore.testing.loop import EPOCH_MS
 STOP_S: Final = 2.0
 
 _NEVER: Final = float("inf")
-_CRASH_S: Final = 1.0
-_RESTART_S: Final = 2.0
+_CRASH_LOOP_PERIOD_S: Final = 1.0
+_RESTART_DELAY_S: Final = 2.0
 _CRASHES_AFTER_S: Final = {"brief": 5.0, "unsteady": 40.0}
 
 
@@ -61,14 +61,14 @@ class Process:
         """
         if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
             return self.listens_s
-        into_s = (now_s - self.listens_s) % (lasts_s + _RESTART_S)
+        into_s = (now_s - self.listens_s) % (lasts_s + _RESTART_DELAY_S)
         return now_s - into_s if into_s < lasts_s else _NEVER
 
     def late_exits(self, now_s: float) -> int:
         """Return how often the process has crashed after becoming healthy."""
         if (lasts_s := _CRASHES_AFTER_S.get(self.kind)) is None or now_s < self.listens_s:
             return 0
-        return int((now_s - self.listens_s + _RESTART_S) // (lasts_s + _RESTART_S))
+        return int((now_s - self.listens_s + _RESTART_DELAY_S) // (lasts_s + _RESTART_DELAY_S))
 
 
 @dataclass(slots=True)
@@ -106,7 +106,7 @@ class Machine:
     def exits(self, process: Process) -> int:
         """Return how often `process` has crashed so far."""
         since_s = process.began_s if process.kind == "crashes" else self.crashing_since_s
-        at_start = 0 if since_s is None else int((self.now() - max(since_s, process.began_s)) / _CRASH_S)
+        at_start = 0 if since_s is None else int((self.now() - max(since_s, process.began_s)) / _CRASH_LOOP_PERIOD_S)
         return process.exits + at_start + process.late_exits(self.now())
 
     def reap(self) -> None:

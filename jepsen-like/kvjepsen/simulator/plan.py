@@ -7,8 +7,8 @@ from typing import Any, Final, NamedTuple
 #
 # It can be printed, and parts can be removed (`kvjepsen.simulator.shrink`) without changing the rest.
 
-KEYS: Final = 6
-CLIENTS: Final = 5
+KEY_COUNT: Final = 6
+CLIENT_COUNT: Final = 5
 PUT: Final = "put"
 DELETE: Final = "delete"
 GET: Final = "get"
@@ -172,7 +172,7 @@ def make_schedule(
     big = rng.random() < 0.3
     clients = tuple(
         tuple(_draw_operation(rng, nodes, pace_s, big) for _ in range(operations))
-        for _ in range(rng.randint(2, CLIENTS))
+        for _ in range(rng.randint(2, CLIENT_COUNT))
     )
     tight = rng.random() < 0.4
     if ttls:
@@ -345,7 +345,7 @@ def _draw_operation(rng: random.Random, nodes: tuple[str, ...], pace_s: float, b
     return Operation(
         round(rng.expovariate(1 / pace_s), 4),
         kind,
-        f"k{rng.randrange(KEYS)}",
+        f"k{rng.randrange(KEY_COUNT)}",
         rng.choice(nodes),
         level,
         condition,

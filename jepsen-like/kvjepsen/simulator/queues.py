@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvjepsen.simulator.checks import REGULAR, Entry, Violation
+from kvjepsen.simulator.checks import REGULAR_ENTRY_TAG, Entry, Violation
 from kvjepsen.simulator.plan import ENQUEUE, Operation
 from kvstore.errors import CannotConnect, ConnectionLost, KvError
 from kvstore.model import commands, steps
@@ -146,7 +146,7 @@ class QueueWorkload:
             return
         machine, present, left = Machine(), set[bytes](), set[bytes]()
         for data, index, term in committed:
-            if data[:1] != REGULAR:
+            if data[:1] != REGULAR_ENTRY_TAG:
                 machine.skip(index, term)
                 continue
             command, handouts = commands.decode(data[1:]), machine.collections.handouts

@@ -67,17 +67,17 @@ from kvjepsen.simulator.run import Result
 from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
-_POLICY: Final = ScalingPolicy(2, 10, response_time_threshold_ms=1000)
+_SCALING_POLICY: Final = ScalingPolicy(2, 10, response_time_threshold_ms=1000)
 _REPLICAS: Final = 4
-_WATCH_S: Final = 40
+_RELEASE_WATCH_S: Final = 40
 _FAULT_S_MAX: Final = 60
-_FAULTS_S: Final = (2, 20, _FAULT_S_MAX)
-_RECOVERS_S: Final = 15
-_SETTLES_S: Final = 3
-_RESTORED_S_MAX: Final = 5
+_FAULT_DURATIONS_S: Final = (2, 20, _FAULT_S_MAX)
+_RECOVERY_TIME_S: Final = 15
+_SETTLING_TIME_S: Final = 3
+_FIREWALL_RESTORE_S_MAX: Final = 5
 _QUIET_HOUR_EVERY: Final = 30
-_CALLER: Final = "billing"
-_OTHER: Final = "news"
+_ALLOWED_CALLER: Final = "billing"
+_FORBIDDEN_CALLER: Final = "news"
 
 
 class _Run:
@@ -103,7 +103,7 @@ class _Run:
 
     def check_scaling(self, quiet_s: int) -> None:
         """Checks that the instance count follows the load, and that a quiet fleet writes nothing. Raises Violation."""
-        hosts, spec = self.hosts, _spec("good", replicas=2, scaling=_POLICY)
+        hosts, spec = self.hosts, _spec("good", replicas=2, scaling=_SCALING_POLICY)
         hosts.cpus = 0.4
         self.start(spec)
         self._run(60)
@@ -154,7 +154,7 @@ class _Run:
             self._check_observation_period(superseded, share)
             self.hosts.stalled_until_s = self.hosts.now_s + 10  # so only the shares keep requests from it
             number = self._deploy(_spec("good", strategy))
-            self._run(_SETTLES_S)
+            self._run(_SETTLING_TIME_S)
             self._check_observation_period(number, share, without=superseded)
             self._await_deployment(number, DeploymentStatus.SUCCESS)
             self._failed = 0
@@ -165,7 +165,7 @@ class _Run:
         for _ in range(3):
             kind = self._rng.choice(("good", "faulty", "faulty"))
             number = self._deploy(_spec(kind, self._rng.choice((StrategyType.CANARY, StrategyType.BLUE_GREEN))))
-            self._run(_WATCH_S, faults=True)
+            self._run(_RELEASE_WATCH_S, faults=True)
             self._await_deployment(number, DeploymentStatus.SUCCESS if kind == "good" else DeploymentStatus.FAILED)
 
     def _check_observation_period(self, number: int, share: float, without: int = 0) -> None:
@@ -182,8 +182,8 @@ class _Run:
                 raise Violation(f"release {without} gets requests after it was superseded")
             if self._rollout().latest.status in deployments.DONE and self._rollout().latest.release == number:
                 raise Violation(f"release {number} was never watched")
-        self._run(_SETTLES_S)
-        requests = self._run(_WATCH_S // 2)
+        self._run(_SETTLING_TIME_S)
+        requests = self._run(_RELEASE_WATCH_S // 2)
         if abs(requests[number] / requests.total() - share) > 0.01 or requests[without]:
             raise Violation(f"release {number} should get {share:.0%} of the requests: {dict(requests)}")
         if sum(each.release == good and not each.ending for each in self.hosts.instances.values()) != _REPLICAS:
@@ -193,25 +193,25 @@ class _Run:
 
     def check_caller_restrictions(self) -> None:
         """Checks that firewalls and tokens admit only the permitted caller. Raises Violation."""
-        spec = _spec("good", callers=(_CALLER,))
+        spec = _spec("good", callers=(_ALLOWED_CALLER,))
         self.start(spec)
         self._restricted = True
-        for name in (_CALLER, _OTHER):
+        for name in (_ALLOWED_CALLER, _FORBIDDEN_CALLER):
             self._new_token(name)
             self._await_deployment(
                 self._deploy(_spec("good", route="", replicas=2), name), DeploymentStatus.SUCCESS, name
             )
-        self._flush(self._rng.choice(WORKERS))
-        self._run(2 * _RESTORED_S_MAX)
+        self._flush_firewall(self._rng.choice(WORKERS))
+        self._run(2 * _FIREWALL_RESTORE_S_MAX)
         self.hosts.stalled_until_s = self.hosts.now_s + 30  # so that old instances outlast their deployment
         for faults in (False, True, True):
-            self._new_token(_CALLER)
+            self._new_token(_ALLOWED_CALLER)
             self._run(self._rng.randrange(8))  # the next token supersedes this one at any stage
-            numbers = {SHOP: self._deploy(spec), _CALLER: self._new_token(_CALLER)}
+            numbers = {SHOP: self._deploy(spec), _ALLOWED_CALLER: self._new_token(_ALLOWED_CALLER)}
             self._run(60 if faults else 30, faults=faults)
             for name, number in numbers.items():
                 self._await_deployment(number, DeploymentStatus.SUCCESS, name)
-            self._run(_RECOVERS_S)
+            self._run(_RECOVERY_TIME_S)
             for host, haproxy in self.hosts.haproxies.items():
                 if ended := [each for each in self._tokens[:-1] if haproxy.admits(each)]:
                     raise Violation(f"HAProxy on {host} admits {ended[0]!r}, which no instance of the caller has")
@@ -225,7 +225,7 @@ class _Run:
         given = {TOKEN_SETTING: Value(token, sha256=hashlib.sha256(token.encode()).hexdigest())}
         return int(self._request(lambda client: Deployments(client).configure(name, given))[1])
 
-    def _flush(self, host: str) -> None:
+    def _flush_firewall(self, host: str) -> None:
         self.hosts.tables.pop(host, None)
         self._flushed_s[host] = self.hosts.now_s
 
@@ -234,7 +234,7 @@ class _Run:
         for host in {*WORKERS} - hosts.agents.keys() - hosts.tables.keys():
             self._flushed_s[host] = hosts.now_s + 1  # only its next agent can restore it
         for (host, task_id), instance in hosts.instances.items():
-            flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _RESTORED_S_MAX
+            flushed = hosts.now_s - self._flushed_s.get(host, 0.0) <= _FIREWALL_RESTORE_S_MAX
             is_open, instance.started_open = hosts.is_open(instance, UNKNOWN_ADDRESS) or instance.started_open, False
             if instance.service == SHOP and is_open and not flushed:
                 raise Violation(f"the port of {task_id} on {host} is open to any address")
@@ -251,10 +251,10 @@ class _Run:
                 if instance.service == SHOP or instance.ready_s > hosts.now_s:
                     continue
                 admitted = haproxy.admits(instance.task.env[TOKEN_SETTING])
-                if admitted and instance.service != _CALLER:
+                if admitted and instance.service != _ALLOWED_CALLER:
                     raise Violation(f"HAProxy on {host} admits {task_id}")
                 informed = haproxy.runs and self._is_current(host) and self._is_current(instance.host)
-                if not admitted and instance.service == _CALLER and informed:
+                if not admitted and instance.service == _ALLOWED_CALLER and informed:
                     raise Violation(f"HAProxy on {host} refuses {task_id}")
 
     # -- shared by all scenarios
@@ -290,7 +290,7 @@ class _Run:
     def _run(self, seconds: int, *, faults: bool = False) -> Counter[int]:
         """Runs for `seconds` and returns the requests per release. With `faults`, runs until all have healed."""
         requests = Counter[int]()
-        for second in range(seconds + (_FAULT_S_MAX + _RECOVERS_S) * faults):
+        for second in range(seconds + (_FAULT_S_MAX + _RECOVERY_TIME_S) * faults):
             if faults and second < seconds and self._rng.random() < 0.08:
                 self._inject_random_fault()
             for host, served in self.hosts.serve_second().items():
@@ -306,7 +306,11 @@ class _Run:
 
     def _inject_random_fault(self) -> None:
         hosts, rng = self.hosts, self._rng
-        host, node, seconds = rng.choice(sorted(hosts.agents)), rng.choice(hosts.cluster.names), rng.choice(_FAULTS_S)
+        host, node, seconds = (
+            rng.choice(sorted(hosts.agents)),
+            rng.choice(hosts.cluster.names),
+            rng.choice(_FAULT_DURATIONS_S),
+        )
         kind = rng.choice(("agent", "network", "node", "haproxy", *["flush"] * self._restricted))
         if kind == "agent" and len(hosts.agents) > len(WORKERS):
             hosts.kill_agent(host)
@@ -322,16 +326,16 @@ class _Run:
             haproxy.runs = False
             hosts.schedule(3, haproxy.load)
         elif kind == "flush":
-            self._flush(rng.choice(WORKERS))
+            self._flush_firewall(rng.choice(WORKERS))
         else:
             return
         if kind in ("agent", "network"):
-            self._stale_until_s[host] = hosts.now_s + _FAULT_S_MAX + _RECOVERS_S
+            self._stale_until_s[host] = hosts.now_s + _FAULT_S_MAX + _RECOVERY_TIME_S
         self.counts["faults"] += 1
 
 
 def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **more: Any) -> ServiceSpec:
-    chosen = DeploymentStrategy(strategy, min_ready_s=2.0, watch_s=_WATCH_S)
+    chosen = DeploymentStrategy(strategy, min_ready_s=2.0, watch_s=_RELEASE_WATCH_S)
     return replace(ServiceSpec(command=kind, route="/", replicas=_REPLICAS, strategy=chosen), **more)
 
 

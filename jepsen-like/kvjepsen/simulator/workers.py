@@ -30,8 +30,8 @@ from kvstore.testing.workers import SimClusterWithWorkers, SimWorker
 
 MUTANTS: Final = WORKER_MUTANTS
 
-_FAULTS_S: Final = 6.0
-_REPLACED_S: Final = 0.5
+_FAULT_PHASE_S: Final = 6.0
+_WORKER_RESTART_S: Final = 0.5
 _USER: Final = "alice"
 _KEY: Final = b"secret"
 _TIMEOUT_S: Final = 3.0
@@ -79,10 +79,10 @@ class WorkersRun(Run):
         cluster = self.cluster
         self._rng = rng = random.Random(f"{self.schedule.seed} worker faults")
         self._watched: list[_Change] = []
-        self._faults_end_s = _FAULTS_S
+        self._faults_end_s = _FAULT_PHASE_S
         for _ in range(rng.randint(4, 14)):
             duration_s = limits.WORKER_SILENCE_S_MAX + 1 if rng.random() < 0.05 else rng.uniform(0.02, 1.2)
-            cluster.loop.call_later(rng.uniform(0.5, _FAULTS_S), self._inject, rng.choice(_FAULTS), duration_s)
+            cluster.loop.call_later(rng.uniform(0.5, _FAULT_PHASE_S), self._inject, rng.choice(_FAULTS), duration_s)
         watching = cluster.loop.create_task(self._watch())
         watching.add_done_callback(lambda task: task.result())
         super()._execute_plan()
@@ -101,7 +101,7 @@ class WorkersRun(Run):
             cluster.loop.call_later(duration_s, fault(cluster, cluster.workers[name]))
 
     async def _converge(self) -> None:
-        while (left_s := self._faults_end_s + _REPLACED_S - self.cluster.time.now) > 0:
+        while (left_s := self._faults_end_s + _WORKER_RESTART_S - self.cluster.time.now) > 0:
             await asyncio.sleep(left_s + 0.001)
         await super()._converge()
 

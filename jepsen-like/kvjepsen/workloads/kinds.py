@@ -18,7 +18,7 @@ from kvjepsen.workloads.set_ import Sets
 from kvjepsen.workloads.watch import Watchers
 from kvjepsen.workloads.workload import Workload
 
-_ALL: Final[tuple[type[Workload], ...]] = (
+_WORKLOAD_CLASSES: Final[tuple[type[Workload], ...]] = (
     Register,
     Sets,
     Append,
@@ -35,4 +35,4 @@ _ALL: Final[tuple[type[Workload], ...]] = (
     Roles,
 )
 
-WORKLOADS: Final[dict[str, type[Workload]]] = {workload.name: workload for workload in _ALL}
+WORKLOADS: Final[dict[str, type[Workload]]] = {workload.name: workload for workload in _WORKLOAD_CLASSES}

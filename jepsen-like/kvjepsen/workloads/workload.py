@@ -409,9 +409,9 @@ class KeyPool:
         self._ops_per_key = ops_per_key
         self._keys: list[str] = []
         self._used = [0] * slots
-        self._open = [self._new() for _ in range(slots)]
+        self._open = [self._new_key() for _ in range(slots)]
 
-    def _new(self) -> str:
+    def _new_key(self) -> str:
         self._keys.append(f"{self._prefix}/{len(self._keys)}")
         return self._keys[-1]
 
@@ -419,7 +419,7 @@ class KeyPool:
         """Pick the key for the next operation."""
         slot = rng.randrange(len(self._open))
         if self._used[slot] >= self._ops_per_key:
-            self._used[slot], self._open[slot] = 0, self._new()
+            self._used[slot], self._open[slot] = 0, self._new_key()
         self._used[slot] += 1
         return self._open[slot]
 
