@@ -56,7 +56,7 @@ from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.telemetry.metrics import Metrics, Recording
 from kvstore.tls.reloader import CertificateReloader
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.peers import PeerTransport
 from kvstore.util.clock import SystemClock

@@ -3,7 +3,7 @@
 PySyncObj: `tcp_connection.TcpConnection.__processParseMessage`, `SyncObj.__onMessageReceived` (transmission),
 `SyncObj.__doApplyCommand` and `SyncObj.__parseChangeClusterRequest`.
 
-kvstore: `kvstore.transport.messages` decodes msgpack into validated messages, followers refuse the engine's pickled
+kvstore: `kvstore.transport.framing` decodes msgpack into validated messages, followers refuse the engine's pickled
 entry kinds, and `kvstore.raft.core` replaces the handlers that unpickle. tests/e2e/security/test_no_pickle.py checks a
 real cluster.
 """
@@ -18,7 +18,7 @@ import pysyncobj.pickle  # type: ignore[import-untyped]
 import pytest
 
 from kvstore.transport import messages
-from kvstore.transport.messages import FrameDecoder, decode_greeting, decode_message, encode_frame
+from kvstore.transport.framing import FrameDecoder, decode_greeting, decode_message, encode_frame
 from regressions.published import run_on_published_engine
 from regressions.schedules import followers
 from tests.support.store.lab import Lab

@@ -9,7 +9,7 @@ from kvstore.etcd.proto.rpc_pb2 import Member
 from kvstore.model import membership as store
 from kvstore.model.membership import Configuration
 from kvstore.raft.interfaces import Status
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 
 
 class Consensus(Protocol):

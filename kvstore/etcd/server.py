@@ -36,9 +36,9 @@ from kvstore.net.http2.stream import Stream
 from kvstore.net.listener import Listener, client_address
 from kvstore.node.store import NodeStore
 from kvstore.service import Service
-from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.meters import EtcdMeter
 from kvstore.telemetry.metrics import Metrics
+from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.request_context import REQUEST
 

@@ -5,7 +5,7 @@ from typing import Final, Literal, NamedTuple
 
 from aiohttp import hdrs
 
-from kvstore.http import auth, batch, cluster, jobs, keyspace, kv, leases, streams, txn, ui, watch
+from kvstore.http import auth, batch, cluster, jobs, keyspace, kv, leases, odds, reports, streams, txn, ui, watch
 from kvstore.http.answer import Answer
 from kvstore.http.operations import Operation
 from kvstore.http.parse import LEVEL
@@ -170,9 +170,9 @@ ROUTES: Final = (
     Route("DELETE", "/v1/auth/roles/{name}", auth.delete_role, anywhere(ADMIN), auth.DELETE_ROLE),
     Route("POST", "/v1/auth/roles/{name}/grant", auth.grant_permission, anywhere(ADMIN), auth.GRANT_PERMISSION),
     Route("POST", "/v1/auth/roles/{name}/revoke", auth.revoke_permission, anywhere(ADMIN), auth.REVOKE_PERMISSION),
-    Route("GET", "/v1/odds", ui.get_odds, KNOWN, ui.GET_ODDS),
-    Route("GET", "/v1/reports", ui.get_reports, anywhere(ADMIN), ui.GET_REPORTS),
-    Route("GET", "/v1/reports/{path}", ui.get_report, anywhere(ADMIN), ui.GET_REPORT),
+    Route("GET", "/v1/odds", odds.get_odds, KNOWN, odds.GET_ODDS),
+    Route("GET", "/v1/reports", reports.get_reports, anywhere(ADMIN), reports.GET_REPORTS),
+    Route("GET", "/v1/reports/{path}", reports.get_report, anywhere(ADMIN), reports.GET_REPORT),
     Route("GET", "/", ui.get_root, OPEN, ui.GET_PAGE),
     Route("GET", "/ui", ui.get_page, OPEN, ui.GET_PAGE),
     Route("GET", "/ui/{file}", ui.get_page_file, OPEN, ui.GET_PAGE_FILE),

@@ -52,8 +52,8 @@ from kvstore.model import permissions
 from kvstore.net.listener import Listener
 from kvstore.node.store import NodeStore
 from kvstore.service import Service
-from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.metrics import HttpMeter, Metrics
+from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.request_context import REQUEST, context_of
 

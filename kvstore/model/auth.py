@@ -1,4 +1,35 @@
-"""Users and roles: permissions as verbs on ranges, and the operations that change them."""
+"""Users and roles: their permissions, and the operations that change them.
+
+A role grants verbs on key ranges, and a user has the permissions of all its roles.
+
+A permission is `(verbs, start, end)`: a verb bit mask, on the keys from `start` up to `end` (exclusive; None: no upper
+bound).
+
+    read    see a key's value, or that it exists
+    write   put a key; change its value
+    delete  remove a key
+    watch   receive its changes
+    lease   grant, keep alive, list and end leases, and attach keys to them
+    admin   users, roles, members, settings, compaction, backups: everything not tied to a key
+
+An operation on users, roles or signing keys is `(OP_AUTH, action, arguments)`. The actions and their arguments:
+
+    AUTH_ENABLE    (signing key, root's password record | b"")     b"": root has one already
+    AUTH_DISABLE   ()
+    USER_ADD       (user, password record | b"")                   b"": the user is known by other means only
+    USER_DELETE    (user,)
+    USER_PASSWORD  (user, password record | b"")
+    USER_GRANT     (user, role)
+    USER_REVOKE    (user, role)
+    ROLE_ADD       (role,)
+    ROLE_DELETE    (role,)
+    ROLE_GRANT     (role, verbs, start, end | None)
+    ROLE_REVOKE    (role, verbs, start, end | None)                of exactly this range
+    KEY_ADD        (signing key, 1 to forget all others, 0 to keep the newest of them)
+
+No operation holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
+nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
+"""
 
 import re
 from bisect import bisect_right
@@ -7,18 +38,6 @@ from typing import Any, Final
 
 from kvstore.limits import AUTH_NAME_CHARS_MAX, KEY_BYTES_MAX, PASSWORD_RECORD_BYTES_MAX, SIGNING_KEY_BYTES
 from kvstore.model.primitives import successor
-
-# A role grants verbs on key ranges, and a user has the permissions of all its roles.
-#
-# A permission is `(verbs, start, end)`: a sum of verbs, on the keys from `start` up to `end` (exclusive; None: no upper
-# bound). Pure.
-#
-#     read    see a key's value, or that it exists
-#     write   put a key; change its value
-#     delete  remove a key
-#     watch   receive its changes
-#     lease   grant, keep alive, list and end leases, and attach keys to them
-#     admin   users, roles, members, settings, compaction, backups: everything not tied to a key
 
 READ: Final = 1
 WRITE: Final = 2
@@ -110,24 +129,6 @@ def one_key(key: bytes) -> tuple[bytes, bytes | None]:
     """The range that holds `key` alone."""
     return key, successor(key)
 
-
-# Operations on users, roles and signing keys, `(OP_AUTH, action, arguments)`: what each action takes, and its bounds.
-#
-#     AUTH_ENABLE    (signing key, root's password record | b"")     b"": root has one already
-#     AUTH_DISABLE   ()
-#     USER_ADD       (user, password record | b"")                   b"": the user is known by other means only
-#     USER_DELETE    (user,)
-#     USER_PASSWORD  (user, password record | b"")
-#     USER_GRANT     (user, role)
-#     USER_REVOKE    (user, role)
-#     ROLE_ADD       (role,)
-#     ROLE_DELETE    (role,)
-#     ROLE_GRANT     (role, verbs, start, end | None)
-#     ROLE_REVOKE    (role, verbs, start, end | None)                of exactly this range
-#     KEY_ADD        (signing key, 1 to forget all others, 0 to keep the newest of them)
-#
-# No operation holds a password: a password record holds a salt and a hash (`kvstore.auth.passwords`). It is a secret
-# nevertheless, and so is a signing key: neither may appear in a log or a message (`kvstore.model.commands.redact_op`).
 
 AUTH_ENABLE: Final = 0
 AUTH_DISABLE: Final = 1

@@ -1,4 +1,19 @@
-"""Consistency levels, stamps and their hybrid logical clock, and the order of keys."""
+"""The basic types of the store: consistency levels, stamps with their clock, and key prefixes and bounds.
+
+A stamp is a value of a hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014): the tuple (wall
+milliseconds, counter, node, sequence), ordered as tuples are. The log gives the order of entries, so an entry's stamp
+is the larger of the leader's clock and the previous stamp plus one.
+
+A node's `HybridClock` never returns the same value twice, and never goes back except by `reset` after a wrong wall
+clock. It follows the wall clock, and jumps ahead to the stamps that it receives:
+
+- stamps that this node applies, without limit: a later local write must be above them, however slow this clock is;
+- stamps from peers and clients, at most the replicated drift ahead of the wall clock: they may be wrong, or hostile.
+
+It survives a restart because its values are in snapshots, in the log and in the hint log (`resume_clock`).
+
+Keys are byte strings in lexicographic order.
+"""
 
 from collections.abc import Callable
 from enum import StrEnum
@@ -7,8 +22,6 @@ from typing import Final, NamedTuple
 from kvstore.limits import REDIS_DATABASES, STAMP_COUNTER_TOLD_MAX
 from kvstore.util.clock import Clock
 
-# The levels a request may choose.
-
 
 class Level(StrEnum):
     """How much durability a write waits for, or how fresh a read must be (docs/internals/consistency.md)."""
@@ -16,13 +29,6 @@ class Level(StrEnum):
     ONE = "one"
     QUORUM = "quorum"
     ALL = "all"
-
-
-# Stamps: hybrid logical clock values, totally ordered.
-#
-# A stamp is (wall milliseconds, counter, node, sequence). Tuples compare in that order, which is the order of stamps.
-# Source: Kulkarni et al., "Logical Physical Clocks" (2014); here the log gives the order, so that an entry's stamp is
-# the larger of the leader's clock and the stamp before it plus one.
 
 
 class Stamp(NamedTuple):
@@ -38,17 +44,6 @@ class Stamp(NamedTuple):
 
 
 ZERO_STAMP = Stamp(0, 0, "", 0)
-
-
-# The node's hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014).
-#
-# It never goes back, except by `reset` after a wrong wall clock, and never gives the same value twice. It runs with
-# the wall clock, and jumps ahead of it to the stamps that it receives:
-#
-# - stamps that this node applies, without limit: a later local write must be above them, however slow this clock is;
-# - stamps from peers and clients, at most the replicated drift ahead of the wall clock: they may be wrong, or hostile.
-#
-# It survives a restart because its values are in snapshots, in the log and in the hint log (`resume_clock`).
 
 
 class HybridClock:
@@ -93,9 +88,6 @@ class HybridClock:
         """Advance to a stamp from a peer or client, unless it is too far ahead of the wall clock."""
         if stamp.counter <= STAMP_COUNTER_TOLD_MAX and stamp.ms <= self._clock.wall_ms() + self._drift_ms_max():
             self.resume(stamp.ms, stamp.counter)
-
-
-# Keys are ordered as bytes are; here is what prefixes and exclusive bounds mean in that order. Pure.
 
 
 def database_prefix(database: int) -> bytes:

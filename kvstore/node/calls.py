@@ -9,7 +9,7 @@ import structlog
 from kvstore import limits
 from kvstore.errors import InternalError, KvError, Overloaded, from_problem
 from kvstore.node.deadlines import Deadlines
-from kvstore.telemetry.logging import SlowRequests
+from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.transport.messages import Call, Return, TracedCall
 from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer
 

@@ -23,8 +23,9 @@ from kvstore.node.all_reads import AllReads
 from kvstore.node.applied import AppliedState
 from kvstore.node.awaited_writes import write_one
 from kvstore.node.calls import Calls
-from kvstore.node.clocks.clock import ClockMonitor, resume_clock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
+from kvstore.node.clocks.monitor import ClockMonitor
+from kvstore.node.clocks.resume import resume_clock
 from kvstore.node.context import NodeContext
 from kvstore.node.datatypes.streams import check_claim_bound
 from kvstore.node.deadlines import AppliedWaits, Deadlines, Expired
@@ -66,8 +67,10 @@ from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.snapshots import SnapshotInfo
-from kvstore.telemetry.logging import ProtocolTrace, SlowRequests
-from kvstore.transport.messages import CALLS, Call, Message, Peer, Return, Transport
+from kvstore.telemetry.protocol_trace import ProtocolTrace
+from kvstore.telemetry.slow_requests import SlowRequests
+from kvstore.transport.interfaces import Peer, Transport
+from kvstore.transport.messages import CALLS, Call, Message, Return
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()

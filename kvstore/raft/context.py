@@ -8,8 +8,9 @@ from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.staleness import TokenClock
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
-from kvstore.telemetry.logging import Trace, untraced
-from kvstore.transport.messages import AppendReply, Message, Transport
+from kvstore.telemetry.protocol_trace import Trace, untraced
+from kvstore.transport.interfaces import Transport
+from kvstore.transport.messages import AppendReply, Message
 
 
 class RaftSettings(NamedTuple):

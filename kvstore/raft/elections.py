@@ -6,7 +6,8 @@ from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.core import CANDIDATE, LEADER
 from kvstore.raft.follower import EngineFault
-from kvstore.transport.messages import Peer, VoteReply, VoteRequest
+from kvstore.transport.interfaces import Peer
+from kvstore.transport.messages import VoteReply, VoteRequest
 
 # The first election of a new cluster (rule M6 of membership.py): when a node with an empty directory may vote.
 #

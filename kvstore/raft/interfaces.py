@@ -7,7 +7,8 @@ from typing import Any, NamedTuple, Protocol
 
 from kvstore.errors import KvError
 from kvstore.model.membership import Configuration, Member
-from kvstore.transport.messages import Call, Peer, Return
+from kvstore.transport.interfaces import Peer
+from kvstore.transport.messages import Call, Return
 
 # Called exactly once with (result of applying, log index, error). The error is set if the proposal was not applied, or
 # is not known to be.

@@ -52,9 +52,9 @@ from kvstore.raft.transfer import LeadershipTransfer, best_target
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
-from kvstore.telemetry.logging import Trace, untraced
+from kvstore.telemetry.protocol_trace import Trace, untraced
 from kvstore.transport import messages as wire
-from kvstore.transport.messages import Peer, Transport
+from kvstore.transport.interfaces import Peer, Transport
 from kvstore.util.clock import Clock
 
 _CALLS: Final = (wire.Call, wire.Return)

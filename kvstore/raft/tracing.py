@@ -1,7 +1,7 @@
 """Changes of role, as events of the protocol trace."""
 
 from kvstore.raft.core import FOLLOWER, LEADER, ROLE_NAMES
-from kvstore.telemetry.logging import Trace
+from kvstore.telemetry.protocol_trace import Trace
 
 RoleState = tuple[int, int, str | None]
 """Role, term, leader."""

@@ -5,7 +5,7 @@ at a time. It is opened on demand, and dropped as soon as replies can no longer 
 a loss, or unexpected bytes.
 
 An answer is a reply (bytes, int, None, or a list of them), or an error in its place, as the class that the
-HTTP API has for it (kvstore.redis.replies.understood), so that its outcome says whether the command took effect. Of
+HTTP API has for it (`error_replies.parse_error`), so that its outcome says whether the command took effect. Of
 what was sent and not answered that is `unknown`; where no connection could be opened nothing was sent.
 """
 
@@ -18,7 +18,7 @@ import hiredis
 from kvstore import limits
 from kvstore.errors import CannotConnect, ConnectionLost, DeadlineExceeded, KvError, LocalError
 from kvstore.redis.commands import find
-from kvstore.redis.replies import parse_error
+from kvstore.redis.error_replies import parse_error
 from kvstore.tls.certificates import Tls
 
 Command = tuple[bytes, ...]

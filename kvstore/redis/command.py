@@ -18,9 +18,10 @@ from kvstore.model.primitives import Level, database_prefix
 from kvstore.node.datatypes.queues import Handouts, Waiters
 from kvstore.redis.batching import Batcher
 from kvstore.redis.channels import Channels, Message
+from kvstore.redis.error_replies import CommandError, too_large
 from kvstore.redis.lua import Interpreter
 from kvstore.redis.patterns import Glob
-from kvstore.redis.replies import RESP2, CommandError, Reply, too_large
+from kvstore.redis.replies import RESP2, Reply
 from kvstore.redis.sentinel import Sentinel
 from kvstore.redis.updates import Changes, Watched
 from kvstore.redis.view import Call, Function

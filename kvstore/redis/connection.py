@@ -33,26 +33,11 @@ from kvstore.redis.commands import BY_NAME, find
 from kvstore.redis.commands.scripts import run_script
 from kvstore.redis.commands.streams import check_are_streams
 from kvstore.redis.commands.unsupported import UNSUPPORTED
-from kvstore.redis.handouts import Deliveries
-from kvstore.redis.input import EndOfInput, Input
-from kvstore.redis.large_replies import LargeReply, estimate_bytes
-from kvstore.redis.output import Output
-from kvstore.redis.replies import (
+from kvstore.redis.error_replies import (
     LAGGED,
     MEANINGS,
-    NIL_BYTES,
-    NO_REPLY,
-    OK_BYTES,
-    QUEUED,
-    RESP2,
     UNKNOWN_OUTCOME,
     CommandError,
-    Error,
-    Reply,
-    bulk,
-    encode,
-    encode_small,
-    error,
     error_reply,
     parse_error,
     prefix_of,
@@ -60,6 +45,23 @@ from kvstore.redis.replies import (
     too_large,
     wrong_number,
     wrong_type,
+)
+from kvstore.redis.handouts import Deliveries
+from kvstore.redis.input import EndOfInput, Input
+from kvstore.redis.large_replies import LargeReply, estimate_bytes
+from kvstore.redis.output import Output
+from kvstore.redis.replies import (
+    NIL_BYTES,
+    NO_REPLY,
+    OK_BYTES,
+    QUEUED,
+    RESP2,
+    Error,
+    Reply,
+    bulk,
+    encode,
+    encode_small,
+    error,
 )
 from kvstore.redis.requests import ProtocolError, Refused, memory_of
 from kvstore.redis.view import Call, Context, View

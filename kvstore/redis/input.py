@@ -12,7 +12,8 @@ from typing import Final
 from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.redis.command import Session
-from kvstore.redis.replies import Error, error_reply
+from kvstore.redis.error_replies import error_reply
+from kvstore.redis.replies import Error
 from kvstore.redis.requests import Item, ProtocolError, Requests, memory_of
 from kvstore.util import slices
 from kvstore.util.memory_budget import MemoryBudget

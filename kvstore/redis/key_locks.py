@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 
 from kvstore import limits
-from kvstore.redis.replies import CommandError
+from kvstore.redis.error_replies import CommandError
 
 
 class KeyQueue:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 from kvstore import limits
 from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration, Member
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 
 SWITCH_MASTER: Final = b"+switch-master"
 DEFAULT_MASTER_NAMES: Final = ("mymaster",)

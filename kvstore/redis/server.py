@@ -20,9 +20,9 @@ from kvstore.redis.metrics import requests_of
 from kvstore.redis.replies import RESP2, encode, error
 from kvstore.redis.sentinel import DEFAULT_MASTER_NAMES, Consensus, Sentinel, SingleNode
 from kvstore.service import Service
-from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
+from kvstore.telemetry.slow_requests import SlowRequests
 from kvstore.tls.reloader import CertificateReloader
 
 

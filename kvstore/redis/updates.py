@@ -48,10 +48,11 @@ from kvstore.node.datatypes.atomic_batches import AtomicBatchWriter
 from kvstore.node.store import NodeStore
 from kvstore.redis.batching import Batcher
 from kvstore.redis.claims import Claims
+from kvstore.redis.error_replies import CommandError, TooMuchWork, error_reply, too_large
 from kvstore.redis.key_leases import KeyLeases
 from kvstore.redis.key_locks import KeyQueue
 from kvstore.redis.lua import ScriptAborted
-from kvstore.redis.replies import CommandError, Reply, TooMuchWork, error_reply, too_large
+from kvstore.redis.replies import Reply
 from kvstore.redis.view import Call, Deferred, NewTtl, Outdated, Put, RemainingTtlNeeded, View
 from kvstore.util import slices
 

@@ -26,8 +26,9 @@ from kvstore.model.primitives import prefix_end, successor
 from kvstore.model.results import Record
 from kvstore.model.steps import EVENTS, STRING, Guard, Step, StepResult
 from kvstore.model.streams import GROUP_ACK, STREAM_ADD, EventId
+from kvstore.redis.error_replies import CommandError, TooMuchWork, reply_too_large, step_error, too_large, wrong_type
 from kvstore.redis.merged_steps import MergedSteps, is_mergeable
-from kvstore.redis.replies import CommandError, Reply, TooMuchWork, reply_too_large, step_error, too_large, wrong_type
+from kvstore.redis.replies import Reply
 from kvstore.state import work
 from kvstore.state.collection import Collection
 from kvstore.state.draft import Draft

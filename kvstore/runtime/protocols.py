@@ -14,8 +14,8 @@ from kvstore.node.store import NodeStore
 from kvstore.redis import RedisServer
 from kvstore.runtime import memory, monitoring
 from kvstore.telemetry.audit import AuditSink
-from kvstore.telemetry.logging import OFF, SlowRequests
 from kvstore.telemetry.metrics import Metrics
+from kvstore.telemetry.slow_requests import OFF, SlowRequests
 from kvstore.tls.certificates import ServerFiles
 from kvstore.tls.reloader import CertificateReloader
 from kvstore.util.clock import Clock

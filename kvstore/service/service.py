@@ -10,7 +10,7 @@ from kvstore.auth import Authenticator, Caller
 from kvstore.errors import KvError
 from kvstore.node.store import NodeStore
 from kvstore.service.store import Store
-from kvstore.telemetry.logging import SlowRequests
+from kvstore.telemetry.slow_requests import SlowRequests
 
 
 class Service:

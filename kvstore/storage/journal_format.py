@@ -38,6 +38,19 @@ caller must compare the two and refuse to start.
 A segment may be encrypted (version 2, a key id that is not 0): how its groups look then is described above
 `sealed_group`. The header is in clear except for the data key, and so are the GROUP records, so all of the above holds
 unchanged.
+
+In an encrypted segment, a group is a plaintext GROUP record as in any segment. If the group has any records, one SEALED
+record with all of them follows:
+
+    crc32c u32 | length u32 | kind 7 | nonce 12 | AES-256-GCM of the records, and its tag 16
+
+Checksums and marks are not encrypted. So torn and damaged records are detected as in a plain segment, before any key
+is used. The only difference is that a torn group is kept or dropped as a whole, which a torn write may cause anyway.
+A record that passes those checks but fails to decrypt was tampered with: `CorruptData`.
+
+The seal is bound to the GROUP record before it: to the segment's salt, to the offset and to the mark. The data key,
+and with it the segment's header, is bound by the header (`kvstore.encryption`). GROUP is the only plaintext record
+that is accepted.
 """
 
 import struct
@@ -390,21 +403,6 @@ def _group_at(data: bytes, position: int, salt: bytes) -> bytes | None:
         return None
     return group_record(salt, position, _GROUP.unpack(body)[2])
 
-
-# The groups of an encrypted segment.
-#
-# A GROUP record in clear, as in any segment, followed, if the group has any records, by one SEALED record with all of
-# them:
-#
-#     crc32c u32 | length u32 | kind 7 | nonce 12 | AES-256-GCM of the records, and its tag 16
-#
-# Checksums and marks are not encrypted. So torn and damaged records are detected as in a plain segment, before any key
-# is used. The only difference is that a torn group is kept or dropped as a whole, which a torn write may cause anyway.
-# A record that passes those checks but fails to decrypt was tampered with: `CorruptData`.
-#
-# The seal is bound to the GROUP record before it: to the segment's salt, to the offset and to the mark. The data key,
-# and with it the segment's header, is bound by the header (`kvstore.encryption`). GROUP is the only plaintext record
-# that is accepted.
 
 SEAL_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES
 _NO_SALT: Final = b""

@@ -39,7 +39,7 @@ from kvstore.testing.disk import KEPT, Fate, PowerLoss, SimDisk
 from kvstore.testing.invariants import InvariantBroken, Invariants, NodeMonitor
 from kvstore.testing.loop import DEAD, PAUSED, SimClock, SimDiskExecutor, SimLoop, VirtualTime
 from kvstore.testing.network import SimNetwork
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 from kvstore.transport.resolver import DirectConnector
 

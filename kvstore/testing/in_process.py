@@ -37,7 +37,8 @@ from kvstore.redis import RedisServer
 from kvstore.telemetry.metrics import Metrics
 from kvstore.testing.disk import SimDisk
 from kvstore.testing.write_faults import FaultyHttpServer, WriteFault
-from kvstore.transport.messages import Message, Peer
+from kvstore.transport.interfaces import Peer
+from kvstore.transport.messages import Message
 from kvstore.util.clock import SystemClock
 
 _HOST: Final = "127.0.0.1"

@@ -25,8 +25,9 @@ import structlog
 
 from kvstore import limits
 from kvstore.config import Address
-from kvstore.transport import messages
-from kvstore.transport.messages import BadMessage, Peer, TransportEvents
+from kvstore.transport import framing, messages
+from kvstore.transport.interfaces import Peer, TransportEvents
+from kvstore.transport.messages import BadMessage
 from kvstore.transport.peer_tls import PeerTls
 
 _LOG_EVERY: Final = 100
@@ -111,7 +112,7 @@ class Dialer(Protocol):
 class Registry:
     """The state shared by a node's links. `ready` and `incoming` hold one link per peer, after its handshake."""
 
-    hello: messages.Hello
+    hello: framing.Hello
     events: TransportEvents
     authorize: Callable[[Peer], str | None]
     admits_unknown: Callable[[Peer], bool]
@@ -128,15 +129,15 @@ class Registry:
     closing: bool = False
     drained: asyncio.Event = field(default_factory=asyncio.Event)  # closing, and no link is left
 
-    def greeting(self) -> messages.Hello:
+    def greeting(self) -> framing.Hello:
         """This node's current Hello."""
-        return messages.with_log_state(self.hello, has_log=self.has_log())
+        return framing.with_log_state(self.hello, has_log=self.has_log())
 
-    def objection(self, hello: messages.Hello, expected: str | None = None) -> str | None:
+    def objection(self, hello: framing.Hello, expected: str | None = None) -> str | None:
         """Why the sender of `hello` is refused, or None. `expected` is the name that was dialed."""
         if hello.cluster_id != self.hello.cluster_id:
             return ANOTHER_CLUSTER
-        if not messages.supports_protocol(hello.protocol):
+        if not framing.supports_protocol(hello.protocol):
             return f"protocol version {hello.protocol} is not supported"
         if expected is not None and hello.name != expected:
             return f"{expected} was dialed, but {hello.name} answered"
@@ -180,7 +181,7 @@ class Registry:
         self.on_incoming(peer)
         return None
 
-    def refuse(self, hello: messages.Hello, reason: str) -> None:
+    def refuse(self, hello: framing.Hello, reason: str) -> None:
         """Count and log a rejected handshake."""
         self.stats.handshakes_refused += 1
         name = hello.name if hello.name in self.known else ""
@@ -209,14 +210,14 @@ class Link(asyncio.Protocol):
         self.name = name  # '' until the handshake has named it
         self.peer: Peer | None = None  # set once the handshake is done
         self.ended = False  # nothing is sent or delivered any more
-        self._decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
+        self._decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         self._deadline: Timer | None = None
 
     def opened(self) -> None:
         """The connection is established; nothing has been sent yet."""
         raise NotImplementedError
 
-    def on_greeting(self, greeting: messages.Greeting) -> None:
+    def on_greeting(self, greeting: framing.Greeting) -> None:
         """Handle the first frame: call `complete_handshake`, or close the connection."""
         raise NotImplementedError
 
@@ -283,20 +284,20 @@ class Link(asyncio.Protocol):
         self.name, self.peer = peer.name, peer
         self._decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
 
-    def send_greeting(self, greeting: messages.Greeting) -> None:
+    def send_greeting(self, greeting: framing.Greeting) -> None:
         """Send a handshake message."""
-        frame = messages.encode_greeting(greeting)
+        frame = framing.encode_greeting(greeting)
         self.registry.stats.frames_out += 1
         self.registry.stats.bytes_out += len(frame)
         self.transport.write(frame)
 
-    def _first_frame(self) -> messages.Greeting | None:
+    def _first_frame(self) -> framing.Greeting | None:
         """The decoded first frame; None if it is incomplete, or invalid, which aborts the connection."""
         try:
             payload = self._decoder.next_payload()
             if payload is None:
                 return None
-            decoded = messages.decode_greeting(payload)
+            decoded = framing.decode_greeting(payload)
         except BadMessage as error:
             self.on_bad_frame(str(error))
             return None
@@ -325,8 +326,8 @@ class Incoming(Link):
     def opened(self) -> None:
         self.registry.limit_pending_handshakes()
 
-    def on_greeting(self, greeting: messages.Greeting) -> None:
-        if isinstance(greeting, messages.Refusal):
+    def on_greeting(self, greeting: framing.Greeting) -> None:
+        if isinstance(greeting, framing.Refusal):
             self.on_bad_frame("received a refusal instead of a hello")
             return
         peer = peer_of(greeting)
@@ -341,7 +342,7 @@ class Incoming(Link):
         self.ended = True
         if outdated is not None:
             self.registry.events.peer_runs_twice(peer.name, outdated)
-        self.send_greeting(messages.Refusal(reason[: limits.HANDSHAKE_TEXT_CHARS_MAX], outdated is not None))
+        self.send_greeting(framing.Refusal(reason[: limits.HANDSHAKE_TEXT_CHARS_MAX], outdated is not None))
         # Flushes the refusal and closes. The handshake's deadline still applies if the peer does not read.
         self.transport.close()
 
@@ -354,7 +355,7 @@ class Incoming(Link):
                 if payload is None:
                     self._repeat_keepalive()
                     return
-                message = messages.decode_message(payload)
+                message = framing.decode_message(payload)
             except BadMessage as error:
                 self.on_bad_frame(str(error))
                 return
@@ -415,8 +416,8 @@ class Outgoing(Link):
         else:
             self.send_greeting(self.registry.greeting())
 
-    def on_greeting(self, greeting: messages.Greeting) -> None:
-        if isinstance(greeting, messages.Refusal):
+    def on_greeting(self, greeting: framing.Greeting) -> None:
+        if isinstance(greeting, framing.Refusal):
             self.registry.log.warn("peer_refuses_us", self.name, reason=greeting.reason)
             self.abort()
             if greeting.outdated:
@@ -460,7 +461,7 @@ class Outgoing(Link):
             del self.registry.ready[self.name]
 
 
-def peer_of(hello: messages.Hello) -> Peer:
+def peer_of(hello: framing.Hello) -> Peer:
     """The sender of `hello`."""
     return Peer(
         hello.name,

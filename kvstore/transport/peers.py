@@ -22,9 +22,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 from kvstore import config, limits
-from kvstore.transport import messages
+from kvstore.transport import framing, messages
 from kvstore.transport.connection import CallLater, Incoming, Outgoing, Registry, RepeatLog, Timer, TransportStats
-from kvstore.transport.messages import Message, Peer, TransportEvents
+from kvstore.transport.interfaces import Peer, TransportEvents
+from kvstore.transport.messages import Message
 from kvstore.transport.peer_tls import PeerTls
 from kvstore.transport.resolver import Connector, connector_for
 
@@ -68,9 +69,9 @@ class PeerTransport:
         # Cached, so that a name's lookup and its result outlast a change of the peer's other addresses.
         self._connector = lru_cache(limits.PEERS_MAX)(connector)
         self._rng = rng or random.Random()
-        greeting = messages.validate_hello(
-            messages.Hello(
-                messages.PROTOCOL_VERSION,
+        greeting = framing.validate_hello(
+            framing.Hello(
+                framing.PROTOCOL_VERSION,
                 cluster_id,
                 hello.name,
                 hello.identity,
@@ -194,7 +195,7 @@ class PeerTransport:
         link = self._ready.get(peer)
         if link is None:
             return False
-        frame = messages.encode_message(message)
+        frame = framing.encode_message(message)
         transport = link.transport
         if transport.is_closing():
             return False
@@ -213,7 +214,7 @@ class PeerTransport:
             if link.bulk_bytes > limits.KEEPALIVE_EVERY_BYTES:
                 link.bulk_bytes = 0
                 if (keepalive := self._keepalive(peer)) is not None:
-                    frame = messages.encode_message(keepalive) + frame
+                    frame = framing.encode_message(keepalive) + frame
                     size = len(frame)
                     stats.frames_out += 1
         if notice or type(message) is messages.Return:

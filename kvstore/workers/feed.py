@@ -21,7 +21,7 @@ from kvstore.node.node import Node
 from kvstore.node.queries import Query
 from kvstore.node.store import NO_ENTRY, Backup, Entry, Pending, Result
 from kvstore.raft.interfaces import Status
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from kvstore.util.request_context import RequestContext
 from kvstore.workers.link import Link, Respond
 

@@ -32,7 +32,7 @@ from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import DEADLINE_GROUPING_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from kvstore.workers.feed import NodeStatus
 from kvstore.workers.link import Link, error_from_wire
 

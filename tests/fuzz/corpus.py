@@ -9,7 +9,7 @@ from unittest import mock
 from kvstore.errors import KvError, LocalError
 from kvstore.model.primitives import Level
 from kvstore.testing import SimCluster
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport.messages import Message
 from tests.support.store.sim_levels import ALL, NODES, ONE, QUORUM, batch_of, others, put_item, three_nodes
 
@@ -20,7 +20,7 @@ PER_TYPE_MAX = 200
 def recorded_messages() -> tuple[Message, ...]:
     """Return at most PER_TYPE_MAX messages of each type."""
     kept: dict[type, list[Message]] = {}
-    encode = messages.encode_message
+    encode = framing.encode_message
 
     def recording_encode(message: Message) -> bytes:
         of_type = kept.setdefault(type(message), [])
@@ -28,7 +28,7 @@ def recorded_messages() -> tuple[Message, ...]:
             of_type.append(message)
         return encode(message)
 
-    with mock.patch.object(messages, "encode_message", recording_encode):
+    with mock.patch.object(framing, "encode_message", recording_encode):
         cluster = three_nodes()
         try:
             _run_scenario(cluster)

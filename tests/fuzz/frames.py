@@ -18,7 +18,7 @@ import msgpack
 import msgspec
 
 from kvstore import limits
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport import messages as m
 from tests.fuzz.mutations import damaged
 from tests.support.store.plain_messages import to_array
@@ -58,9 +58,9 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
     return struct.pack(">II", len(content), google_crc32c.value(content)) + content
 
 
-def hello(facts: Facts, rng: random.Random, **other: Any) -> messages.Hello:
+def hello(facts: Facts, rng: random.Random, **other: Any) -> framing.Hello:
     """A hello that the node accepts, unless `other` overrides its fields."""
-    greeting = messages.Hello(
+    greeting = framing.Hello(
         1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address
     )
     return msgspec.structs.replace(greeting, **other)
@@ -77,29 +77,29 @@ def can_change_state(message: m.Message, min_term: int) -> bool:
 
 def predict_outcome(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
     """How the node must end a conversation of these bytes followed by EOF, and which messages it receives before."""
-    decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
+    decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
     received: list[m.Message] = []
     try:
         payload = decoder.next_payload()
         if payload is None:
             return (TRUNCATED if decoder.pending else CLOSED), received
-        greeting = messages.decode_greeting(payload)
-        if isinstance(greeting, messages.Refusal):
+        greeting = framing.decode_greeting(payload)
+        if isinstance(greeting, framing.Refusal):
             return BAD, received
         if not _is_accepted(greeting, facts):
             return REFUSED, received
         decoder.frame_bytes_max = limits.FRAME_BYTES_MAX
         while (payload := decoder.next_payload()) is not None:
-            received.append(messages.decode_message(payload))
+            received.append(framing.decode_message(payload))
     except m.BadMessage:
         return BAD, received
     return (TRUNCATED if decoder.pending else CLOSED), received
 
 
-def _is_accepted(greeting: messages.Hello, facts: Facts) -> bool:
+def _is_accepted(greeting: framing.Hello, facts: Facts) -> bool:
     """Whether a node that already knows the stranger and its address accepts this hello."""
-    if greeting.cluster_id != facts.cluster_id or not messages.supports_protocol(greeting.protocol):
+    if greeting.cluster_id != facts.cluster_id or not framing.supports_protocol(greeting.protocol):
         return False
     if greeting.name in facts.members:
         return greeting.name != facts.target and greeting.identity == facts.members[greeting.name]
@@ -134,21 +134,21 @@ class ConversationGenerator:
 
     def _impersonates(self, data: bytes) -> bool:
         """Whether the hello would displace a real member's connection, or introduce another stranger."""
-        decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
+        decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         decoder.feed(data)
         try:
             payload = decoder.next_payload()
-            greeting = None if payload is None else messages.decode_greeting(payload)
+            greeting = None if payload is None else framing.decode_greeting(payload)
         except m.BadMessage:
             return False
-        if not isinstance(greeting, messages.Hello) or greeting.cluster_id != self._facts.cluster_id:
+        if not isinstance(greeting, framing.Hello) or greeting.cluster_id != self._facts.cluster_id:
             return False
         if greeting.name in self._facts.members:
             return greeting.name != self._facts.target and greeting.identity == self._facts.members[greeting.name]
         return greeting.name != self._facts.stranger
 
     def _waits_for_hello(self, data: bytes) -> bool:
-        decoder = messages.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
+        decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         decoder.feed(data)
         try:
             return decoder.next_payload() is None
@@ -159,7 +159,7 @@ class ConversationGenerator:
 
     def _bad_greeting(self, rng: random.Random) -> Conversation | None:
         facts = self._facts
-        valid = messages.encode_greeting(hello(facts, rng))
+        valid = framing.encode_greeting(hello(facts, rng))
         match rng.randrange(11):
             case 0:
                 data = rng.choice((b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00\x01", b"*1\r\n$4\r\nPING\r\n"))
@@ -171,20 +171,20 @@ class ConversationGenerator:
             case 3:
                 data = valid[: rng.randrange(len(valid))]
             case 4:
-                data = messages.encode_greeting(hello(facts, rng, cluster_id=_random_text(rng)))
+                data = framing.encode_greeting(hello(facts, rng, cluster_id=_random_text(rng)))
             case 5:
                 name = rng.choice(sorted(facts.members))
-                data = messages.encode_greeting(hello(facts, rng, name=name, identity=_random_text(rng)))
+                data = framing.encode_greeting(hello(facts, rng, name=name, identity=_random_text(rng)))
             case 6:
-                data = messages.encode_greeting(
+                data = framing.encode_greeting(
                     hello(facts, rng, name=facts.target, identity=facts.members[facts.target])
                 )
             case 7:
                 data = self._with_false_length(rng, valid)
             case 8:
-                data = b"".join(messages.encode_message(self._random_message(rng)) for _ in range(rng.randint(1, 3)))
+                data = b"".join(framing.encode_message(self._random_message(rng)) for _ in range(rng.randint(1, 3)))
             case 9:
-                data = messages.encode_greeting(messages.Refusal("go away")) + valid
+                data = framing.encode_greeting(framing.Refusal("go away")) + valid
             case _:
                 data = frame(_deeply_nested_call(rng), 0) if rng.random() < 0.5 else _compression_bomb(rng)
         return self._if_safe(data, 1, rng)
@@ -192,7 +192,7 @@ class ConversationGenerator:
     # After the hello is accepted.
 
     def _after_hello(self, rng: random.Random) -> Conversation | None:
-        opening = messages.encode_greeting(hello(self._facts, rng))
+        opening = framing.encode_greeting(hello(self._facts, rng))
         count = rng.randint(0, FRAMES_MAX)
         frames = [generated for generated in (self._harmless_frame(rng) for _ in range(count)) if generated is not None]
         last = self._last_frame(rng, opening + b"".join(frames))
@@ -204,7 +204,7 @@ class ConversationGenerator:
     def _last_frame(self, rng: random.Random, before: bytes) -> bytes:
         """Return a frame that usually makes the node close the connection."""
         message = self._random_message(rng)
-        valid = messages.encode_message(message)
+        valid = framing.encode_message(message)
         match rng.randrange(10):
             case 0 | 1:
                 return damaged(rng, valid)
@@ -221,7 +221,7 @@ class ConversationGenerator:
             case 7:
                 return frame(self._mistyped_payload(rng, message))
             case 8:
-                return messages.encode_greeting(hello(self._facts, rng))
+                return framing.encode_greeting(hello(self._facts, rng))
             case _:
                 return rng.randbytes(rng.randrange(1, 200))
 
@@ -247,7 +247,7 @@ class ConversationGenerator:
                 array[at] = rng.choice((0, 1, rng.getrandbits(31), (1 << 63) - 1))
         data = frame(msgpack.packb(array))
         try:
-            decoded = messages.decode_message(msgpack.packb(array))
+            decoded = framing.decode_message(msgpack.packb(array))
         except m.BadMessage:
             return None
         return None if can_change_state(decoded, self._facts.min_term) else data

@@ -19,7 +19,7 @@ from typing import Any, Final
 import uvloop
 
 from kvstore import limits
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport.messages import BadMessage
 from tests.fuzz import requests
 from tests.fuzz.attack import Script, Stats, run_script, to_json
@@ -58,7 +58,7 @@ class PeerPortFuzzer:
                 )
                 self._generators.append((peer_port, ConversationGenerator(recorded_messages(), node_facts)))
                 self._free.put_nowait(len(self._generators) - 1)
-                self._hello = messages.encode_greeting(hello(node_facts, self._rng))
+                self._hello = framing.encode_greeting(hello(node_facts, self._rng))
 
     async def run_conversation(self, number: int, rng: random.Random, stats: Stats) -> None:
         """Run conversation `number` as a stranger that is not connected to that node: a second connection would close

@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvstore import limits
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport import messages as m
 from tests.support.store.plain_messages import from_array, to_array
 
@@ -58,13 +58,13 @@ def split_at(stream: bytes, positions: list[int]) -> list[bytes]:
 
 def read(stream: list[bytes]) -> tuple[list[m.Message], bool]:
     """All messages of a stream, and whether it ended in BadMessage. Any other exception is a failure of the test."""
-    decoder = messages.FrameDecoder()
+    decoder = framing.FrameDecoder()
     found = []
     try:
         for piece in stream:
             decoder.feed(piece)
             while (payload := decoder.next_payload()) is not None:
-                found.append(messages.decode_message(payload))
+                found.append(framing.decode_message(payload))
     except m.BadMessage:
         return found, True
     return found, False
@@ -83,19 +83,19 @@ def test_every_message_type_is_covered() -> None:
 @given(st.lists(message, max_size=6), cuts)
 @settings(deadline=None)
 def test_messages_arrive_as_they_were_sent_in_any_pieces(sent: list[m.Message], positions: list[int]) -> None:
-    stream = b"".join(map(messages.encode_message, sent))
+    stream = b"".join(map(framing.encode_message, sent))
     assert read(split_at(stream, positions)) == (sent, False)
 
 
 @given(message)
 @settings(deadline=None)
 def test_the_payload_is_the_msgpack_array_of_the_message(sent: m.Message) -> None:
-    decoder = messages.FrameDecoder()
-    decoder.feed(messages.encode_message(sent))
+    decoder = framing.FrameDecoder()
+    decoder.feed(framing.encode_message(sent))
     payload = decoder.next_payload()
     assert payload is not None
     assert from_array(msgpack.unpackb(payload)) == sent
-    assert messages.decode_message(msgpack.packb(to_array(sent))) == sent
+    assert framing.decode_message(msgpack.packb(to_array(sent))) == sent
 
 
 @given(st.binary(max_size=400), cuts)
@@ -108,7 +108,7 @@ def test_arbitrary_bytes_yield_no_message(stream: bytes, positions: list[int]) -
 @given(st.lists(message, min_size=1, max_size=4), st.data())
 @settings(deadline=None)
 def test_after_a_damaged_byte_only_the_messages_before_it_arrive(sent: list[m.Message], draw: st.DataObject) -> None:
-    frames = [messages.encode_message(one) for one in sent]
+    frames = [framing.encode_message(one) for one in sent]
     stream = bytearray(b"".join(frames))
     position = draw.draw(st.integers(0, len(stream) - 1))
     stream[position] ^= draw.draw(st.integers(1, 255))

@@ -3,7 +3,7 @@ sessions and events age by it.
 
 A new leader continues from the last entry of its log and advances by its monotonic clock, so a wall clock that jumps
 does not move log time. While its wall clock is within the allowed drift of that, it uses the wall clock. A larger gap
-is closed only when the wall clock is steady and agrees with those of a majority (`kvstore.node.clocks.clock`):
+is closed only when the wall clock is steady and agrees with those of a majority (`kvstore.node.clocks.monitor`):
 
 - a gap of up to `limits.CLOCK_GAP_MS_MAX` counts as time that has passed;
 - a larger one is closed by a step, which ages nothing (`kvstore.state.clock_steps`).

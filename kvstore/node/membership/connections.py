@@ -20,7 +20,7 @@ import structlog
 from kvstore import limits
 from kvstore.config import Address, parse_address
 from kvstore.model.membership import Configuration
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 
 log = structlog.get_logger()

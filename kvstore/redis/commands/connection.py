@@ -11,19 +11,8 @@ from kvstore.errors import Unauthenticated
 from kvstore.model import permissions
 from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command, Session, integer, options, upper
-from kvstore.redis.replies import (
-    NO_REPLY,
-    OK,
-    RESP2,
-    RESP3,
-    CommandError,
-    Reply,
-    Simple,
-    Text,
-    syntax_error,
-    too_large,
-    wrong_number,
-)
+from kvstore.redis.error_replies import CommandError, syntax_error, too_large, wrong_number
+from kvstore.redis.replies import NO_REPLY, OK, RESP2, RESP3, Reply, Simple, Text
 from kvstore.redis.view import View
 
 # What a client says about itself and its connection.

@@ -18,8 +18,9 @@ from kvstore.node.protection import is_held, protected_prefixes
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
+from kvstore.redis.error_replies import CommandError, syntax_error, too_large
 from kvstore.redis.patterns import Glob, match_size
-from kvstore.redis.replies import OK, CommandError, Error, Reply, syntax_error, too_large
+from kvstore.redis.replies import OK, Error, Reply
 from kvstore.redis.view import View
 from kvstore.state import work
 from kvstore.state.machine import Machine

@@ -51,7 +51,8 @@ from kvstore.redis.commands.streams import (
     shown,
     store_of,
 )
-from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Paged, Reply, syntax_error, wrong_number
+from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.replies import NIL_ARRAY, OK, Paged, Reply
 from kvstore.redis.view import View
 from kvstore.state.stream import UNKNOWN, Group, Stream
 from kvstore.util.clock import SystemClock

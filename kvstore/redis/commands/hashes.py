@@ -6,7 +6,8 @@ from typing import Final
 from kvstore.model import steps
 from kvstore.redis.command import integer, upper
 from kvstore.redis.commands.rows import add_decimals, array, listing, number, rows_of, sample, sample_reply, scan
-from kvstore.redis.replies import OK, CommandError, Reply, syntax_error, wrong_number
+from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.replies import OK, Reply
 from kvstore.redis.view import View
 from kvstore.state.collection import Hash
 

@@ -14,7 +14,8 @@ from kvstore.model.primitives import Level
 from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, integer, upper
 from kvstore.redis.commands.rows import ALL_KEYS, TWO_KEYS, rows_of
 from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
-from kvstore.redis.replies import OK, CommandError, Reply, Simple
+from kvstore.redis.error_replies import CommandError
+from kvstore.redis.replies import OK, Reply, Simple
 from kvstore.redis.view import View
 
 TYPE_NAMES: Final = {

@@ -21,7 +21,8 @@ from kvstore.redis.commands.rows import (
     rows_of,
     timeout_of,
 )
-from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Reply, syntax_error, wrong_number
+from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.replies import NIL_ARRAY, OK, Reply
 from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import List, index_range

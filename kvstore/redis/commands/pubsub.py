@@ -15,8 +15,9 @@ from kvstore.model.permissions import Need
 from kvstore.model.primitives import Level
 from kvstore.model.results import Change
 from kvstore.redis.command import Client, Command, Session, check_key, name_memory, upper
+from kvstore.redis.error_replies import LAGGED, CommandError, error_reply, too_large
 from kvstore.redis.patterns import Glob, match_size
-from kvstore.redis.replies import LAGGED, NO_REPLY, CommandError, Error, Push, Reply, error, error_reply, too_large
+from kvstore.redis.replies import NO_REPLY, Error, Push, Reply, error
 from kvstore.redis.sentinel import SWITCH_MASTER
 from kvstore.redis.view import View
 from kvstore.service.guards import GuardedWatch

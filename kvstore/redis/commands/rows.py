@@ -12,7 +12,8 @@ from kvstore import limits
 from kvstore.errors import Overloaded
 from kvstore.model import steps
 from kvstore.redis.command import Client, Command, Served, integer, options, pattern, upper, value_of
-from kvstore.redis.replies import NIL_ARRAY, CommandError, Paged, Pairs, Reply, Stepwise, syntax_error, too_large
+from kvstore.redis.error_replies import CommandError, syntax_error, too_large
+from kvstore.redis.replies import NIL_ARRAY, Paged, Pairs, Reply, Stepwise
 from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import Scannable

@@ -15,7 +15,8 @@ from kvstore.redis import lua
 from kvstore.redis.command import COLLECTION_GROUPS, Client, Command, check_key, integer, upper
 from kvstore.redis.commands import databases, idioms, queue_purge, streams
 from kvstore.redis.commands.idioms import Idiom
-from kvstore.redis.replies import OK, CommandError, Error, Reply, too_large, wrong_number
+from kvstore.redis.error_replies import CommandError, too_large, wrong_number
+from kvstore.redis.replies import OK, Error, Reply
 from kvstore.redis.view import RemainingTtlNeeded, View
 from kvstore.state.collection import Hash, Set
 

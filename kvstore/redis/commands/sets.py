@@ -24,7 +24,8 @@ from kvstore.redis.commands.rows import (
     sample_reply,
     scan,
 )
-from kvstore.redis.replies import Members, Paged, Reply, Stepwise, syntax_error
+from kvstore.redis.error_replies import syntax_error
+from kvstore.redis.replies import Members, Paged, Reply, Stepwise
 from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import Set

@@ -24,7 +24,8 @@ from kvstore.redis.commands.rows import (
     scan,
     timeout_of,
 )
-from kvstore.redis.replies import NIL_ARRAY, CommandError, Pairs, Reply, double, syntax_error
+from kvstore.redis.error_replies import CommandError, syntax_error
+from kvstore.redis.replies import NIL_ARRAY, Pairs, Reply, double
 from kvstore.redis.view import Function, View
 from kvstore.state.collection import SortedSet, index_range
 

@@ -31,18 +31,8 @@ from kvstore.model.streams import (
 from kvstore.node import queries
 from kvstore.node.refusals import refusal
 from kvstore.redis.command import Client, Command, integer, upper
-from kvstore.redis.replies import (
-    NIL_ARRAY,
-    RESP3,
-    CommandError,
-    Paged,
-    Reply,
-    error_reply,
-    syntax_error,
-    too_large,
-    wrong_number,
-    wrong_type,
-)
+from kvstore.redis.error_replies import CommandError, error_reply, syntax_error, too_large, wrong_number, wrong_type
+from kvstore.redis.replies import NIL_ARRAY, RESP3, Paged, Reply
 from kvstore.redis.view import Function, View
 from kvstore.service import Store
 from kvstore.state import work

@@ -9,7 +9,8 @@ from kvstore.redis.command import INTEGER_MAX, INTEGER_MIN, Client, Command, int
 from kvstore.redis.commands.keys import EXPIRY_OPTIONS, ttl_of
 from kvstore.redis.commands.rows import add_decimals, number
 from kvstore.redis.commands.ttl import invalid_time, ttl_ms_of
-from kvstore.redis.replies import OK, CommandError, Reply, syntax_error, wrong_number
+from kvstore.redis.error_replies import CommandError, syntax_error, wrong_number
+from kvstore.redis.replies import OK, Reply
 from kvstore.redis.view import NewTtl, Ttl, View
 
 

@@ -10,7 +10,8 @@ from kvstore.model import permissions
 from kvstore.model.auth import READ
 from kvstore.model.primitives import Level
 from kvstore.redis.command import Client, Command, name_memory
-from kvstore.redis.replies import NIL_ARRAY, OK, CommandError, Reply, too_large
+from kvstore.redis.error_replies import CommandError, too_large
+from kvstore.redis.replies import NIL_ARRAY, OK, Reply
 from kvstore.redis.updates import Watched, WatchLost
 from kvstore.util import slices
 

@@ -23,7 +23,7 @@ from kvstore import limits
 from kvstore.client import AsyncClient, Tls
 from kvstore.errors import CannotConnect
 from kvstore.tls import authority
-from kvstore.transport import messages
+from kvstore.transport import framing
 from tests.support.cli.cluster_commands import nodes_with_roles, stop
 from tests.support.cluster.nodes import ExtraNodes
 from tests.support.commands import kv
@@ -85,7 +85,7 @@ def test_node_logs_and_counts_refused_connections_on_each_port(kv_cluster: Clust
     with _dial(node.peer_port, ours.context(ours.node("n9"))) as connection:
         view = probe.cluster_view(node)
         assert view is not None
-        connection.sendall(messages.encode_greeting(messages.Hello(1, view["cluster_id"], "n2", "id", 1, "https://x")))
+        connection.sendall(framing.encode_greeting(framing.Hello(1, view["cluster_id"], "n2", "id", 1, "https://x")))
         assert connection.recv(1) != b""  # a refusal, with the reason
     deadline = time.monotonic() + PATIENCE_S
     while True:

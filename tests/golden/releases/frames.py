@@ -11,7 +11,7 @@ from typing import Any, get_args
 from kvstore.model import auth, features, steps, streams
 from kvstore.model import commands as log
 from kvstore.model.primitives import Stamp
-from kvstore.transport import messages
+from kvstore.transport import framing, messages
 
 STAMP = Stamp(1_795_472_243_071, 3, "n1", 0)
 ORIGIN = log.Origin("n2", 0x1_F6A3_C2B1, 0x0_F6A3_C2B0, 7, 1_795_472_243_070)
@@ -19,8 +19,8 @@ ENTRY = log.encode([log.put(b"k", b"v")], STAMP)
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 GREETINGS = (
-    messages.Hello(1, "41c2d9", "n1", "9f3a", 3, "http://127.0.0.1:8480", "127.0.0.1:8481", False, 3, 2),
-    messages.Refusal("another cluster"),
+    framing.Hello(1, "41c2d9", "n1", "9f3a", 3, "http://127.0.0.1:8480", "127.0.0.1:8481", False, 3, 2),
+    framing.Refusal("another cluster"),
 )
 
 MESSAGES = (
@@ -170,7 +170,7 @@ def envelope_fields(data: bytes) -> dict[str, Any]:
 
 def payload(frame: bytes) -> bytes:
     """Return the payload of a frame."""
-    decoder = messages.FrameDecoder()
+    decoder = framing.FrameDecoder()
     decoder.feed(frame)
     found = decoder.next_payload()
     assert found is not None
@@ -179,11 +179,11 @@ def payload(frame: bytes) -> bytes:
 
 def main() -> None:
     """Print one sample per line. Fails if a kind of message or operation has no sample above."""
-    assert {*map(type, GREETINGS)} == {*get_args(messages.Greeting)}
+    assert {*map(type, GREETINGS)} == {*get_args(framing.Greeting)}
     assert {*map(type, MESSAGES)} == {*get_args(messages.Message)}
     assert {op[0] for op in OPERATIONS} == log.FIELDS.keys()
-    greetings = [(each, messages.encode_greeting(each)) for each in GREETINGS]
-    encoded = [(each, messages.encode_message(each)) for each in MESSAGES]
+    greetings = [(each, framing.encode_greeting(each)) for each in GREETINGS]
+    encoded = [(each, framing.encode_message(each)) for each in MESSAGES]
     entries = [*(log.encode([each], STAMP) for each in OPERATIONS), log.encode(list(OPERATIONS), STAMP)]
     entries.append(log.encode_hints(HINTS, STAMP, ORIGIN))
     entries.append(log.encode_clock_step(STAMP))

@@ -10,7 +10,7 @@ from kvstore import limits
 from kvstore.errors import DeadlineExceeded
 from kvstore.model.features import LEVEL
 from kvstore.model.membership import Configuration, Member
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from tests.support.servers.redis_server import TextRedisFixture
 from tests.support.steady import eventually
 

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import limits
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 from kvstore.transport.resolver import NameConnector
 from tests.support.steady import eventually

@@ -11,8 +11,9 @@ import pytest
 import uvloop
 
 from kvstore import limits
-from kvstore.transport import connection, messages
-from kvstore.transport.messages import Append, Call, Message, Peer, ReadRound, TimeoutNow, Transport
+from kvstore.transport import connection, framing
+from kvstore.transport.interfaces import Peer, Transport
+from kvstore.transport.messages import Append, Call, Message, ReadRound, TimeoutNow
 from tests.support.store.peers import (
     PATIENCE_S,
     Node,
@@ -139,7 +140,7 @@ async def test_nothing_that_was_sent_before_a_reconnect_arrives_after_it() -> No
         second.send_hello("b")
         await a.events.until("connected", "b", times=2)
         assert a.transport.send("b", TimeoutNow(2))
-        assert isinstance(await second.read_greeting(), messages.Hello)
+        assert isinstance(await second.read_greeting(), framing.Hello)
         assert await second.read_message() == TimeoutNow(2)
 
 
@@ -156,16 +157,16 @@ async def test_wrong_cluster_name_or_identity_is_refused_with_the_reason() -> No
         for hello, reason in cases:
             stranger = await RawPeer.dial(a.address)
             stranger.send_hello(**hello)
-            assert await stranger.read_greeting() == messages.Refusal(reason)
-            stranger.writer.write(messages.encode_message(TimeoutNow(1)))
+            assert await stranger.read_greeting() == framing.Refusal(reason)
+            stranger.writer.write(framing.encode_message(TimeoutNow(1)))
             assert await stranger.read_rest() == b""
             await stranger.close()
         assert a.transport.stats.handshakes_refused == len(cases)
         assert a.transport.stats.bad_frames == 0
         member = await RawPeer.dial(a.address)
         member.send_hello("b")
-        assert isinstance(await member.read_greeting(), messages.Hello)
-        member.writer.write(messages.encode_message(TimeoutNow(2)))
+        assert isinstance(await member.read_greeting(), framing.Hello)
+        member.writer.write(framing.encode_message(TimeoutNow(2)))
         await a.events.until("message", "b", TimeoutNow(2))
         await member.close()
     assert a.events.messages() == [TimeoutNow(2)]
@@ -200,7 +201,7 @@ async def test_dialer_refuses_an_unexpected_peer() -> None:
         ]
         for number, hello in enumerate(wrong_hellos):
             there = await accepted.get()
-            assert isinstance(await there.read_greeting(), messages.Hello)
+            assert isinstance(await there.read_greeting(), framing.Hello)
             there.send_hello(**hello)
             assert await there.read_rest() == b""
             assert a.transport.stats.handshakes_refused == number + 1
@@ -220,7 +221,7 @@ async def test_garbage_on_the_port_ends_that_connection_and_no_other() -> None:
                 b"GET / HTTP/1.1\r\n\r\n",
                 bytes(64),
                 os.urandom(4) + b"\xff" * 60,
-                messages.encode_frame(b"\xc1"),
+                framing.encode_frame(b"\xc1"),
                 b"\xff" * 9_000,
             )
         ):
@@ -236,17 +237,17 @@ async def test_garbage_on_the_port_ends_that_connection_and_no_other() -> None:
 
 @on_every_loop
 async def test_oversized_damaged_or_unknown_frame_ends_the_connection() -> None:
-    damaged = bytearray(messages.encode_message(TimeoutNow(1)))
+    damaged = bytearray(framing.encode_message(TimeoutNow(1)))
     damaged[-1] ^= 1
     oversized = (limits.FRAME_BYTES_MAX + 1).to_bytes(4, "big") + bytes(4)
-    unknown = messages.encode_frame(b"\x92\x63\x01")
+    unknown = framing.encode_frame(b"\x92\x63\x01")
     a = Node("a", peers={"b": ("127.0.0.1", 1)})
     async with started(a):
         for number, bad in enumerate((bytes(damaged), oversized, unknown)):
             b = await RawPeer.dial(a.address)
             b.send_hello("b")
-            assert isinstance(await b.read_greeting(), messages.Hello)
-            b.writer.write(messages.encode_message(ReadRound(1, number)) + bad + messages.encode_message(TimeoutNow(1)))
+            assert isinstance(await b.read_greeting(), framing.Hello)
+            b.writer.write(framing.encode_message(ReadRound(1, number)) + bad + framing.encode_message(TimeoutNow(1)))
             assert await b.read_rest() == b""
             await b.close()
             assert a.transport.stats.bad_frames == number + 1
@@ -262,7 +263,7 @@ async def test_acceptor_sending_more_than_its_hello_is_disconnected() -> None:
         peer = await accepted.get()
         peer.send_hello("b")
         await a.events.until("connected", "b")
-        peer.writer.write(messages.encode_message(TimeoutNow(1)))
+        peer.writer.write(framing.encode_message(TimeoutNow(1)))
         await a.events.until("disconnected", "b")
         assert a.transport.stats.bad_frames == 1
         assert a.events.messages() == []
@@ -278,7 +279,7 @@ async def test_slow_handshake_is_disconnected() -> None:
         slow.writer.write(b"\0\0\0")
         a.transport.add_peer("b", address)
         dialed = await accepted.get()
-        assert isinstance(await dialed.read_greeting(), messages.Hello)
+        assert isinstance(await dialed.read_greeting(), framing.Hello)
         while len(timers.handshakes) < 3:
             await asyncio.sleep(0)
         assert timers.fire() == 3
@@ -299,7 +300,7 @@ async def test_flood_of_unknown_connections_does_not_block_a_peer() -> None:
         unknown_peers = [await RawPeer.dial(a.address) for _ in range(limits.HANDSHAKES_PENDING_MAX + 5)]
         b = await RawPeer.dial(a.address)
         b.send_hello("b")
-        assert isinstance(await b.read_greeting(), messages.Hello)
+        assert isinstance(await b.read_greeting(), framing.Hello)
         assert [await one.read_rest() for one in unknown_peers[:5]] == [b""] * 5
         assert 5 <= a.transport.stats.handshakes_late <= 6
         for one in (*unknown_peers, b):
@@ -343,13 +344,13 @@ async def test_a_new_connection_of_a_peer_replaces_its_former_one() -> None:
     async with started(a):
         former, present = await RawPeer.dial(a.address), await RawPeer.dial(a.address)
         former.send_hello("b")
-        assert isinstance(await former.read_greeting(), messages.Hello)
-        former.writer.write(messages.encode_message(ReadRound(1, 1)))
+        assert isinstance(await former.read_greeting(), framing.Hello)
+        former.writer.write(framing.encode_message(ReadRound(1, 1)))
         await a.events.until("message", "b", ReadRound(1, 1))
         present.send_hello("b")
-        assert isinstance(await present.read_greeting(), messages.Hello)
-        former.writer.write(messages.encode_message(ReadRound(1, 2)))
-        present.writer.write(messages.encode_message(ReadRound(2, 1)))
+        assert isinstance(await present.read_greeting(), framing.Hello)
+        former.writer.write(framing.encode_message(ReadRound(1, 2)))
+        present.writer.write(framing.encode_message(ReadRound(2, 1)))
         await a.events.until("message", "b", ReadRound(2, 1))
         assert await former.read_rest() == b""
         await former.close()
@@ -357,9 +358,9 @@ async def test_a_new_connection_of_a_peer_replaces_its_former_one() -> None:
         assert a.events.count("lost") == 0
         impostor = await RawPeer.dial(a.address)
         impostor.send_hello("b", identity="id-other")
-        assert await impostor.read_greeting() == messages.Refusal("b is connected with another identity")
+        assert await impostor.read_greeting() == framing.Refusal("b is connected with another identity")
         await impostor.close()
-        present.writer.write(messages.encode_message(ReadRound(2, 2)))
+        present.writer.write(framing.encode_message(ReadRound(2, 2)))
         await a.events.until("message", "b", ReadRound(2, 2))
         await present.close()
         await a.events.until("lost", "b")
@@ -371,14 +372,14 @@ async def test_stalled_old_connection_delivers_nothing_after_its_replacement_doe
     async with started(a):
         former = await RawPeer.dial(a.address)
         former.send_hello("b")
-        assert isinstance(await former.read_greeting(), messages.Hello)
+        assert isinstance(await former.read_greeting(), framing.Hello)
         present = await RawPeer.dial(a.address)
         # Both have frames in flight in the same iteration of the loop.
         present.send_hello("b")
         for number in range(200):
-            former.writer.write(messages.encode_message(ReadRound(1, number)))
-        assert isinstance(await present.read_greeting(), messages.Hello)
-        present.writer.write(messages.encode_message(ReadRound(2, 0)))
+            former.writer.write(framing.encode_message(ReadRound(1, number)))
+        assert isinstance(await present.read_greeting(), framing.Hello)
+        present.writer.write(framing.encode_message(ReadRound(2, 0)))
         await a.events.until("message", "b", ReadRound(2, 0))
         assert await former.read_rest() == b""
         delivered = a.events.messages()
@@ -395,7 +396,7 @@ async def test_peer_lost_is_reported_on_remote_close_or_reset() -> None:
         for number, reset in enumerate((False, True)):
             b = await RawPeer.dial(a.address)
             b.send_hello("b")
-            assert isinstance(await b.read_greeting(), messages.Hello)
+            assert isinstance(await b.read_greeting(), framing.Hello)
             if reset:
                 linger = struct.pack("ii", 1, 0)
                 b.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
@@ -418,7 +419,7 @@ async def test_dropped_peer_is_disconnected_both_ways_and_refused_afterwards() -
         await b.events.until("lost", "a")
         stranger = await RawPeer.dial(a.address)
         stranger.send_hello("b")
-        assert await stranger.read_greeting() == messages.Refusal("b is not a peer of a")
+        assert await stranger.read_greeting() == framing.Refusal("b is not a peer of a")
         await stranger.close()
         assert a.events.seen == [("connected", "b"), ("disconnected", "b")]
         a.transport.add_peer("b", b.address)
@@ -508,7 +509,7 @@ async def test_oversized_message_raises_without_side_effects() -> None:
     a, b = Node("a"), Node("b")
     async with started(a, b):
         await pair(a, b)
-        with pytest.raises(messages.FrameTooLong):
+        with pytest.raises(framing.FrameTooLong):
             a.transport.send("b", Call(1, "m", [os.urandom(limits.FRAME_BYTES_MAX)]))
         assert a.transport.send("b", TimeoutNow(1))
         await b.events.until("message", "a", TimeoutNow(1))
@@ -537,20 +538,20 @@ async def test_earlier_incarnation_is_refused_while_a_later_one_is_connected() -
     async with started(a):
         earlier, later, again = [await RawPeer.dial(a.address) for _ in range(3)]
         earlier.send_hello("b", starts=3)
-        assert isinstance(await earlier.read_greeting(), messages.Hello)
+        assert isinstance(await earlier.read_greeting(), framing.Hello)
         later.send_hello("b", starts=4)
-        assert isinstance(await later.read_greeting(), messages.Hello)
+        assert isinstance(await later.read_greeting(), framing.Hello)
         assert await earlier.read_rest() == b""
         again.send_hello("b", starts=3)
         refused = await again.read_greeting()
-        assert isinstance(refused, messages.Refusal)
+        assert isinstance(refused, framing.Refusal)
         assert (refused.outdated, refused.reason[:12]) == (True, "b runs twice")
         await a.events.until("runs_twice", "b")
         await later.close()
         await a.events.until("lost", "b")
         back = await RawPeer.dial(a.address)
         back.send_hello("b", starts=3)
-        assert isinstance(await back.read_greeting(), messages.Hello), (
+        assert isinstance(await back.read_greeting(), framing.Hello), (
             "a directory that was put back from a copy has fewer starts"
         )
         for each in (earlier, again, back):

@@ -7,8 +7,8 @@ from typing import Any
 from kvstore.config import Address
 from kvstore.model.membership import Configuration, Member
 from kvstore.node.membership.connections import Connections
-from kvstore.transport import messages
-from kvstore.transport.messages import Peer
+from kvstore.transport import framing
+from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 
 CLUSTER = "c" * 32
@@ -19,17 +19,17 @@ class IgnoredEvents:
         return lambda *_arguments: None
 
 
-async def greet(port: int, name: str) -> messages.Greeting:
+async def greet(port: int, name: str) -> framing.Greeting:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(messages.encode_greeting(messages.Hello(1, CLUSTER, name, f"id of {name}", 1, "", "127.0.0.1:1")))
-    decoder = messages.FrameDecoder()
+    writer.write(framing.encode_greeting(framing.Hello(1, CLUSTER, name, f"id of {name}", 1, "", "127.0.0.1:1")))
+    decoder = framing.FrameDecoder()
     async with asyncio.timeout(10):
         while (payload := decoder.next_payload()) is None:
             chunk = await reader.read(65_536)
             assert chunk, "ended without an answer"
             decoder.feed(chunk)
     writer.close()
-    return messages.decode_greeting(payload)
+    return framing.decode_greeting(payload)
 
 
 async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
@@ -55,9 +55,9 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
     try:
         assert transport.address is not None
         greeting = await greet(transport.address[1], "n1")
-        assert greeting == messages.Refusal("n1 is not a peer of n1")
+        assert greeting == framing.Refusal("n1 is not a peer of n1")
         assert transport.stats.handshakes_refused == 1
-        assert isinstance(await greet(transport.address[1], "n3"), messages.Hello), (
+        assert isinstance(await greet(transport.address[1], "n3"), framing.Hello), (
             "a stranger of this cluster is let in"
         )
         assert failures == [], json.dumps([str(each) for each in failures])

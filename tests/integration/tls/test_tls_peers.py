@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from kvstore import limits
 from kvstore.tls.reloader import CertificateReloader
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport.messages import Append, TimeoutNow
 from kvstore.transport.peer_tls import PeerTls
 from tests.support.security.pki import Pki
@@ -121,7 +121,7 @@ async def test_foreign_expired_or_client_certificate_is_refused_for_peers() -> N
                         peer.send_hello("b")
                         with suppress(ssl.SSLError):
                             reply = await peer.read_greeting()
-                            assert reply is None or isinstance(reply, messages.Refusal)
+                            assert reply is None or isinstance(reply, framing.Refusal)
                         peer.writer.transport.abort()
                     await peers.wait_for_refusals("a", "peer", reason)
         assert a.events.seen == []
@@ -230,22 +230,22 @@ async def test_restored_directory_is_accepted_and_truncated_frame_is_counted() -
     async with started(a):
         for incarnation in (5, 4, 6):
             peer = await RawPeer.dial(a.address)
-            hello = messages.Hello(1, CLUSTER, "b", "id-b", incarnation, "http://b")
-            peer.writer.write(messages.encode_greeting(hello))
-            assert isinstance(await peer.read_greeting(), messages.Hello)
+            hello = framing.Hello(1, CLUSTER, "b", "id-b", incarnation, "http://b")
+            peer.writer.write(framing.encode_greeting(hello))
+            assert isinstance(await peer.read_greeting(), framing.Hello)
             await peer.close()
         assert a.transport.stats.handshakes_refused == 0
         peer = await RawPeer.dial(a.address)
         peer.send_hello("b", identity="id-b2")
-        assert isinstance(await peer.read_greeting(), messages.Hello)  # another directory has its own incarnations
-        peer.writer.write(messages.encode_message(TimeoutNow(1))[:-1])
+        assert isinstance(await peer.read_greeting(), framing.Hello)  # another directory has its own incarnations
+        peer.writer.write(framing.encode_message(TimeoutNow(1))[:-1])
         await peer.close()
         while a.transport.stats.truncated_frames == 0:
             await asyncio.sleep(0.005)
         assert a.events.messages() == []
         # Messages without a preceding hello, as from a recorded conversation, get no greeting.
         peer = await RawPeer.dial(a.address)
-        peer.writer.write(messages.encode_message(TimeoutNow(1)))
+        peer.writer.write(framing.encode_message(TimeoutNow(1)))
         assert await peer.read_rest() == b""
         await peer.close()
         assert a.transport.stats.bad_frames == 1

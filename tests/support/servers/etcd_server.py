@@ -10,7 +10,7 @@ from kvstore.model.membership import Configuration, Member
 from kvstore.raft.interfaces import Status
 from kvstore.telemetry.metrics import Metrics
 from kvstore.tls.reloader import CertificateReloader
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from tests.support.servers.http_server import HttpFixture
 
 

@@ -44,7 +44,7 @@ from kvstore.node.store import Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, Watches, WatchTarget
 from kvstore.state.auth import Auth
 from kvstore.state.machine import Machine
-from kvstore.telemetry.logging import ProtocolTrace
+from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.util.memory_budget import MemoryBudget
 
 EPOCH = 0xE1

@@ -16,7 +16,8 @@ from kvstore.raft.node import RaftNode
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.testing.disk import SimDisk
-from kvstore.transport.messages import Call, Message, Peer, Return
+from kvstore.transport.interfaces import Peer
+from kvstore.transport.messages import Call, Message, Return
 
 
 class _Timer:

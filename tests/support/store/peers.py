@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvstore.transport import messages
-from kvstore.transport.messages import Message, Peer, TransportEvents
+from kvstore.transport import framing
+from kvstore.transport.interfaces import Peer, TransportEvents
+from kvstore.transport.messages import Message
 from kvstore.transport.peers import PeerTransport
 
 CLUSTER = "c1"
@@ -142,7 +143,7 @@ class RawPeer:
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
-        self._decoder = messages.FrameDecoder()
+        self._decoder = framing.FrameDecoder()
 
     @classmethod
     async def dial(cls, address: tuple[str, int]) -> "RawPeer":
@@ -151,18 +152,18 @@ class RawPeer:
     def send_hello(
         self, name: str, cluster_id: str = CLUSTER, identity: str | None = None, protocol: int = 1, starts: int = 1
     ) -> None:
-        hello = messages.Hello(protocol, cluster_id, name, identity or f"id-{name}", starts, f"http://{name}")
-        self.writer.write(messages.encode_greeting(hello))
+        hello = framing.Hello(protocol, cluster_id, name, identity or f"id-{name}", starts, f"http://{name}")
+        self.writer.write(framing.encode_greeting(hello))
 
-    async def read_greeting(self) -> messages.Greeting | None:
+    async def read_greeting(self) -> framing.Greeting | None:
         """The next frame as a greeting, or None at the end of the connection."""
         payload = await self._payload()
-        return None if payload is None else messages.decode_greeting(payload)
+        return None if payload is None else framing.decode_greeting(payload)
 
     async def read_message(self) -> Message | None:
         """The next frame as a message, or None at the end of the connection."""
         payload = await self._payload()
-        return None if payload is None else messages.decode_message(payload)
+        return None if payload is None else framing.decode_message(payload)
 
     async def _payload(self) -> bytes | None:
         while (payload := self._decoder.next_payload()) is None:

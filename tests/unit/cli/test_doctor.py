@@ -24,7 +24,7 @@ from kvstore.model.results import ClusterView, MemberView
 from kvstore.node.membership.connections import Connections
 from kvstore.raft.interfaces import Backlog
 from kvstore.transport.connection import ANOTHER_CLUSTER
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 
 GOLDEN = Path(__file__).parents[3] / "tests" / "golden" / "cli"
 NOW_S = 1_800_000_000.0

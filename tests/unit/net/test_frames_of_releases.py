@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.model import commands, operations
-from kvstore.transport import messages
+from kvstore.transport import framing
 from tests.golden.releases.frames import envelope_fields, message_fields, payload
 
 RELEASES = sorted((Path(__file__).parents[2] / "golden" / "releases").glob("*/frames.json"))
@@ -28,18 +28,18 @@ def rows(recorded: dict[str, Any], name: str) -> list[Row]:
 
 def test_old_greetings_decode_and_are_a_prefix_of_ours(recorded: dict[str, Any]) -> None:
     for kind, fields, data in rows(recorded, "greetings"):
-        greeting = messages.decode_greeting(data)
+        greeting = framing.decode_greeting(data)
         assert type(greeting).__name__ == kind
         assert message_fields(greeting).items() >= fields.items()
         # Skip the first byte, the array's length: later versions may append fields.
-        assert payload(messages.encode_greeting(greeting))[1:].startswith(data[1:])
+        assert payload(framing.encode_greeting(greeting))[1:].startswith(data[1:])
 
 
 def test_old_messages_decode_and_encode_identically(recorded: dict[str, Any]) -> None:
     for kind, fields, data in rows(recorded, "messages"):
-        message = messages.decode_message(data)
+        message = framing.decode_message(data)
         assert (type(message).__name__, message_fields(message)) == (kind, fields)
-        assert payload(messages.encode_message(message)) == data
+        assert payload(framing.encode_message(message)) == data
 
 
 def test_old_frames_are_split_and_decompressed(recorded: dict[str, Any]) -> None:

@@ -13,11 +13,11 @@ import msgpack
 import pytest
 
 from kvstore import limits
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport.messages import Append, AppendReply, BadMessage, Call, Message, TimeoutNow
 from tests.support.store.plain_messages import to_array
 
-HELLO = messages.Hello(1, "cluster", "n1", "id1", 7, "http://127.0.0.1:8480")
+HELLO = framing.Hello(1, "cluster", "n1", "id1", 7, "http://127.0.0.1:8480")
 
 
 def frame(payload: bytes, flags: int = 0) -> bytes:
@@ -27,7 +27,7 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
 
 
 def payloads(data: bytes, piece: int | None = None, **bounds: int) -> list[bytes]:
-    decoder = messages.FrameDecoder(**bounds)
+    decoder = framing.FrameDecoder(**bounds)
     found = []
     for start in range(0, len(data), piece or len(data)):
         decoder.feed(data[start : start + (piece or len(data))])
@@ -49,7 +49,7 @@ def peak_bytes(call: Callable[[], Any]) -> int:
 
 def test_frame_is_length_checksum_flags_and_msgpack() -> None:
     message = AppendReply(5, 6, True, 7, 0, 6, 5)
-    assert messages.encode_message(message) == frame(msgpack.packb(to_array(message)))
+    assert framing.encode_message(message) == frame(msgpack.packb(to_array(message)))
 
 
 def test_frames_are_found_in_pieces_of_any_size() -> None:
@@ -58,36 +58,36 @@ def test_frames_are_found_in_pieces_of_any_size() -> None:
         Append(1, 2, 3, 1, 2, False, False, [(1, bytes(range(256)) * 40)]),
         TimeoutNow(2),
     ]
-    data = b"".join(messages.encode_message(message) for message in batch)
+    data = b"".join(framing.encode_message(message) for message in batch)
     for piece in (1, 2, 3, 7, 8, 9, 100, len(data)):
-        assert [messages.decode_message(payload) for payload in payloads(data, piece)] == batch
+        assert [framing.decode_message(payload) for payload in payloads(data, piece)] == batch
 
 
 def test_a_small_payload_is_not_compressed() -> None:
-    assert messages.encode_frame(b"a" * limits.FRAME_COMPRESS_BYTES_MIN)[8] == 0
+    assert framing.encode_frame(b"a" * limits.FRAME_COMPRESS_BYTES_MIN)[8] == 0
 
 
 def test_large_payload_is_compressed_only_if_it_shrinks() -> None:
     compressible = b"a" * 10_000
     incompressible = random.Random(1).randbytes(10_000)
-    assert messages.encode_frame(compressible)[8] == 1
-    assert len(messages.encode_frame(compressible)) < 200
-    assert messages.encode_frame(incompressible) == frame(incompressible)
-    assert payloads(messages.encode_frame(compressible) + messages.encode_frame(incompressible)) == [
+    assert framing.encode_frame(compressible)[8] == 1
+    assert len(framing.encode_frame(compressible)) < 200
+    assert framing.encode_frame(incompressible) == frame(incompressible)
+    assert payloads(framing.encode_frame(compressible) + framing.encode_frame(incompressible)) == [
         compressible,
         incompressible,
     ]
 
 
-@pytest.mark.parametrize("position", range(len(messages.encode_message(TimeoutNow(1)))))
+@pytest.mark.parametrize("position", range(len(framing.encode_message(TimeoutNow(1)))))
 def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
-    good = messages.encode_message(TimeoutNow(1))
+    good = framing.encode_message(TimeoutNow(1))
     for bit in range(8):
         data = bytearray(good)
         data[position] ^= 1 << bit
         try:
             found = payloads(bytes(data))
-        except messages.BadFrame:
+        except framing.BadFrame:
             continue
         assert found == []  # the length field grew, so the frame is incomplete
 
@@ -109,25 +109,25 @@ def test_no_flipped_bit_of_a_frame_yields_a_payload(position: int) -> None:
     ],
 )
 def test_invalid_frame_fails_the_decoder_permanently(data: bytes) -> None:
-    decoder = messages.FrameDecoder()
+    decoder = framing.FrameDecoder()
     decoder.feed(data)
     for _ in range(2):
-        with pytest.raises(messages.BadFrame):
+        with pytest.raises(framing.BadFrame):
             decoder.next_payload()
-        decoder.feed(messages.encode_message(TimeoutNow(1)))
+        decoder.feed(framing.encode_message(TimeoutNow(1)))
     assert decoder.pending == 0
 
 
 def test_frames_before_a_bad_one_are_still_read() -> None:
-    decoder = messages.FrameDecoder()
+    decoder = framing.FrameDecoder()
     decoder.feed(frame(b"one") + frame(b"two") + bytes(9))
     assert [decoder.next_payload(), decoder.next_payload()] == [b"one", b"two"]
-    with pytest.raises(messages.BadFrame):
+    with pytest.raises(framing.BadFrame):
         decoder.next_payload()
 
 
 def test_a_bound_can_be_widened_between_two_frames() -> None:
-    decoder = messages.FrameDecoder(10)
+    decoder = framing.FrameDecoder(10)
     decoder.feed(frame(b"123456789") + frame(b"1234567890"))
     assert decoder.next_payload() == b"123456789"
     decoder.frame_bytes_max = 11
@@ -135,7 +135,7 @@ def test_a_bound_can_be_widened_between_two_frames() -> None:
 
 
 def test_a_claimed_length_costs_nothing_until_bytes_arrive() -> None:
-    decoder = messages.FrameDecoder()
+    decoder = framing.FrameDecoder()
     tracemalloc.start()
     decoder.feed(struct.pack(">II", limits.FRAME_BYTES_MAX, 0))
     assert decoder.next_payload() is None
@@ -168,14 +168,14 @@ def test_false_decompressed_size_is_refused_without_allocation(size: int) -> Non
 
 def test_a_handshake_decoder_does_not_decompress_beyond_its_bound() -> None:
     data = frame(lz4.frame.compress(bytes(limits.HANDSHAKE_BYTES_MAX + 1)), flags=1)
-    with pytest.raises(messages.BadFrame):
+    with pytest.raises(framing.BadFrame):
         payloads(data, frame_bytes_max=limits.HANDSHAKE_BYTES_MAX)
 
 
 def test_false_array_lengths_are_refused_without_allocation() -> None:
     claims = (b"\xdd" + (100_000).to_bytes(4, "big")) * 500
     payload = b"\x94\x0a\x01\xa1m" + claims + bytes(100_000)
-    assert peak_bytes(lambda: messages.decode_message(payload)) < 10 * len(payload)
+    assert peak_bytes(lambda: framing.decode_message(payload)) < 10 * len(payload)
 
 
 @pytest.mark.parametrize(
@@ -204,36 +204,36 @@ def test_false_array_lengths_are_refused_without_allocation() -> None:
 )
 def test_invalid_payload_is_a_bad_message(payload: bytes) -> None:
     with pytest.raises(BadMessage):
-        messages.decode_message(payload)
+        framing.decode_message(payload)
 
 
 def test_a_message_too_long_for_any_peer_is_not_encoded() -> None:
-    with pytest.raises(messages.FrameTooLong):
-        messages.encode_message(Call(1, "m", [bytes(limits.DECOMPRESSED_BYTES_MAX)]))
+    with pytest.raises(framing.FrameTooLong):
+        framing.encode_message(Call(1, "m", [bytes(limits.DECOMPRESSED_BYTES_MAX)]))
 
 
 def test_encoder_and_decoder_share_the_frame_size_limit() -> None:
     noise = random.Random(1).randbytes(limits.FRAME_BYTES_MAX)
-    assert payloads(messages.encode_frame(noise[:-1])) == [noise[:-1]]
-    with pytest.raises(messages.FrameTooLong):
-        messages.encode_frame(noise)
+    assert payloads(framing.encode_frame(noise[:-1])) == [noise[:-1]]
+    with pytest.raises(framing.FrameTooLong):
+        framing.encode_frame(noise)
 
 
 def test_greetings_round_trip() -> None:
-    for greeting in (HELLO, messages.Refusal("another cluster id")):
-        (payload,) = payloads(messages.encode_greeting(greeting), frame_bytes_max=limits.HANDSHAKE_BYTES_MAX)
-        assert messages.decode_greeting(payload) == greeting
+    for greeting in (HELLO, framing.Refusal("another cluster id")):
+        (payload,) = payloads(framing.encode_greeting(greeting), frame_bytes_max=limits.HANDSHAKE_BYTES_MAX)
+        assert framing.decode_greeting(payload) == greeting
 
 
 def test_hello_with_extra_fields_is_accepted() -> None:
     released = ["hello", 3, "cluster", "n1", "id1", 7, "http://n1:8480", "", True, 5, 2, 9, "http://n1:2379"]
-    known = partial(messages.Hello, *released[1:])
-    assert messages.decode_greeting(msgpack.packb(released)) == known(redis="")
+    known = partial(framing.Hello, *released[1:])
+    assert framing.decode_greeting(msgpack.packb(released)) == known(redis="")
     later = [*released, "n1:6379", 10, {"new": [1]}]
-    assert messages.decode_greeting(msgpack.packb(later)) == known(redis="n1:6379", priority=10)
-    assert messages.supports_protocol(3)
-    assert messages.supports_protocol(1)
-    assert not messages.supports_protocol(messages.PROTOCOL_VERSION_MIN - 1)
+    assert framing.decode_greeting(msgpack.packb(later)) == known(redis="n1:6379", priority=10)
+    assert framing.supports_protocol(3)
+    assert framing.supports_protocol(1)
+    assert not framing.supports_protocol(framing.PROTOCOL_VERSION_MIN - 1)
 
 
 @pytest.mark.parametrize(
@@ -253,10 +253,10 @@ def test_hello_with_extra_fields_is_accepted() -> None:
 )
 def test_invalid_greeting_is_a_bad_message(hello: Any) -> None:
     with pytest.raises(BadMessage):
-        messages.decode_greeting(msgpack.packb(hello))
+        framing.decode_greeting(msgpack.packb(hello))
 
 
 def test_invalid_hello_is_rejected_before_sending() -> None:
-    assert messages.validate_hello(HELLO) == HELLO
+    assert framing.validate_hello(HELLO) == HELLO
     with pytest.raises(ValueError, match="length"):
-        messages.validate_hello(messages.Hello(1, "c", "n" * 65, "i", 1, ""))
+        framing.validate_hello(framing.Hello(1, "c", "n" * 65, "i", 1, ""))

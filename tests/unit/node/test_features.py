@@ -27,7 +27,7 @@ from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_RE
 from kvstore.node.context import NodeContext
 from kvstore.node.proposals import Features
 from kvstore.state.machine import Machine
-from kvstore.transport import messages
+from kvstore.transport import framing
 from tests.support.store.machines import apply, load
 
 OLD_HELLO = ["hello", 1, "cluster", "n2", "identity", 3, "http://x", "x:1", True]
@@ -133,11 +133,11 @@ def test_lowering_the_history_limit_trims_it_at_once() -> None:
 
 
 def test_handshake_without_a_level_means_an_old_version() -> None:
-    hello = messages.decode_greeting(messages._pack(OLD_HELLO))
-    assert isinstance(hello, messages.Hello)
+    hello = framing.decode_greeting(framing._pack(OLD_HELLO))
+    assert isinstance(hello, framing.Hello)
     assert hello.features == 1
-    packed = messages._pack(messages.Hello(1, "cluster", "n2", "identity", 3, "http://x", "x:1", True, LEVEL))
-    assert messages.decode_greeting(packed).features == LEVEL  # type: ignore[union-attr]
+    packed = framing._pack(framing.Hello(1, "cluster", "n2", "identity", 3, "http://x", "x:1", True, LEVEL))
+    assert framing.decode_greeting(packed).features == LEVEL  # type: ignore[union-attr]
 
 
 def test_put_with_ttl_needs_level_4_even_with_auth() -> None:

@@ -7,7 +7,7 @@ import pytest
 from kvstore.client import WatchEvent
 from kvstore.model.results import Record
 from kvstore.net.http2 import frames
-from kvstore.transport import messages
+from kvstore.transport import framing
 from kvstore.transport import messages as m
 from tests.fuzz import http2, requests
 from tests.fuzz.campaign import failures
@@ -63,18 +63,16 @@ def test_no_generated_message_is_dangerous() -> None:
 
 
 def test_conversation_ending_is_predicted() -> None:
-    valid = messages.encode_greeting(hello(FACTS, random.Random(1)))
+    valid = framing.encode_greeting(hello(FACTS, random.Random(1)))
     assert predict_outcome(valid, FACTS) == (CLOSED, [])
     assert predict_outcome(valid[:-1], FACTS)[0] == TRUNCATED
     assert predict_outcome(b"GET / HTTP/1.1\r\n\r\n", FACTS)[0] == BAD
+    assert predict_outcome(framing.encode_greeting(hello(FACTS, random.Random(1), cluster_id="d")), FACTS)[0] == REFUSED
     assert (
-        predict_outcome(messages.encode_greeting(hello(FACTS, random.Random(1), cluster_id="d")), FACTS)[0] == REFUSED
-    )
-    assert (
-        predict_outcome(messages.encode_greeting(hello(FACTS, random.Random(1), name="n1", identity="a")), FACTS)[0]
+        predict_outcome(framing.encode_greeting(hello(FACTS, random.Random(1), name="n1", identity="a")), FACTS)[0]
         == REFUSED
     )
-    message = messages.encode_message(RECORDED[0])
+    message = framing.encode_message(RECORDED[0])
     assert predict_outcome(valid + message, FACTS) == (CLOSED, [RECORDED[0]])
     flipped = message[:-1] + bytes((message[-1] ^ 1,))
     assert predict_outcome(valid + message + flipped, FACTS) == (BAD, [RECORDED[0]])

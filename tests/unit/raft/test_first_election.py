@@ -6,7 +6,7 @@ from kvstore.node.recovery.directory import Bootstrap, DataDirectory, open_direc
 from kvstore.raft.elections import FirstElection
 from kvstore.testing import SimDisk
 from kvstore.transport import messages as wire
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from tests.support.store.lab import Lab, LabNode
 
 

@@ -10,7 +10,7 @@ from kvstore.raft.progress import Progress
 from kvstore.storage.journal import JournalFailed
 from kvstore.storage.snapshots import SnapshotInfo
 from kvstore.transport import messages as wire
-from kvstore.transport.messages import Peer
+from kvstore.transport.interfaces import Peer
 from tests.support.store.lab import Lab, LabNode
 
 

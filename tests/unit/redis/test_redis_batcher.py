@@ -15,9 +15,9 @@ from kvstore.model.primitives import Level
 from kvstore.model.results import APPLIED, NOT_FOUND, OpResult
 from kvstore.node.store import Entry, Pending
 from kvstore.redis.batching import Batcher
-from kvstore.telemetry.logging import SlowRequests
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metrics import Metrics
+from kvstore.telemetry.slow_requests import SlowRequests
 
 
 class FakeNode:

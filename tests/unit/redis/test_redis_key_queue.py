@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvstore import limits
+from kvstore.redis.error_replies import CommandError
 from kvstore.redis.key_locks import KeyQueue
-from kvstore.redis.replies import CommandError
 
 
 async def test_waiters_acquire_in_fifo_order() -> None:

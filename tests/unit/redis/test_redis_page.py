@@ -6,7 +6,7 @@ import pytest
 
 from kvstore import limits
 from kvstore.errors import KvError, Unavailable, _leaves
-from kvstore.redis import page, replies
+from kvstore.redis import error_replies, page
 from kvstore.redis.commands import COMMANDS, find
 from kvstore.redis.commands.unsupported import UNSUPPORTED
 
@@ -58,15 +58,17 @@ def test_every_error_has_a_documented_prefix() -> None:
     leaves = [
         cls for cls in _leaves(KvError) if cls not in (KvError, Unavailable) and cls.__module__ == KvError.__module__
     ]
-    assert set(replies.PREFIXES) == set(leaves)
-    assert set(replies.PREFIXES.values()) | {replies.UNKNOWN_OUTCOME, replies.LEVEL_NOT_MET} <= set(replies.MEANINGS)
+    assert set(error_replies.PREFIXES) == set(leaves)
+    assert set(error_replies.PREFIXES.values()) | {error_replies.UNKNOWN_OUTCOME, error_replies.LEVEL_NOT_MET} <= set(
+        error_replies.MEANINGS
+    )
     for cls in leaves:
-        reply = replies.error_reply(cls("why\r\n-it is so", outcome="not_applied", missing=("n2", "n3")))
-        assert reply.split(b" ")[0].decode() in replies.MEANINGS
+        reply = error_replies.error_reply(cls("why\r\n-it is so", outcome="not_applied", missing=("n2", "n3")))
+        assert reply.split(b" ")[0].decode() in error_replies.MEANINGS
         assert b"missing n2,n3" in reply
         assert b"\n" not in reply
-        assert replies.prefix_of(cls("why", outcome="unknown")) == "UNKNOWNOUTCOME"
-        assert replies.prefix_of(cls("why", outcome="committed")) == "LEVELNOTMET"
+        assert error_replies.prefix_of(cls("why", outcome="unknown")) == "UNKNOWNOUTCOME"
+        assert error_replies.prefix_of(cls("why", outcome="committed")) == "LEVELNOTMET"
 
 
 def test_documented_limits_match_the_code() -> None:

@@ -9,7 +9,7 @@ import pytest
 from kvstore.raft.interfaces import Status
 from kvstore.runtime import monitoring
 from kvstore.runtime.monitoring import Monitor
-from kvstore.telemetry.logging import ProtocolTrace
+from kvstore.telemetry.protocol_trace import ProtocolTrace
 
 
 class FakeEngine:

@@ -12,11 +12,13 @@ import structlog
 
 from kvstore.http.routes import ROUTES
 from kvstore.limits import METRICS_RECENT_SAMPLES_MAX, TRACE_EVENTS_MAX
-from kvstore.telemetry.logging import ProtocolTrace, SlowRequests, set_up
+from kvstore.telemetry.logging import set_up
 from kvstore.telemetry.meters import RedisMeter
 from kvstore.telemetry.metric_table import GROUPS, ROWS
 from kvstore.telemetry.metrics import CHARTED, Metrics, service_of
 from kvstore.telemetry.page import page as metrics_page
+from kvstore.telemetry.protocol_trace import ProtocolTrace
+from kvstore.telemetry.slow_requests import SlowRequests
 
 UI = Path(__file__).resolve().parents[3] / "kvstore/ui"
 

@@ -3,7 +3,8 @@
 import pytest
 
 from kvstore.client.transport import traced, with_trace_context
-from kvstore.transport.messages import Call, FrameDecoder, TracedCall, decode_message, encode_message
+from kvstore.transport.framing import FrameDecoder, decode_message, encode_message
+from kvstore.transport.messages import Call, TracedCall
 from kvstore.util.request_context import REQUEST, RequestContext, context_from_peer, current_context, traceparent
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

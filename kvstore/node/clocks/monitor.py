@@ -1,4 +1,14 @@
-"""The hybrid clock of a node after a restart, and the comparison of the voters' wall clocks."""
+"""Comparison of the voters' wall clocks.
+
+Once a second, and when it is elected, the leader requests the wall clock of every voter. The offset from its own clock
+is accurate to half the round trip. A clock that is further from the median than the replicated drift raises an alarm.
+If that clock is the leader's, it transfers leadership to a voter whose clock is right; otherwise it may correct log
+time by its clock (`kvstore.node.clocks.log_clock`).
+
+The request carries the leader's applied index and log time, so that a follower can continue log time although no
+entry was written since it started. Versions below feature level 7 send and expect an empty request. From level 8
+on, the request also carries the term and the reading of the expiry clock.
+"""
 
 import asyncio
 from collections.abc import Sized
@@ -9,7 +19,6 @@ import structlog
 
 from kvstore import limits
 from kvstore.errors import BadRequest, KvError
-from kvstore.model import commands
 from kvstore.model.features import CLOCK_STEPS, DEADLINES
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.alarms import CLOCK_DRIFT, Alarm, Alarms
@@ -18,39 +27,7 @@ from kvstore.node.clocks.expiry_clock import ExpiryClock
 from kvstore.node.clocks.log_clock import LogClock, SteadyClock
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
-from kvstore.node.recovery.directory import DataDirectory
-from kvstore.raft.core import REGULAR
 from kvstore.util.clock import Clock
-
-
-def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
-    """Advance `clock` past every stamp that this node may have applied before it stopped.
-
-    The commit index is synced lazily, so more entries may have been applied than a restart knows. The stamps of all
-    entries after the snapshot are therefore computed as the state machine would (its rules SM5 and SM8).
-    """
-    machine = opened.machine
-    last = machine.last_stamp[:2]
-    first = machine.applied_index + 1 - opened.journal.entries[0][1]
-    for command, _, _ in opened.journal.entries[max(first, 0) :]:
-        if command[:1] != REGULAR:
-            continue
-        entry = commands.decode(command[1:])
-        last = max(entry.stamp[:2], (last[0], last[1] + 1))
-        if entry.origin is not None:
-            bound = max((entry.origin.wall_ms + machine.clock_drift_ms_max, 0), last)
-            last = max([last, *(min((op[-3], op[-2]), bound) for op in entry.ops)])
-    clock.resume(*last)
-
-
-# Once a second, and when it is elected, the leader requests the wall clock of every voter. The difference to its own is
-# known up to half the round trip. A clock that is further from the median than the replicated drift raises an alarm.
-# If that clock is the leader's, it transfers leadership to a voter whose clock is right; otherwise it may correct log
-# time by its clock (`kvstore.node.clocks.log_clock`).
-#
-# The request carries the leader's applied index and log time, so that a follower can continue log time although no
-# entry was written since it started. Versions below feature level 7 send and expect an empty request. From level 8
-# on, the term and the reading of the expiry clock follow.
 
 log = structlog.get_logger()
 

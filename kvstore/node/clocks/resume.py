@@ -1,0 +1,26 @@
+"""Resuming a node's hybrid clock after a restart."""
+
+from kvstore.model import commands
+from kvstore.model.primitives import HybridClock
+from kvstore.node.recovery.directory import DataDirectory
+from kvstore.raft.core import REGULAR
+
+
+def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
+    """Advance `clock` past every stamp that this node may have applied before it stopped.
+
+    The commit index is synced lazily, so more entries may have been applied than a restart knows. The stamps of all
+    entries after the snapshot are therefore computed as the state machine would (its rules SM5 and SM8).
+    """
+    machine = opened.machine
+    last = machine.last_stamp[:2]
+    first = machine.applied_index + 1 - opened.journal.entries[0][1]
+    for command, _, _ in opened.journal.entries[max(first, 0) :]:
+        if command[:1] != REGULAR:
+            continue
+        entry = commands.decode(command[1:])
+        last = max(entry.stamp[:2], (last[0], last[1] + 1))
+        if entry.origin is not None:
+            bound = max((entry.origin.wall_ms + machine.clock_drift_ms_max, 0), last)
+            last = max([last, *(min((op[-3], op[-2]), bound) for op in entry.ops)])
+    clock.resume(*last)

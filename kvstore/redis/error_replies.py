@@ -1,0 +1,270 @@
+"""Errors as replies: the first word of each is stable, so that a program can decide on it.
+
+What a caller has to decide on comes first: a write whose outcome is unknown is UNKNOWNOUTCOME, whatever went wrong,
+and one that is committed but missed its level is LEVELNOTMET. Everything else was not applied.
+"""
+
+from typing import Final
+
+from kvstore import limits
+from kvstore.errors import (
+    AuthChanged,
+    AuthNotFound,
+    AuthRefused,
+    BadRequest,
+    Compacted,
+    DeadlineExceeded,
+    Discarded,
+    Divergence,
+    EventIdLow,
+    EventNotPending,
+    Forbidden,
+    GroupExists,
+    IdempotencyConflict,
+    IdempotencyExpired,
+    InternalError,
+    KeyTooLong,
+    KvError,
+    LeaseNotFound,
+    MembershipRefused,
+    MembersUnreachable,
+    MethodNotAllowed,
+    NoLeader,
+    NoQuorum,
+    NotAVoter,
+    NotFound,
+    Outcome,
+    Overloaded,
+    PreconditionFailed,
+    RouteNotFound,
+    StorageFull,
+    StreamFull,
+    StreamNotFound,
+    TooLarge,
+    TooManyTries,
+    Unauthenticated,
+    UpgradeIncomplete,
+    WrongType,
+)
+from kvstore.model import steps
+from kvstore.redis.replies import Error, error
+from kvstore.state.steps import ELEMENTS_MAX, RENAMED_EVENTS_MAX, RESULTS_BYTES_MAX
+
+UNKNOWN_OUTCOME: Final = "UNKNOWNOUTCOME"
+LEVEL_NOT_MET: Final = "LEVELNOTMET"
+
+PREFIXES: Final[dict[type[KvError], str]] = {
+    BadRequest: "ERR",
+    Unauthenticated: "WRONGPASS",
+    Forbidden: "NOPERM",
+    AuthNotFound: "ERR",
+    AuthRefused: "ERR",
+    AuthChanged: "AUTHCHANGED",
+    TooManyTries: "OVERLOADED",
+    NotFound: "ERR",
+    RouteNotFound: "ERR",
+    MethodNotAllowed: "ERR",
+    MembershipRefused: "ERR",
+    PreconditionFailed: "CONTENDED",
+    IdempotencyConflict: "ERR",
+    IdempotencyExpired: "ERR",
+    LeaseNotFound: "LEASENOTFOUND",
+    Compacted: "COMPACTED",
+    StreamNotFound: "NOGROUP",
+    StreamFull: "STREAMFULL",
+    GroupExists: "BUSYGROUP",
+    EventIdLow: "ERR",
+    EventNotPending: "ERR",
+    WrongType: "WRONGTYPE",
+    TooLarge: "TOOLARGE",
+    KeyTooLong: "TOOLARGE",
+    Overloaded: "OVERLOADED",
+    InternalError: "INTERNAL",
+    Divergence: "DIVERGENCE",
+    NoQuorum: "NOQUORUM",
+    NoLeader: "NOLEADER",
+    MembersUnreachable: "MEMBERSUNREACHABLE",
+    Discarded: "DISCARDED",
+    NotAVoter: "READONLY",
+    UpgradeIncomplete: "UPGRADEINCOMPLETE",
+    DeadlineExceeded: "TIMEOUT",
+    StorageFull: "STORAGEFULL",
+}
+
+# What each prefix tells a client, in the order of the page (docs/reference/redis-commands.md).
+MEANINGS: Final = {
+    "ERR": "the command is unknown, not supported, malformed or out of bounds; nothing was applied",
+    UNKNOWN_OUTCOME: "the write may or may not have taken effect, or may yet: read before you write again",
+    LEVEL_NOT_MET: "at level `all`: the write is committed and stays, but is not known to be on every voter",
+    "NOQUORUM": "a majority of the voters cannot be reached; nothing was applied",
+    "NOLEADER": "there is no leader at the moment; nothing was applied",
+    "MEMBERSUNREACHABLE": "level `all`, and a voter cannot be reached; nothing was applied",
+    "DISCARDED": "another leader's entry took the write's place in the log; nothing was applied, nor will it be",
+    "TIMEOUT": "a read was not confirmed in time",
+    "READONLY": "level `one` at a node that is no voter: try another node",
+    "LEVELONE": "the command's result depends on the present value, which level `one` does not know: `KV.LEVEL quorum`",
+    "CONTENDED": "other nodes' clients kept changing the same keys, or a key was busy for too long; nothing "
+    "was applied",
+    "OVERLOADED": "the bound that the error names was reached; nothing was applied; try again in a moment",
+    "TOOLARGE": "a key, value, command, transaction or answer is above its bound; nothing was applied",
+    "WRONGTYPE": "the key holds a value of another type; nothing was applied",
+    "NOGROUP": "there is no such stream, or it has no such group",
+    "BUSYGROUP": "the stream has a group of this name already",
+    "STREAMFULL": "a stream is full while a group still needs its oldest event, or all events together take too much "
+    "room; nothing was applied",
+    "STORAGEFULL": "a majority of the voters has no room on disk; reads and deletes still work",
+    "LEASENOTFOUND": "the time to live ended while it was being set; nothing was applied",
+    "UPGRADEINCOMPLETE": "a member does not know this operation yet; nothing was applied",
+    "COMPACTED": "the requested revision is older than the history that is kept",
+    "DIVERGENCE": "replicas hold different content: an alarm is raised, no answer is given",
+    "INTERNAL": "an internal server error; a write was not applied",
+    "NOAUTH": "auth is enabled, and this connection has not authenticated, or its token has expired",
+    "WRONGPASS": "the user, the password or the token is invalid",
+    "NOPERM": "the user may not do this with this key; nothing was applied",
+    "AUTHCHANGED": "users or roles changed while the command ran; nothing was applied",
+    "NOSCRIPT": "this node does not have the script: send it with `EVAL` or `SCRIPT LOAD`",
+    "EXECABORT": "`EXEC` of a transaction in which a command was refused; nothing was applied",
+    "NOPROTO": "`HELLO` with another protocol than 2 or 3",
+    "LAGGED": "a subscriber was too slow: the connection is closed instead of skipping a message",
+    "LOADING": "precedes a transient error on a connection that uses collections or channels; nothing was applied",
+    "SHUTTINGDOWN": "sent by a stopping node before 0.11, which did not execute the command; later ones just close "
+    "the connection",
+}
+
+# The error class for each prefix: the first in PREFIXES that has it, or one named here.
+_UNDERSTOOD: Final[dict[str, type[KvError]]] = {
+    **{prefix: error for error, prefix in reversed(PREFIXES.items())},
+    UNKNOWN_OUTCOME: DeadlineExceeded,
+    LEVEL_NOT_MET: DeadlineExceeded,
+    "LEVELONE": BadRequest,
+    "CONTENDED": Overloaded,
+    "NOAUTH": Unauthenticated,
+    "NOSCRIPT": BadRequest,
+    "EXECABORT": BadRequest,
+    "NOPROTO": BadRequest,
+    "LAGGED": Overloaded,
+    "SHUTTINGDOWN": NoLeader,
+    "LOADING": NoLeader,
+}
+
+
+class CommandError(Exception):
+    """A command that is refused by the Redis server itself: nothing was applied."""
+
+    def __init__(self, text: str, prefix: str = "ERR") -> None:
+        super().__init__(text)
+        self.reply = error(prefix, text)
+
+
+def wrong_number(command: str) -> CommandError:
+    """Redis' error for a wrong number of arguments."""
+    return CommandError(f"wrong number of arguments for '{command}' command")
+
+
+def syntax_error() -> CommandError:
+    """Redis' error for invalid options."""
+    return CommandError("syntax error")
+
+
+def too_large(text: str) -> CommandError:
+    """The error for something that exceeds a limit."""
+    return CommandError(text, "TOOLARGE")
+
+
+def reply_too_large() -> CommandError:
+    """The error for a reply above its bound."""
+    return too_large(f"the values of one answer have {limits.REDIS_REPLY_BYTES_MAX:,} bytes at most")
+
+
+class TooMuchWork(CommandError):
+    """A transaction or script would keep the nodes busy for too long (`kvstore.state.work`)."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the transaction or script changes or searches too many elements; nothing was applied; send its commands "
+            "in smaller transactions",
+            "TOOLARGE",
+        )
+
+
+def wrong_type() -> CommandError:
+    """Redis' error for a command on a key of another type."""
+    return step_error(steps.WRONG_KIND)
+
+
+def step_error(code: int) -> CommandError:
+    """Redis' error for a step that has failed (`kvstore.model.steps`)."""
+    return CommandError(*_STEP_ERRORS[code])
+
+
+_STEP_ERRORS: Final = {
+    steps.WRONG_KIND: ("Operation against a key holding the wrong kind of value", "WRONGTYPE"),
+    steps.NO_SUCH_KEY: ("no such key", "ERR"),
+    steps.OUT_OF_RANGE: ("index out of range", "ERR"),
+    steps.NOT_AN_INTEGER: ("hash value is not an integer", "ERR"),
+    steps.NOT_A_COUNTER: ("value is not an integer or out of range", "ERR"),
+    steps.OVERFLOW: ("increment or decrement would overflow", "ERR"),
+    steps.NOT_A_NUMBER: ("resulting score is not a number (NaN)", "ERR"),
+    steps.COLLECTION_FULL: (f"a list, hash, set or sorted set may have at most {ELEMENTS_MAX:,} elements", "TOOLARGE"),
+    steps.RESULT_TOO_LARGE: (
+        f"one command or transaction pops {RESULTS_BYTES_MAX:,} bytes at most, and RENAME moves a stream of "
+        f"{RENAMED_EVENTS_MAX:,} events at most",
+        "TOOLARGE",
+    ),
+}
+
+LAGGED: Final = error("LAGGED", "this subscriber was too slow and has missed messages; subscribe again")
+
+
+def error_reply(failure: KvError, *, read: bool = False) -> Error:
+    """The reply for `failure`. `read`: it is known that nothing was to be changed."""
+    failure.__traceback__ = None  # the frames that it came through may hold it, too, and what was to be written
+    return error(prefix_of(failure, read=read), _text(failure))
+
+
+def prefix_of(failure: KvError, *, read: bool = False) -> str:
+    """The first word of the reply for `failure`."""
+    if read:
+        return PREFIXES.get(type(failure), "INTERNAL")
+    if failure.outcome == "unknown":
+        return UNKNOWN_OUTCOME
+    if failure.outcome == "committed":
+        return LEVEL_NOT_MET
+    return PREFIXES.get(type(failure), "INTERNAL")
+
+
+def _text(failure: KvError) -> str:
+    known = [
+        f"{name} {value}"
+        for name, value in (
+            ("level", failure.level),
+            ("leader", failure.leader),
+            ("required", failure.required),
+            ("acked", failure.acked),
+            ("missing", ",".join(failure.missing) or None),
+        )
+        if value is not None
+    ]
+    return f"{failure.detail} ({', '.join(known)})" if known else failure.detail
+
+
+def status_of(prefix: str) -> int:
+    """The HTTP status of errors with this prefix. Those that scripts make up are errors of the client."""
+    return _UNDERSTOOD.get(prefix, BadRequest).status
+
+
+def parse_error(text: str, *, read: bool = False) -> KvError:
+    """The exception for an error reply. `read`: of a command that changes nothing, so has no outcome.
+
+    A prefix that is not known says nothing about what became of a write: its outcome is unknown.
+    """
+    prefix = text.partition(" ")[0]
+    kind = _UNDERSTOOD.get(prefix)
+    if kind is None:
+        return InternalError(text, read=read)
+    outcome: Outcome = "not_applied"
+    if prefix == UNKNOWN_OUTCOME:
+        outcome = "unknown"
+    elif prefix == LEVEL_NOT_MET:
+        outcome = "committed"
+    return kind(text, read=read, outcome=outcome)

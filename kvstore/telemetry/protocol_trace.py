@@ -1,0 +1,71 @@
+"""The protocol trace: a ring of the newest consensus events, served as JSON lines at `GET /debug/trace`.
+
+Events are rare (elections, votes, members, snapshots, stalls) and contain no keys or values. They are also counted by
+kind, so the metrics and the trace have the same source.
+"""
+
+import json
+from collections import Counter, deque
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Protocol
+
+import structlog
+
+from kvstore.limits import TRACE_EVENTS_MAX
+
+protocol_log = structlog.get_logger("kvstore.protocol")
+
+
+class Trace(Protocol):
+    """A callback that records a protocol event."""
+
+    def __call__(self, event: str, **about: Any) -> None:
+        """See ProtocolTrace.note."""
+
+
+class ProtocolTrace:
+    """Bounded: the newest TRACE_EVENTS_MAX events, numbered from 1, so that a reader sees what it has missed."""
+
+    def __init__(self, node: str, wall_ms: Callable[[], int]) -> None:
+        self._node = node
+        self._wall_ms = wall_ms
+        self._events: deque[tuple[int, int, str, dict[str, Any]]] = deque(maxlen=TRACE_EVENTS_MAX)
+        self._seq = 0
+        self.counts: Counter[str] = Counter()
+        """The number of events, by kind."""
+        self.reasons: Counter[str] = Counter()
+        """The number of ended leaderships, by reason."""
+
+    def __len__(self) -> int:
+        return len(self._events)
+
+    def note(self, event: str, **about: Any) -> None:
+        """Record `event`. `about` has small JSON values: names and numbers, no keys."""
+        self._seq += 1
+        self._events.append((self._seq, self._wall_ms(), event, about))
+        self.counts[event] += 1
+        if event == "leadership_ended":
+            self.reasons[about["reason"]] += 1
+        protocol_log.debug(event, **about)
+
+    def lines(self, since: int, limit: int) -> bytes:
+        """Up to `limit` events from number `since` on, as JSON lines."""
+        selected = [each for each in self._events if each[0] >= since][:limit]
+        return b"".join(
+            json.dumps(
+                {
+                    "seq": seq,
+                    "time": datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds"),
+                    "node": self._node,
+                    "event": event,
+                    **about,
+                }
+            ).encode()
+            + b"\n"
+            for seq, ms, event, about in selected
+        )
+
+
+def untraced(event: str, **about: Any) -> None:
+    """Discard the event."""

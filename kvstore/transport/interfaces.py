@@ -1,0 +1,74 @@
+"""The interface between a node and its transport, which real sockets and the simulator both implement."""
+
+from typing import NamedTuple, Protocol
+
+from kvstore import limits
+from kvstore.model.features import LEVEL
+from kvstore.transport.messages import CALLS, Message
+
+
+class Peer(NamedTuple):
+    """The other end of a connection, according to its handshake. `address` is where it can be dialed; `has_log` whether
+    its log held anything at that moment; `features` its level (kvstore.model.features); `calls` the version of its
+    calls (CALLS). `incarnation` counts the starts of its directory, `start` is a random number of this start. `found`:
+    it was reached at the address that it advertises. `http`, `etcd`: its client URLs. `redis`: HOST:PORT
+    for Redis clients; empty without that port, and before 0.11. `priority`: its `leader_priority`.
+    """
+
+    name: str
+    identity: str
+    incarnation: int
+    http: str
+    address: str = ""
+    has_log: bool = True
+    features: int = LEVEL
+    calls: int = CALLS
+    start: int = 0
+    found: bool = False
+    etcd: str = ""
+    redis: str = ""
+    priority: int = limits.LEADER_PRIORITY_DEFAULT
+
+    def outdates(self, other: "Peer") -> bool:
+        """Whether this is a later start of the same data directory than `other`.
+
+        If two copies were started equally often, the random `start` breaks the tie, the same way on every node.
+        """
+        return self.identity == other.identity and (self.incarnation, self.start) > (other.incarnation, other.start)
+
+
+class Transport(Protocol):
+    """Sends to peers. One connection for each direction; FIFO within a connection; nothing survives a reconnect."""
+
+    def send(self, peer: str, message: Message) -> bool:
+        """Queue `message`. Returns False if there is no connection, or if its buffer is full, which aborts it."""
+
+    def peer(self, name: str) -> Peer | None:
+        """The handshake of the present outgoing connection to `name`, or None while there is none."""
+
+    def refusal(self, name: str) -> str | None:
+        """Why the handshake with `name` was rejected by either side, or None."""
+
+
+class TransportEvents(Protocol):
+    """Notifications of the transport to its owner, always from the event loop, never from inside `send`."""
+
+    def peer_connected(self, peer: Peer) -> None:
+        """Messages to `peer` can be sent from now on."""
+
+    def peer_disconnected(self, name: str) -> None:
+        """The outgoing connection has ended; messages in flight are lost."""
+
+    def peer_lost(self, name: str) -> None:
+        """The incoming connection was closed by the other side: its process has probably ended."""
+
+    def peer_refuses_start(self, name: str, reason: str) -> None:
+        """`name` is connected to a later start of this node's directory, and refuses this one."""
+
+    def peer_runs_twice(self, name: str, detail: str) -> None:
+        """This node has refused an earlier start of the directory of `name`, while a later one is connected."""
+
+    def peer_message(self, name: str, message: Message, more: bool = False) -> None:
+        """A validated message, in the order in which it was sent on its connection. `more`: other messages arrived with
+        it, so the work that it triggers may wait for the end of the loop iteration.
+        """
