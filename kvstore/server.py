@@ -348,7 +348,7 @@ class Server:
 
             data_bytes_max = self._config.data_bytes_max or int(self._memory_bytes() * limits.DATA_MEMORY_SHARE)
             self._run_until_closed(raise_history_bounds(node, data_bytes_max))
-        if node.waits_to_join:
+        if node.is_waiting_to_join:
             self._run_until_closed(self._join())
         if node.engine.waits_for:
             self._run_until_closed(self._log_missing_members())
@@ -391,7 +391,7 @@ class Server:
     async def _join(self) -> None:
         """Polls the members of the cluster until the log names them: they may change before this node is added."""
         warn_at = self._loop.time() + MISSING_AFTER_S
-        while self._node.waits_to_join:
+        while self._node.is_waiting_to_join:
             if self._loop.time() > warn_at:
                 warn_at = self._loop.time() + MISSING_EVERY_S
                 log.warning("not_a_member_yet", join=self._config.join, advice=self._node.join_instructions)

@@ -40,8 +40,8 @@ from kvstore.model.auth import (
     USER_REVOKE,
     VERBS,
     Permission,
-    names_of,
-    one_key,
+    single_key_range,
+    verb_names,
 )
 from kvstore.model.primitives import prefix_end
 from kvstore.net.listener import client_address
@@ -255,7 +255,7 @@ class PermissionBody(msgspec.Struct, forbid_unknown_fields=True):
         if key is not None:
             if not key:
                 raise BadRequest("the key is empty; a key has at least one byte")
-            span = one_key(key)
+            span = single_key_range(key)
         elif prefix is not None:
             span = prefix, prefix_end(prefix)
         else:
@@ -468,7 +468,7 @@ def _granted(permission: Permission) -> GrantedBody:
     verbs, start, end = permission
     start_text, start_encoded = _text(start)
     end_text, end_encoded = (UNSET, UNSET) if end is None else _text(end)
-    return GrantedBody(names_of(verbs), start_text, start_encoded, end_text, end_encoded)  # type: ignore[arg-type]
+    return GrantedBody(verb_names(verbs), start_text, start_encoded, end_text, end_encoded)  # type: ignore[arg-type]
 
 
 def _text(key: bytes) -> tuple[str | UnsetType, bytes | UnsetType]:

@@ -28,7 +28,7 @@ from kvstore.http.parse import Opaque, Parameter
 from kvstore.http.request import Request, Services, read_body_as, structured_answer, structured_offer
 from kvstore.model import commands
 from kvstore.model.results import ClusterView, MemberView
-from kvstore.model.settings import CHANGEABLE, SETTABLE
+from kvstore.model.settings import ALL_SETTING_BOUNDS, CLUSTER_SETTING_BOUNDS
 from kvstore.node import queries
 from kvstore.node.store import Backup
 
@@ -248,7 +248,7 @@ PUT_SETTING: Final = Operation(
     parse.TIMEOUT,
     _SETTINGS,
     (*WRITE_ERRORS, *BODY_ERRORS, UpgradeIncomplete),
-    given=Parameter("name", "The setting.", {"type": "string", "enum": list(SETTABLE)}),
+    given=Parameter("name", "The setting.", {"type": "string", "enum": list(ALL_SETTING_BOUNDS)}),
     body=structured(NewValue),
 )
 
@@ -258,9 +258,11 @@ async def put_setting(services: Services, request: Request, raw_key: str, query:
     timeout_s = parse.timeout_option(query)
     name = parse.key_of(raw_key).decode(errors="replace")
     body, _ = await read_body_as(services, request, NewValue)
-    bounds = SETTABLE.get(name)
+    bounds = ALL_SETTING_BOUNDS.get(name)
     if bounds is None:
-        raise BadRequest(f"unknown setting; the settings are {', '.join(CHANGEABLE)}, db1_bytes_max, db1_evict, ...")
+        raise BadRequest(
+            f"unknown setting; the settings are {', '.join(CLUSTER_SETTING_BOUNDS)}, db1_bytes_max, db1_evict, ..."
+        )
     if not bounds.allow(body.value):
         raise BadRequest(f"{name} must be between {bounds.least:,} and {bounds.most:,} {bounds.unit}")
     await services.store.write(commands.set_setting(name, body.value), timeout_s=timeout_s)
@@ -271,7 +273,7 @@ async def _settings_answer(services: Services, request: Request, timeout_s: floa
     level, values = await services.store.view(queries.settings(), timeout_s=timeout_s)
     settings = {
         name: SettingBody(values[name], bounds.least, bounds.most, bounds.unit)
-        for name, bounds in SETTABLE.items()
+        for name, bounds in ALL_SETTING_BOUNDS.items()
         if name in values
     }
     return structured_answer(services, request, 200, SettingsBody(level, settings))

@@ -204,7 +204,7 @@ async def post_restore(services: Services, request: Request, raw_key: str, query
     )
     await slices.take(limits.DUMP_ELEMENTS_MAX)
     parts = _checked_parts(body)
-    of_parts = [restore.steps_of(part) for part in parts]
+    of_parts = [restore.restore_steps(part) for part in parts]
     op = commands.atomic_batch((), [step for each in of_parts for step in each], idempotency_token)
     written = await services.store.write(op, level=level, timeout_s=_left_s(at))
     results = iter(steps.unpack_results(written.result.detail))

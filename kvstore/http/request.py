@@ -29,7 +29,7 @@ from kvstore.http.answer import (
 )
 from kvstore.http.report_files import Reports
 from kvstore.model.commands import IdempotencyToken
-from kvstore.model.permissions import sees_any
+from kvstore.model.permissions import may_read_any_key
 from kvstore.node.datatypes.keys import ExpiringCopies
 from kvstore.node.store import Pending
 from kvstore.service import Store
@@ -245,7 +245,7 @@ def observe_stamp(services: Services, request: Request) -> None:
 def stamp_header(services: Services) -> bytes:
     """The header line with the highest stamp of this node; empty for a caller without a right on any key."""
     gate, caller = services.gate, services.caller
-    if caller is not None and gate.enabled and not sees_any(gate.store.auth.rights(caller.user)):
+    if caller is not None and gate.enabled and not may_read_any_key(gate.store.auth.rights(caller.user)):
         return b""
     return stamp_line(services.store.stamp())
 

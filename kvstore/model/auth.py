@@ -62,7 +62,7 @@ Permission = tuple[int, bytes, bytes | None]
 _NO_RANGES: Final[tuple[list[bytes], list[bytes | None]]] = ([], [])
 
 
-def names_of(verbs: int) -> list[str]:
+def verb_names(verbs: int) -> list[str]:
     """The names of the verbs in a bit mask, in table order."""
     return [name for name, verb in VERBS.items() if verbs & verb]
 
@@ -108,7 +108,7 @@ def _merged_ranges(permissions: list[Permission], verb: int) -> tuple[list[bytes
     """Starts and ends of the ranges with `verb`, sorted and merged."""
     starts: list[bytes] = []
     ends: list[bytes | None] = []
-    for _, start, end in sorted((each for each in permissions if each[0] & verb), key=_start):
+    for _, start, end in sorted((each for each in permissions if each[0] & verb), key=_range_start):
         if ends:
             last = ends[-1]
             if last is None:
@@ -121,11 +121,11 @@ def _merged_ranges(permissions: list[Permission], verb: int) -> tuple[list[bytes
     return (starts, ends) if starts else _NO_RANGES
 
 
-def _start(permission: Permission) -> bytes:
+def _range_start(permission: Permission) -> bytes:
     return permission[1]
 
 
-def one_key(key: bytes) -> tuple[bytes, bytes | None]:
+def single_key_range(key: bytes) -> tuple[bytes, bytes | None]:
     """The range that holds `key` alone."""
     return key, successor(key)
 
@@ -164,7 +164,7 @@ def is_well_formed_auth(action: Any, arguments: Any) -> bool:
         return False
 
 
-def _is_record(record: Any) -> bool:
+def _is_password_record(record: Any) -> bool:
     return type(record) is bytes and len(record) <= PASSWORD_RECORD_BYTES_MAX
 
 
@@ -184,11 +184,11 @@ def _is_permission(role: Any, verbs: Any, start: Any, end: Any) -> bool:
 
 
 _VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
-    AUTH_ENABLE: lambda secret, record: _is_secret(secret) and _is_record(record),
+    AUTH_ENABLE: lambda secret, record: _is_secret(secret) and _is_password_record(record),
     AUTH_DISABLE: lambda: True,
-    USER_ADD: lambda user, record: is_name(user) and _is_record(record),
+    USER_ADD: lambda user, record: is_name(user) and _is_password_record(record),
     USER_DELETE: lambda user: is_name(user),
-    USER_PASSWORD: lambda user, record: is_name(user) and _is_record(record),
+    USER_PASSWORD: lambda user, record: is_name(user) and _is_password_record(record),
     USER_GRANT: lambda user, role: is_name(user) and is_name(role),
     USER_REVOKE: lambda user, role: is_name(user) and is_name(role),
     ROLE_ADD: lambda role: is_name(role),

@@ -27,7 +27,7 @@ KeyType = Literal["string", "list", "hash", "set", "zset", "stream"]
 """The names that Redis' TYPE uses."""
 
 _ELEMENT_OVERHEAD_BYTES: Final = 16
-_CONTROLS: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+_CONTROL_CHARACTERS: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 _EVENT_ID: Final = re.compile(r"([0-9]{1,20})-([0-9]{1,20})")
 _INTEGER: Final = re.compile(r"(-?[0-9]{1,19})(?:\.0+)?")
 _DATABASES: Final = {database_prefix(number): number for number in range(1, limits.REDIS_DATABASES)}
@@ -162,7 +162,7 @@ def _key_json(key: bytes) -> dict[str, str]:
 def _element_json(element: Any) -> Any:
     if type(element) is bytes:
         try:
-            if not _CONTROLS.search(element):  # each would take six characters
+            if not _CONTROL_CHARACTERS.search(element):  # each would take six characters
                 return element.decode()
         except UnicodeDecodeError:
             pass

@@ -48,7 +48,7 @@ from kvstore.model.commands import (
 )
 from kvstore.model.features import FEATURE_LEVEL
 from kvstore.model.permissions import Need, Subject, both, on_key, on_range
-from kvstore.model.settings import DATABASE_SETTINGS, SETTABLE, STREAMS_BYTES_MAX
+from kvstore.model.settings import ALL_SETTING_BOUNDS, DATABASE_SETTINGS, STREAMS_BYTES_MAX
 from kvstore.model.transactions import STEP_GET, STEP_RANGE, TARGET_CHANGE
 
 # The state machine increments the numbers that it is given, and everything that it stores must fit into 64 bits.
@@ -56,9 +56,9 @@ _INT64_MAX: Final = (1 << 63) - 1
 _OP_OVERHEAD_BYTES: Final = 32
 _FIELD_OVERHEAD_BYTES: Final = 12
 
-LEADER_ONLY: Final = frozenset({OP_EXPIRE, OP_CHECKPOINT})
+LEADER_ONLY_KINDS: Final = frozenset({OP_EXPIRE, OP_CHECKPOINT})
 """The kinds that are never forwarded."""
-UNCHECKED: Final = LEADER_ONLY | {OP_EXPIRE_KEYS}
+AUTH_EXEMPT_KINDS: Final = LEADER_ONLY_KINDS | {OP_EXPIRE_KEYS}
 """The kinds that nodes propose for themselves, and never for a user."""
 
 
@@ -130,13 +130,13 @@ def _is_setting(name: Any, value: Any) -> bool:
     """Whether this build knows the setting. A feature level above that of this build is an unknown command."""
     if type(name) is not str or type(value) is not int or value < (0 if name in DATABASE_SETTINGS else 1):
         return False
-    return value <= features.LEVEL if name == FEATURE_LEVEL else name in SETTABLE
+    return value <= features.LEVEL if name == FEATURE_LEVEL else name in ALL_SETTING_BOUNDS
 
 
-def _is_checked(auth_revision: Any, op: Any) -> bool:
+def _is_auth_checked_op(auth_revision: Any, op: Any) -> bool:
     if type(auth_revision) is not int or not 0 < auth_revision <= _INT64_MAX or type(op) is not tuple or not op:
         return False
-    return op[0] != OP_CHECKED and is_well_formed(op) and op[0] not in UNCHECKED
+    return op[0] != OP_CHECKED and is_well_formed(op) and op[0] not in AUTH_EXEMPT_KINDS
 
 
 def _is_checkpoint(term: Any, leases: Any, convert: Any) -> bool:
@@ -361,7 +361,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
         "change of a setting",
         well_formed=_is_setting,
         permission=lambda *_: permissions.admin,
-        within_limits=lambda op: op[1] in SETTABLE and SETTABLE[op[1]].allow(op[2]),
+        within_limits=lambda op: op[1] in ALL_SETTING_BOUNDS and ALL_SETTING_BOUNDS[op[1]].allow(op[2]),
         frees_room=_always,
         feature_level=lambda op: _SETTING_LEVELS.get(op[1], features.SETTINGS),
     ),
@@ -400,7 +400,7 @@ OPERATIONS: Final[dict[int, Operation]] = {
     ),
     OP_CHECKED: Operation(
         "authorized operation",
-        well_formed=_is_checked,
+        well_formed=_is_auth_checked_op,
         permission=lambda *_: permissions.never,  # the service layer adds it; a client cannot
         within_limits=lambda op: within_limits(op[2]),
         frees_room=lambda op: frees_room(op[2]),
@@ -480,13 +480,13 @@ def _size(fields: Sequence[Any]) -> int:
 # -- whole log entries
 
 # (kind, whether it has no origin)
-_ENVELOPES: Final = ((KIND_OPS, True), (KIND_HINTS, False), (KIND_CLOCK, True))
+_VALID_ENTRY_SHAPES: Final = ((KIND_OPS, True), (KIND_HINTS, False), (KIND_CLOCK, True))
 
 
 def check_command(command: Command) -> None:
     """Raises UnknownCommand unless this build can apply every part of `command`. Called before any part is applied."""
     kind, ops, stamp, session, origin, clock = command
-    if session is not None or (kind, origin is None) not in _ENVELOPES or (kind == KIND_CLOCK and ops):
+    if session is not None or (kind, origin is None) not in _VALID_ENTRY_SHAPES or (kind == KIND_CLOCK and ops):
         raise UnknownCommand(f"kind {kind!r} with session {session!r} and origin {origin!r} is not known to this build")
     if clock is not None and not (kind == KIND_OPS and type(clock.ms) is int and type(clock.resumed) is bool):
         raise UnknownCommand(f"malformed reading of the expiry clock {clock!r}")

@@ -38,7 +38,7 @@ def on_key(verb: int, key: bytes) -> Need:
 
     def need(rights: Rights) -> None:
         if not rights.on_key(verb, key):
-            raise Forbidden(f"{NAMES[verb]} is not allowed on the key {shown(key)}")
+            raise Forbidden(f"{NAMES[verb]} is not allowed on the key {key_for_message(key)}")
 
     return need
 
@@ -48,8 +48,8 @@ def on_range(verb: int, start: bytes, end: bytes | None) -> Need:
 
     def need(rights: Rights) -> None:
         if not rights.on_range(verb, start, end):
-            to = "the last one" if end is None else f"{shown(end)} (exclusive)"
-            raise Forbidden(f"{NAMES[verb]} is not allowed on all keys from {shown(start)} to {to}")
+            to = "the last one" if end is None else f"{key_for_message(end)} (exclusive)"
+            raise Forbidden(f"{NAMES[verb]} is not allowed on all keys from {key_for_message(start)} to {to}")
 
     return need
 
@@ -151,17 +151,17 @@ def set_password(user: str, of_user: str, *, has_password: bool, removing: bool)
     return need
 
 
-def sees_all(rights: Rights) -> bool:
+def may_read_everything(rights: Rights) -> bool:
     """Whether the user may learn everything that is stored. `admin` implies it, because a backup holds everything."""
     return rights.on_range(READ, b"", None) or rights.anywhere(ADMIN)
 
 
-def sees_any(rights: Rights) -> bool:
+def may_read_any_key(rights: Rights) -> bool:
     """Whether the user may learn something about at least one key."""
     return any(rights.anywhere(verb) for verb in (READ, WRITE, DELETE, WATCH, ADMIN))
 
 
-def shown(key: bytes) -> str:
+def key_for_message(key: bytes) -> str:
     """A key as text for a message."""
     head = key[:_SHOWN_BYTES_MAX]
     text = head.decode("utf-8", "backslashreplace")

@@ -17,10 +17,10 @@ from kvstore.model.results import APPLIED, EVENT_ID_LOW, GROUP_EXISTS, STREAM_FU
 from kvstore.model.steps import Step, StepResult
 from kvstore.model.streams import ClaimOptions, pack_fields, parse_id
 
-_OTHER_TYPE: Final = "the key holds another type than its earlier parts"
-_STEP_ERRORS: Final = {steps.WRONG_KIND: _OTHER_TYPE, steps.COLLECTION_FULL: "it has too many elements"}
+_TYPE_MISMATCH_ERROR: Final = "the key holds another type than its earlier parts"
+_STEP_ERRORS: Final = {steps.WRONG_KIND: _TYPE_MISMATCH_ERROR, steps.COLLECTION_FULL: "it has too many elements"}
 _STREAM_ERRORS: Final = {
-    WRONG_TYPE: _OTHER_TYPE,
+    WRONG_TYPE: _TYPE_MISMATCH_ERROR,
     EVENT_ID_LOW: "the ids of its events are not ascending",
     GROUP_EXISTS: "a group occurs twice",
     STREAM_NOT_FOUND: "a consumer belongs to no group",
@@ -28,7 +28,7 @@ _STREAM_ERRORS: Final = {
 }
 
 
-def steps_of(part: KeyPart) -> list[Step]:
+def restore_steps(part: KeyPart) -> list[Step]:
     """The steps that write `part`. Part 0 replaces the key, and later parts append.
 
     Every part sets the time to live, so that a key whose last part never arrives still expires.
@@ -38,13 +38,13 @@ def steps_of(part: KeyPart) -> list[Step]:
         return [(steps.PUT, names, part.elements[0], part.ttl_ms or 0)]
     # Twice, because a string can share its name with a stream.
     result: list[Step] = [] if part.part else [(steps.DELETE, names)] * 2
-    result += _writes(part)
+    result += _write_steps(part)
     if part.ttl_ms:
         result.append((steps.EXPIRE, names, part.ttl_ms, steps.ALWAYS))
     return result
 
 
-def _writes(part: KeyPart) -> Iterator[Step]:
+def _write_steps(part: KeyPart) -> Iterator[Step]:
     names, elements = (part.key,), part.elements
     if part.type == "list":
         yield steps.PUSH, names, 0, tuple(elements), 0
@@ -58,10 +58,10 @@ def _writes(part: KeyPart) -> Iterator[Step]:
         if not part.part:
             yield steps.STREAM, names, streams.STREAM_BOUND, (0, 0, 0, 0)  # creates it, even without events
         for element in elements:
-            yield from _stream_writes(names, element)
+            yield from _stream_write_steps(names, element)
 
 
-def _stream_writes(names: tuple[bytes], element: Any) -> Iterator[Step]:
+def _stream_write_steps(names: tuple[bytes], element: Any) -> Iterator[Step]:
     if isinstance(element, StreamEvent):
         packed = pack_fields(chain.from_iterable(element.fields))
         yield steps.STREAM, names, streams.STREAM_ADD, (parse_id(element.id), packed, None, 0)

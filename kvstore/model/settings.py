@@ -127,7 +127,7 @@ class Bounds(NamedTuple):
         return self.least <= value <= self.most
 
 
-CHANGEABLE: Final[dict[str, Bounds]] = {
+CLUSTER_SETTING_BOUNDS: Final[dict[str, Bounds]] = {
     # How many changes can be read back and watched, and how large they may be together, keys and old values.
     "history_revisions_max": Bounds(100, 10_000_000, "changes"),
     "history_bytes_max": Bounds(1 << 20, 4 << 30, "bytes"),
@@ -162,4 +162,4 @@ DATABASE_SETTINGS: Final = {
 }
 """The settings of the Redis databases. They are absent from the state until set; 0 turns one off."""
 
-SETTABLE: Final = CHANGEABLE | DATABASE_SETTINGS
+ALL_SETTING_BOUNDS: Final = CLUSTER_SETTING_BOUNDS | DATABASE_SETTINGS

@@ -127,7 +127,7 @@ StepResult = tuple[int, Any]
 _FREEING_ACTIONS: Final = frozenset(
     {DELETE, POP, LIST_REMOVE, LIST_TRIM, REMOVE, REMOVE_RANKS, REMOVE_SCORES, RELEASE, RETURN}
 )
-_RESULT_SHARE_BYTES: Final = 65 << 10
+_RESULT_ESTIMATE_BYTES: Final = 65 << 10
 _INTEGERS: Final = range(-(1 << 63), 1 << 63)
 
 
@@ -169,7 +169,7 @@ def frees_room(steps: Sequence[Step]) -> bool:
 
 def result_bytes(steps: Sequence[Step]) -> int:
     """The size reserved for the results in queues, so that a forwarded batch of the largest elements fits a frame."""
-    return _RESULT_SHARE_BYTES if any(step[0] in (POP, MOVE, CONSUME) for step in steps) else 0
+    return _RESULT_ESTIMATE_BYTES if any(step[0] in (POP, MOVE, CONSUME) for step in steps) else 0
 
 
 def is_well_formed(guards: Any, steps: Any) -> bool:

@@ -78,13 +78,13 @@ _PART_MAX: Final = (1 << 64) - 1
 FREEING_ACTIONS: Final = frozenset({STREAM_TRIM, STREAM_DELETE, STREAM_REMOVE, STREAM_BOUND, GROUP_DESTROY, GROUP_ACK})
 """The actions of OP_STREAM that are accepted while the disk is full."""
 
-_BYTES_ARGUMENT: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5, CONSUME_IDLE: 6}
+_BYTES_MAX_POSITIONS: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5, CONSUME_IDLE: 6}
 """For each action of OP_CONSUME, the position of the argument that limits the response's bytes."""
 
 
 def answer_bytes(action: int, arguments: Sequence[Any]) -> int:
     """The largest response that a consume operation can have."""
-    size: int = arguments[_BYTES_ARGUMENT[action]]
+    size: int = arguments[_BYTES_MAX_POSITIONS[action]]
     return size
 
 
@@ -280,7 +280,7 @@ def _is_trim(trim: Any) -> bool:
     return (trim[0] == TRIM_EVENTS and _are_counts(trim[1])) or (trim[0] == TRIM_BELOW and _is_id(trim[1]))
 
 
-def _is_start(event: Any, read: Any) -> bool:
+def _is_group_start(event: Any, read: Any) -> bool:
     return (event == b"" or _is_id(event)) and type(event) is bytes and type(read) is int and -1 <= read < 1 << 63
 
 
@@ -314,8 +314,10 @@ _STREAM_VALIDATORS: Final[dict[int, Callable[..., bool]]] = {
     STREAM_DELETE: lambda events: _are_ids(events),
     STREAM_REMOVE: lambda: True,
     STREAM_BOUND: lambda events, size, ms, discard: _are_counts(events, size, ms) and _is_flag(discard),
-    GROUP_CREATE: lambda group, event, read, make: _are_names(group) and _is_start(event, read) and _is_flag(make),
-    GROUP_SET_ID: lambda group, event, read: _are_names(group) and _is_start(event, read),
+    GROUP_CREATE: lambda group, event, read, make: (
+        _are_names(group) and _is_group_start(event, read) and _is_flag(make)
+    ),
+    GROUP_SET_ID: lambda group, event, read: _are_names(group) and _is_group_start(event, read),
     GROUP_DESTROY: lambda group: _are_names(group),
     GROUP_ACK: lambda group, events: _are_names(group) and _are_ids(events),
     CONSUMER_CREATE: lambda group, consumer: _are_names(group, consumer),

@@ -199,7 +199,7 @@ def _spans(steps: Sequence[Step]) -> list[_Span]:
             added = [_Span(step[1], successor(step[1]), kind != STEP_GET)]
         spans += added
         together.append(added)
-    ordered = sorted(spans, key=_start)
+    ordered = sorted(spans, key=_span_start)
     # The common case: if no two neighbours overlap, no two spans do.
     if all(before.end is not None and before.end <= after.start for before, after in pairwise(ordered)):
         return spans
@@ -214,5 +214,5 @@ def _spans(steps: Sequence[Step]) -> list[_Span]:
     return spans
 
 
-def _start(span: _Span) -> bytes:
+def _span_start(span: _Span) -> bytes:
     return span.start

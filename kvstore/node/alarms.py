@@ -18,7 +18,7 @@ CLOCK_DRIFT: Final = "clock_drift"
 BACKUP_FAILED: Final = "backup_failed"
 ENCRYPTION_KEYS: Final = "encryption_keys"
 CERTIFICATES: Final = "certificates"
-RUNS_TWICE: Final = "runs_twice"
+DUPLICATE_PROCESS: Final = "runs_twice"
 DATA_NEARLY_FULL: Final = "data_nearly_full"
 DATA_FULL: Final = "data_full"
 CERTIFICATE_EXPIRED: Final = "certificate_expired"
@@ -29,7 +29,7 @@ CODES: Final = (
     BACKUP_FAILED,
     ENCRYPTION_KEYS,
     CERTIFICATES,
-    RUNS_TWICE,
+    DUPLICATE_PROCESS,
     DATA_NEARLY_FULL,
     DATA_FULL,
     CERTIFICATE_EXPIRED,

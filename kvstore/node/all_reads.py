@@ -84,11 +84,11 @@ class AllReads:
             at_revision.setdefault(report.revision, {})[report.voter] = report.digest
             at_index.setdefault(report.applied_index, {})[report.voter] = report.revision
         for revision, digests in at_revision.items():
-            self._check_same(digests, f"revision {revision} of the key {key[:64]!r}")
+            self._check_replicas_agree(digests, f"revision {revision} of the key {key[:64]!r}")
         for index, revisions in at_index.items():
-            self._check_same(revisions, f"log index {index}, under the key {key[:64]!r}")
+            self._check_replicas_agree(revisions, f"log index {index}, under the key {key[:64]!r}")
 
-    def _check_same(self, values: Mapping[str, object], where: str) -> None:
+    def _check_replicas_agree(self, values: Mapping[str, object], where: str) -> None:
         if minority := minority_nodes(values, self._context.engine.name):
             majority_node = next(name for name in values if name not in minority)
             detail = f"{minority[0]} and {majority_node} hold different content at {where}"

@@ -145,7 +145,7 @@ class Calls:
             if callee == peer and not future.done():
                 future.set_exception(PeerGone(peer))
 
-    def leader_is(self, leader: str) -> None:
+    def on_leader_changed(self, leader: str) -> None:
         """Fail the `while_leading` calls to any node other than `leader`."""
         for callee, future, while_leading in list(self._open.values()):
             if while_leading and callee != leader and not future.done():

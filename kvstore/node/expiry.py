@@ -93,7 +93,7 @@ class KeyExpiry:
         self._paused_until = self._context.in_s(pause_s)
         self.check()
 
-    async def log_clock(self, timeout_s: float) -> None:
+    async def persist_clock(self, timeout_s: float) -> None:
         """Before a stop, log the clock if deadlines exist, so that a restart continues from now."""
         if self._wait_ms() is not None:
             with suppress(Expired, KvError, NotProposed):

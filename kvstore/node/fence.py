@@ -16,7 +16,7 @@ import structlog
 from kvstore.errors import NotAVoter
 from kvstore.limits import PEER_SILENCE_S_MAX
 from kvstore.model.primitives import Level
-from kvstore.node.alarms import DIVERGENCE, REMOVED, RUNS_TWICE, Alarm, Alarms
+from kvstore.node.alarms import DIVERGENCE, DUPLICATE_PROCESS, REMOVED, Alarm, Alarms
 
 log = structlog.get_logger()
 
@@ -93,13 +93,13 @@ class Fence:
             before[1].cancel()
         self._duplicates[name] = detail, self._loop.call_later(PEER_SILENCE_S_MAX, self._clear_duplicate, name)
         self._update_reason()
-        self._alarms.set(Alarm(RUNS_TWICE, name, detail))
+        self._alarms.set(Alarm(DUPLICATE_PROCESS, name, detail))
 
     def _clear_duplicate(self, name: str) -> None:
         if (duplicate := self._duplicates.pop(name, None)) is not None:
             duplicate[1].cancel()
             self._update_reason()
-            self._alarms.clear(RUNS_TWICE, name)
+            self._alarms.clear(DUPLICATE_PROCESS, name)
 
     def close(self) -> None:
         """Cancels its timers."""

@@ -68,7 +68,7 @@ class LeaseTimers:
         if at < self._expires_at.get(lease, float("inf")):
             heapq.heappush(self._heap, (at, lease))
         self._expires_at[lease] = at
-        self._arm()
+        self._schedule_timer()
 
     def remaining_s(self, lease: int) -> float:
         """The remaining time of an existing lease."""
@@ -78,12 +78,12 @@ class LeaseTimers:
     def resume(self) -> None:
         """Allow the next call of `on_due`, now that the last batch has been handled."""
         self._paused = False
-        self._arm()
+        self._schedule_timer()
 
     def advance(self, seconds: float) -> None:
         """Count `seconds` as passed."""
         self._stalled_s -= seconds
-        self._arm()
+        self._schedule_timer()
 
     def close(self) -> None:
         """Cancel the timer."""
@@ -110,7 +110,7 @@ class LeaseTimers:
             heapq.heappush(self._heap, (at, lease))
             if ttl_ms > limits.LONG_LEASE_MS and machine.deadlines.leases.get(lease) is None:
                 self.without_checkpoint.append(lease)
-        self._arm()
+        self._schedule_timer()
 
     async def _load(self, leases: list[int]) -> None:
         async for part in slices.split(leases):
@@ -129,7 +129,7 @@ class LeaseTimers:
             self._armed_at = self._timer_at = now
         return now - self._stalled_s
 
-    def _arm(self) -> None:
+    def _schedule_timer(self) -> None:
         if not self._expires_at:
             return
         now, wait_s = self._now(), limits.LEASE_CHECK_S
@@ -152,7 +152,7 @@ class LeaseTimers:
         if not self._paused and (due := self._take_due(now)):
             self._paused = True
             self._on_due(due)
-        self._arm()
+        self._schedule_timer()
 
     def _take_due(self, now: float) -> list[int]:
         leases, heap = self._state.machine.leases, self._heap

@@ -189,7 +189,7 @@ class LeaseKeeper:
         """Restart the timers for a new leadership, or stop them. Called during a step of the engine."""
         self.close()
         if self._engine.leads:
-            self._leader_task = self._context.loop.create_task(self._lead())
+            self._leader_task = self._context.loop.create_task(self._run_as_leader())
 
     def on_applied(self) -> None:
         """Start the timers of new leases."""
@@ -215,7 +215,7 @@ class LeaseKeeper:
             self._leader_task.cancel()
         self._timers = self._leader_task = None
 
-    async def _lead(self) -> None:
+    async def _run_as_leader(self) -> None:
         """Start the timers, then checkpoint long leases that lack one, until leadership changes (LK2, LK5)."""
         term = self._engine.status().term
         while self._timers is None:

@@ -310,7 +310,7 @@ class Node(AppliedState):
         self._disk_recovery.start()
 
     @property
-    def waits_to_join(self) -> bool:
+    def is_waiting_to_join(self) -> bool:
         """Whether this node has not yet received any of the log of the cluster that it joins."""
         return self.engine.configuration.index == 0
 
@@ -327,7 +327,7 @@ class Node(AppliedState):
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before a stop, transfer leadership if this node leads and another voter can take over within `timeout_s`."""
-        await self.expiry.log_clock(timeout_s / 4)
+        await self.expiry.persist_clock(timeout_s / 4)
         if not self.engine.leads:
             return
         future: asyncio.Future[KvError | None] = self._loop.create_future()
@@ -458,7 +458,7 @@ class Node(AppliedState):
             if own is not None and not own.identity:
                 return "the leader has not registered this node's data directory yet"
             return None if self._catch_up.complete else self._catch_up.progress
-        if self.waits_to_join:
+        if self.is_waiting_to_join:
             return self.join_instructions
         if waits_for := self.engine.waits_for:
             return f"the first election of a new cluster waits for {', '.join(waits_for)}"
@@ -540,7 +540,7 @@ class Node(AppliedState):
         if origin is not None and origin.node == self.name:
             self._hints.due = True
             if self.machine.mark(self.name) == (0, 0):
-                self._hints.forgotten()
+                self._hints.on_origin_forgotten()
         return results
 
     def _set_machine(self, machine: Machine) -> None:
@@ -573,12 +573,12 @@ class Node(AppliedState):
             self._revision_waits.reached(self.machine.revision)
         if self._bytes_applied >= self._compaction_step_bytes:
             self._bytes_applied = 0
-            self.compaction.consider(self.machine)
+            self.compaction.snapshot_if_log_grew(self.machine)
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
         """The entries to append next."""
         if self._log_clock.holding:
-            return self._log_clock.take_step()
+            return self._log_clock.take_clock_step()
         return self._proposals.take(full=full, quota=self.quota)
 
     def load_snapshot(self, frames: Generator[bytes, None, None]) -> MachineLoad:
@@ -614,7 +614,7 @@ class Node(AppliedState):
         self.expiry.check()
         self._leaders.on_change()
         if status.leader is not None:
-            self._calls.leader_is(status.leader)
+            self._calls.on_leader_changed(status.leader)
         for subscriber in self._subscribers:
             subscriber.on_consensus_changed()
 

@@ -20,7 +20,7 @@ def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
     return (*_ALWAYS_PROTECTED, *filter(None, (marker.removeprefix(PROTECTED_PREFIXES) for marker in markers)))
 
 
-def is_held(machine: Machine, key: bytes) -> bool:
+def has_client_lease(machine: Machine, key: bytes) -> bool:
     """Whether `key` is attached to a lease that a client has granted for itself, as those of locks and elections are.
 
     Before feature level 8, Redis keys got such leases too. So a long lease from then with one key does not count.

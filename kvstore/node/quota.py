@@ -39,7 +39,7 @@ from kvstore.model.operations import frees_room, op_bytes
 from kvstore.model.settings import database_bytes_max
 from kvstore.model.transactions import STEP_GET, STEP_RANGE
 from kvstore.node.alarms import DATA_FULL, DATA_NEARLY_FULL, Alarm, Alarms
-from kvstore.node.protection import is_held, protected_prefixes
+from kvstore.node.protection import has_client_lease, protected_prefixes
 from kvstore.state.databases import database_of
 from kvstore.state.machine import MachineOwner
 from kvstore.state.records import KEY_OVERHEAD_BYTES
@@ -52,8 +52,8 @@ _BOOKKEEPING_STEPS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, ste
 
 _WHOLE_STORE: Final = 0
 """The scope of the bound on the whole store; other scopes are database numbers."""
-_LOCKS: Final = "locks"
-_CONSUMERS: Final = "consumers"
+_LOCKS_RESERVE: Final = "locks"
+_CONSUMERS_RESERVE: Final = "consumers"
 
 
 class _Reserve:
@@ -120,9 +120,9 @@ class Quota:
             op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_bookkeeping(*each) for each in additions)
         )
         if is_bookkeeping or (pops and all(step[0] in _POP_STEPS | _BOOKKEEPING_STEPS for _, step in additions)):
-            purpose = _CONSUMERS
+            purpose = _CONSUMERS_RESERVE
         elif all(self._is_lock_or_protected(op, *each) for each in additions):
-            purpose = _LOCKS
+            purpose = _LOCKS_RESERVE
         else:
             return self._error(scopes[0])
         for scope in scopes:
@@ -148,7 +148,7 @@ class Quota:
             conditional = part[0] == steps.PUT and part[3] > 0 and any(guard[0] == name for guard in op[1])
             return part[0] == steps.EXPIRE or (conditional and len(part[2]) <= limits.REDIS_LOCK_VALUE_BYTES_MAX)
         lease = part[4] if part[0] == OP_PUT_LEASED else part[3] if part[0] == OP_PUT and part is not op else 0
-        is_leased = lease > 0 or (lease == KEEP_LEASE and is_held(self._state.machine, name))
+        is_leased = lease > 0 or (lease == KEEP_LEASE and has_client_lease(self._state.machine, name))
         return is_leased and len(part[2]) <= limits.LOCK_VALUE_BYTES_MAX
 
     def _error(self, scope: int, more: str = "") -> KvError:

@@ -225,10 +225,10 @@ class Reads:
         else:
             if (refused := self._status.refusal(level, read=True)) is not None:
                 raise refused
-            await self._wait_counted(level, self._until_fresh(level, at, staleness_s_max))
+            await self._wait_within_read_limit(level, self._until_fresh(level, at, staleness_s_max))
         if min_revision is not None and min_revision > self._state.machine.revision:
             reached = self._revisions.catch_up(self._context.deadlines, min_revision, self._state.machine.revision, at)
-            await self._wait_counted(level, reached)
+            await self._wait_within_read_limit(level, reached)
 
     async def catch_up(self, at: float) -> None:
         """Returns once everything acknowledged before this call has been applied."""
@@ -243,7 +243,7 @@ class Reads:
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
-            await self._wait_counted(level, self._all_reads.check(query.key, at))
+            await self._wait_within_read_limit(level, self._all_reads.check(query.key, at))
             await self.fresh(Level.ONE, at, query.min_revision)
         return await execute(query, lambda: self._query_state(level), at)
 
@@ -275,7 +275,7 @@ class Reads:
     def _overloaded_error(self, level: Level) -> Overloaded:
         return Overloaded(f"{self.open} reads are waiting already", read=True, level=level, retry_after_s=1.0)
 
-    async def _wait_counted(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
+    async def _wait_within_read_limit(self, level: Level, wait: Coroutine[Any, Any, None]) -> None:
         if self.open >= limits.READS_PENDING_MAX:
             wait.close()
             raise self._overloaded_error(level)

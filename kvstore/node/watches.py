@@ -36,14 +36,14 @@ from kvstore.util.memory_budget import Account, MemoryBudget
 
 # Costs in items of `kvstore.util.slices`: running a reader up to its next wait, offering it changes, making an event,
 # and encoding one.
-_READER_ITEMS: Final = 16
-_OFFER_ITEMS: Final = 2
+_READER_COST_ITEMS: Final = 16
+_OFFER_COST_ITEMS: Final = 2
 _EVENT_ITEMS: Final = 2
 ENCODING_ITEMS: Final = 2
 # The number of dictionary lookups or comparisons that cost one item.
 _LOOKUPS_PER_ITEM: Final = 8
 # The changes that a step of the scan reads for each watch, beyond `WATCH_SLICE_CHANGES_MAX`.
-_STEP_PER_WATCH: Final = 8
+_SCANNED_CHANGES_PER_WATCH: Final = 8
 _GATHER_TURNS_MAX: Final = 512
 
 _Range = tuple[bytes, bytes | None]
@@ -130,7 +130,7 @@ class _Reader:
     def wake(self) -> None:
         if not self._woken:
             self._woken = True
-            slices.call(self._resume, _READER_ITEMS)
+            slices.call(self._resume, _READER_COST_ITEMS)
 
     def _resume(self) -> None:
         if not self.future.done():
@@ -151,7 +151,7 @@ class Watch:
         self.revision = start - 1
         """All changes up to this revision have been delivered."""
         self.position = start - 1
-        """All changes up to this revision have been queued. Not updated while the watch is synced: see `offered`."""
+        """All changes up to this revision have been queued. Stale while the watch is synced: see `offered_revision`."""
         self.state: Literal["synced", "unsynced", "paused"] = "paused"
         self.overflowed = False
         """Whether its queue has been full since it was last synced."""
@@ -185,7 +185,7 @@ class Watch:
         if self.progress_due:
             self._progress_at = None
             self._watches.awaiting_progress.pop(self, None)
-        self.revision = max(self.revision, self.offered)
+        self.revision = max(self.revision, self.offered_revision)
         return []
 
     def wake(self) -> None:
@@ -234,19 +234,19 @@ class Watch:
     # -- called by Watches
 
     @property
-    def offered(self) -> int:
+    def offered_revision(self) -> int:
         """All changes up to this revision have been queued or delivered."""
         return max(self.position, self._watches.dispatched) if self.state == "synced" else self.position
 
     @property
     def progress_due(self) -> bool:
         """Whether it has reached the revision of a progress request."""
-        return self._progress_at is not None and self.offered >= self._progress_at
+        return self._progress_at is not None and self.offered_revision >= self._progress_at
 
     @property
     def queued(self) -> tuple[int, int]:
         """The number of queued changes, and the revision up to which the reader has received all changes."""
-        return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered
+        return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered_revision
 
     def offer(self, batch: Batch) -> None:
         """Queue the events above `position`. If they do not all fit, the watch is paused before the first revision that
@@ -322,7 +322,7 @@ class _WatchIndex:
     async def dispatch(self, changes: Sequence[RawChange], eligible: Container[Watch]) -> None:
         """Offer `changes`, which are whole revisions, to the matching watches that are in `eligible`."""
         events = _LazyEvents(changes)
-        for target, positions in (await self._match(changes)).items():
+        for target, positions in (await self._positions_by_target(changes)).items():
             by_key: list[int] = []
             for within, same in list(self._targets.get(target, {}).items()):
                 selected = positions
@@ -330,12 +330,12 @@ class _WatchIndex:
                     by_key = by_key or sorted(positions, key=events.key_at)
                     selected = events.within(by_key, within)
                 watches = [watch for watch in same if watch in eligible] if selected else []
-                offers = min(_OFFER_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # those of the first slice
+                offers = min(_OFFER_COST_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # those of the first slice
                 await slices.take(1 + offers + (len(same) + len(selected)) // _LOOKUPS_PER_ITEM)
                 if watches:
                     await _offer(Batch(await events.at(selected)), watches, eligible)
 
-    async def _match(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
+    async def _positions_by_target(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
         """For each watched key and prefix, the positions of its changes."""
         matched: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
         targets, lengths = self._targets, self._prefix_lengths
@@ -380,7 +380,7 @@ class _LazyEvents(dict[int, Event]):
 
 
 async def _offer(batch: Batch, watches: list[Watch], eligible: Container[Watch]) -> None:
-    weight = _OFFER_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
+    weight = _OFFER_COST_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
     at_once = max(1, limits.SLICE_ITEMS_MAX // weight)
     for first in range(0, len(watches), at_once):
         if first:
@@ -448,7 +448,7 @@ class Watches:
     def on_applied(self) -> None:
         """Capture the changes that were applied since the last call, and have them dispatched."""
         if self.active and self._captured < self.state.machine.revision:
-            self._capture()
+            self._copy_changes_to_backlog()
             self._start()
 
     def close(self) -> None:
@@ -466,7 +466,7 @@ class Watches:
     def register(self, watch: Watch) -> None:
         """Activate a paused watch: as synced if it is current, otherwise as unsynced."""
         if not self.active:
-            self._skip_to_present()
+            self._skip_to_current_revision()
         self.active += 1
         self._insert(watch)
 
@@ -497,7 +497,7 @@ class Watches:
     def _remove(self, watch: Watch) -> None:
         (self._synced if watch.state == "synced" else self._unsynced).remove(watch)
         self._scanning.pop(watch, None)
-        watch.position, watch.state = watch.offered, "paused"
+        watch.position, watch.state = watch.offered_revision, "paused"
 
     # -- dispatching
 
@@ -516,10 +516,10 @@ class Watches:
         finally:
             self._task, self._scanned = None, limits.REVISION_MAX
 
-    def _skip_to_present(self) -> None:
+    def _skip_to_current_revision(self) -> None:
         self.dispatched = self._dispatching = self._captured = self.state.machine.revision
 
-    def _capture(self) -> None:
+    def _copy_changes_to_backlog(self) -> None:
         """Copy new changes to the backlog. Those that do not fit are captured later, if the history still has them."""
         machine, room = self.state.machine, limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured >= machine.compacted:
@@ -528,13 +528,13 @@ class Watches:
             self._captured = changes[-1][0] if len(changes) >= room else machine.revision
 
     async def _dispatch_backlog(self) -> None:
-        self._capture()
+        self._copy_changes_to_backlog()
         if not self._backlog and self._captured < self.state.machine.compacted:
             # A snapshot or a compaction has removed changes. The scan ends the watches that needed them.
             synced = list(self._synced.watches)
             for watch in synced:
                 self._remove(watch)
-            self._skip_to_present()
+            self._skip_to_current_revision()
             for watch in synced:
                 self._insert(watch)
         changes, self._backlog = self._backlog, []
@@ -560,7 +560,9 @@ class Watches:
             await self._end_compacted([watch for watch in ahead if watch.position < machine.compacted])
             return
         # A step costs something for each watch, so more of them take longer steps.
-        step = min(limits.WATCH_SLICE_CHANGES_MAX + _STEP_PER_WATCH * len(ahead), limits.WATCH_BACKLOG_CHANGES_MAX)
+        step = min(
+            limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(ahead), limits.WATCH_BACKLOG_CHANGES_MAX
+        )
         changes = machine.changes(begin, step)
         end = self._scanned = changes[-1][0] if len(changes) >= step else machine.revision
         self._scanning = {watch: None for watch in ahead if watch.position <= end}
@@ -586,7 +588,7 @@ class Watches:
         self._scanned = 0
 
     async def _end_compacted(self, watches: list[Watch]) -> None:
-        async for part in slices.split(watches, weight=_OFFER_ITEMS):
+        async for part in slices.split(watches, weight=_OFFER_COST_ITEMS):
             for watch in part:
                 if watch.overflowed:
                     watch.end(WatchEnd("lagged", watch.position + 1))

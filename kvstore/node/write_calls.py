@@ -9,7 +9,7 @@ from kvstore.errors import (
     from_problem,
 )
 from kvstore.model.commands import Op
-from kvstore.model.operations import LEADER_ONLY, is_well_formed, within_limits
+from kvstore.model.operations import LEADER_ONLY_KINDS, is_well_formed, within_limits
 from kvstore.model.primitives import Level
 from kvstore.model.results import (
     OpResult,
@@ -78,7 +78,7 @@ def parse_writes_call(body: list[Any]) -> tuple[list[Op], Level, int]:
 def forwarded_op(fields: list[Any]) -> Op:
     """An operation that a peer forwarded. Raises BadRequest for anything malformed."""
     op: Op = _as_tuples(fields)
-    if not is_well_formed(op) or op[0] in LEADER_ONLY or not within_limits(op):
+    if not is_well_formed(op) or op[0] in LEADER_ONLY_KINDS or not within_limits(op):
         raise BadRequest("a forwarded write is malformed or out of bounds")
     return op
 

@@ -34,7 +34,7 @@ class Appender:
         """Append the waiting proposals. False if this node is full but a majority is not, so another should lead."""
         context = self._context
         if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):
-            context.check_room()
+            context.update_free_space_flags()
         full = lead.storage_full
         if context.full and not full:
             return False

@@ -117,7 +117,7 @@ class Context:
                 )
             self.transport.send(peer, message)
 
-    def acknowledge_synced(self) -> None:
+    def acknowledge_synced_entries(self) -> None:
         """After a background sync, repeat the last reply if it could acknowledge only part of its entries."""
         if self._partial_reply is not None:
             self.held.append(self._partial_reply)
@@ -127,7 +127,7 @@ class Context:
         """Discard the held messages, because the fsync that they depend on has failed."""
         self.held.clear()
 
-    def check_room(self) -> None:
+    def update_free_space_flags(self) -> None:
         """Update `full` and `reserve_used`: whether a burst fails to fit without, and with, the reserve."""
         if self.journal.fits_current_segment(self.burst_bytes):
             self.full = self.reserve_used = False

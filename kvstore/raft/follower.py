@@ -243,7 +243,7 @@ class Follower:
             context.full = context.reserve_used = False
             return True
         fits = not entries or journal.room(size)
-        context.check_room()
+        context.update_free_space_flags()
         context.full = context.full or not fits
         if fits or not reserve:
             return fits

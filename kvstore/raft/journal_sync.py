@@ -78,7 +78,7 @@ class JournalSync:
     def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None
         self._measure(began)
-        self._context.acknowledge_synced()
+        self._context.acknowledge_synced_entries()
         self._synced()
 
     def _measure(self, began: float) -> None:

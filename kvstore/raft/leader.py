@@ -175,12 +175,12 @@ class Leadership:
         core, log = self._context.core, self._context.journal.entries
         if not rules.may_read(rules.term_at(log, core.commit_index), self.term):
             return float("-inf")
-        return self._majority_s(map(_confirmed_s, self._voters))
+        return self._majority_contact_time_s(map(_confirmed_s, self._voters))
 
-    def _majority_s(self, others_s: Iterable[float]) -> float:
+    def _majority_contact_time_s(self, others_s: Iterable[float]) -> float:
         """The latest time by which a majority was in contact: the others at `others_s`, this node now."""
         times_s = [self._context.now_s, *others_s] if self._is_voter else [*others_s]
-        return rules.majority_time(times_s, self._voters_total)
+        return rules.majority_confirmation_time(times_s, self._voters_total)
 
     def has_majority(self) -> bool:
         """Check-quorum (R10): whether a majority has been in contact within an election timeout.
@@ -192,7 +192,9 @@ class Leadership:
         if (late_s := context.now_s - self.heartbeat_at) > context.settings.heartbeat_s:
             for _, progress in self._followers:
                 progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
-        self._majority_until_s = self._majority_s(map(_silent_since_s, self._voters)) + context.election_s_min
+        self._majority_until_s = (
+            self._majority_contact_time_s(map(_silent_since_s, self._voters)) + context.election_s_min
+        )
         return self._context.now_s < self._majority_until_s
 
     @property
@@ -217,7 +219,7 @@ class Leadership:
 
     # -- followers that catch up
 
-    def needed_index(self, bytes_max: int) -> int | None:
+    def oldest_index_followers_need(self, bytes_max: int) -> int | None:
         """The lowest index after which a live follower still needs the log; None if no follower does.
 
         Followers that need more than `bytes_max` of log are ignored. A follower is silent while it loads a snapshot, so
@@ -544,7 +546,7 @@ class Leadership:
         return sorted(late)
 
     @property
-    def wants_commit_durable(self) -> bool:
+    def must_sync_commit_index(self) -> bool:
         """Whether this leader itself must make its commit index durable now."""
         return any(index > self._context.journal.durable_commit for index, _ in self.level_all_waiters)
 

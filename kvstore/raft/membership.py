@@ -99,7 +99,7 @@ def with_learner(present: Configuration, name: str, peer: str) -> tuple[Member, 
     return tuple(sorted([*present.members, Member(name, peer, "", False, "")]))
 
 
-def with_promoted(present: Configuration, name: str) -> tuple[Member, ...]:
+def with_promoted_learner(present: Configuration, name: str) -> tuple[Member, ...]:
     """The members, with `name` promoted to voter."""
     return tuple(member._replace(voter=True) if member.name == name else member for member in present.members)
 
@@ -149,11 +149,11 @@ class ActiveConfiguration:
 
     def recompute(self) -> None:
         """Recompute the configuration from the log, after one was appended or truncated (M1)."""
-        self.adopt(latest_configuration(self._context.journal.entries, self._below_log()))
+        self.adopt(latest_configuration(self._context.journal.entries, self._configuration_before_log()))
 
     def at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
-        return latest_configuration(self._context.journal.entries, self._below_log(), index)
+        return latest_configuration(self._context.journal.entries, self._configuration_before_log(), index)
 
     def change(
         self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalDone, *, leads: bool
@@ -173,6 +173,6 @@ class ActiveConfiguration:
         self.adopt(configuration)
         return None
 
-    def _below_log(self) -> Configuration:
+    def _configuration_before_log(self) -> Configuration:
         info = self._context.snapshots.latest()
         return self._initial if info is None else info.configuration

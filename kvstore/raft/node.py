@@ -657,7 +657,7 @@ class RaftNode:
 
     def _sync(self) -> None:
         lead = self.leadership
-        commit_too = self._follower.sync_commit or (lead is not None and lead.wants_commit_durable)
+        commit_too = self._follower.sync_commit or (lead is not None and lead.must_sync_commit_index)
         self._follower.sync_commit = False
         self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
 
@@ -734,7 +734,7 @@ class RaftNode:
         covered = min(info.index, self._core.applied_index)
         if self.leadership is not None and not self._context.full:
             bytes_max = info.size + limits.CATCH_UP_LOG_SNAPSHOT_INTERVALS * self._settings.snapshot_log_bytes
-            if (needed := self.leadership.needed_index(bytes_max)) is not None:
+            if (needed := self.leadership.oldest_index_followers_need(bytes_max)) is not None:
                 keep_bytes = max(keep_bytes, journal.bytes_since(needed) - journal.bytes_since(covered))
         try:
             journal.compact(covered, keep_bytes)

@@ -162,7 +162,7 @@ def is_majority(names: Collection[str], voters: Collection[str]) -> bool:
     return 2 * len(set(names) & set(voters)) > len(voters)
 
 
-def majority_time(confirmed_s: Sequence[float], voters: int) -> float:
+def majority_confirmation_time(confirmed_s: Sequence[float], voters: int) -> float:
     """The latest time at or after which a majority of `voters` confirmed, given each one's last confirmation."""
     latest = sorted(confirmed_s, reverse=True)
     needed = voters // 2 + 1

@@ -53,11 +53,11 @@ class StepTimer:
             self._step()
         elif late_s > heartbeat_s:
             # The leader may have stalled too, for example on the same host, and needs a moment to send again.
-            self._timer = self._loop.call_later(2 * heartbeat_s, self._read_input)
+            self._timer = self._loop.call_later(2 * heartbeat_s, self._step_after_socket_poll)
         else:
-            self._read_input()
+            self._step_after_socket_poll()
 
-    def _read_input(self) -> None:
+    def _step_after_socket_poll(self) -> None:
         """Step two turns of the event loop from now: between them it polls the sockets."""
         self._timer = None
         began_s = self._clock.monotonic()

@@ -158,7 +158,11 @@ class Store:
         """
         view = await self._read(permissions.known, self._node.cluster)
         authenticator = self._authenticator
-        if self.caller is None or not authenticator.enabled or permissions.sees_all(authenticator.rights(self.caller)):
+        if (
+            self.caller is None
+            or not authenticator.enabled
+            or permissions.may_read_everything(authenticator.rights(self.caller))
+        ):
             return view
         members = [member._replace(digest=None) for member in view.members]
         # The detail of this alarm may name a key.

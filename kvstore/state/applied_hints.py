@@ -109,7 +109,7 @@ class _OriginState:
 
 # A node starts a new epoch at each start and drains them in order. One that restarts repeatedly while isolated hands
 # off many at once, before their clients can fetch the receipts.
-_EPOCHS_KEPT: Final = 1_024
+_HINT_EPOCHS_KEPT: Final = 1_024
 
 
 class AppliedHints:
@@ -160,7 +160,7 @@ class AppliedHints:
         known.drop(origin.epoch)
         known.epoch, known.mark = origin.epoch, 0
         known.runs[origin.epoch] = _ResultRuns()
-        while len(known.runs) > _EPOCHS_KEPT:
+        while len(known.runs) > _HINT_EPOCHS_KEPT:
             known.drop(next(iter(known.runs)))
         return known
 

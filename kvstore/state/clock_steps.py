@@ -5,7 +5,7 @@ the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvsto
 
 CS1. Log time is that entry's stamp from then on, also if it lies before the last one. The feature level rises to 7.
 CS2. Idempotency keys and sessions keep their age.
-CS3. For `AGES_PAUSED_MS` no event is dropped for its age: clocks that were set wrongly can be corrected meanwhile.
+CS3. For `AGE_TRIM_PAUSE_MS` no event is dropped for its age: clocks that were set wrongly can be corrected meanwhile.
 CS4. After a step back, earlier writes count as made no later than the new time: in comparisons with writes at level
      ONE, for reads of the past, and for the idle time of pending events. Records keep the stamps that they have.
 """
@@ -16,7 +16,7 @@ from typing import Any, Final
 from kvstore.state.digest import RawStamp
 
 # Both decide what applying does, so they are part of the format.
-AGES_PAUSED_MS: Final = 600_000
+AGE_TRIM_PAUSE_MS: Final = 600_000
 _STEPS_BACK_KEPT: Final = 64
 
 
@@ -31,7 +31,7 @@ class ClockSteps:
 
     def add(self, revision: int, from_ms: int, to_ms: int) -> None:
         """Record a step that was made at `revision`."""
-        self.ages_from_ms = to_ms + AGES_PAUSED_MS
+        self.ages_from_ms = to_ms + AGE_TRIM_PAUSE_MS
         if to_ms <= from_ms:
             earlier = [step for step in self.back if step[1] < to_ms]
             self.back = [*earlier, (revision, to_ms)][-_STEPS_BACK_KEPT:]

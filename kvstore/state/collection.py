@@ -20,7 +20,7 @@ from zlib import crc32
 
 from kvstore.model.steps import HASH, LIST, SET, SORTED_SET
 from kvstore.state.ranking import Ranking
-from kvstore.state.scan_index import UNINDEXED_MAX, ScanIndex
+from kvstore.state.scan_index import UNINDEXED_MEMBERS_MAX, ScanIndex
 
 _pack_score: Final = Struct("<d").pack
 _new_hash: Final = blake2b(digest_size=8).copy  # faster than the constructor
@@ -50,7 +50,7 @@ def _neighbour_hash(left: bytes, right: bytes) -> int:
     return _hash(left[:_HASHED_PREFIX_BYTES], right[:_HASHED_PREFIX_BYTES])
 
 
-def _checksum_share(left: bytes | None, element: bytes, right: bytes | None) -> int:
+def _element_checksum(left: bytes | None, element: bytes, right: bytes | None) -> int:
     """The amount that `element` adds to a list's checksum between these neighbours."""
     share = _hash(b"", element) if len(element) > _HASHED_PREFIX_BYTES else 0
     if left is not None:
@@ -60,7 +60,7 @@ def _checksum_share(left: bytes | None, element: bytes, right: bytes | None) -> 
     return share
 
 
-def _end_checksum_share(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
+def _end_elements_checksum(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
     """The amount that `elements`, in list order, add to a list's checksum at one end, next to `neighbour`."""
     long = [element for element in elements if len(element) > _HASHED_PREFIX_BYTES]
     beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long else list(elements)
@@ -155,7 +155,7 @@ class List(Collection):
 
     def push(self, elements: Sequence[bytes], *, left: bool) -> None:
         """Add elements at one end, one after the other."""
-        self._count_end(elements[::-1] if left else elements, 1, left=left)
+        self._account_for_end_elements(elements[::-1] if left else elements, 1, left=left)
         (self.elements.extendleft if left else self.elements.extend)(elements)
 
     def pop(self, count: int, *, left: bool) -> list[bytes]:
@@ -165,25 +165,25 @@ class List(Collection):
         removed = self.slice(positions)
         for position in reversed(positions):
             del self.elements[0 if left else position]
-        self._count_end(removed, -1, left=left)
+        self._account_for_end_elements(removed, -1, left=left)
         return removed if left else removed[::-1]
 
-    def _count_end(self, elements: Sequence[bytes], sign: int, *, left: bool) -> None:
+    def _account_for_end_elements(self, elements: Sequence[bytes], sign: int, *, left: bool) -> None:
         """Add (`sign` 1) or subtract (-1) the checksum and size of `elements`, which lie just beyond one end."""
         neighbour = self.elements[0 if left else -1] if self.elements else None
-        self.checksum += sign * _end_checksum_share(neighbour, elements, left=left)
+        self.checksum += sign * _end_elements_checksum(neighbour, elements, left=left)
         self.size += sign * (sum(map(len, elements)) + self._OVERHEAD_BYTES * len(elements))
 
     def insert(self, position: int, element: bytes) -> None:
         """Add an element in front of `position`."""
         self.elements.insert(position, element)
-        self.checksum += self._share_at(position)
+        self.checksum += self._checksum_at(position)
         self.size += len(element) + self._OVERHEAD_BYTES
 
     def delete(self, position: int) -> bytes:
         """Remove the element at `position`."""
         element = self.elements[position]
-        self.checksum -= self._share_at(position)
+        self.checksum -= self._checksum_at(position)
         self.size -= len(element) + self._OVERHEAD_BYTES
         del self.elements[position]
         return element
@@ -217,17 +217,17 @@ class List(Collection):
         for position in positions:
             kept.extend(old[start:position])
             start = position + 1
-            self.checksum -= _checksum_share(
+            self.checksum -= _element_checksum(
                 kept[-1] if kept else None, old[position], old[start] if start < len(old) else None
             )
             self.size -= len(old[position]) + self._OVERHEAD_BYTES
         kept.extend(old[start:])
         self.elements = kept
 
-    def _share_at(self, position: int) -> int:
+    def _checksum_at(self, position: int) -> int:
         elements = self.elements
         left = elements[position - 1] if position else None
-        return _checksum_share(
+        return _element_checksum(
             left, elements[position], elements[position + 1] if position + 1 < len(elements) else None
         )
 
@@ -256,12 +256,12 @@ class Scannable(Collection):
 
     def scan(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
         """(next cursor, about `count` members from `cursor` on). A small collection is one page, as in Redis."""
-        if self._index is None or len(self) <= UNINDEXED_MAX:
+        if self._index is None or len(self) <= UNINDEXED_MEMBERS_MAX:
             return 0, [member for member in self.members() if crc32(member) >= cursor]
         return self._index.page(cursor, count)
 
     def _on_added(self, members: Sequence[bytes]) -> None:
-        if len(self) > UNINDEXED_MAX and (self._index is None or 2 * len(members) > len(self)):
+        if len(self) > UNINDEXED_MEMBERS_MAX and (self._index is None or 2 * len(members) > len(self)):
             self._index = ScanIndex(self.members())
         elif self._index is not None:
             for member in members:

@@ -23,7 +23,7 @@ from kvstore.state.collection import TYPES, Collection
 from kvstore.state.databases import DatabaseSizes
 from kvstore.state.deadline_index import DeadlineIndex
 from kvstore.state.digest import DIGEST_MASK
-from kvstore.state.keyspace import Keyspace, Walk
+from kvstore.state.keyspace import FrozenIteration, Keyspace
 from kvstore.state.leases import Leases
 
 # Part of the format: it decides whether a guard holds.
@@ -32,7 +32,7 @@ _DELETED_NAMES_MAX: Final = 16_384
 _NAME_OVERHEAD_BYTES: Final = 600
 _ROW_PARTS_MAX: Final = 100
 _ROW_BYTES: Final = 256 << 10
-_WALK_CHUNK_NAMES: Final = 100
+_SNAPSHOT_CHUNK_NAMES: Final = 100
 
 # Kinds of snapshot rows.
 _COLLECTION: Final = 0
@@ -106,7 +106,7 @@ class Collections:
 
     def writable(self, collection: Collection, name: bytes) -> Collection:
         """`collection`, or its replacement by a copy while a snapshot is reading it. Call `store` after changing it."""
-        if self._table.walked and collection.generation != self._generation:
+        if self._table.has_open_iteration and collection.generation != self._generation:
             collection = collection.copy()
             collection.generation = self._generation
             self._table.put(name, collection)
@@ -250,10 +250,10 @@ class Collections:
         counts = [len(self), len(self._deleted), len(self.handouts), len(self._stream_leases)]
         return [self.version, self.floor, *counts]
 
-    def rows(self) -> tuple[Walk[Collection], Iterator[tuple[Any, ...]]]:
+    def rows(self) -> tuple[FrozenIteration[Collection], Iterator[tuple[Any, ...]]]:
         """Snapshot rows of the present state, and the walk that the caller has to close."""
         self._generation += 1
-        walk = self._table.walk()
+        walk = self._table.iterate_frozen()
         return walk, _rows(walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy())
 
     def loader(self) -> tuple[Callable[[Any], None], Callable[[], None]]:
@@ -265,13 +265,13 @@ class Collections:
 
 
 def _rows(
-    walk: Walk[Collection],
+    walk: FrozenIteration[Collection],
     deleted: list[tuple[bytes, int]],
     handouts: list[tuple[int, Handout]],
     stream_leases: dict[bytes, int],
 ) -> Iterator[tuple[Any, ...]]:
     while not walk.done:
-        for name, collection in walk.chunk(_WALK_CHUNK_NAMES, _WALK_CHUNK_NAMES, lambda _name, _collection: 1):
+        for name, collection in walk.chunk(_SNAPSHOT_CHUNK_NAMES, _SNAPSHOT_CHUNK_NAMES, lambda _name, _collection: 1):
             yield (_COLLECTION, name, collection.kind, collection.changed, collection.lease)
             yield from _element_rows(collection)
     walk.close()

@@ -27,7 +27,7 @@ from kvstore.state.keyspace import Keyspace
 from kvstore.state.leases import Leases
 from kvstore.state.records import PackedRecord, RawTombstone
 from kvstore.state.sessions import Sessions
-from kvstore.state.streams import Moment, Streams
+from kvstore.state.streams import StreamContext, Streams
 
 _DEFAULT_HISTORY_BYTES: Final = default_settings()[HISTORY_BYTES_MAX]
 
@@ -107,7 +107,7 @@ class Contents:
         self.idempotency_keys.shift(to_ms - from_ms)
         if to_ms <= from_ms:
             self.stamp_floor = self.clock_steps.effective(self.stamp_floor, self.revision)
-            self.streams.step_back(to_ms)
+            self.streams.cap_times_at(to_ms)
         self.settings[FEATURE_LEVEL] = max(self.settings.get(FEATURE_LEVEL, 1), CLOCK_STEPS)
         self.last_stamp, self.expires_ms = stamp, 0
 
@@ -118,9 +118,9 @@ class Contents:
             self.deadlines.first_lease = self.leases.next_id
         self.deadlines.advance(reading, term, self.last_stamp[0], self.settings[CLOCK_DRIFT_MS_MAX])
 
-    def moment(self, now_ms: int) -> Moment:
+    def moment(self, now_ms: int) -> StreamContext:
         """The context for stream operations at log time `now_ms`."""
-        return Moment(now_ms, self.revision, self.settings)
+        return StreamContext(now_ms, self.revision, self.settings)
 
     def data_bytes(self) -> int:
         """An estimate of the memory that stored data takes; each kind of data keeps its own running count.

@@ -5,12 +5,12 @@ from typing import Final
 from kvstore import limits
 from kvstore.model.primitives import DATABASE_PREFIXES
 
-_NUMBERS: Final = {prefix: number for number, prefix in enumerate(DATABASE_PREFIXES, 1)}
+_DATABASE_BY_PREFIX: Final = {prefix: number for number, prefix in enumerate(DATABASE_PREFIXES, 1)}
 
 
 def database_of(name: bytes) -> int:
     """The database that `name` belongs to."""
-    return _NUMBERS.get(name[: name.find(b":", 7, 9) + 1], 0) if name[:4] == b"__db" else 0
+    return _DATABASE_BY_PREFIX.get(name[: name.find(b":", 7, 9) + 1], 0) if name[:4] == b"__db" else 0
 
 
 class DatabaseSizes:

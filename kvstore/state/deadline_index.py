@@ -16,7 +16,7 @@ N = TypeVar("N", bytes, int)
 
 DEADLINE_BITS: Final = 60
 """The width of a stored deadline. Python would take 16 more bytes for a larger integer."""
-COUNTED_SHIFT: Final = 56
+DATABASE_SHIFT: Final = 56
 
 _CHUNK_ENTRIES_MAX: Final = 1_024
 
@@ -36,7 +36,7 @@ class DeadlineIndex(Generic[N]):
         self._chunks: list[tuple[array[int], list[N]]] = []
         self._last: list[tuple[int, N]] = []  # the last entry of each chunk
         self.get: Callable[[N], int | None] = self._deadlines.get
-        self.counts = [0] * (1 << (DEADLINE_BITS - COUNTED_SHIFT))
+        self.counts = [0] * (1 << (DEADLINE_BITS - DATABASE_SHIFT))
         self.digest = 0
 
     def __len__(self) -> int:
@@ -45,7 +45,7 @@ class DeadlineIndex(Generic[N]):
     def put(self, name: N, deadline: int) -> None:
         """Set or replace the deadline of `name`."""
         self.pop(name)
-        self.counts[deadline >> COUNTED_SHIFT] += 1
+        self.counts[deadline >> DATABASE_SHIFT] += 1
         self._deadlines[name] = deadline
         self.digest = (self.digest + self._hash(name, deadline)) & DIGEST_MASK
         if not self._chunks:
@@ -66,7 +66,7 @@ class DeadlineIndex(Generic[N]):
         deadline = self._deadlines.pop(name, None)
         if deadline is None:
             return None
-        self.counts[deadline >> COUNTED_SHIFT] -= 1
+        self.counts[deadline >> DATABASE_SHIFT] -= 1
         self.digest = (self.digest - self._hash(name, deadline)) & DIGEST_MASK
         chunk, position = self._locate(name, deadline)
         deadlines, names = self._chunks[chunk]

@@ -25,14 +25,13 @@ from typing import Any, Final, NamedTuple
 from kvstore import limits
 from kvstore.model.commands import ClockReading
 from kvstore.state.databases import database_of
-from kvstore.state.deadline_index import COUNTED_SHIFT, DEADLINE_BITS, DeadlineIndex, N
+from kvstore.state.deadline_index import DATABASE_SHIFT, DEADLINE_BITS, DeadlineIndex, N
 
 # Part of the format: these decide what applying does.
 _MS_BITS: Final = 42
 _MS_MAX: Final = (1 << _MS_BITS) - 1
 _EPOCH_MAX: Final = (1 << 13) - 1
 _PINNED: Final = 1 << 55
-_DATABASE_SHIFT: Final = COUNTED_SHIFT
 _DEADLINE_END: Final = 1 << DEADLINE_BITS
 
 DEADLINE_BYTES: Final = 96
@@ -50,16 +49,16 @@ def is_pinned(deadline: int | None) -> bool:
 
 def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
     """A stored deadline for the key's new name."""
-    return None if deadline is None else database_of(name) << _DATABASE_SHIFT | deadline % (1 << _DATABASE_SHIFT)
+    return None if deadline is None else database_of(name) << DATABASE_SHIFT | deadline % (1 << DATABASE_SHIFT)
 
 
 class _EndedEpoch(NamedTuple):
-    """An epoch that has ended. Its deadlines are due `credit_ms` earlier than stored.
+    """An epoch that has ended. Its deadlines are due `downtime_ms` earlier than stored.
 
     While a downtime is pending, `base_ms` is the offset of log time from the clock at which the credit would be zero.
     """
 
-    credit_ms: int
+    downtime_ms: int
     base_ms: int | None
 
 
@@ -127,7 +126,7 @@ class Deadlines:
     @property
     def digest(self) -> int:
         """A hash of all deadlines; equal on replicas with equal deadlines."""
-        credit = sum((epoch + 1) * ended.credit_ms for epoch, ended in self._ended.items()) if self._ended else 0
+        credit = sum((epoch + 1) * ended.downtime_ms for epoch, ended in self._ended.items()) if self._ended else 0
         return self.strings.digest + self.others.digest + self.leases.digest + credit
 
     # -- the clock
@@ -142,7 +141,7 @@ class Deadlines:
         self._offset_ms = log_ms - self.clock_ms
         if 0 < self._credit_at_ms <= self.clock_ms:
             # Each of the two wall clocks may be off by the allowed drift.
-            self._credit(self._offset_ms - 2 * drift_ms_max)
+            self._subtract_downtime(self._offset_ms - 2 * drift_ms_max)
 
     def _end_epoch(self) -> None:
         indexes = (self.strings, self.others, self.leases)
@@ -151,17 +150,17 @@ class Deadlines:
             return
         epochs = {**self._ended, self._epoch: _EndedEpoch(0, None)}
         self._ended = {
-            epoch: _EndedEpoch(credit_ms, self._offset_ms - credit_ms if base_ms is None else base_ms)
-            for epoch, (credit_ms, base_ms) in epochs.items()
+            epoch: _EndedEpoch(downtime_ms, self._offset_ms - downtime_ms if base_ms is None else base_ms)
+            for epoch, (downtime_ms, base_ms) in epochs.items()
             if epoch in in_use
         }
         self._epoch = next(epoch for epoch in count() if epoch not in in_use)
         self._credit_at_ms = self.clock_ms + limits.DOWNTIME_CREDIT_DELAY_MS if self._ended else 0
 
-    def _credit(self, offset_ms: int) -> None:
-        for epoch, (credit_ms, base_ms) in self._ended.items():
+    def _subtract_downtime(self, offset_ms: int) -> None:
+        for epoch, (downtime_ms, base_ms) in self._ended.items():
             self._ended[epoch] = _EndedEpoch(
-                credit_ms if base_ms is None else max(credit_ms, offset_ms - base_ms), None
+                downtime_ms if base_ms is None else max(downtime_ms, offset_ms - base_ms), None
             )
         self._credit_at_ms = self.earliest_ms = 0
         self.credits += 1
@@ -172,15 +171,15 @@ class Deadlines:
         """The stored form of a deadline `ttl_ms` from now, for the key `name`."""
         ms = min(self.clock_ms + ttl_ms, _MS_MAX)
         self.earliest_ms = min(self.earliest_ms, ms)
-        return database_of(name) << _DATABASE_SHIFT | pinned * _PINNED | self._epoch << _MS_BITS | ms
+        return database_of(name) << DATABASE_SHIFT | pinned * _PINNED | self._epoch << _MS_BITS | ms
 
     def remaining_ms(self, deadline: int | None, now_ms: int | None = None) -> int | None:
         """The time until a stored deadline, from `now_ms` or from the last reading; 0 if it is due."""
-        return None if deadline is None else max(self._ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
+        return None if deadline is None else max(self._due_ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
 
-    def _ms(self, deadline: int) -> int:
+    def _due_ms(self, deadline: int) -> int:
         ended = self._ended.get(deadline >> _MS_BITS & _EPOCH_MAX)
-        return (deadline & _MS_MAX) - (0 if ended is None else ended.credit_ms)
+        return (deadline & _MS_MAX) - (0 if ended is None else ended.downtime_ms)
 
     def ascending(self) -> Iterator[ExpiringKey]:
         """All keys with a deadline, nearest first. Not to be held across a change."""
@@ -188,15 +187,17 @@ class Deadlines:
 
     def evictable(self, database: int) -> Iterator[ExpiringKey]:
         """Like `ascending`, for the unpinned keys of one database."""
-        return self._ascending(database << _DATABASE_SHIFT, database << _DATABASE_SHIFT | _PINNED)
+        return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED)
 
     def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
         indexes = (self.strings, self.others)
-        return merge(*(self._group(each, group) for each in indexes for group in each.groups(start, end, _MS_BITS)))
+        return merge(
+            *(self._keys_in_group(each, group) for each in indexes for group in each.groups(start, end, _MS_BITS))
+        )
 
-    def _group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[ExpiringKey]:
+    def _keys_in_group(self, index: DeadlineIndex[bytes], group: int) -> Iterator[ExpiringKey]:
         for deadline, name in index.between(group << _MS_BITS, (group + 1) << _MS_BITS):
-            yield self._ms(deadline), name, index is self.strings
+            yield self._due_ms(deadline), name, index is self.strings
 
     def find_earliest(self) -> int:
         """Make `earliest_ms` exact and return it; NEVER if no key has a deadline."""
@@ -215,7 +216,7 @@ class Deadlines:
         """The inverse of `header`. Raises ValueError or TypeError for anything else."""
         self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms = header[:4]
         self._epoch, ended, self.first_lease, _ = header[4:]
-        self._ended = {epoch: _EndedEpoch(credit_ms, base_ms) for epoch, credit_ms, base_ms in ended}
+        self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}
         counts = (self.clock_ms, self.resumed_term, self._credit_at_ms, self._epoch, *(n for e in ended for n in e[:2]))
         offsets = (self._offset_ms, self.first_lease, *(each.base_ms or 0 for each in self._ended.values()))
         if any(type(number) is not int for number in (*counts, *offsets)) or min(counts) < 0:

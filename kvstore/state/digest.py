@@ -46,7 +46,7 @@ def raw_stamp(stamp: Stamp) -> RawStamp:
 @lru_cache(maxsize=1)  # the keys of one entry share their stamp
 def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
     """A function (key, revision) -> hash, for tombstones that carry `stamp`."""
-    base = stamped_hash(stamp)
+    base = hasher_for_stamp(stamp)
 
     def tombstone_hash(key: bytes, revision: int) -> int:
         state = base.copy()
@@ -56,7 +56,7 @@ def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
     return tombstone_hash
 
 
-def stamped_hash(stamp: RawStamp) -> blake2b:
+def hasher_for_stamp(stamp: RawStamp) -> blake2b:
     """A hash object that has consumed `stamp`. Callers copy it for each entry with that stamp."""
     ms, counter, node, sequence = stamp
     name = node.encode()

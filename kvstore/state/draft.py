@@ -27,7 +27,7 @@ class Draft:
         self._contents.deadlines.running, self._contents.deadlines.clock_ms = True, now_ms
         self._contents.leases.next_id = _FIRST_LEASE
         self._loaded: set[bytes] = set()
-        self._apply = steps.stepwise(self._contents, self._contents.last_stamp)
+        self._apply = steps.step_applier(self._contents, self._contents.last_stamp)
         self.machine = Machine(self._contents)
         self.overlaid: list[bytes] = []
         """The draft is valid only while these names are unchanged in their source."""

@@ -28,7 +28,7 @@ from kvstore.state.inventory import COLLECTION, STRING, Position, info_of, posit
 from kvstore.state.machine import Machine
 from kvstore.state.stream import UNKNOWN, Bounds, Group, Stream
 
-_SKIPPED: Final = None
+_SKIPPED_ELEMENT: Final = None
 """The placeholder for a pending event that no longer exists, and so cannot be restored."""
 
 
@@ -130,7 +130,7 @@ def _part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyP
         if count and size + added > room_bytes:
             break
         count, size = count + 1, size + added
-        if element is not _SKIPPED:
+        if element is not _SKIPPED_ELEMENT:
             elements.append(element)
     info, more = copy.info, cursor.offset + count < sum(section.length for section in copy.sections)
     return KeyPart(info.key, info.type, elements, info.ttl_ms, cursor.part, more, info.lease), count, size
@@ -207,7 +207,11 @@ def _group_sections(stream: Stream, name: bytes, group: Group) -> list[_Section]
 
     def pending(index: int) -> StreamPending | None:
         consumer, ms, times = deliveries[index]
-        return StreamPending(name, consumer, show_id(events[index]), ms, times) if events[index] in stream else _SKIPPED
+        return (
+            StreamPending(name, consumer, show_id(events[index]), ms, times)
+            if events[index] in stream
+            else _SKIPPED_ELEMENT
+        )
 
     return [
         _section_of([StreamGroup(name, show_id(group.last_id), read)]),

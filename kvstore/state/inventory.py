@@ -25,7 +25,7 @@ _TYPES: Final[dict[int, KeyType]] = {
     steps.SORTED_SET: "zset",
 }
 # A segment of a key ends with a separator. Leading separators belong to it, as in Django's `:1:`.
-_SEGMENT: Final = re.compile(rb"[/:]*[^/:]+[/:]")
+_KEY_SEGMENT: Final = re.compile(rb"[/:]*[^/:]+[/:]")
 
 
 class Position(NamedTuple):
@@ -107,7 +107,7 @@ def _group_of(key: bytes, start: int, depth: int) -> bytes:
     """`key` up to `depth` segments after offset `start`. A database's prefix does not count as a segment."""
     start = max(start, len(database_prefix(database_of(key))))
     for _ in range(depth):
-        segment = _SEGMENT.match(key, start)
+        segment = _KEY_SEGMENT.match(key, start)
         if segment is None:
             break
         start = segment.end()

@@ -30,7 +30,7 @@ class _Absent:
 _ABSENT: Final = _Absent()
 
 
-class Walk(Generic[V]):
+class FrozenIteration(Generic[V]):
     """A copy-on-write iteration over a `Keyspace`. `done` turns true once every key has been delivered."""
 
     __slots__ = ("_cursor", "_ended", "_keys", "_removed", "_saved", "_values", "done")
@@ -111,20 +111,20 @@ def _no_op() -> None:
 
 # A sorted map from keys to values: a dict for lookups, a sorted list of keys for ranges.
 #
-# Counting is bisection, paging is lazy. At most one `Walk` at a time sees the map as it was when the walk began; every
-# change goes through `put` and `remove`, which save the values that it has not visited yet.
+# Counting is bisection, paging is lazy. At most one `FrozenIteration` at a time sees the map as it was at its start;
+# every change goes through `put` and `remove`, which save the values that it has not visited yet.
 
 
 class Keyspace(Generic[V]):
     """A sorted map from keys to values. With `by_age` it also keeps the order of insertion, for `oldest`."""
 
-    __slots__ = ("_keys", "_values", "_walk", "get")
+    __slots__ = ("_iteration", "_keys", "_values", "get")
 
     def __init__(self, *, by_age: bool = False) -> None:
         # Finding the first key of a plain dict is slow once many before it were removed; an OrderedDict has no holes.
         self._values: dict[bytes, V] = OrderedDict() if by_age else {}
         self._keys: SortedList[bytes] = SortedList()
-        self._walk: Walk[V] | None = None
+        self._iteration: FrozenIteration[V] | None = None
         self.get = self._values.get
 
     def __len__(self) -> int:
@@ -132,8 +132,8 @@ class Keyspace(Generic[V]):
 
     def put(self, key: bytes, value: V) -> None:
         """Set `key` to `value`."""
-        if self._walk is not None:
-            self._walk.before_put(key)
+        if self._iteration is not None:
+            self._iteration.before_put(key)
         if key not in self._values:
             self._keys.add(key)
         self._values[key] = value
@@ -148,8 +148,8 @@ class Keyspace(Generic[V]):
 
     def remove(self, key: bytes) -> V:
         """Remove `key` and return its value. Raises KeyError if it is absent."""
-        if self._walk is not None:
-            self._walk.before_remove(key)
+        if self._iteration is not None:
+            self._iteration.before_remove(key)
         value = self._values.pop(key)
         self._keys.remove(key)
         return value
@@ -197,20 +197,20 @@ class Keyspace(Generic[V]):
             yield from kept
             positions = positions[len(chunk) if kept else _run_length(keys, positions, excluded) :]
 
-    def walk(self) -> Walk[V]:
+    def iterate_frozen(self) -> FrozenIteration[V]:
         """A walk over the map as it is now. Close it: until then every first change of a key keeps the old value."""
-        if self._walk is not None:
+        if self._iteration is not None:
             raise RuntimeError("a walk over this map is already open")
-        self._walk = Walk(self._keys, self._values, self._walk_ended)
-        return self._walk
+        self._iteration = FrozenIteration(self._keys, self._values, self._on_iteration_closed)
+        return self._iteration
 
     @property
-    def walked(self) -> bool:
+    def has_open_iteration(self) -> bool:
         """True while a walk is open."""
-        return self._walk is not None
+        return self._iteration is not None
 
-    def _walk_ended(self) -> None:
-        self._walk = None
+    def _on_iteration_closed(self) -> None:
+        self._iteration = None
 
 
 def count_between(keys: "SortedList[bytes]", start: bytes, end: bytes | None) -> int:

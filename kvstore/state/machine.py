@@ -144,9 +144,9 @@ class Machine:
         return len(self._contents.sessions)
 
     @property
-    def sessions_crowded(self) -> bool:
+    def sessions_near_limit(self) -> bool:
         """Whether sessions use so much of their bounds that idle ones may soon have to be evicted."""
-        return self._contents.sessions.crowded(self._contents.settings)
+        return self._contents.sessions.near_limit(self._contents.settings)
 
     def session_user(self, number: int) -> str | None:
         """The owner of a session; see `Sessions.user`."""
@@ -162,7 +162,7 @@ class Machine:
         """Whether log time that advances too far would drop idempotency keys or events."""
         return bool(self._contents.idempotency_keys) or self._contents.streams.any_bounded_by_age
 
-    def remembers(self, key: bytes) -> bool:
+    def has_idempotency_key(self, key: bytes) -> bool:
         """Whether a result is stored under the idempotency key `key`."""
         return key in self._contents.idempotency_keys
 

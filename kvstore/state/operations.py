@@ -37,7 +37,7 @@ from kvstore.model.commands import (
     split_token,
 )
 from kvstore.model.features import FEATURE_LEVEL
-from kvstore.model.operations import UNCHECKED
+from kvstore.model.operations import AUTH_EXEMPT_KINDS
 from kvstore.model.results import (
     APPLIED,
     AUTH_OLD,
@@ -148,7 +148,7 @@ def _check_auth_revision(contents: Contents, entry: Entry, op: Op) -> tuple[Op, 
     Also returns the result to use instead of applying it: AUTH_OLD, a retry's stored result, or None to apply it.
     """
     at, op = (op[1], op[2]) if op[0] == OP_CHECKED else (0, op)
-    if at == contents.auth.revision or op[0] in UNCHECKED or op[:2] == (OP_SET, FEATURE_LEVEL):
+    if at == contents.auth.revision or op[0] in AUTH_EXEMPT_KINDS or op[:2] == (OP_SET, FEATURE_LEVEL):
         return op, None
     body, idempotency_token = split_token(op)
     stored = None if idempotency_token is None else _stored_result(contents, entry, op_digest(body), idempotency_token)

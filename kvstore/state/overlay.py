@@ -132,7 +132,7 @@ class _Deque:
             return self._base[self._window[position]]
         return self._right[position - len(self._window)]
 
-    def _end_with(self, start: int, stop: int) -> tuple[deque[bytes], int]:
+    def _end_containing(self, start: int, stop: int) -> tuple[deque[bytes], int]:
         """The end that has the positions from `start` to `stop`, and where `start` is in it."""
         if start < len(self) - stop:
             self._grow_left(stop)
@@ -143,7 +143,7 @@ class _Deque:
         return self._right, start - len(self._left) - len(self._window)
 
     def insert(self, position: int, element: bytes) -> None:
-        end, position = self._end_with(position, position)
+        end, position = self._end_containing(position, position)
         end.insert(position, element)
 
     def extend(self, elements: Sequence[bytes]) -> None:
@@ -153,7 +153,7 @@ class _Deque:
         self._left.extendleft(elements)
 
     def __delitem__(self, position: int) -> None:
-        end, position = self._end_with(position, position + 1)
+        end, position = self._end_containing(position, position + 1)
         del end[position]
 
     def count(self, element: bytes) -> int:

@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from kvstore.model.primitives import Stamp
 from kvstore.model.results import Record
-from kvstore.state.digest import RECORD_TAG, RawStamp, pack_record_fields, stamped_hash
+from kvstore.state.digest import RECORD_TAG, RawStamp, hasher_for_stamp, pack_record_fields
 
 RawRecord = tuple[bytes, int, int, int, int, RawStamp, int]
 """(value, create_revision, mod_revision, version, lease, stamp, hash)"""
@@ -81,7 +81,7 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
 
     It maps (key, value, create_revision, mod_revision, version, lease) to (packed record, hash).
     """
-    base = stamped_hash(stamp)
+    base = hasher_for_stamp(stamp)
     ms, counter, node, sequence = stamp
     value_bytes_max, compact, full = -1, b"", b""
     number = _NUMBERS.get(node)

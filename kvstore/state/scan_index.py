@@ -10,12 +10,12 @@ from itertools import filterfalse
 from typing import Final
 from zlib import crc32
 
-UNINDEXED_MAX: Final = 512
+UNINDEXED_MEMBERS_MAX: Final = 512
 """A collection gets an index when it grows beyond this."""
 
 _BUCKET_MAX: Final = 256
 # Removing one member from its bucket takes as long as filtering so many.
-_FILTERED_PER_REMOVAL: Final = 16
+_REMOVAL_TO_FILTER_COST_RATIO: Final = 16
 _CRC_BITS: Final = 32
 CRC_END: Final = 1 << _CRC_BITS
 
@@ -59,7 +59,7 @@ class ScanIndex:
         starts, buckets = self._starts, self._buckets
         ends = [bisect_right(starts, crc32(member)) for member in members]
         touched = sorted(set(ends), reverse=True)
-        if len(members) * _FILTERED_PER_REMOVAL > len(touched) * _BUCKET_MAX:
+        if len(members) * _REMOVAL_TO_FILTER_COST_RATIO > len(touched) * _BUCKET_MAX:
             is_removed = set(members).__contains__
             for end in touched:
                 buckets[end - 1] = list(filterfalse(is_removed, buckets[end - 1]))

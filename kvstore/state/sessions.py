@@ -44,12 +44,12 @@ RawAnswer = tuple[int, int, int, int, bytes]
 _CONFLICT: Final = OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
 _EXPIRED: Final = OpResult(EXPIRED, 0, 0)
 
-_ANSWERS_WHEN_SCARCE_MAX: Final = 16
+_SESSION_ANSWERS_NEAR_LIMIT_MAX: Final = 16
 _EVICTION_CANDIDATES_MAX: Final = 64
 # The default deadline of a call: a session that was used more recently may still be retrying. Part of the format.
 _IDLE_MS_MIN: Final = 5_000
 # Clients number their writes from 1, so a snapshot stores a session's user as the answer of sequence 0.
-_USER_SEQUENCE: Final = 0
+_SEQUENCE_STORING_USER: Final = 0
 
 
 class _Session:
@@ -108,7 +108,7 @@ class Sessions:
         session = self._sessions.get(number)
         return "" if session is None else session.user
 
-    def crowded(self, settings: Mapping[str, int]) -> bool:
+    def near_limit(self, settings: Mapping[str, int]) -> bool:
         """Whether sessions or their answers are halfway to the point at which idle sessions are evicted (S7)."""
         return (
             2 * len(self._sessions) >= settings[SESSIONS_MAX]
@@ -165,7 +165,7 @@ class Sessions:
         if len(session.answers) >= settings[SESSION_ANSWERS_MAX]:
             return bound_reached(SESSION_ANSWERS_MAX)
         if self.answers >= answers_max or (
-            2 * self.answers >= answers_max and len(session.answers) >= _ANSWERS_WHEN_SCARCE_MAX
+            2 * self.answers >= answers_max and len(session.answers) >= _SESSION_ANSWERS_NEAR_LIMIT_MAX
         ):
             return bound_reached(ANSWERS_MAX)
         if self.bytes >= settings[KEPT_ANSWERS_BYTES_MAX]:
@@ -213,7 +213,7 @@ class Sessions:
                 raise ValueError("the stored result of a session is malformed")
             found[sequence] = (digest, status, revision, version, detail)
         _check_numbers(number, used_ms, floor)
-        user = found.pop(_USER_SEQUENCE, None)
+        user = found.pop(_SEQUENCE_STORING_USER, None)
         if (
             number in self._sessions
             or not 0 < number < self.next_number
@@ -228,7 +228,7 @@ class Sessions:
 
 
 def _with_user(answers: Mapping[int, RawAnswer], user: str) -> dict[int, RawAnswer]:
-    return {_USER_SEQUENCE: (0, 0, 0, 0, user.encode()), **answers} if user else dict(answers)
+    return {_SEQUENCE_STORING_USER: (0, 0, 0, 0, user.encode()), **answers} if user else dict(answers)
 
 
 def _detail_bytes(answers: Mapping[int, RawAnswer]) -> int:

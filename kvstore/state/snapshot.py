@@ -103,7 +103,7 @@ def snapshot(contents: Contents) -> Generator[bytes, None, None]:
 
     Raises SnapshotActive, at this call, while an earlier one is open. Closing or dropping the generator ends it.
     """
-    if contents.records.walked or contents.tombstones.walked:
+    if contents.records.has_open_iteration or contents.tombstones.has_open_iteration:
         raise SnapshotActive("another snapshot is open; finish or close it first")
     frames = _frames(contents)
     # Run to the first yield: an unstarted generator captures no state, and does not clean up when closed.
@@ -118,8 +118,8 @@ def _frames(contents: Contents) -> Generator[bytes, None, None]:
     history = contents.history.rows()
     streams = contents.streams.rows()
     deadlines = contents.deadlines.rows()
-    records = contents.records.walk()
-    tombstones = contents.tombstones.walk()
+    records = contents.records.iterate_frozen()
+    tombstones = contents.tombstones.iterate_frozen()
     walk, collections = contents.collections.rows()
     try:
         yield b""

@@ -105,7 +105,7 @@ def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step])
     return refusal if refusal is not None and refusal.status == STREAM_FULL else None
 
 
-def stepwise(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepResult]:
+def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepResult]:
     """A function that applies one step at a time. Its results share one size bound, like those of a batch."""
     state = _BatchExecutor(contents, stamp)
     return lambda step: _apply(state, (step,))[0]
@@ -226,7 +226,7 @@ class _BatchExecutor:
         if filled:
             self._collections.filled[name] = None
 
-    def _reserve(self, parts: Sequence[Any]) -> None:
+    def _count_result_bytes(self, parts: Sequence[Any]) -> None:
         """Count `parts` against the bound on the results."""
         size = _PART_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
         if size > self._result_bytes_left:
@@ -288,7 +288,7 @@ class _BatchExecutor:
             raise _StepError(steps.NO_SUCH_KEY)
         if source == target or (only_if_absent and self._kind(target) is not None):
             return 0
-        if kind == EVENTS and self._contents.streams.weight(source) > RENAMED_EVENTS_MAX:
+        if kind == EVENTS and self._contents.streams.rename_cost(source) > RENAMED_EVENTS_MAX:
             raise _StepError(steps.RESULT_TOO_LARGE)
         string = self._string(source)
         self.delete(target)
@@ -341,11 +341,11 @@ class _BatchExecutor:
         positions = range(count) if left else range(len(source) - count, len(source))
         direction = 1 if left else -1
         if isinstance(source, List):
-            self._reserve(source.slice(positions))
+            self._count_result_bytes(source.slice(positions))
             return tuple(source.pop(count, left=left))
         assert isinstance(source, SortedSet)
         flat = tuple(part for score, member in source.slice(positions)[::direction] for part in (member, score))
-        self._reserve(flat)
+        self._count_result_bytes(flat)
         source.delete_range(positions)
         return flat
 

@@ -101,7 +101,7 @@ class Group:
         self.digest = (self.digest - self._hash(event, had)) & DIGEST_MASK
         return True
 
-    def step_back(self, now_ms: int) -> None:
+    def cap_times_at(self, now_ms: int) -> None:
         """Cap all recorded times at `now_ms`, after log time has stepped back."""
         for event, (consumer, ms, times) in list(self.pending.items()):
             if ms > now_ms:
@@ -114,7 +114,7 @@ class Group:
         return event > self.last_id or event in self.pending
 
     @property
-    def needs_from(self) -> EventId | None:
+    def lowest_needed_id(self) -> EventId | None:
         """A lower bound of the ids that the group still needs; None if it can need none."""
         return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
 
@@ -203,12 +203,12 @@ class Stream:
         """The number of events not yet delivered to `group`; None if it cannot be known."""
         if not self.added:
             return 0
-        if group.read != UNKNOWN and not self.has_gaps_after(group.last_id):
+        if group.read != UNKNOWN and not self.has_deletions_from(group.last_id):
             return self.added - group.read
-        read = self.read_up_to(group.last_id)
+        read = self.events_added_up_to(group.last_id)
         return None if read == UNKNOWN else self.added - read
 
-    def read_up_to(self, event: EventId) -> int:
+    def events_added_up_to(self, event: EventId) -> int:
         """The number of events ever added up to `event`; -1 if unknown."""
         if not self.added:
             return 0
@@ -224,7 +224,7 @@ class Stream:
                 return self.added - len(self) + 1
         return UNKNOWN
 
-    def has_gaps_after(self, event: EventId) -> bool:
+    def has_deletions_from(self, event: EventId) -> bool:
         """Whether an event from `event` on may have been deleted explicitly, which makes the lag uncountable."""
         return len(self) > 0 and self.deleted_id != FIRST_ID and event <= self.deleted_id
 
@@ -305,7 +305,7 @@ class Stream:
         dropped = len(self) - threshold if kind == TRIM_EVENTS else self._position_from(threshold) - self._first
         return max(min(dropped, limit) if limit else dropped, 0)
 
-    def count_missed(self, count: int) -> None:
+    def record_missed_events(self, count: int) -> None:
         """Before the `count` oldest events are dropped, add those that each group still needs to its `missed`."""
         end = self._first + count
         for group in self.groups.values():
@@ -318,7 +318,7 @@ class Stream:
         """The lowest id that a group may still need; a value above LAST_ID if there is none."""
         if self.bounds.discard or not self.groups:
             return LAST_ID + LAST_ID
-        return min(group.needs_from or LAST_ID + LAST_ID for group in self.groups.values())
+        return min(group.lowest_needed_id or LAST_ID + LAST_ID for group in self.groups.values())
 
     # -- positions
 

@@ -71,7 +71,7 @@ from kvstore.state.stream import EVENT_BYTES, UNKNOWN, Bounds, Consumer, Group, 
 _AGE_CHECK_MS: Final = 1_000
 
 
-class Moment(NamedTuple):
+class StreamContext(NamedTuple):
     """The context of a stream operation: its entry's log time, the store's revision, and the settings."""
 
     now_ms: int
@@ -117,7 +117,7 @@ class Streams:
         high = len(self._streams) if end is None else self._streams.bisect_left(end)
         return max(0, high - self._streams.bisect_left(start))
 
-    def weight(self, name: bytes) -> int:
+    def rename_cost(self, name: bytes) -> int:
         """The number of events, consumers and pending events of a stream: the work of `rename`."""
         stream = self._streams[name]
         return len(stream) + sum(len(group.consumers) + len(group.pending) for group in stream.groups.values())
@@ -171,11 +171,11 @@ class Streams:
                     self._drop(name, stream, count)
         return (now_ms // _AGE_CHECK_MS + 1) * _AGE_CHECK_MS
 
-    def step_back(self, now_ms: int) -> None:
+    def cap_times_at(self, now_ms: int) -> None:
         """Cap delivery times at `now_ms` after log time has stepped back, so that events can still become idle."""
         for name, stream in self._streams.items():
             for group in stream.groups.values():
-                group.step_back(now_ms)
+                group.cap_times_at(now_ms)
             self._changed.add(name)
 
     @property
@@ -183,11 +183,11 @@ class Streams:
         """Whether a stream drops events for their age."""
         return bool(self._age_bounded)
 
-    def change(self, moment: Moment, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
+    def change(self, moment: StreamContext, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
         """Apply OP_STREAM."""
         return _CHANGE_ACTIONS[action](self, moment, name, *arguments)
 
-    def consume(self, moment: Moment, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
+    def consume(self, moment: StreamContext, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
         """Apply OP_CONSUME."""
         stream = self._streams.get(name)
         group = None if stream is None else stream.groups.get(arguments[0])
@@ -200,7 +200,7 @@ class Streams:
             self.appended.add(name)  # wakes the next consumer for any remaining events
         return _CONSUME_ACTIONS[action](moment, stream, group, *arguments[1:])
 
-    def rename(self, moment: Moment, source: bytes, target: bytes) -> None:
+    def rename(self, moment: StreamContext, source: bytes, target: bytes) -> None:
         """Move a stream to a name that is unused. Its hashes cover the name, so it is built again."""
         copied, add = _copy(target, self._streams[source]), self.loader()
         self._remove(moment, source)
@@ -212,7 +212,7 @@ class Streams:
         """Add a stream under a name that is unused, for a draft."""
         self._streams[name] = stream
 
-    def refusal(self, moment: Moment, steps: list[tuple[int, bytes, tuple[Any, ...]]]) -> OpResult | None:
+    def refusal(self, moment: StreamContext, steps: list[tuple[int, bytes, tuple[Any, ...]]]) -> OpResult | None:
         """Why these steps of one transaction (`in_transaction`) cannot all be applied; None if they can."""
         added: dict[bytes, list[int]] = {}
         for action, name, arguments in steps:
@@ -241,7 +241,7 @@ class Streams:
     # -- one function for each action
 
     def _add(
-        self, moment: Moment, name: bytes, wanted: bytes, packed: bytes, trim: Trim | None, must_exist: int
+        self, moment: StreamContext, name: bytes, wanted: bytes, packed: bytes, trim: Trim | None, must_exist: int
     ) -> OpResult:
         stream = self._streams.get(name)
         if stream is None and must_exist:
@@ -270,7 +270,7 @@ class Streams:
             self._drop(name, stream, stream.below(trim))
         return OpResult(APPLIED, moment.revision, 0, event)
 
-    def _get_or_create(self, moment: Moment, name: bytes) -> Stream | None:
+    def _get_or_create(self, moment: StreamContext, name: bytes) -> Stream | None:
         """The stream of that name, created if it is absent; None if there are too many."""
         stream = self._streams.get(name)
         if stream is None and not _at_bound(self._streams, moment, "streams_max"):
@@ -283,18 +283,18 @@ class Streams:
 
     def _drop(self, name: bytes, stream: Stream, count: int) -> None:
         if count:
-            stream.count_missed(count)
+            stream.record_missed_events(count)
             self._count(name, -stream.drop(count))
             self._changed.add(name)
 
-    def _trim(self, moment: Moment, name: bytes, trim: Trim) -> OpResult:
+    def _trim(self, moment: StreamContext, name: bytes, trim: Trim) -> OpResult:
         stream = self._streams.get(name)
         count = 0 if stream is None else stream.below(trim)
         if stream is not None:
             self._drop(name, stream, count)
         return OpResult(APPLIED, moment.revision, count)
 
-    def _delete(self, moment: Moment, name: bytes, events: tuple[EventId, ...]) -> OpResult:
+    def _delete(self, moment: StreamContext, name: bytes, events: tuple[EventId, ...]) -> OpResult:
         stream = self._streams.get(name)
         freed = {} if stream is None else stream.delete(events)
         if stream is not None and freed:
@@ -304,7 +304,7 @@ class Streams:
             self._changed.add(name)
         return OpResult(APPLIED, moment.revision, len(freed))
 
-    def _remove(self, moment: Moment, name: bytes) -> OpResult:
+    def _remove(self, moment: StreamContext, name: bytes) -> OpResult:
         stream = self._streams.pop(name, None)
         if stream is None:
             return OpResult(NOT_FOUND, 0, 0)
@@ -314,7 +314,9 @@ class Streams:
         self.appended.add(name)  # wakes its blocked readers
         return OpResult(APPLIED, moment.revision, len(stream))
 
-    def _set_bounds(self, moment: Moment, name: bytes, events: int, size: int, ms: int, discard: int) -> OpResult:
+    def _set_bounds(
+        self, moment: StreamContext, name: bytes, events: int, size: int, ms: int, discard: int
+    ) -> OpResult:
         stream = self._get_or_create(moment, name)
         if stream is None:
             return _bound_reached("streams_max")
@@ -323,7 +325,9 @@ class Streams:
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
-    def _create_group(self, moment: Moment, name: bytes, group: bytes, start: bytes, read: int, make: int) -> OpResult:
+    def _create_group(
+        self, moment: StreamContext, name: bytes, group: bytes, start: bytes, read: int, make: int
+    ) -> OpResult:
         stream = self._get_or_create(moment, name) if make else self._streams.get(name)
         if stream is None:
             return _bound_reached("streams_max") if make else _NO_STREAM
@@ -335,7 +339,7 @@ class Streams:
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
-    def _set_group_id(self, moment: Moment, name: bytes, group: bytes, start: bytes, read: int) -> OpResult:
+    def _set_group_id(self, moment: StreamContext, name: bytes, group: bytes, start: bytes, read: int) -> OpResult:
         stream = self._streams.get(name)
         target = None if stream is None else stream.groups.get(group)
         if stream is None or target is None:
@@ -345,7 +349,7 @@ class Streams:
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 0)
 
-    def _destroy_group(self, moment: Moment, name: bytes, group: bytes) -> OpResult:
+    def _destroy_group(self, moment: StreamContext, name: bytes, group: bytes) -> OpResult:
         stream = self._streams.get(name)
         if stream is None:
             return _NO_STREAM
@@ -354,7 +358,7 @@ class Streams:
         self.appended.add(name)  # wakes the group's blocked consumers
         return OpResult(APPLIED, moment.revision, int(removed is not None))
 
-    def _ack(self, moment: Moment, name: bytes, group: bytes, events: tuple[EventId, ...]) -> OpResult:
+    def _ack(self, moment: StreamContext, name: bytes, group: bytes, events: tuple[EventId, ...]) -> OpResult:
         stream = self._streams.get(name)
         target = None if stream is None else stream.groups.get(group)
         count = 0 if target is None else sum(map(target.unassign, events))
@@ -362,7 +366,7 @@ class Streams:
             self._changed.add(name)
         return OpResult(APPLIED, moment.revision, count)
 
-    def _create_consumer(self, moment: Moment, name: bytes, group: bytes, consumer: bytes) -> OpResult:
+    def _create_consumer(self, moment: StreamContext, name: bytes, group: bytes, consumer: bytes) -> OpResult:
         stream = self._streams.get(name)
         target = None if stream is None else stream.groups.get(group)
         if target is None:
@@ -375,7 +379,7 @@ class Streams:
         self._changed.add(name)
         return OpResult(APPLIED, moment.revision, 1)
 
-    def _delete_consumer(self, moment: Moment, name: bytes, group: bytes, consumer: bytes) -> OpResult:
+    def _delete_consumer(self, moment: StreamContext, name: bytes, group: bytes, consumer: bytes) -> OpResult:
         stream = self._streams.get(name)
         target = None if stream is None else stream.groups.get(group)
         if target is None:
@@ -527,7 +531,7 @@ def _bound_reached(setting: str) -> OpResult:
     return bound_reached(setting, STREAM_FULL)
 
 
-def _at_bound(existing: Any, moment: Moment, bound: str) -> bool:
+def _at_bound(existing: Any, moment: StreamContext, bound: str) -> bool:
     return len(existing) >= stream_bound(moment.settings, bound)
 
 
@@ -553,7 +557,7 @@ def _next_id(last_id: EventId, wanted: bytes, now_ms: int) -> EventId | None:
 
 
 def _consume_new(
-    moment: Moment, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, no_ack: int
+    moment: StreamContext, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, no_ack: int
 ) -> OpResult:
     member = group.consumer(consumer, moment.now_ms)
     room = stream_bound(moment.settings, "stream_pending_max") - len(group.pending)
@@ -563,10 +567,10 @@ def _consume_new(
     count = count if no_ack else min(count, room)
     given = list(stream.raw(start, count, bytes_max)) if start is not None else []
     for event, _, _ in given:
-        if group.read != UNKNOWN and not stream.has_gaps_after(event):
+        if group.read != UNKNOWN and not stream.has_deletions_from(event):
             group.read += 1
         else:
-            group.read = stream.read_up_to(event)
+            group.read = stream.events_added_up_to(event)
         group.last_id = event
         if not no_ack:
             group.assign(event, consumer, moment.now_ms, 1)
@@ -576,7 +580,7 @@ def _consume_new(
 
 
 def _consume_own(
-    moment: Moment, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, after: EventId
+    moment: StreamContext, stream: Stream, group: Group, consumer: bytes, count: int, bytes_max: int, after: EventId
 ) -> OpResult:
     member = group.consumer(consumer, moment.now_ms)
     delivery = _Delivery(stream, bytes_max)
@@ -592,7 +596,7 @@ def _consume_own(
 
 
 def _consume_claim(
-    moment: Moment,
+    moment: StreamContext,
     stream: Stream,
     group: Group,
     consumer: bytes,
@@ -624,7 +628,7 @@ def _consume_claim(
 
 
 def _consume_idle(
-    moment: Moment,
+    moment: StreamContext,
     stream: Stream,
     group: Group,
     consumer: bytes,
@@ -688,7 +692,9 @@ class _Delivery:
         self.events.append(event)
         self._times.append(times)
 
-    def result(self, moment: Moment, next_id: EventId = FIRST_ID, removed: list[EventId] | None = None) -> OpResult:
+    def result(
+        self, moment: StreamContext, next_id: EventId = FIRST_ID, removed: list[EventId] | None = None
+    ) -> OpResult:
         """The consumer's result."""
         detail = pack_delivered(self.events, next_id, removed or (), self._times)
         return OpResult(APPLIED, moment.revision, len(self.events), detail)

@@ -30,7 +30,7 @@ COMPARED_BYTES_PER_UNIT: Final = 256
 _SHIFTED_ELEMENTS_PER_UNIT: Final = 16
 _UNCOUNTED_MATCHES_MAX: Final = 16
 _EXAMINED_PER_CLAIM: Final = 10
-_FREE_STEPS: Final = (steps.PUT, steps.DELETE)  # a batch has tens of thousands of these
+_UNCOUNTED_STEPS: Final = (steps.PUT, steps.DELETE)  # a batch has tens of thousands of these
 
 
 class Budget:
@@ -60,7 +60,7 @@ def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
         return False
     budget, estimator = Budget(), Estimator(contents)
     for step in to_apply:
-        if step[0] in _FREE_STEPS:
+        if step[0] in _UNCOUNTED_STEPS:
             continue
         budget.spend(estimator.work(step))
         if budget.exceeded:
@@ -121,7 +121,7 @@ class Estimator:
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
-        self._extents: dict[tuple[int, bytes], _SizeBounds] = {}
+        self._sizes: dict[tuple[int, bytes], _SizeBounds] = {}
 
     def work(self, step: Step) -> int:
         """The estimated work of the next step, excluding the cost of decoding it."""
@@ -136,36 +136,36 @@ class Estimator:
             case steps.SCORE:
                 return self._write(SORTED_SET, names[0], len(arguments[0]) // 2)
             case steps.REMOVE:
-                return self._extent(arguments[0], names[0]).remove(len(arguments[1]))
+                return self._size_bounds(arguments[0], names[0]).remove(len(arguments[1]))
             case steps.POP:
-                return sum(self._pop(self._extent(arguments[0], name), arguments[2]) for name in names)
+                return sum(self._pop(self._size_bounds(arguments[0], name), arguments[2]) for name in names)
             case steps.REMOVE_RANKS | steps.REMOVE_SCORES:
-                return _sorted_set_work(self._extent(SORTED_SET, names[0]), action, arguments)
+                return _sorted_set_work(self._size_bounds(SORTED_SET, names[0]), action, arguments)
             case steps.PUSH | steps.LIST_REMOVE | steps.LIST_SET | steps.LIST_INSERT | steps.LIST_TRIM:
-                return _list_work(self._extent(LIST, names[0]), action, arguments)
+                return _list_work(self._size_bounds(LIST, names[0]), action, arguments)
             case steps.MOVE:
-                return self._extent(LIST, names[1]).add(1)
+                return self._size_bounds(LIST, names[1]).add(1)
             case steps.STREAM:
-                return _stream_work(self._extent(EVENTS, names[0]), *arguments)
+                return _stream_work(self._size_bounds(EVENTS, names[0]), *arguments)
             case steps.CONSUME:
-                return _consume_work(self._extent(EVENTS, names[0]), *arguments)
+                return _consume_work(self._size_bounds(EVENTS, names[0]), *arguments)
             case steps.RENAME:
                 return self._rename(*names)
             case steps.EXPIRE | steps.STRING_INCREMENT:
                 return self._rewrite_string(names[0])
         return 0
 
-    def _extent(self, kind: int, name: bytes) -> _SizeBounds:
-        extent = self._extents.get((kind, name))
+    def _size_bounds(self, kind: int, name: bytes) -> _SizeBounds:
+        extent = self._sizes.get((kind, name))
         if extent is None:
             collection = self._contents.collections.get(name)
             own = collection if collection is not None and collection.kind == kind else None
             stored = self._contents.streams.get(name) if kind == EVENTS else own
-            extent = self._extents[kind, name] = _SizeBounds(kind, stored)
+            extent = self._sizes[kind, name] = _SizeBounds(kind, stored)
         return extent
 
     def _write(self, kind: int, name: bytes, count: int) -> int:
-        return self._extent(kind, name).add(count) * (_SORTED_CHANGE // CHANGE if kind == SORTED_SET else 1)
+        return self._size_bounds(kind, name).add(count) * (_SORTED_CHANGE // CHANGE if kind == SORTED_SET else 1)
 
     def _pop(self, source: _SizeBounds, count: int) -> int:
         # A pop whose result is too large removes nothing, but has visited its elements.
@@ -177,8 +177,8 @@ class Estimator:
 
     def _rename(self, source: bytes, target: bytes) -> int:
         for kind in (LIST, HASH, SET, SORTED_SET, EVENTS):
-            self._extent(kind, target).include(self._extent(kind, source))
-        stream, renamed = self._extent(EVENTS, source), self._extent(EVENTS, target)
+            self._size_bounds(kind, target).include(self._size_bounds(kind, source))
+        stream, renamed = self._size_bounds(EVENTS, source), self._size_bounds(EVENTS, target)
         if isinstance(stream.stored, Stream) and len(stream.stored):  # a stream is hashed again under its new name
             per_event = CHANGE + stream.stored.bytes // len(stream.stored) // _HASHED_BYTES_PER_UNIT
             renamed.removal_work = max(renamed.removal_work, per_event)

@@ -36,8 +36,8 @@ _CONTEXT: Final = b"kvstore sealed chunk"
 _HEADER_BYTES: Final = _PREAMBLE.size + _HEADER.size + WRAPPED_BYTES
 _CHUNK_BYTES: Final = limits.ENCRYPTED_CHUNK_BYTES
 _STORED_CHUNK_BYTES: Final = _CRC.size + _CHUNK_BYTES + TAG_BYTES
-_value = google_crc32c.value
-_extend = google_crc32c.extend
+_crc32c = google_crc32c.value
+_extend_crc32c = google_crc32c.extend
 
 
 class _Header(NamedTuple):
@@ -105,7 +105,7 @@ def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed)
     rest = _CRC.pack(_HEADER_BYTES) + fixed + wrapped
     try:
-        file.pwrite(MAGIC + _CRC.pack(_value(rest)) + rest, 0)
+        file.pwrite(MAGIC + _CRC.pack(_crc32c(rest)) + rest, 0)
     except OSError:
         file.close()
         disk.remove(path)
@@ -121,7 +121,7 @@ def _read_header(file: File, path: str) -> _Header:
         raise CorruptData(path, len(data), "the file ends within its header", _ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
     version, flags, key_id = _HEADER.unpack_from(data, _PREAMBLE.size)
-    if _value(data[12:]) != crc:
+    if _crc32c(data[12:]) != crc:
         raise CorruptData(path, len(MAGIC), "the header of the encrypted file has a wrong checksum", _ADVICE)
     if version != FORMAT_VERSION or flags or length != _HEADER_BYTES or not key_id:
         raise NewerFormat(
@@ -151,7 +151,7 @@ def _read_chunk(file: File, path: str, number: int, chunks: int) -> bytes:
 
 
 def _checksum(sealed: bytes, number: int, last: bool) -> int:
-    crc: int = _extend(_value(_NONCE.pack(number, last)), sealed)
+    crc: int = _extend_crc32c(_crc32c(_NONCE.pack(number, last)), sealed)
     return crc
 
 

@@ -209,7 +209,7 @@ class Journal:
         found.make_durable(segment_bytes)
         disk.sync_dir(directory)
         journal = cls(files, found, entropy)
-        journal._write_mark()
+        journal._write_durability_mark()
         with suppress(StorageFull):
             journal.renew()
         files.replenish()
@@ -323,7 +323,7 @@ class Journal:
                 self._fail(error)
             self._mark_durable(written)
         if self._dropped or self._drop_below:
-            self._free_dropped()
+            self._free_dropped_entries()
 
     def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None]) -> None:
         """Write the buffered group and sync it in the background. Requires `only_entries` and no `background_sync`.
@@ -334,7 +334,7 @@ class Journal:
         if self._failed:
             self._raise_failed()
         if self._dropped or self._drop_below:
-            self._free_dropped()
+            self._free_dropped_entries()
         written = self._write_group(self._commit_index > self._durable_commit, reserve=True)
         self._executor = executor
         executor.start(self._file.sync, partial(self._background_sync_done, written, done))
@@ -417,7 +417,7 @@ class Journal:
             self._drop_below = successor.sequence
         if not self._compacted:
             self._compacted, self._drop_below = True, self._drop_below or self._segments[0].sequence
-        self._free_dropped()
+        self._free_dropped_entries()
 
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
         """A durable snapshot replaced the log: it begins with (NOOP, index, term) now, durably on return.
@@ -455,7 +455,7 @@ class Journal:
             if not self._failed and not self._group.any:
                 if self._offset + self._group_bytes <= self._capacity:
                     self.sync(force_commit=True)
-                self._write_mark()
+                self._write_durability_mark()
                 with self._failing_on_os_error():
                     self._file.sync()
         finally:
@@ -526,7 +526,7 @@ class Journal:
         self._file, self._salt = file, salt
         self._offset = self._durable_offset = start
 
-    def _free_dropped(self) -> None:
+    def _free_dropped_entries(self) -> None:
         """Free a slice of the dropped entries, and at most one segment."""
         del self._dropped[-_FREED_ENTRIES_MAX:]
         if self._drop_below:
@@ -546,7 +546,7 @@ class Journal:
             self._files.remove_obsolete(segments[0].sequence)
             self._files.replenish()
 
-    def _write_mark(self) -> None:
+    def _write_durability_mark(self) -> None:
         """Append an empty group whose mark covers all earlier groups. It holds no data, so it need not be synced."""
         if not self._unmarked or self._offset + form.GROUP_BYTES > self._capacity:
             return

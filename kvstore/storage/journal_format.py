@@ -101,8 +101,8 @@ _TERM = struct.Struct("<QB")
 _TWO_INTEGERS = struct.Struct("<QQ")
 _ONE_INTEGER = struct.Struct("<Q")
 
-_value = google_crc32c.value
-_extend = google_crc32c.extend
+_crc32c = google_crc32c.value
+_extend_crc32c = google_crc32c.extend
 _pack_crc = _CRC.pack
 _pack_entry = _ENTRY.pack
 _pack_group = struct.Struct("<IB8sQQ").pack
@@ -147,14 +147,14 @@ class SegmentHeader(NamedTuple):
 def encode_header(header: SegmentHeader) -> bytes:
     """The whole header region, zeros included; records start after it."""
     fixed, tail = _header_parts(header, FORMAT_VERSION, 0, 0)
-    return _region(fixed + tail)
+    return _header_region(fixed + tail)
 
 
 def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tuple[bytes, Cipher]:
     """The header region of an encrypted segment, and the cipher for its groups. The data key is bound to the header."""
     fixed, tail = _header_parts(header, ENCRYPTED_VERSION, key_id, WRAPPED_BYTES)
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed + tail)
-    return _region(fixed + wrapped + tail), cipher
+    return _header_region(fixed + wrapped + tail), cipher
 
 
 def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -> tuple[bytes, bytes]:
@@ -177,11 +177,11 @@ def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -
     return fixed, tail
 
 
-def _region(body: bytes) -> bytes:
+def _header_region(body: bytes) -> bytes:
     length = _PREAMBLE.size + len(body)
     start = _HEADER.unpack_from(body)[3]
     rest = struct.pack("<I", length) + body
-    whole: bytes = MAGIC + _pack_crc(_value(rest)) + rest
+    whole: bytes = MAGIC + _pack_crc(_crc32c(rest)) + rest
     return whole + bytes(start - length)
 
 
@@ -192,7 +192,7 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     if len(data) < _PREAMBLE.size + _HEADER.size:
         raise CorruptData(path, len(data), "the file ends within its header", ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
-    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _value(data[12:length]) != crc:
+    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", ADVICE)
     version, flags, key_id, start, sequence, salt, *numbers = _HEADER.unpack_from(data, _PREAMBLE.size)
     tail_at = _PREAMBLE.size + _HEADER.size
@@ -224,13 +224,13 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
 def entry_head(command: bytes, index: int, term: int) -> bytes:
     """The prefix of an entry's record, which `command` follows."""
     head = _pack_entry(_ENTRY_FIXED + len(command), KIND_ENTRY, index, term)
-    return _pack_crc(_extend(_value(head), command)) + head
+    return _pack_crc(_extend_crc32c(_crc32c(head), command)) + head
 
 
 def group_record(salt: bytes, offset: int, mark: int) -> bytes:
     """Encode the record that begins a group at `offset`. The segment is known to be durable up to `mark`."""
     rest = _pack_group(1 + _GROUP.size, KIND_GROUP, salt, offset, mark)
-    return _pack_crc(_value(rest)) + rest
+    return _pack_crc(_crc32c(rest)) + rest
 
 
 def term_record(term: int, voted_for: str | None) -> bytes:
@@ -247,7 +247,7 @@ def truncate_record(last_index: int, last_term: int) -> bytes:
 def commit_record(index: int) -> bytes:
     """Encode a record of the commit index."""
     rest = _pack_commit(1 + _ONE_INTEGER.size, KIND_COMMIT, index)
-    return _pack_crc(_value(rest)) + rest
+    return _pack_crc(_crc32c(rest)) + rest
 
 
 def configuration_record(configuration: Configuration) -> bytes:
@@ -257,7 +257,7 @@ def configuration_record(configuration: Configuration) -> bytes:
 
 def _record(kind: int, body: bytes) -> bytes:
     rest = _KIND.pack(1 + len(body), kind) + body
-    return _pack_crc(_value(rest)) + rest
+    return _pack_crc(_crc32c(rest)) + rest
 
 
 class LogState:
@@ -303,7 +303,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
     size = len(data)
     entries = state.entries
     append = entries.append
-    unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _value
+    unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _crc32c
     fixed, body_at = _ENTRY_FIXED, _RECORD.size
     index = entries[-1][1]
     while position + body_at <= size:
@@ -415,7 +415,7 @@ def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> 
     sealed = cipher.seal(nonce, records, group)
     head = _KIND.pack(1 + NONCE_BYTES + len(sealed), KIND_SEALED) + nonce
     # Joined once: a group may be large.
-    return b"".join((group, _CRC.pack(_extend(_value(head), sealed)), head, sealed))
+    return b"".join((group, _CRC.pack(_extend_crc32c(_crc32c(head), sealed)), head, sealed))
 
 
 def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: str, cipher: Cipher) -> ReplayResult:
@@ -426,7 +426,7 @@ def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: s
     while position + _RECORD.size <= size:
         crc, length, kind = _RECORD.unpack_from(data, position)
         after = position + 8 + length
-        if not length or after > size or _value(data[position + 4 : after]) != crc:
+        if not length or after > size or _crc32c(data[position + 4 : after]) != crc:
             break
         if kind == KIND_GROUP:
             group, last_group = data[position:after], position

@@ -52,8 +52,8 @@ _HEADER_BYTES_MAX = limits.SEGMENT_HEADER_BYTES * 4
 # The worst-case size of an incompressible frame.
 _STORED_BYTES_MAX: Final = limits.DECOMPRESSED_BYTES_MAX + (limits.DECOMPRESSED_BYTES_MAX >> 7) + 1024
 
-_value = google_crc32c.value
-_extend = google_crc32c.extend
+_crc32c = google_crc32c.value
+_extend_crc32c = google_crc32c.extend
 
 
 class SnapshotInfo(NamedTuple):
@@ -276,7 +276,7 @@ class SnapshotWriter(_TemporarySnapshot):
         wire = msgpack.packb(info.configuration.as_wire())
         length = _PREAMBLE.size + _HEADER.size + len(wire)
         rest = _CRC.pack(length) + _HEADER.pack(FORMAT_VERSION, 0, 0, index, term) + wire
-        self._write(MAGIC + _CRC.pack(_value(rest)) + rest)
+        self._write(MAGIC + _CRC.pack(_crc32c(rest)) + rest)
 
     def add(self, frame: bytes) -> None:
         """Append a frame of 1 to DECOMPRESSED_BYTES_MAX bytes. Raises StorageFull; abort then."""
@@ -284,13 +284,13 @@ class SnapshotWriter(_TemporarySnapshot):
             raise ValueError(f"a frame of {len(frame)} bytes")
         stored = lz4.frame.compress(frame)
         sizes = _SIZES.pack(len(stored), len(frame))
-        self._write(_CRC.pack(_extend(_value(sizes), stored)) + sizes + stored)
+        self._write(_CRC.pack(_extend_crc32c(_crc32c(sizes), stored)) + sizes + stored)
         self._frames += 1
 
     def commit(self) -> SnapshotInfo:
         """Make it durable and put it in place; older snapshots are removed. Raises StorageFull and OSError."""
         rest = _SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
-        self._write(_CRC.pack(_value(rest)) + rest)
+        self._write(_CRC.pack(_crc32c(rest)) + rest)
         return self._finish(self._info._replace(size=self._offset))
 
     def _write(self, data: bytes) -> None:
@@ -299,7 +299,7 @@ class SnapshotWriter(_TemporarySnapshot):
         except OSError as error:
             raise _as_storage_full(error) from error
         self._offset += len(data)
-        self._crc = _extend(self._crc, data)
+        self._crc = _extend_crc32c(self._crc, data)
 
 
 class IncomingSnapshot(_TemporarySnapshot):
@@ -373,7 +373,7 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
     if len(data) < _PREAMBLE.size + _HEADER.size:
         raise CorruptData(path, len(data), "the file ends within its header", ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
-    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _value(data[12:length]) != crc:
+    if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
         raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", ADVICE)
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
     if version != FORMAT_VERSION or flags or key_id:
@@ -391,7 +391,7 @@ def _read(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
     """Yield each frame after verifying it, then verify the trailer. Without `unpack`, frames stay compressed."""
     size = file.size()
     *_, head = _read_header(file, path)
-    offset, frames, crc_all = len(head), 0, _value(head)
+    offset, frames, crc_all = len(head), 0, _crc32c(head)
     while True:
         fixed = file.pread(_FRAME.size, offset)
         if len(fixed) < _FRAME.size:
@@ -403,9 +403,9 @@ def _read(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
         if offset + len(fixed) + stored > size or too_large:
             raise CorruptData(path, offset, "a frame reaches beyond the end, or is too large", ADVICE)
         body = file.pread(stored, offset + len(fixed))
-        if _extend(_value(fixed[4:]), body) != crc:
+        if _extend_crc32c(_crc32c(fixed[4:]), body) != crc:
             raise CorruptData(path, offset, "a frame has a wrong checksum", ADVICE)
-        crc_all = _extend(_extend(crc_all, fixed), body)
+        crc_all = _extend_crc32c(_extend_crc32c(crc_all, fixed), body)
         frames += 1
         if unpack:
             yield _unpack(body, plain, path, offset)
@@ -413,7 +413,7 @@ def _read(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
             yield body
         offset += len(fixed) + stored
     body = file.pread(_TRAILER.size, offset + len(fixed))
-    if len(body) < _TRAILER.size or _extend(_value(fixed[4:]), body) != crc:
+    if len(body) < _TRAILER.size or _extend_crc32c(_crc32c(fixed[4:]), body) != crc:
         raise CorruptData(path, offset, "the trailer has a wrong checksum", ADVICE)
     if _TRAILER.unpack(body) != (frames, size, crc_all) or plain:
         raise CorruptData(path, offset, "the trailer does not fit the frames before it, or the file's size", ADVICE)

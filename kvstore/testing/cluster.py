@@ -342,7 +342,7 @@ class SimCluster:
     def _learn_members(self, process: SimProcess) -> None:
         """Refresh a joining node's member list periodically, as kvstore.server does."""
         node = process.node
-        if node is None or not node.waits_to_join:
+        if node is None or not node.is_waiting_to_join:
             return
         members = {each: f"{each}:{PORT}" for each in (*self._known_members(), process.name)}
         node.learn_members(Bootstrap(process.name, members, "", self._cluster_id_to_join(process.name)))

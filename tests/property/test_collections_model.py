@@ -112,7 +112,7 @@ def test_a_replica_loaded_from_a_snapshot_stays_equal(seed, monkeypatch):
     monkeypatch.setattr(snapshot, "SNAPSHOT_FRAME_RECORDS", 1)
     monkeypatch.setattr(collections, "_DELETED_NAMES_MAX", 2)
     monkeypatch.setattr(collections, "_ROW_PARTS_MAX", 2)
-    monkeypatch.setattr(collections, "_WALK_CHUNK_NAMES", 1 + seed % 2)
+    monkeypatch.setattr(collections, "_SNAPSHOT_CHUNK_NAMES", 1 + seed % 2)
     monkeypatch.setattr(collection, "_HASHED_PREFIX_BYTES", 1)
     monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 + 100 * seed)
     monkeypatch.setattr(collection, "_SINGLE_DELETES_MAX", seed % 3)

@@ -329,8 +329,8 @@ class IdempotencyMachine(RuleBasedStateMachine):
         # Frames of few rows, so that little makes many.
         self.patches = [
             mock.patch.object(snapshot_module, "SNAPSHOT_FRAME_RECORDS", 20),
-            mock.patch.object(origins_module, "_EPOCHS_KEPT", EPOCHS_KEPT),
-            mock.patch.object(sessions_module, "_ANSWERS_WHEN_SCARCE_MAX", SCARCE_SHARE),
+            mock.patch.object(origins_module, "_HINT_EPOCHS_KEPT", EPOCHS_KEPT),
+            mock.patch.object(sessions_module, "_SESSION_ANSWERS_NEAR_LIMIT_MAX", SCARCE_SHARE),
         ]
         for each in self.patches:
             each.start()

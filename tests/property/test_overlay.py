@@ -57,7 +57,7 @@ def read_everything(target):
 
 @pytest.mark.parametrize("kind", [List, Hash, SortedSet])
 def test_an_overlay_equals_a_copy_after_each_change(kind, monkeypatch):
-    monkeypatch.setattr(collection, "UNINDEXED_MAX", 8)
+    monkeypatch.setattr(collection, "UNINDEXED_MEMBERS_MAX", 8)
     monkeypatch.setattr(overlay, "_READ_AHEAD", 2)
     for seed in range(15):
         rng, base = random.Random(seed), kind()

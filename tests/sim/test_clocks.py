@@ -5,7 +5,7 @@ import pytest
 from kvstore import limits
 from kvstore.model import commands
 from kvstore.model.streams import STREAM_ADD, STREAM_BOUND, pack_fields
-from kvstore.state.clock_steps import AGES_PAUSED_MS
+from kvstore.state.clock_steps import AGE_TRIM_PAUSE_MS
 from kvstore.state.machine import Machine
 from kvstore.testing.loop import EPOCH_MS
 from tests.support.store.sim_levels import (
@@ -196,7 +196,7 @@ def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
     copy = loader.finish()
     assert copy.stamp_of(b"k") == leader_machine(cluster).stamp_of(b"k") < copy.get(b"k").stamp
     began = copy.last_stamp
-    for after_ms, events in ((AGES_PAUSED_MS - 10_000, 1), (AGES_PAUSED_MS + 1_000, 0)):
+    for after_ms, events in ((AGE_TRIM_PAUSE_MS - 10_000, 1), (AGE_TRIM_PAUSE_MS + 1_000, 0)):
         entry = commands.encode([commands.put(b"tick", b"")], began._replace(ms=began.ms + after_ms))
         copy.apply(copy.applied_index + 1, copy.applied_term, commands.decode(entry))
         assert len(copy.streams.get(b"orders")) == events

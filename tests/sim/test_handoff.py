@@ -11,7 +11,7 @@ from kvstore import limits
 from kvstore.errors import KvError, MembershipRefused, NoLeader, NotAVoter
 from kvstore.node.hinted import handoff
 from kvstore.node.hinted.handoff import CALL_HINTS, Forwarder
-from kvstore.node.hinted.retirement import RETIRED_S
+from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
 from kvstore.testing import SimCluster
 from kvstore.testing.disk import KEPT, LOST
 from tests.support.store.sim_levels import (
@@ -277,7 +277,7 @@ def test_failed_handoff_refuses_removal_and_member_resumes(cluster, monkeypatch)
         write_one(cluster, away, b"k", b"v")
     assert (retired.value.status, retired.value.outcome) == (503, "not_applied")
     monkeypatch.undo()
-    cluster.run_for(RETIRED_S + 1.0)
+    cluster.run_for(RETIREMENT_TIMEOUT_S + 1.0)
     assert [states(cluster, each) for each in receipts] == [["committed"] * 3] * 3
     assert receipt(cluster, leader, write_one(cluster, away, b"k", b"v")).state in ("pending", "committed")
 

@@ -8,7 +8,7 @@ from kvstore.errors import Divergence, IdempotencyConflict, KvError, NotAVoter
 from kvstore.model.membership import Configuration
 from kvstore.model.primitives import Stamp
 from kvstore.node.hinted.drains import CALL_DRAIN
-from kvstore.node.hinted.retirement import RETIRED_S
+from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S
 from kvstore.testing import NodeFailed, SimCluster
 from tests.support.store.sim_levels import (
     ALL,
@@ -119,7 +119,7 @@ def test_removed_member_refuses_reads_at_level_one() -> None:
     for _ in range(3):
         with pytest.raises(KvError):
             value(cluster, near, b"k", ONE)
-        cluster.run_for(RETIRED_S)
+        cluster.run_for(RETIREMENT_TIMEOUT_S)
     cluster.kill(near)
     cluster.start(near)
     cluster.run_for(2.0)

@@ -30,7 +30,7 @@ from kvcli.reference import walk
 from kvstore.client import config as client_config
 from kvstore.config.settings import SETTINGS
 from kvstore.http import openapi
-from kvstore.model.settings import CHANGEABLE
+from kvstore.model.settings import CLUSTER_SETTING_BOUNDS
 from kvstore.redis import RedisServer
 from kvstore.redis.commands import COMMANDS
 from kvstore.telemetry.metric_table import ROWS
@@ -391,7 +391,7 @@ def settings() -> Table:
         words |= {"many"} if row.repeatable else {"switch"} if row.is_switch else set()
         found[f"[serve] {row.name}"] = frozenset(words | {f"takes {choice}" for choice in row.choices})
     found |= {f"[client] {name}": frozenset() for name in client_config.NAMES}
-    return found | {f"cluster {name}": frozenset() for name in CHANGEABLE}
+    return found | {f"cluster {name}": frozenset() for name in CLUSTER_SETTING_BOUNDS}
 
 
 def metrics() -> Table:

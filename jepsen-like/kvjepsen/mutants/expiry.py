@@ -40,14 +40,14 @@ def late_deadlines() -> Iterator[None]:
 @contextmanager
 def downtime_for_all_keys() -> Iterator[None]:
     """A downtime is also subtracted from deadlines that were set after it."""
-    ms = Deadlines._ms
+    ms = Deadlines._due_ms
 
     def credited(self: Deadlines, deadline: int) -> int:
         return min(
-            ms(self, deadline), deadline % (1 << 42) - max((e.credit_ms for e in self._ended.values()), default=0)
+            ms(self, deadline), deadline % (1 << 42) - max((e.downtime_ms for e in self._ended.values()), default=0)
         )
 
-    with mock.patch.object(Deadlines, "_ms", credited):
+    with mock.patch.object(Deadlines, "_due_ms", credited):
         yield
 
 

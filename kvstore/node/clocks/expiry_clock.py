@@ -22,7 +22,7 @@ from kvstore.state.machine import MachineOwner
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
 _RATE_ERROR_MAX: Final = 0.001
-_RAISE_LEVEL: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
+_ENABLE_DEADLINES_OP: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
 
 
 class ExpiryClock:
@@ -104,7 +104,9 @@ class ExpiryClock:
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
         """The reading to put into the next entry, which holds `ops`; None below feature level 8."""
-        self._is_logged = self._is_logged or self._state.machine.feature_level >= DEADLINES or _RAISE_LEVEL in ops
+        self._is_logged = (
+            self._is_logged or self._state.machine.feature_level >= DEADLINES or _ENABLE_DEADLINES_OP in ops
+        )
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
     def reading_to_share(self) -> tuple[int, int] | None:

@@ -71,7 +71,7 @@ class SteadyClock:
 class LogClock:
     """Keeps log time. Followers track a lower bound of it, so that they can continue it when they are elected.
 
-    While `holding` is set, the leader appends only what `take_step` returns. `entries` is the Raft log.
+    While `holding` is set, the leader appends only what `take_clock_step` returns. `entries` is the Raft log.
     """
 
     def __init__(
@@ -173,9 +173,9 @@ class LogClock:
             self.set(self._wall.wall_ms())
         else:
             self.holding = True
-            self._task = self._context.loop.create_task(self._close_gap())
+            self._task = self._context.loop.create_task(self._reconcile_with_wall_clock())
 
-    def take_step(self) -> list[tuple[bytes, ProposalDone]]:
+    def take_clock_step(self) -> list[tuple[bytes, ProposalDone]]:
         """The log entry for a pending clock step, as a proposal; empty if there is none."""
         step, self._step = self._step, None
         if step is None:
@@ -203,7 +203,7 @@ class LogClock:
             log_ms = max(log_ms, machine.last_time[0] - self._wall.drift_ms_max())
         return self._wall.wall_ms() - log_ms
 
-    async def _close_gap(self) -> None:
+    async def _reconcile_with_wall_clock(self) -> None:
         task = asyncio.current_task()
         try:
             # Only the state after the whole log says whether anything can expire.

@@ -125,20 +125,22 @@ class ClockMonitor:
         engine, task = self._context.engine, asyncio.current_task()
         try:
             self.offsets_ms = {engine.name: 0.0}
-            self._release_if_confirmed()
-            await asyncio.gather(*(self._measure(name) for name in engine.configuration.voters if name != engine.name))
-            self._evaluate()
+            self._release_writes_if_clock_confirmed()
+            await asyncio.gather(
+                *(self._measure_offset(name) for name in engine.configuration.voters if name != engine.name)
+            )
+            self._act_on_offsets()
         finally:
             if self._task is task:
                 self._task = None
                 self._log_clock.release()
 
-    def _release_if_confirmed(self) -> None:
+    def _release_writes_if_clock_confirmed(self) -> None:
         """Release held writes as soon as a majority confirms this leader's clock."""
-        if self._log_clock.holding and self._evaluate():
+        if self._log_clock.holding and self._act_on_offsets():
             self._log_clock.release()
 
-    def _evaluate(self) -> bool:
+    def _act_on_offsets(self) -> bool:
         """Update the drift alarms, then correct log time or hand over. True if a majority confirms this clock."""
         engine, drift_ms = self._context.engine, self._state.machine.clock_drift_ms_max
         voters = engine.configuration.voters
@@ -169,7 +171,7 @@ class ClockMonitor:
             engine.transfer(target, lambda _error: None)
         return False
 
-    async def _measure(self, name: str) -> None:
+    async def _measure_offset(self, name: str) -> None:
         peer = self._context.engine.peer(name)
         current = peer is not None and peer.features >= CLOCK_STEPS
         request = self._log_clock.reading() if current else []
@@ -190,7 +192,7 @@ class ClockMonitor:
             return
         self._hybrid.observe(Stamp(ms, counter, name, 0))
         self.offsets_ms[name] = float(wall_ms - (began_ms + took_ms / 2))
-        self._release_if_confirmed()
+        self._release_writes_if_clock_confirmed()
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
         follows = peer == self._context.engine.leader

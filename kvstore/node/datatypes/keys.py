@@ -82,7 +82,7 @@ class _WithPendingWrites:
         return merge(written, (key for key in self._machine.string_names(start, end) if key not in pending))
 
 
-def _visible(state: State, start: bytes, end: bytes | None) -> Machine:
+def _state_with_pending_writes(state: State, start: bytes, end: bytes | None) -> Machine:
     if not state.overlay:
         return state.machine
     return cast(Machine, _WithPendingWrites(state.machine, state.overlay.overrides(state.machine, start, end)))
@@ -94,7 +94,7 @@ def listing(
     """One page of the keys in [start, end), the key that follows it, and the counts of the whole range."""
 
     def run(state: State) -> tuple[list[KeyInfo], Position | None, Counts]:
-        machine = _visible(state, start, end)
+        machine = _state_with_pending_writes(state, start, end)
         return *inventory.page(machine, first, end, limit, state.clock_ms), inventory.counts(machine, start, end)
 
     return Query("keys", permissions.on_range(READ, start, end), run, items=lambda page: _KEY_ITEMS * len(page[0]))
@@ -107,9 +107,9 @@ def dump(
 
     def run(state: State) -> tuple[list[KeyPart], Cursor | None]:
         try:
-            return dumps.page(_visible(state, start, end), cursor, end, limit, copies, state.clock_ms)
+            return dumps.page(_state_with_pending_writes(state, start, end), cursor, end, limit, copies, state.clock_ms)
         except dumps.KeyChanged:
-            name = permissions.shown(cursor.position.name)
+            name = permissions.key_for_message(cursor.position.name)
             detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"
             raise Compacted(detail, read=True) from None
 

@@ -32,7 +32,7 @@ from kvstore.util.clock import SystemClock
 
 # A consumer that waits longer reads at level QUORUM in between, in case this node is cut off.
 _WAIT_S_MAX: Final = 30.0
-_TURN_S_MAX: Final = 1.0
+_WAKE_NEXT_CONSUMER_S: Final = 1.0
 
 
 def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
@@ -70,7 +70,7 @@ class StreamWaits:
 
     async def wait(self, after: Mapping[bytes, EventId], *, group: bytes | None = None, timeout_s: float) -> bool:
         """See `kvstore.node.store.DataStore.wait_for_events`."""
-        if any(self._has_more(name, group, event) for name, event in after.items()):
+        if any(self._has_undelivered_events(name, group, event) for name, event in after.items()):
             return True
         if self.waits >= limits.STREAM_WAITS_MAX:
             raise Overloaded(f"{self.waits} readers of streams are waiting already", read=True)
@@ -95,7 +95,7 @@ class StreamWaits:
             if not waiting:
                 del self._waiting[key]
 
-    def _has_more(self, name: bytes, group: bytes | None, after: EventId) -> bool:
+    def _has_undelivered_events(self, name: bytes, group: bytes | None, after: EventId) -> bool:
         """Whether there is an event after `after`, or one that the group has not received, or no such group."""
         stream = self._state.machine.streams.get(name)
         if group is None:
@@ -128,10 +128,10 @@ class StreamWaits:
                 _wake(each)
             return
         woken = next((each for each in self._waiting.get(key, ()) if not each.done()), None)
-        if woken is not None and self._has_more(*key, b""):
+        if woken is not None and self._has_undelivered_events(*key, b""):
             woken.set_result(None)
             # It may have disconnected, or its request may fail.
-            self._loop.call_later(_TURN_S_MAX, self._wake_one, key)
+            self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_one, key)
 
     def wake_all(self) -> None:
         """Wakes all waiters: a snapshot has replaced the state, or the node stops."""

@@ -63,7 +63,7 @@ class Forwarder:
             while batch := self._hints.batch():
                 try:
                     index = await self._send(batch[0].epoch, batch[0].sequence, [hint.op for hint in batch])
-                    await self._until_applied(index)
+                    await self._wait_until_applied(index)
                 except (KvError, NotSent, PeerGone, NotProposed, Expired) as error:
                     log.debug("intents_wait", pending=len(self._hints), why=repr(error))
                     await self._context.leaders.pause()
@@ -99,7 +99,7 @@ class Forwarder:
         _, index = await self._context.deadlines.wait(self._proposals.add_hints(ops, origin), at)
         return index
 
-    async def _until_applied(self, index: int) -> None:
+    async def _wait_until_applied(self, index: int) -> None:
         if index > self._context.engine.applied_index:
             await self._applied.wait(self._context.deadlines, index, self._context.in_s(RESPONSE_S_MAX))
 

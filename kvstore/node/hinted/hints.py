@@ -52,7 +52,7 @@ log = structlog.get_logger()
 
 DIRECTORY: Final = "intents"
 _RANDOM_BITS: Final = 32
-_SETTLED_MAX: Final = 1_024
+_SETTLED_HINTS_MAX: Final = 1_024
 
 
 class Hint(NamedTuple):
@@ -313,7 +313,7 @@ class HintLog:
         while pending and (pending[0].epoch < epoch or (pending[0].epoch == epoch and pending[0].sequence <= mark)):
             self._drop(pending.popleft())
         if self.drained_position > before:
-            if len(self._settled) >= _SETTLED_MAX:
+            if len(self._settled) >= _SETTLED_HINTS_MAX:
                 self._settled.pop()
             self._settled.append((applied_index, self.drained_position))
         while self._settled and self._settled[0][0] <= durable_index:
@@ -323,7 +323,7 @@ class HintLog:
         if self._dropped_bytes > limits.HINT_SEGMENT_BYTES and not self._unsynced:
             self._compact()
 
-    def forgotten(self) -> None:
+    def on_origin_forgotten(self) -> None:
         """Move the pending writes to a new epoch, because the cluster has forgotten this node (rule O5)."""
         if self._pending and self._pending[0].sequence > 1:
             self._start_new_epoch(self.epoch, since=0)

@@ -80,7 +80,7 @@ class Overlay:
     def visible_entry(self, machine: Machine, key: bytes) -> OverlayEntry | None:
         """The pending hint that a read of `key` shows instead of the applied state, or None."""
         for pending in reversed(self._keys.get(key, ())):
-            if pending.idempotency_key is None or not machine.remembers(pending.idempotency_key):
+            if pending.idempotency_key is None or not machine.has_idempotency_key(pending.idempotency_key):
                 return pending if pending.stamp >= machine.stamp_of(key) else None
         return None
 

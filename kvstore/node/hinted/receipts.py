@@ -83,11 +83,11 @@ class Receipts:
             return settled
         engine = self._context.engine
         if wanted.node == engine.name:
-            return await self._at_origin(wanted, at)
+            return await self._receipt_at_origin(wanted, at)
         if wanted.node not in engine.configuration.names:
             await self._catch_up(at)
             if wanted.node not in engine.configuration.names:
-                return self._from_applied_state(wanted) or self._without_result(wanted)
+                return self._from_applied_state(wanted) or self._receipt_without_result(wanted)
         try:
             timeout_ms = max(int((at - self._context.loop.time()) * 1000), 1)
             answer = await self._context.calls.call(
@@ -115,7 +115,7 @@ class Receipts:
         pending = self._hints.is_pending(*self._hints.current_id(wanted.epoch, wanted.sequence))
         return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
 
-    async def _at_origin(self, wanted: ReceiptId, at: float) -> Receipt:
+    async def _receipt_at_origin(self, wanted: ReceiptId, at: float) -> Receipt:
         """The receipt at its origin. It catches up before it reports an unknown write: after a restart its state may
         lack writes that it had already applied and dropped from the hint log.
         """
@@ -125,9 +125,9 @@ class Receipts:
             receipt = self._from_applied_state(wanted) or self._from_hint_log(wanted)
         if receipt is not None:
             return receipt
-        return self._without_result(wanted)
+        return self._receipt_without_result(wanted)
 
-    def _without_result(self, wanted: ReceiptId) -> Receipt:
+    def _receipt_without_result(self, wanted: ReceiptId) -> Receipt:
         """The receipt of a write without a result: either the result has expired, or the write was lost."""
         name = wanted.epoch, wanted.sequence
         if wanted.node == self._context.engine.name:
@@ -146,7 +146,7 @@ class Receipts:
         if wanted.node != self._context.engine.name:
             raise BadRequest("the forwarded receipt belongs to another node", read=True)
         self._context.fence.check(read=True)
-        receipt = await self._at_origin(wanted, self._context.in_s(timeout_ms / 1000))
+        receipt = await self._receipt_at_origin(wanted, self._context.in_s(timeout_ms / 1000))
         return [receipt.state, receipt.revision, receipt.reason]
 
 

@@ -2,8 +2,8 @@
 
 The log does not notify a removed member. It would keep acknowledging writes that are never replicated, and serving
 reads that miss later writes at ALL. So the leader retires it first; it responds with the number of writes it has
-left. If it is not removed after all, it resumes once it has a leader after RETIRED_S, which a removed member never
-has. Retirement survives a restart, because the member may have been removed meanwhile.
+left. If it is not removed after all, it resumes when RETIREMENT_TIMEOUT_S has passed and it has a leader; a removed
+member never has one. Retirement survives a restart, because the member may have been removed meanwhile.
 """
 
 from contextlib import suppress
@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 
 CALL_RETIRE: Final = "retire"
-RETIRED_S: Final = 30.0
+RETIREMENT_TIMEOUT_S: Final = 30.0
 DRAIN_S_MAX: Final = 1.0
 
 
@@ -63,7 +63,7 @@ class Retirement:
         return None
 
     async def _retire(self) -> int:
-        self._until = self._context.in_s(RETIRED_S)
+        self._until = self._context.in_s(RETIREMENT_TIMEOUT_S)
         self._hints.retire(True)
         try:
             await self._drains.drain_local(self._context.in_s(DRAIN_S_MAX))

@@ -16,7 +16,7 @@ from kvstore.model.membership import Configuration, Member, majority
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import AppliedWaits, Expired
-from kvstore.node.hinted.retirement import RETIRED_S, Retirement
+from kvstore.node.hinted.retirement import RETIREMENT_TIMEOUT_S, Retirement
 from kvstore.raft import membership
 from kvstore.util.request_context import current_context
 
@@ -115,7 +115,9 @@ class Membership:
             await self._transfer(None, at)
             return False, None
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
-        at = min(at, self._context.in_s(RETIRED_S / 2))  # the removal must be committed before the retirement ends
+        at = min(
+            at, self._context.in_s(RETIREMENT_TIMEOUT_S / 2)
+        )  # the removal must be committed before the retirement ends
         since_s = await self._wait_for_remaining_majority(
             name, at
         )  # again: a voter may have failed during the retirement
@@ -277,7 +279,7 @@ class Membership:
                 match = status.match.get(member.name, 0)
                 caught_up = match > 0 and status.last_index - match <= membership.PROMOTE_ENTRIES_MAX
                 if not member.voter and member.identity and caught_up and self._engine.is_responsive(member.name):
-                    wanted = membership.with_promoted(present, member.name)
+                    wanted = membership.with_promoted_learner(present, member.name)
                     break
         if wanted != present.members:
             self._engine.change(wanted, _log_change)

@@ -55,7 +55,7 @@ class Digests:
         return {**self._kept, machine.applied_index: machine.digest}
 
 
-class _Survey(NamedTuple):
+class _StatusPoll(NamedTuple):
     """Side results of querying the members: the leader's backlogs, and the `busy` members.
 
     A busy member is sending data but did not respond in time; on a slow link the call waits behind entries.
@@ -96,7 +96,7 @@ class Overview:
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         return [*self._local_status(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._local_status()
 
-    async def _query(self, name: str, survey: _Survey) -> list[Any] | None:
+    async def _query(self, name: str, survey: _StatusPoll) -> list[Any] | None:
         if name == self._engine.name:
             survey.backlogs.update(self._engine.backlogs())
             return self._local_status()
@@ -117,7 +117,7 @@ class Overview:
         """The current view. Takes at most STATUS_TIMEOUT_S if a member does not respond."""
         status = self._engine.status()
         members = self._engine.configuration.members
-        survey = _Survey({}, set())
+        survey = _StatusPoll({}, set())
         answers = await asyncio.gather(*(self._query(member.name, survey) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
@@ -163,7 +163,7 @@ class Overview:
         return [alarm._asdict() for _, alarm in sorted(alarms.items())]
 
     def _member_view(
-        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, survey: _Survey
+        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, survey: _StatusPoll
     ) -> MemberView:
         name = member.name
         peer = self._engine.peer(name)

@@ -141,7 +141,7 @@ def open_directory(
     # Recomputed from the log: after a crash the journal's copy may be ahead of the log or behind it.
     info = snapshots.latest()
     if info is None and (journal.term, journal.entries[-1][1]) == (0, 1):
-        identity, initial = _with_current_settings(disk, directory, identity, initial, bootstrap, rng)
+        identity, initial = _adopt_current_settings(disk, directory, identity, initial, bootstrap, rng)
     below_log = initial if info is None else info.configuration
     journal.set_configuration(membership.latest_configuration(journal.entries, below_log))
     journal.sync()
@@ -205,7 +205,7 @@ def _load_identity(
     return identity, initial, journal_exists
 
 
-def _with_current_settings(
+def _adopt_current_settings(
     disk: Disk, directory: str, identity: Identity, initial: Configuration, bootstrap: Bootstrap, rng: random.Random
 ) -> tuple[Identity, Configuration]:
     """Adopt the current settings if a new cluster of several members never held an election.

@@ -57,7 +57,7 @@ class DiskRecovery:
         while True:
             await asyncio.sleep(limits.DISK_RECOVERY_CHECK_S)
             if not self._engine.full:
-                self._compaction.consider_shrinkage(self._state.machine)
+                self._compaction.snapshot_if_state_shrank(self._state.machine)
             elif self._state.machine.applied_index > attempted_index:
                 attempted_index = self._state.machine.applied_index
                 # A failed snapshot is logged and counted by `Compaction`.

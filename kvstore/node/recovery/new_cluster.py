@@ -257,7 +257,7 @@ def _write_directory(
     disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
     with lock_directory(directory):
         write_file_atomically(disk, directory, UNFINISHED, [b"A new cluster is being made here.\n"])
-        _remove_attempt(disk, directory)
+        _remove_unfinished_files(disk, directory)
         if hints is not None:
             _copy_files(disk, hints, os.path.join(directory, HINTS_DIRECTORY))
         index, term = machine.applied_index, machine.applied_term
@@ -271,7 +271,7 @@ def _write_directory(
         disk.sync_dir(directory)
 
 
-def _remove_attempt(disk: Disk, directory: str) -> None:
+def _remove_unfinished_files(disk: Disk, directory: str) -> None:
     """Remove the files of an interrupted attempt."""
     if has_identity(disk, directory):
         disk.remove(os.path.join(directory, IDENTITY_FILE))
@@ -282,7 +282,7 @@ def _remove_attempt(disk: Disk, directory: str) -> None:
 
 
 @contextmanager
-def locked_or_copied(directory: str) -> Iterator[str]:
+def lock_or_copy_directory(directory: str) -> Iterator[str]:
     """Lock the data directory and yield its path, or that of a copy if it is read-only. Raises DirectoryInUse."""
     if os.access(directory, os.W_OK) and all(os.access(path, os.W_OK) for path, _ in _files(directory)):
         with lock_directory(directory):

@@ -66,17 +66,17 @@ class Compaction:
         self.failed_total = 0
 
     @property
-    def uncovered_bytes(self) -> int:
+    def log_bytes_since_snapshot(self) -> int:
         """The size of the log after the newest snapshot."""
         newest = self._snapshots.latest()
         return self._journal.bytes_since(1 if newest is None else newest.index)
 
-    def consider(self, machine: Machine) -> None:
+    def snapshot_if_log_grew(self, machine: Machine) -> None:
         """Begin a snapshot of `machine` as it is now, if the log has grown enough."""
         if self._task is None and self._journal.bytes_since(self._last_snapshot_index) >= self._log_bytes:
             self._begin(machine)
 
-    def consider_shrinkage(self, machine: Machine) -> None:
+    def snapshot_if_state_shrank(self, machine: Machine) -> None:
         """Called periodically: begin a snapshot if it would be much smaller than the one that it replaces."""
         if self._shrinkage.has_shrunk(machine.size_bytes) and self._task is None:
             self._begin(machine)

@@ -14,7 +14,7 @@ from kvstore.model.auth import DELETE, READ
 from kvstore.model.primitives import DATABASE_PREFIXES, Level, database_prefix, prefix_end, successor
 from kvstore.model.results import RangeAnswer
 from kvstore.node import queries
-from kvstore.node.protection import is_held, protected_prefixes
+from kvstore.node.protection import has_client_lease, protected_prefixes
 from kvstore.redis.command import Client, Command, Cursors, integer, options, pattern, upper, value_of
 from kvstore.redis.commands.keys import TYPE_NAMES
 from kvstore.redis.commands.rows import NO_KEYS
@@ -187,7 +187,8 @@ def _unprotected(machine: Machine, names: list[bytes]) -> list[bytes]:
     return [
         name
         for name in names
-        if not name.startswith(protected) and (name.startswith(DATABASE_PREFIXES) or not is_held(machine, name))
+        if not name.startswith(protected)
+        and (name.startswith(DATABASE_PREFIXES) or not has_client_lease(machine, name))
     ]
 
 

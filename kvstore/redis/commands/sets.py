@@ -29,7 +29,7 @@ from kvstore.redis.replies import Members, Paged, Reply, Stepwise
 from kvstore.redis.view import Function, View
 from kvstore.state import work
 from kvstore.state.collection import Set
-from kvstore.state.scan_index import CRC_END, UNINDEXED_MAX
+from kvstore.state.scan_index import CRC_END, UNINDEXED_MEMBERS_MAX
 from kvstore.util import slices
 
 T = TypeVar("T")
@@ -76,9 +76,9 @@ def spop(view: View, arguments: list[bytes]) -> Reply:
 
 def _some_members(view: View, source: Set, count: int) -> list[bytes]:
     """Of a large set, those that follow a random cursor: that costs in proportion to `count`, not to the set."""
-    if len(source) <= UNINDEXED_MAX or count >= len(source):
+    if len(source) <= UNINDEXED_MEMBERS_MAX or count >= len(source):
         return sample(view, source.fields, count)
-    view.charge(count + UNINDEXED_MAX, work.VISIT)
+    view.charge(count + UNINDEXED_MEMBERS_MAX, work.VISIT)
     cursor, page = source.scan(random.randrange(CRC_END), count)
     if len(page) >= count:
         return page[:count]

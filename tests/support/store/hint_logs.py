@@ -72,7 +72,7 @@ class FakeMachine:
     def hint_result(self, _node: str, epoch: int, sequence: int) -> OpResult | None:
         return OpResult(APPLIED, sequence, 1) if (epoch, sequence) in self.applied else None
 
-    def remembers(self, key: bytes) -> bool:
+    def has_idempotency_key(self, key: bytes) -> bool:
         return key in self.keys
 
 

@@ -45,7 +45,7 @@ def run(store: MemoryStore, *steps: Step) -> None:
 def fill(store: MemoryStore, *keys: KeyPart) -> None:
     for key in keys:
         for part in split(key):
-            run(store, *restore.steps_of(part))
+            run(store, *restore.restore_steps(part))
 
 
 def ttl_ms(machine: Machine, name: bytes, *, stream: bool = False) -> int | None:

@@ -22,7 +22,7 @@ from kvstore.model.commands import (
 from kvstore.model.features import FEATURE_LEVEL, LEVEL, USER_SCOPES
 from kvstore.model.membership import Configuration, Member
 from kvstore.model.operations import is_well_formed, required_level, within_limits
-from kvstore.model.settings import CHANGEABLE, default_settings, with_defaults
+from kvstore.model.settings import CLUSTER_SETTING_BOUNDS, default_settings, with_defaults
 from kvstore.model.transactions import EQUAL, LESS, TARGET_CHANGE, TARGET_MOD_REVISION, transaction
 from kvstore.node.context import NodeContext
 from kvstore.node.proposals import Features
@@ -108,7 +108,7 @@ def test_level_never_falls_and_an_unsupported_level_stops_the_node() -> None:
 
 def test_changeable_settings_exist_and_have_defaults_within_bounds() -> None:
     defaults = with_defaults(default_settings())
-    for name, bounds in CHANGEABLE.items():
+    for name, bounds in CLUSTER_SETTING_BOUNDS.items():
         assert bounds.least <= defaults[name] <= bounds.most
         assert within_limits(set_setting(name, bounds.most))
         assert not within_limits(set_setting(name, bounds.least - 1))

@@ -464,7 +464,7 @@ def test_forgotten_node_starts_anew_with_its_pending_hints() -> None:
     acknowledged = [node.add(b"%d" % number) for number in range(4)]
     node.settle(acknowledged[0].epoch, 2)
     node.machine.at = 0, 0
-    node.log.forgotten()
+    node.log.on_origin_forgotten()
     moved = node.pending()
     assert [key_and_value(hint.op) for hint in moved] == [key_and_value(hint.op) for hint in acknowledged[2:]]
     assert [hint.sequence for hint in moved] == [1, 2]

@@ -35,7 +35,15 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, Unfinished, open_directory
-from kvstore.node.recovery.new_cluster import NotEmpty, examine, inspect, locked_or_copied, recover, restore, verify
+from kvstore.node.recovery.new_cluster import (
+    NotEmpty,
+    examine,
+    inspect,
+    lock_or_copy_directory,
+    recover,
+    restore,
+    verify,
+)
 from kvstore.raft.core import NO_OP, REGULAR
 from kvstore.state.machine import Compacted, Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
@@ -98,7 +106,7 @@ def test_restored_cluster_keeps_the_state_and_skips_far_ahead(tmp_path: Path) ->
         state.changes(machine.revision, 10)
     assert state.mark("n2") == (7, 1)
     assert state.hint_result("n2", 7, 1) == machine.hint_result("n2", 7, 1)
-    assert state.remembers(b"name")
+    assert state.has_idempotency_key(b"name")
 
 
 def test_streams_resume_at_their_positions(tmp_path: Path) -> None:
@@ -234,7 +242,7 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
     assert verify(BackupDisk(), path)[0] == inspect(BackupDisk(), path)
     restore_into(path, tmp_path / "new")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    with locked_or_copied(str(tmp_path / "old")) as left:
+    with lock_or_copy_directory(str(tmp_path / "old")) as left:
         assert examine(OsDisk(), left, alone, random.Random(1)).keys == 3
         recover(OsDisk(), left, str(tmp_path / "recovered"), alone, random.Random(2))
     assert not Path(left).exists()

@@ -104,7 +104,7 @@ def test_a_promoted_member_makes_the_majority_larger_at_once(lab: Lab) -> None:
     lab.join("n4")
     change(leader, membership.with_learner(leader.member.configuration, "n4", ""))
     lab.advance(0.3)
-    change(leader, membership.with_promoted(leader.member.configuration, "n4"))
+    change(leader, membership.with_promoted_learner(leader.member.configuration, "n4"))
     lab.advance(0.3)
     assert leader.member.configuration.voters == ("n1", "n2", "n3", "n4")
     gone = [name for name in ("n1", "n2", "n3") if name != leader.name]

@@ -189,7 +189,7 @@ def test_key_is_recognized_after_auth_is_enabled_or_disabled(first_of_user: bool
     before, after = keys if first_of_user else keys[::-1]
     machine = small_machine(idempotency_window_ms=100)
     first_results = apply(machine, put(b"k", b"v", None, before), at=1_000)
-    assert machine.remembers(after)
+    assert machine.has_idempotency_key(after)
     assert apply(machine, put(b"k", b"v", None, after), at=1_050) == first_results
     assert apply(machine, put(b"k", b"other", None, after), at=1_099) == [CONFLICT]
     # The same holds for a write at level ONE, which is handed off later.

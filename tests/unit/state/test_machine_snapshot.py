@@ -136,7 +136,7 @@ def test_a_walk_keeps_old_values_only_until_it_has_passed_them() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     for number in range(100):
         keyspace.put(b"%02d" % number, b"old")
-    walk = keyspace.walk()
+    walk = keyspace.iterate_frozen()
     for number in range(0, 100, 2):
         keyspace.put(b"%02d" % number, b"new")
         keyspace.remove(b"%02d" % (number + 1))
@@ -150,13 +150,13 @@ def test_a_walk_keeps_old_values_only_until_it_has_passed_them() -> None:
     assert walk.held == 0
     keyspace.put(b"98", b"newer")
     assert walk.held == 0
-    assert not keyspace.walked
+    assert not keyspace.has_open_iteration
 
 
 def test_a_key_that_changes_often_during_a_walk_is_kept_once() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     keyspace.put(b"k", b"old")
-    walk = keyspace.walk()
+    walk = keyspace.iterate_frozen()
     for _ in range(9):
         keyspace.remove(b"k")
         keyspace.put(b"k", b"new")
@@ -169,7 +169,7 @@ def test_a_walk_resumes_at_the_very_next_key() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     for key in (b"", b"a", b"a\x00", b"a\x00\x00"):
         keyspace.put(key, b"old")
-    walk = keyspace.walk()
+    walk = keyspace.iterate_frozen()
     seen = []
     for key in (b"", b"a", b"a\x00", b"a\x00\x00"):
         keyspace.put(key, b"new")
@@ -180,7 +180,7 @@ def test_a_walk_resumes_at_the_very_next_key() -> None:
 
 def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
-    walk = keyspace.walk()
+    walk = keyspace.iterate_frozen()
     for number in range(50):
         keyspace.put(b"%02d" % number, b"")
         keyspace.remove(b"%02d" % number)
@@ -192,7 +192,7 @@ def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
 def test_skipping_keys_created_during_a_walk_is_bounded_work() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     keyspace.put(b"z", b"old")
-    walk = keyspace.walk()
+    walk = keyspace.iterate_frozen()
     for number in range(25):
         keyspace.put(b"%02d" % number, b"young")
     steps = []
@@ -203,12 +203,12 @@ def test_skipping_keys_created_during_a_walk_is_bounded_work() -> None:
 
 def test_a_second_walk_over_one_map_is_refused() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
-    walk = keyspace.walk()
+    walk = keyspace.iterate_frozen()
     with pytest.raises(RuntimeError):
-        keyspace.walk()
+        keyspace.iterate_frozen()
     walk.close()
     walk.close()
-    keyspace.walk().close()
+    keyspace.iterate_frozen().close()
 
 
 def test_missing_swapped_or_repeated_frame_is_refused() -> None:

@@ -144,7 +144,7 @@ def test_successive_results_of_one_kind_are_one_run() -> None:
 
 @pytest.fixture
 def few_epochs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(applied_hints, "_EPOCHS_KEPT", 8)
+    monkeypatch.setattr(applied_hints, "_HINT_EPOCHS_KEPT", 8)
 
 
 @pytest.mark.usefixtures("few_epochs")
