@@ -1,4 +1,4 @@
-"""`python -m kvjepsen.figure8`: see kvjepsen/directed.py."""
+"""The entry point `python -m kvjepsen.figure8`, which runs the Raft figure 8 schedule of `kvjepsen.directed`."""
 
 from kvjepsen.directed import main
 

@@ -1,4 +1,4 @@
-"""The bounds that the harness enforces, each with its unit last in the name."""
+"""The limits that the harness enforces. Each name ends with its unit."""
 
 from typing import Final
 

@@ -1,4 +1,8 @@
-"""Simulated nodes with one worker each: the real feed, link and replica, on a loop of the worker's own."""
+"""Simulated nodes that each have one worker process.
+
+A worker runs the real code for its change feed, its connection to the main process and its copy of the state, on its
+own simulated event loop.
+"""
 
 import asyncio
 import random

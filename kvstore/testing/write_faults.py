@@ -1,4 +1,4 @@
-"""An HTTP server whose next write can be made to fail with a chosen outcome."""
+"""The HTTP server of `InProcessStore`: a test can make its next write fail with a chosen outcome."""
 
 import asyncio
 import copy

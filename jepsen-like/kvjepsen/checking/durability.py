@@ -1,7 +1,7 @@
 """Durability checker: acknowledged writes must appear in the final reads.
 
-Uses the ledger in `run/ledger.py`. The ledger assumes one writer per key, but a history has concurrent writers, ordered
-by revision. So the ledger is filled from the complete history, in revision order.
+It uses the ledger of acknowledged writes in `run/ledger.py`, which assumes one writer per key. A history has concurrent
+writers, so its writes are added to the ledger after the run, sorted by revision.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
-"""Jobs: each one that was enqueued is taken at least once, and again only because of a fault.
+"""Checker for job queues: every enqueued job is taken at least once, and is taken again only because of a fault.
 
-`enqueue` of a number pushes a job, and `take` shows the job that was popped, or None. Client `final` takes until the
-queue stays empty.
+`enqueue` of a number pushes a job, and `take` shows the job that was popped, or None. At the end, the client
+named `final` pops jobs until the queue stays empty. The kinds of finding:
 
     lost         acknowledged, and never taken
     unexpected   taken, though it was refused or never enqueued

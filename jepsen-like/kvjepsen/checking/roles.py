@@ -1,4 +1,4 @@
-"""Roles: a request is not served under a role that has been revoked.
+"""Checker for access control: a request is not served under a role that has been revoked.
 
 Each key has one user, with one role. One client issues `grant`, `revoke` and `use` one after another, and stops at the
 first change whose outcome it does not know. A `use` shows whether the request was served or forbidden.

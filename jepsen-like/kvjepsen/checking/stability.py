@@ -1,4 +1,4 @@
-"""Stability under load: no election, lost lease, node exit or failed request without an injected fault.
+"""Checker for stability under load: no election, lost lease, node exit or failed request without an injected fault.
 
 The nemesis `overload` is load, not a fault. Any other fault explains what is observed while it lasts and for
 `SETTLE_NS` afterwards.

@@ -1,4 +1,4 @@
-"""Mutants that serve a level when they must not, or fail to when they must. The odds trials must detect each.
+"""Mutants that change how many live nodes a consistency level needs. The availability trials must detect each.
 
     half-quorum     QUORUM is acknowledged when half of an even cluster is alive, as the documented formula predicts
     one-by-leader   ONE is acknowledged only by a node that knows a leader

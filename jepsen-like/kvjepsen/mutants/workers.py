@@ -1,4 +1,4 @@
-"""Mutants of worker processes, for the simulator and for real runs."""
+"""Mutants that each introduce a bug into a node's worker processes. Both the simulator and real runs use them."""
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

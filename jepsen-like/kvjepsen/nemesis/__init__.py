@@ -1,6 +1,6 @@
 """Fault injection: the kinds of faults, all listed in `FAULTS`, and the `Nemesis` that injects them.
 
-nemesis = Nemesis(Field(cluster, random.Random(7)))
+nemesis = Nemesis(FaultContext(cluster, random.Random(7)))
 await nemesis.run(("kill", "pause"), (0.5, 2.0), stop)
 """
 

@@ -1,4 +1,4 @@
-"""Faults of the network: delay, loss, resets, stalls and partitions between the nodes, and clients that are cut off."""
+"""Network faults: delay, packet loss, resets, stalls, and partitions between nodes or between clients and nodes."""
 
 import asyncio
 import math

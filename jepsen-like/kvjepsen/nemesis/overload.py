@@ -1,6 +1,7 @@
-"""Load instead of a fault: heavy but legal operations (`kvjepsen.overload`) that must not destabilize the cluster.
+"""The nemesis `overload`: it runs heavy but legal operations (`kvjepsen.overload`), which must not destabilize nodes.
 
-While one runs, a lease is kept alive. A lost lease or a node exit is recorded for `kvjepsen.checking.stability`.
+While an operation runs, the nemesis keeps a lease alive. A lost lease or a node exit is recorded for
+`kvjepsen.checking.stability`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Faults of webhooks: their receiver is killed, stopped or cut off, and the agent that sends to it is killed."""
+"""Webhook faults: kill, pause or partition the webhook receiver, or kill the agent that delivers events to it."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""Faults of a node's worker processes: killed, stopped, and cut off from the main process."""
+"""Faults that kill or pause a node's worker processes, or disconnect them from the main process."""
 
 import asyncio
 import time

@@ -1,4 +1,6 @@
-"""Measured availability of real and simulated clusters, by level and failed nodes, against the formulas.
+"""Measures the availability of real and simulated clusters, and compares it with the formulas of `kv odds`.
+
+A trial fails a chosen set of nodes, and tests at which consistency levels a write is still acknowledged.
 
 May import `nemesis`, `simulator`, `report` and `run`.
 """

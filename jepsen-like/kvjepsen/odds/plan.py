@@ -1,4 +1,4 @@
-"""Plans for availability trials with their expected results, and schedules of random failures. Pure."""
+"""Plans availability trials, with their expected results, and schedules of random node failures. Does no I/O."""
 
 import random
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,4 +1,7 @@
-"""Compares the trials with both availability formulas, and builds the verdict, odds.json and the table. Pure."""
+"""Compares measured availability with the exact and the documented formula.
+
+Builds the verdict, the contents of odds.json and the printed table. Does no I/O.
+"""
 
 import math
 import platform

@@ -1,4 +1,4 @@
-"""One write at one level, by a client that tries every node until a deadline.
+"""The write that an availability trial makes: a client tries every node, at one consistency level, until a deadline.
 
 The nodes are tried in order. After a rejection the client moves on at once. After `next_node_after_s` without a
 response it moves on too, but a late response still counts until the deadline. All attempts share one idempotency key,

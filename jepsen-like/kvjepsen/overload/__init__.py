@@ -1,4 +1,4 @@
-"""Heavy but legal operations over all three protocols. The nemesis `overload` and `tests.bench.stalls` draw from them.
+"""Heavy but legal operations over HTTP, Redis and etcd, used by the nemesis `overload` and by `tests.bench.stalls`.
 
 async with operation.load(target, operation.size) as run:  # writes the data, opens the watchers
     await run()  # the heavy part; checks the replies

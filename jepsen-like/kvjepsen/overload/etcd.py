@@ -1,4 +1,7 @@
-"""Heavy operations of the etcd protocol, over gRPC. A cluster that serves it keeps a million changes of history."""
+"""Heavy operations of the etcd protocol, over gRPC.
+
+With this protocol enabled, a cluster keeps a history of a million changes.
+"""
 
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence

@@ -1,4 +1,4 @@
-"""Heavy operations of the HTTP API. Requests are sent as they are, since the client library splits large ones."""
+"""Heavy operations of the HTTP API. They use raw HTTP requests, because the client library would split large ones."""
 
 import json
 import random

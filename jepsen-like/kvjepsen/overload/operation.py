@@ -1,4 +1,4 @@
-"""A row of the table of heavy operations, and the test data that rows of all protocols share."""
+"""`Operation`, which describes one heavy operation, and the test data that the operations of all protocols share."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable

@@ -1,4 +1,4 @@
-"""Client access to the cluster of a run (TLS and a token, where required), and securing a run's own cluster.
+"""The credentials with which a run's clients connect, and the setup of TLS, auth and encryption for its cluster.
 
 A sealed cluster uses TLS on every listener, has auth enabled, and encrypts its data at rest. The harness's own requests
 authenticate with the cluster's client certificate, whose name is a user. The workloads use a token.

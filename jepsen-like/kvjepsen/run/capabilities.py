@@ -1,6 +1,6 @@
-"""The faults that this machine supports: probed before a run, printed, and kept in its report.
+"""Probes, before a run, which faults this machine can inject. The result is printed and included in the report.
 
-What cannot be injected is skipped, and reported as skipped, never as passed.
+A fault that cannot be injected is skipped, and reported as skipped, never as passed.
 """
 
 import os

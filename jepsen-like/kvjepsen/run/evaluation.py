@@ -1,4 +1,5 @@
-"""The verdict of a run, from the checks of its workloads, the cluster-wide checks, and how much it exercised.
+"""Computes a run's verdict from the workloads' checks, the cluster-wide checks, and the counts of operations and
+faults.
 
 failed    a check found a violation, or the cluster did not recover
 unknown   the check of some key exceeded its bounds

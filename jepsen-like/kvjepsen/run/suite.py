@@ -1,6 +1,6 @@
 """A suite: every scenario for a number of rounds, each round with different seeds. It writes:
 
-    OUT/NAME-SEED/      one run, as above
+    OUT/NAME-SEED/      the files of one run
     OUT/summary.json    totals over all runs
 
 A run that already has a results.json is skipped, so an interrupted suite resumes where it stopped.

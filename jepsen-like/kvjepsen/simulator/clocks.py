@@ -1,4 +1,4 @@
-"""Wall-clock jumps of minutes, hours or years in a simulated run, and the rules checked afterwards."""
+"""Checks a simulated cluster after its wall clocks have jumped by minutes, hours or years."""
 
 import asyncio
 from contextlib import suppress

@@ -1,18 +1,18 @@
 """Simulated hosts that run services, and a simulated store: checks the guarantees of deployments.
 
-One run: releases of two services follow each other for some minutes of virtual time, some of them faulty; services are
-removed and deployed anew; everything crashes on one host; and agents are killed, hosts are cut off and nodes fail, as a
-seed decides. Agents, controllers and the store are the real ones, only processes are simulated. They outlive their
-agents, as real ones do. After each second:
+A run deploys a series of releases of two services, some of them faulty, for some minutes of virtual time. Services are
+also removed and redeployed. The seed chooses the faults: all processes of a host crash, agents are killed, hosts are
+partitioned, and nodes fail. Agents, controllers and the store run their real code. Only the services' processes are
+simulated; like real ones, they outlive their agent. These invariants are checked after each second:
 
-1. As many instances are ready as were before the deployment, whatever the new release does.
-2. Of a `single` service there is one process at most.
+1. The number of ready instances does not fall below its value before the deployment, whatever the new release does.
+2. A `single` service has at most one process.
 3. No instance runs twice, on two hosts.
-4. After all faults have healed, the last release that could be completed is complete, and of a service that was
-   removed there is nothing left: no process, and no row. It is not reported as removed until then.
+4. After all faults have healed, the last release that could be completed is complete. A removed service has no
+   process and no record left, and is not reported as removed until then.
 5. Then each kind of bad release fails with its true reason, also one that crashes only after it was complete.
 
-The shop has a fixed port, which its old instances still hold when new ones start.
+The service `shop` has a fixed port, which its old instances still hold when new ones start.
 """
 
 import dataclasses

@@ -1,13 +1,12 @@
-"""Times to live in a simulated run: keys with deadlines, short leases and long ones, judged by the simulator's time.
+"""Times to live in a simulated run: keys with deadlines, short leases and long ones, checked against virtual time.
 
 1. Never early. On no node is a key or lease gone before its time to live has passed since its write, or its last
    acknowledged keepalive, was requested.
-2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_LATENESS_ALLOWED_S`. The same
-holds for
-   a long lease, except that each new leader may give it `LONG_LEASE_MS`. A short lease, and any time to live from
-   before feature level 8, starts again with each leader.
+2. Not late. A key is gone once the cluster has served writes for its time to live, plus `_LATENESS_ALLOWED_S`.
+   The same holds for a long lease, except that each new leader may extend it by `LONG_LEASE_MS`. A short lease, and
+   any time to live from before feature level 8, starts again with each leader.
 
-The cluster serves writes between two probes that one leader has acknowledged promptly.
+The cluster counts as serving writes between two consecutive probe writes that the same leader acknowledged promptly.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Simulated hosts with agents and services, and a simulated store: checks the guarantees of the registry.
 
-One run: 6 hosts and 3 nodes live for some minutes of virtual time, in which agents are killed, hosts are cut off and
-nodes fail, as a seed decides. After each second every agent's answers are compared with what really happened:
+A run simulates 6 hosts and 3 nodes for some minutes. The seed chooses the faults: agents are killed, hosts are
+partitioned, and nodes fail. After each second, the instances that every agent lists are compared with the true state:
 
 1. An instance that was listed stays listed, unless it was deregistered, or its own host was silent for seconds. Nor is
    it forgotten then.

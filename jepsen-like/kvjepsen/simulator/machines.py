@@ -1,4 +1,4 @@
-"""The processes of a simulated host, with their ports and crashes, and what its agent and HAProxy see of them.
+"""Simulates the service processes of a host: their ports, their crashes, and the results of their health checks.
 
 The first word of a command says how its processes behave:
 

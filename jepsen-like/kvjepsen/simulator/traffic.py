@@ -1,11 +1,13 @@
-"""Scaling, canaries, blue-green and callers under load, while agents, HAProxy, controllers and nodes fail.
+"""Simulates autoscaling, canary and blue-green deployments, and access rules between services, under load and faults.
+
+Agents, HAProxy, controllers and nodes fail. The seed modulo 3 selects the scenario.
 
 Seeds 0, 3, 6 and so on scale a service from 2 to 10 instances and back:
 
-1. The number stays within its range, and only rises while the load does, then only falls.
-2. Neither a spike, a deployment, nor instances that are starting, hang or cannot be measured, change it the wrong way.
-3. A slow database costs one step at most. A quiet fleet adds nothing to the log: for two minutes, and with the seeds
-   30, 60, 90 for an hour.
+1. The instance count stays within its range. It never falls while the load rises, and never rises afterwards.
+2. Load spikes, deployments, and starting, hung or unmeasurable instances do not move the count the wrong way.
+3. A slow database causes at most one scaling step. An idle fleet adds nothing to the log for two minutes (an hour
+   with the seeds 30, 60, 90).
 
 Seeds 1, 4, 7 deploy good and faulty releases as canaries and as blue-green, first without faults and then with them:
 

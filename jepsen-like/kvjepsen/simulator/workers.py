@@ -1,6 +1,6 @@
 """Simulated runs in which every node has a worker, which serves most requests and is killed, paused and cut off.
 
-The plan of a seed and its checks are the usual ones. Two more things must hold:
+A seed has the same plan and checks as in `kvjepsen.simulator.run`. Two more properties are checked:
 
 - a watch that is resumed through every fault delivers each change once and in order;
 - once a role has been revoked, a worker that was behind at that moment serves nothing under it.

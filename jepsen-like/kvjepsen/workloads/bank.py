@@ -1,4 +1,4 @@
-"""A bank: accounts that are created in one transaction, and transfers that read two of them and write both.
+"""The bank workload: one transaction creates the accounts, and each transfer reads two of them and writes both.
 
 A transfer is conditioned on the revisions of both records that it read. All accounts are read by one range: at QUORUM,
 at ONE, at a revision in the past, and in small pages, which have to stay at the revision of the first one.

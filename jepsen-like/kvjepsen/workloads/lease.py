@@ -1,4 +1,6 @@
-"""Leases: each client puts a key under one, keeps it alive for a while and reads the key, and then abandons it."""
+"""The lease workload: each client puts a key under a lease, renews the lease while reading the key, then stops
+renewing.
+"""
 
 import asyncio
 import time

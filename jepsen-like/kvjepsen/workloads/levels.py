@@ -1,4 +1,7 @@
-"""All nine combinations of levels: R + W > N, supersession, staleness at ONE, bounded staleness, sessions."""
+"""A workload that writes and reads at all nine combinations of the consistency levels ONE, QUORUM and ALL.
+
+It checks R + W > N, writes at ONE that lose to newer writes, the staleness of reads at ONE, and session guarantees.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,6 @@
-"""Roles: each client grants and revokes the role of a user of its own, and sends requests as that user."""
+"""The roles workload: each client has its own user, grants and revokes that user's role, and sends requests as the
+user.
+"""
 
 import asyncio
 import itertools
