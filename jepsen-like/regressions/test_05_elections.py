@@ -17,13 +17,13 @@ from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")
-def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
+def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
     answer: dict[str, dict[str, object]] = run_on_published_engine("elections", tmp_path_factory.mktemp("elections"))
     return answer
 
 
-def test_a_published_node_that_comes_back_deposes_the_leader(observed: dict[str, dict[str, object]]) -> None:
-    isolated = observed["isolated"]
+def test_a_published_node_that_comes_back_deposes_the_leader(published_results: dict[str, dict[str, object]]) -> None:
+    isolated = published_results["isolated"]
     assert isolated["leader_deposed_at_return"]
     assert isinstance(isolated["terms_raised_alone"], int)
     assert isolated["terms_raised_alone"] >= 2
@@ -40,10 +40,10 @@ def test_kvstore_rejoining_node_keeps_the_term_and_the_leader() -> None:
 
 
 def test_isolated_published_leader_serves_stale_reads_for_30_s(
-    observed: dict[str, dict[str, object]],
+    published_results: dict[str, dict[str, object]],
 ) -> None:
-    assert observed["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
-    assert not observed["alone_35_s"]["leads"]
+    assert published_results["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
+    assert not published_results["alone_35_s"]["leads"]
 
 
 def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
@@ -58,8 +58,8 @@ def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
     assert refused == [True, True]
 
 
-def test_published_candidate_is_elected_by_one_nonmember(observed: dict[str, dict[str, object]]) -> None:
-    assert observed["votes"]["leads_by_one_stranger"]
+def test_published_candidate_is_elected_by_one_nonmember(published_results: dict[str, dict[str, object]]) -> None:
+    assert published_results["votes"]["leads_by_one_stranger"]
 
 
 def start_campaign(lab: Lab, *, pre: bool) -> int:
@@ -93,8 +93,8 @@ def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
     assert candidate.leads
 
 
-def test_published_leader_does_not_learn_of_a_higher_term(observed: dict[str, dict[str, object]]) -> None:
-    assert observed["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}
+def test_published_leader_does_not_learn_of_a_higher_term(published_results: dict[str, dict[str, object]]) -> None:
+    assert published_results["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}
 
 
 def test_kvstore_leader_steps_down_on_any_higher_term_reply() -> None:

@@ -17,20 +17,20 @@ from regressions.published import run_on_published_engine
 
 
 @pytest.fixture(scope="module")
-def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
+def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
     answer: dict[str, object] = run_on_published_engine("dumps", tmp_path_factory.mktemp("dumps"))
     return answer
 
 
-def test_the_published_engine_forks_with_threads_and_syncs_nothing(observed: dict[str, object]) -> None:
-    assert observed["threads_at_fork"] == [2]
-    assert observed["synced"] == []
+def test_the_published_engine_forks_with_threads_and_syncs_nothing(published_results: dict[str, object]) -> None:
+    assert published_results["threads_at_fork"] == [2]
+    assert published_results["synced"] == []
 
 
-def test_the_published_engine_starts_empty_on_a_damaged_dump(observed: dict[str, object]) -> None:
-    assert observed["acknowledged"] == 10
-    assert observed["starts_and_leads"]
-    assert observed["keys_after_restart"] == 0
+def test_the_published_engine_starts_empty_on_a_damaged_dump(published_results: dict[str, object]) -> None:
+    assert published_results["acknowledged"] == 10
+    assert published_results["starts_and_leads"]
+    assert published_results["keys_after_restart"] == 0
 
 
 class RecordingDisk(SimDisk):

@@ -20,7 +20,7 @@ from kvstore.errors import CorruptData
 from kvstore.testing.disk import SimDisk
 from regressions import directories, published
 
-TINY_BYTES = 1 << 20
+TINY_DISK_BYTES = 1 << 20
 
 
 def test_the_published_engine_reads_an_altered_value(tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def run_on_tiny_disk(module: str, directory: Path) -> subprocess.CompletedProces
     """Run the module on a small private file system. Skip the test if none can be mounted."""
     if shutil.which("unshare") is None:
         pytest.skip("no unshare: a small file system cannot be mounted here")
-    mounted = f'mount -t tmpfs -o size={TINY_BYTES} tmpfs "$1" || exit 99; shift; exec "$@"'
+    mounted = f'mount -t tmpfs -o size={TINY_DISK_BYTES} tmpfs "$1" || exit 99; shift; exec "$@"'
     command = ["unshare", "--map-root-user", "--mount", "sh", "-c", mounted, "sh", str(directory)]
     root = Path(published.__file__).parents[2]
     environment = os.environ | {"PYTHONPATH": f"{root}:{root / 'jepsen-like'}", "PYTHONDONTWRITEBYTECODE": "1"}

@@ -19,19 +19,21 @@ from tests.support.store.lab import Lab
 
 
 @pytest.fixture(scope="module")
-def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
+def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
     answer: dict[str, dict[str, object]] = run_on_published_engine("late_snapshot", tmp_path_factory.mktemp("late"))
     return answer
 
 
-def test_a_published_follower_goes_back_to_the_snapshot(observed: dict[str, dict[str, object]]) -> None:
-    case = observed["second_snapshot"]
+def test_a_published_follower_goes_back_to_the_snapshot(published_results: dict[str, dict[str, object]]) -> None:
+    case = published_results["second_snapshot"]
     assert case["acknowledged"] == 20
     assert case["applied_index_and_keys"] == [[2, 0], [12, 10], [22, 20], [12, 10], [22, 20]]
 
 
-def test_a_published_node_starts_without_its_dump_and_has_nothing(observed: dict[str, dict[str, object]]) -> None:
-    case = observed["dump_is_gone"]
+def test_a_published_node_starts_without_its_dump_and_has_nothing(
+    published_results: dict[str, dict[str, object]],
+) -> None:
+    case = published_results["dump_is_gone"]
     assert case["acknowledged"] == 10
     assert case["log_begins_at"] != 1
     assert case["starts_and_leads"]

@@ -17,17 +17,19 @@ from tests.support.store.lab import Lab, LabNode
 
 
 @pytest.fixture(scope="module")
-def observed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
+def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, object]]:
     answer: dict[str, dict[str, object]] = run_on_published_engine("membership", tmp_path_factory.mktemp("membership"))
     return answer
 
 
-def test_the_published_engine_takes_two_changes_at_once(observed: dict[str, dict[str, object]]) -> None:
-    assert observed["two_at_once"] == {"denied": 0, "uncommitted_changes": 2, "others": ["b", "c", "d", "e"]}
+def test_the_published_engine_takes_two_changes_at_once(published_results: dict[str, dict[str, object]]) -> None:
+    assert published_results["two_at_once"] == {"denied": 0, "uncommitted_changes": 2, "others": ["b", "c", "d", "e"]}
 
 
-def test_a_restarted_published_node_has_forgotten_a_change_in_its_log(observed: dict[str, dict[str, object]]) -> None:
-    case = observed["restart"]
+def test_a_restarted_published_node_has_forgotten_a_change_in_its_log(
+    published_results: dict[str, dict[str, object]],
+) -> None:
+    case = published_results["restart"]
     assert case == {"others_before": ["b", "c", "d"], "entry_survived": True, "others_after": ["b", "c"]}
 
 

@@ -27,7 +27,7 @@ from tests.bench.support import markdown, nodes
 from tests.bench.support.processes import Meter, NotAvailable
 from tests.bench.support.workloads import VALUE, WORKLOADS
 
-TURNS: Final = 2
+TURNS_PER_ROUND: Final = 2
 WRITES_PER_TURN: Final = 400
 SECONDS_PER_TURN: Final = 1
 
@@ -97,7 +97,8 @@ def _cells(ours: list[float | None], theirs: list[float | None]) -> list[str]:
     if None in ours:
         return [""] * 3
     rounds = [
-        [statistics.mean(turns[at : at + TURNS]) for at in range(0, len(turns), TURNS)] for turns in (ours, theirs)
+        [statistics.mean(turns[at : at + TURNS_PER_ROUND]) for at in range(0, len(turns), TURNS_PER_ROUND)]
+        for turns in (ours, theirs)
     ]
     return [*map(markdown.median, rounds), markdown.ratio(*rounds)]
 
@@ -125,7 +126,7 @@ def main() -> None:
         for number in range(options.rounds):
             print(f"round {number + 1} of {options.rounds}", file=sys.stderr)
             for title, load in loads.items():
-                for turn in range(TURNS):
+                for turn in range(TURNS_PER_ROUND):
                     for side in (1, 0) if turn % 2 else (0, 1):
                         samples[title, side].append(load(checkouts[side]))
     header = ["", "CPU of all nodes, us", "other", "ratio", "p50, us", "other", "ratio"]

@@ -19,19 +19,19 @@ from kvcluster.supervisor import Cluster
 from kvcluster.topology import Topology
 from tests.support.steady import wait_for
 
-_BATCH = 2_000
+_KEYS_PER_BATCH = 2_000
 _SET_S_MAX = 0.0003  # of one key, with room to spare
 
 
 def _fill(redis, prefix, count, **expiry):
-    for first in range(0, count, _BATCH):
+    for first in range(0, count, _KEYS_PER_BATCH):
         pipeline = redis.pipeline()
-        for number in range(first, min(first + _BATCH, count)):
+        for number in range(first, min(first + _KEYS_PER_BATCH, count)):
             pipeline.set(f"{prefix}:{number:09}", "x" * 20, **expiry)
         pipeline.execute()
 
 
-def _size(redis):
+def _key_count(redis):
     with suppress(RedisError):
         return redis.dbsize()
 
@@ -66,7 +66,7 @@ def main(keys=500_000, due=100_000):
             cluster.kill(old.name)
             leader = topology.node(wait_for(lambda: (name := cluster.leader()) != old.name and name))
             redis = Redis.from_url(f"redis://{leader.redis}/1")
-            wait_for(lambda: _size(redis))
+            wait_for(lambda: _key_count(redis))
             served_s = time.monotonic() - began_s
             time.sleep(10)
             elected_term = _metric(leader, "kv_raft_term")
@@ -76,7 +76,7 @@ def main(keys=500_000, due=100_000):
             _fill(redis, "due", due, pxat=int(due_s * 1000))
             time.sleep(due_s - time.time())
             cpu_s = _metric(leader, "process_cpu_seconds_total")
-            while _size(redis) != keys:
+            while _key_count(redis) != keys:
                 time.sleep(0.1)
             gone_s, cpu_s = time.time() - due_s, _metric(leader, "process_cpu_seconds_total") - cpu_s
             terms = _metric(leader, "kv_raft_term") - elected_term

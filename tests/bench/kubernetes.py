@@ -22,7 +22,7 @@ from typing import NamedTuple
 from kvcluster.topology import HOST, free_ports
 from tests.bench.support import nodes
 from tests.bench.support.processes import Meter, Servers, Usage
-from tests.support.programs.etcd import MISSING, PROGRAM
+from tests.support.programs.etcd import MISSING_MESSAGE, PROGRAM
 from tests.support.programs.kubernetes import CONFIG_MAPS, ControlPlane, FakeKubelet, install, roll_out, set_up_store
 from tests.support.security.pki import Pki
 
@@ -114,7 +114,7 @@ def main() -> int:
     )
     options = parser.parse_args()
     if options.etcd is None:
-        parser.error(MISSING)
+        parser.error(MISSING_MESSAGE)
     loads: dict[str, Callable[[ControlPlane], None]] = {
         f"{options.config_maps} ConfigMaps": partial(create_config_maps, count=options.config_maps),
         f"{options.pods} pods, twice": partial(roll_out_twice, pods=options.pods),

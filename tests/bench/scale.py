@@ -23,7 +23,7 @@ from tests.bench.support.processes import NotAvailable
 KEY_COUNTS = (1_000, 10_000, 100_000, 1_000_000)
 
 # Title, value and decimal places of each line. Of the three nodes, the highest value counts.
-LINES: tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...] = (
+TABLE_LINES: tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...] = (
     ("memory of an empty node, MiB", lambda row: max(row["rss_rest_mib"]), 0),
     ("memory of a node, MiB", lambda row: max(row["rss_mib"]), 0),
     ("peak memory of a node, MiB", lambda row: max(row["rss_peak_mib"]), 0),
@@ -65,7 +65,7 @@ def measure(keys: int, seconds: float, directory: Path) -> dict[str, Any]:
 
 def _table(rows: list[dict[str, Any]]) -> str:
     ordered = sorted(rows, key=lambda row: row["keys"])
-    lines = [[title, *(f"{value(row):,.{digits}f}" for row in ordered)] for title, value, digits in LINES]
+    lines = [[title, *(f"{value(row):,.{digits}f}" for row in ordered)] for title, value, digits in TABLE_LINES]
     return markdown.table(["keys", *(f"{row['keys']:,}" for row in ordered)], lines)
 
 

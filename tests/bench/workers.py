@@ -62,7 +62,7 @@ def _connection_counts(connection: http.client.HTTPConnection) -> tuple[float, f
 
 
 @contextmanager
-def _main_process_occupied(node: NodeSpec, count: int) -> Iterator[None]:
+def _idle_connections_in_main_process(node: NodeSpec, count: int) -> Iterator[None]:
     """Keeps `count` idle connections in the main process, so that as many new ones go to the worker."""
     with ExitStack() as stack:
 
@@ -94,7 +94,7 @@ def measure(cluster: Cluster, setup: Setup, method: str, requests: Path, seconds
         if setup.workers:
             wait_for("the start of the worker", lambda: probe.metric(leader, "kv_workers_ready") or None)
         if setup.pinned:
-            stack.enter_context(_main_process_occupied(leader, workload.clients + 2))
+            stack.enter_context(_idle_connections_in_main_process(leader, workload.clients + 2))
         meter = Meter([pid, *_children(pid)])
         result = wrk.run(workload, nodes.http_address(leader), method, requests, seconds)
         usage = meter.read()

@@ -16,11 +16,11 @@ from kvstore.config import load
 from kvstore.http.txn import TxnBody
 from tests.support.pages import Block, blocks, names, prose
 
-LIST = Path(__file__).parents[1] / "golden" / "docs" / "not_run.txt"
+NOT_RUN_LIST = Path(__file__).parents[1] / "golden" / "docs" / "not_run.txt"
 NOTHING_TO_RUN = {"text", "diagram"}
 
 # (page, language) -> the test that runs such blocks of it
-RUN_BY = {
+TEST_FILE_BY_PAGE = {
     ("README.md", "sh"): "tests/e2e/manual/test_readme.py",
     ("README.md", "python"): "tests/e2e/manual/test_readme.py",
     ("docs/internals/availability.md", "python"): "tests/docs/test_pages.py",
@@ -97,7 +97,9 @@ def test_every_block_is_run_or_exempted(page: str) -> None:
     for block in blocks(page):
         assert block.language, f"{location(block)}: a block without a language"
         if block.reason is None and block.language not in NOTHING_TO_RUN:
-            assert (page, block.language) in RUN_BY, f"{location(block)}: no test runs it; add one, or norun: REASON"
+            assert (page, block.language) in TEST_FILE_BY_PAGE, (
+                f"{location(block)}: no test runs it; add one, or norun: REASON"
+            )
 
 
 @pytest.mark.parametrize("page", names())
@@ -105,9 +107,9 @@ def test_no_block_is_hidden_by_being_indented(page: str) -> None:
     assert re.findall(r"(?<=\n\n)    \S.*", prose(page)) == []
 
 
-@pytest.mark.parametrize("page", sorted({page for page, _ in RUN_BY}))
+@pytest.mark.parametrize("page", sorted({page for page, _ in TEST_FILE_BY_PAGE}))
 def test_listed_tests_and_blocks_exist(page: str) -> None:
-    for (listed, language), test in RUN_BY.items():
+    for (listed, language), test in TEST_FILE_BY_PAGE.items():
         if listed == page:
             assert (Path(__file__).parents[2] / test).is_file()
             assert any(block.language == language and block.reason is None for block in blocks(page)), language
@@ -118,8 +120,8 @@ def test_list_of_exempted_blocks_is_up_to_date() -> None:
         f"{block.page}: {block.language}: {block.reason}\n" for block in BLOCKS if block.reason is not None
     )
     if os.environ.get("KV_GOLDEN") == "write":
-        LIST.write_text(exempted)
-    assert exempted == LIST.read_text(), "KV_GOLDEN=write pytest tests/docs updates it"
+        NOT_RUN_LIST.write_text(exempted)
+    assert exempted == NOT_RUN_LIST.read_text(), "KV_GOLDEN=write pytest tests/docs updates it"
 
 
 def test_example_settings_files_are_valid(tmp_path: Path) -> None:

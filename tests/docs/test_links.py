@@ -8,12 +8,12 @@ import pytest
 from tests.support.pages import ROOT, names, prose
 
 # External links are not checked: the tests need no network.
-EXTERNAL = re.compile(r"[a-z]+:")
+EXTERNAL_LINK = re.compile(r"[a-z]+:")
 
 
 def links(page: str) -> list[str]:
     text = re.sub(r"`[^`\n]*`(?!\])", "", prose(page))
-    return [link for link in re.findall(r"\]\(([^)\s]+)\)", text) if not EXTERNAL.match(link)]
+    return [link for link in re.findall(r"\]\(([^)\s]+)\)", text) if not EXTERNAL_LINK.match(link)]
 
 
 def anchors(page: Path) -> set[str]:

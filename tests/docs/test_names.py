@@ -26,7 +26,7 @@ CONTEXT = click.Context(cli, info_name="kv")
 PLACEHOLDER = re.compile(r"[A-Z_]{2,}|[A-Z]|\.\.\.|<.*>|…")
 
 
-def spans(page: str) -> list[str]:
+def code_spans(page: str) -> list[str]:
     """The inline code spans."""
     return [span.replace("\n", " ") for span in re.findall(r"`([^`]+)`", prose(page))]
 
@@ -34,14 +34,14 @@ def spans(page: str) -> list[str]:
 def commands(page: str) -> Iterator[str]:
     """Every `kv ...` of a page."""
     lines = [line for block in blocks(page) if block.language in SHELLS for line in block.text.splitlines()]
-    for text in [*lines, *spans(page)]:
+    for text in [*lines, *code_spans(page)]:
         for part in SEPARATOR.split(re.sub(r"'[^']*'", "QUOTED", text)):
             words = part.strip().removeprefix("$ ").removeprefix("nice ")
             if words == "kv" or words.startswith("kv "):
                 yield words
 
 
-def unknown_part(command: str) -> str | None:
+def find_unknown_argument(command: str) -> str | None:
     """The first subcommand or option of `command` that does not exist, as a message."""
     found: click.Command = cli
     words = shlex.split(command, comments=True)[1:]
@@ -69,17 +69,17 @@ def unknown_part(command: str) -> str | None:
 
 @pytest.mark.parametrize("page", names())
 def test_mentioned_commands_exist(page: str) -> None:
-    unknown = [f"{command}: {why}" for command in commands(page) if (why := unknown_part(command))]
+    unknown = [f"{command}: {why}" for command in commands(page) if (why := find_unknown_argument(command))]
     assert unknown == []
 
 
 def test_unknown_commands_and_options_are_detected() -> None:
-    assert unknown_part("kv put a b --level all") is None
-    assert unknown_part("kv chaos run --nodes 3 -- x") is None
-    assert unknown_part("kv putt a b") == "cli has no putt"
-    assert unknown_part("kv cluster up --nods 3") == "up has no --nods"
-    assert unknown_part("kv -o json status") is None
-    assert (unknown_part("kv deploy -f a"), unknown_part("kv deploy -x")) == (None, "new has no -x")
+    assert find_unknown_argument("kv put a b --level all") is None
+    assert find_unknown_argument("kv chaos run --nodes 3 -- x") is None
+    assert find_unknown_argument("kv putt a b") == "cli has no putt"
+    assert find_unknown_argument("kv cluster up --nods 3") == "up has no --nods"
+    assert find_unknown_argument("kv -o json status") is None
+    assert (find_unknown_argument("kv deploy -f a"), find_unknown_argument("kv deploy -x")) == (None, "new has no -x")
 
 
 def every_command(found: click.Command = cli) -> Iterator[click.Command]:

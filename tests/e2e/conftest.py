@@ -13,7 +13,7 @@ from kvcluster import probe
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import NO_ENV, Cluster
 from tests.support.cluster.forked_nodes import forked_nodes
-from tests.support.programs.etcd import Clients, Missing
+from tests.support.programs.etcd import EtcdClientPrograms, MissingProgram
 from tests.support.programs.kubernetes import install
 from tests.support.steady import STEADY
 
@@ -36,15 +36,15 @@ def steady_cluster(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.fixture(scope="session")
-def etcd_clients() -> Iterator[Clients]:
+def etcd_clients() -> Iterator[EtcdClientPrograms]:
     """The third-party etcd clients, installed once in a folder that every user can read (pytest's own are private). To
     reuse them in the next run, name a folder in KV_TEST_ETCD_CLIENTS.
     """
     kept = os.environ.get("KV_TEST_ETCD_CLIENTS")
     path = Path(kept) if kept else _make_world_readable_dir()
     try:
-        yield Clients(path)
-    except Missing as missing:
+        yield EtcdClientPrograms(path)
+    except MissingProgram as missing:
         pytest.skip(str(missing))
     finally:
         if not kept:
@@ -56,7 +56,7 @@ def kubernetes_bin(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The folder of the Kubernetes executables. To reuse them in the next run, name a folder in KV_TEST_KUBERNETES."""
     try:
         return install(Path(os.environ.get("KV_TEST_KUBERNETES") or tmp_path_factory.mktemp("kubernetes") / "env"))
-    except Missing as missing:
+    except MissingProgram as missing:
         pytest.skip(str(missing))
 
 

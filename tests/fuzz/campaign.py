@@ -28,8 +28,8 @@ from tests.support.openapi.fuzzing import CONFIG, FuzzResult, fuzz
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PASSWORD: Final = "fuzzer password"
-STRANGER: Final = "stranger"
-STRANGERS: Final = 8
+UNKNOWN_PEER_PREFIX: Final = "stranger"
+UNKNOWN_PEER_COUNT: Final = 8
 CONVERSATIONS_PER_WORKER: Final = {"peer": 20_000, "http": 20_000, "redis": 10_000, "etcd": 2_000}
 # The approximate number of frames, requests or commands in a conversation.
 UNITS_PER_CONVERSATION: Final = {"peer": 8, "http": 2, "redis": 3, "etcd": 300}
@@ -120,8 +120,8 @@ class Campaign:
         env = {"KV_TOKEN_SECONDS": "86400"}
         cluster = bring_up(home, 3, env=env, redis=True, etcd=True, tls=self.target.tls)
         if cluster.topology.tls is not None:
-            names = [f"{STRANGER}-{number}" for number in range(STRANGERS)]
-            authority.make_node(cluster.topology.tls.directory, STRANGER, hosts=[*names, HOST])
+            names = [f"{UNKNOWN_PEER_PREFIX}-{number}" for number in range(UNKNOWN_PEER_COUNT)]
+            authority.make_node(cluster.topology.tls.directory, UNKNOWN_PEER_PREFIX, hosts=[*names, HOST])
         return cluster
 
     async def _run_phases(self, cluster: Cluster) -> dict[str, Any]:
@@ -395,14 +395,14 @@ async def _cluster_facts(cluster: Cluster, client: AsyncClient, tokens: dict[str
     if (files := cluster.topology.tls) is not None:
         tls = {
             who: {"ca": str(files.ca), "cert": str(cert), "key": str(key)}
-            for who, (cert, key) in (("client", files.client), ("stranger", files.node(STRANGER)))
+            for who, (cert, key) in (("client", files.client), ("stranger", files.node(UNKNOWN_PEER_PREFIX)))
         }
     return {
         "cluster_id": document["cluster_id"],
         "members": identities,
         "min_term": int(document["term"]),
-        "stranger": STRANGER,
-        "strangers": STRANGERS,
+        "stranger": UNKNOWN_PEER_PREFIX,
+        "strangers": UNKNOWN_PEER_COUNT,
         "peer_ports": {node.name: node.peer_port for node in nodes},
         "http_ports": {node.name: node.http_port for node in nodes},
         "redis_ports": {node.name: node.redis_port for node in nodes},

@@ -28,10 +28,10 @@ KNOWN_CALLS: Final = HARMLESS_CALLS | {"write", "writes", "intents", "retire", "
 FRAMES_MAX: Final = 16
 
 BAD, TRUNCATED, REFUSED, LATE, CLOSED = "bad", "truncated", "refused", "late", "closed"
-ENDS: Final = (BAD, TRUNCATED, REFUSED, LATE, CLOSED)
+CLOSE_REASONS: Final = (BAD, TRUNCATED, REFUSED, LATE, CLOSED)
 
 
-class Facts(NamedTuple):
+class TargetInfo(NamedTuple):
     """What the fuzzer knows about the target node. `min_term`: a term that the node has reached."""
 
     target: str
@@ -58,7 +58,7 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
     return struct.pack(">II", len(content), google_crc32c.value(content)) + content
 
 
-def hello(facts: Facts, rng: random.Random, **other: Any) -> framing.Hello:
+def hello(facts: TargetInfo, rng: random.Random, **other: Any) -> framing.Hello:
     """A hello that the node accepts, unless `other` overrides its fields."""
     greeting = framing.Hello(
         1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address
@@ -75,7 +75,7 @@ def can_change_state(message: m.Message, min_term: int) -> bool:
     return message.term >= min_term
 
 
-def predict_outcome(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
+def predict_outcome(data: bytes, facts: TargetInfo) -> tuple[str, list[m.Message]]:
     """How the node must end a conversation of these bytes followed by EOF, and which messages it receives before."""
     decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
@@ -97,7 +97,7 @@ def predict_outcome(data: bytes, facts: Facts) -> tuple[str, list[m.Message]]:
     return (TRUNCATED if decoder.pending else CLOSED), received
 
 
-def _is_accepted(greeting: framing.Hello, facts: Facts) -> bool:
+def _is_accepted(greeting: framing.Hello, facts: TargetInfo) -> bool:
     """Whether a node that already knows the stranger and its address accepts this hello."""
     if greeting.cluster_id != facts.cluster_id or not framing.supports_protocol(greeting.protocol):
         return False
@@ -109,7 +109,7 @@ def _is_accepted(greeting: framing.Hello, facts: Facts) -> bool:
 class ConversationGenerator:
     """Generates conversations deterministically from `rng`."""
 
-    def __init__(self, recorded: tuple[m.Message, ...], facts: Facts) -> None:
+    def __init__(self, recorded: tuple[m.Message, ...], facts: TargetInfo) -> None:
         self._recorded = recorded
         self._facts = facts
 
@@ -121,7 +121,7 @@ class ConversationGenerator:
             if generated is not None:
                 return generated
 
-    def _if_safe(self, data: bytes, mutated: int, rng: random.Random) -> Conversation | None:
+    def _conversation_if_safe(self, data: bytes, mutated: int, rng: random.Random) -> Conversation | None:
         """Return the conversation, or None if it could change the node's state or impersonates another peer."""
         ends, received = predict_outcome(data, self._facts)
         if any(can_change_state(message, self._facts.min_term) for message in received):
@@ -187,7 +187,7 @@ class ConversationGenerator:
                 data = framing.encode_greeting(framing.Refusal("go away")) + valid
             case _:
                 data = frame(_deeply_nested_call(rng), 0) if rng.random() < 0.5 else _compression_bomb(rng)
-        return self._if_safe(data, 1, rng)
+        return self._conversation_if_safe(data, 1, rng)
 
     # After the hello is accepted.
 
@@ -199,7 +199,7 @@ class ConversationGenerator:
         data = opening + b"".join(frames) + last
         if rng.random() < 0.03:
             data += data  # a second hello is not a valid message
-        return self._if_safe(data, len(frames) + 1, rng)
+        return self._conversation_if_safe(data, len(frames) + 1, rng)
 
     def _last_frame(self, rng: random.Random, before: bytes) -> bytes:
         """Return a frame that usually makes the node close the connection."""

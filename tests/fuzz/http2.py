@@ -30,13 +30,13 @@ from kvstore.etcd.proto.rpc_pb2 import (
 )
 from kvstore.net.http2 import frames as f
 from tests.fuzz.attack import Script
-from tests.fuzz.mutations import INTERESTING, damaged
+from tests.fuzz.mutations import EDGE_CASE_BYTES, damaged
 from tests.fuzz.requests import DISCONNECT_AFTER_S, check_http_response
 
 ETCD_KEY: Final = b"Efuzz7"
 
-_KINDS: Final = range(12)
-_FAILED: Final = b"the server failed"
+_FRAME_TYPES: Final = range(12)
+_INTERNAL_ERROR_TEXT: Final = b"the server failed"
 _EDGE_SETTINGS: Final = (0, 1, 100, 16_384, 65_535, 1 << 24, (1 << 31) - 1, 1 << 31, (1 << 32) - 1)
 
 
@@ -44,13 +44,13 @@ def check_response(response: bytes) -> str | None:
     """The problem with the node's response, if any."""
     if response.startswith(b"HTTP/"):
         return check_http_response(response)
-    if _FAILED in response:
+    if _INTERNAL_ERROR_TEXT in response:
         return f"the server failed: {response[-400:]!r}"
     at = 0
     while at + f.HEAD_BYTES <= len(response):
         high, low, kind, _, stream = f.head_of(response, at)
         size = high << 8 | low
-        if size > f.FRAME_BYTES or kind not in _KINDS or (not at and kind != f.SETTINGS):
+        if size > f.FRAME_BYTES or kind not in _FRAME_TYPES or (not at and kind != f.SETTINGS):
             return f"invalid frame at {at}: {response[at : at + 60]!r}"
         payload = response[at + f.HEAD_BYTES : at + f.HEAD_BYTES + size]
         if kind == f.RST_STREAM and payload == f.INTERNAL_ERROR.to_bytes(4, "big"):
@@ -167,7 +167,7 @@ def _damaged_frames(rng: random.Random, token: str) -> list[bytes]:
             case 3:
                 frames[at] = f.frame(kind, flags, rng.choice((0, 1, 2, 3, 99, (1 << 32) - 1)), payload)
             case 4:
-                frames[at] = f.frame(rng.choice(_KINDS), flags, stream, payload)
+                frames[at] = f.frame(rng.choice(_FRAME_TYPES), flags, stream, payload)
             case 5:
                 frames[at], frames[other] = frames[other], frames[at]
             case _:
@@ -191,7 +191,7 @@ def _bad_header_blocks(rng: random.Random, _token: str) -> list[bytes]:
         b"\0\x7f\xff\xff\xff\x7f",
         b"\0\x01a\x01b" * rng.choice((1, 2_000)),
         rng.randbytes(rng.randrange(60)),
-        rng.choice(INTERESTING),
+        rng.choice(EDGE_CASE_BYTES),
     )
     return [
         f.frame(f.HEADERS, f.END_HEADERS | rng.randrange(2), 2 * number + 1, b"".join(rng.choices(pieces, k=3)))
@@ -212,7 +212,7 @@ def _random_frames(rng: random.Random, _token: str) -> list[bytes]:
                 rng.randbytes(8),
             )
         )
-        frames.append(f.frame(rng.choice(_KINDS), rng.getrandbits(8), rng.choice((0, 1, 3, 5, 2)), payload))
+        frames.append(f.frame(rng.choice(_FRAME_TYPES), rng.getrandbits(8), rng.choice((0, 1, 3, 5, 2)), payload))
     return frames
 
 

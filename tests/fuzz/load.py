@@ -17,9 +17,9 @@ from kvstore.errors import KvError, LocalError
 PREFIX: Final = b"load/"
 KEYS: Final = 200
 BARRIER: Final = PREFIX + b"barrier"
-SEEN_S_MAX: Final = 60.0
+WATCH_WAIT_S_MAX: Final = 60.0
 
-Allowed = Callable[[bytes], bool]
+KeyPredicate = Callable[[bytes], bool]
 
 
 class Ledger:
@@ -37,7 +37,7 @@ class Ledger:
         self.failed: Counter[str] = Counter()
         self.longest_gap_s = 0.0
         self._acknowledged_at: float | None = None
-        self.allowed: Allowed = lambda _key: False
+        self.allowed: KeyPredicate = lambda _key: False
         self.phase = "start"
 
     def record_ack(self, value: bytes, level: str) -> None:
@@ -99,10 +99,10 @@ class Load:
         """Start the load; the watch is established when this returns."""
         established = asyncio.Event()
         self._tasks.append(asyncio.create_task(self._watch(established)))
-        await asyncio.wait_for(established.wait(), SEEN_S_MAX)
+        await asyncio.wait_for(established.wait(), WATCH_WAIT_S_MAX)
         self._tasks += [asyncio.create_task(self._write(number)) for number in range(2 * len(self._endpoints))]
 
-    async def phase(self, name: str, allowed: Allowed) -> None:
+    async def phase(self, name: str, allowed: KeyPredicate) -> None:
         """Wait until all earlier changes are seen, then begin phase `name`, in which the `allowed` keys may change."""
         await self._barrier()
         self.ledger.phase, self.ledger.allowed = name, allowed
@@ -125,9 +125,9 @@ class Load:
         value = b"barrier %d" % len(self.ledger.requested)
         self.ledger.requested.add(value)
         async with self._client(self._endpoints) as client:
-            await client.put(BARRIER, value, level="all", timeout_s=SEEN_S_MAX)
+            await client.put(BARRIER, value, level="all", timeout_s=WATCH_WAIT_S_MAX)
         self.ledger.acknowledged.add(value)
-        async with asyncio.timeout(SEEN_S_MAX), self._barrier_seen:
+        async with asyncio.timeout(WATCH_WAIT_S_MAX), self._barrier_seen:
             await self._barrier_seen.wait_for(lambda: value in self.ledger.seen)
 
     async def _watch(self, established: asyncio.Event) -> None:

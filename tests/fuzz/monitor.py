@@ -26,7 +26,7 @@ COUNTERS: Final = (
     "kv_etcd_requests_total",
 )
 # Log lines that no input may cause.
-UNEXPECTED: Final = re.compile(
+UNEXPECTED_LOG_LINE: Final = re.compile(
     rb"Traceback \(most recent|call_failed|Fatal error|Task exception|never retrieved|\"level\": \"(?:error|critical)\""
 )
 
@@ -103,11 +103,11 @@ class NodeMonitor:
         }
 
     def unexpected_log_lines(self) -> dict[str, list[str]]:
-        """Return the first few log lines of each node that match UNEXPECTED."""
+        """Return the first few log lines of each node that match UNEXPECTED_LOG_LINE."""
         found: dict[str, list[str]] = {}
         for name in self._cluster.topology.names:
             with self._cluster.topology.log_path(name).open("rb") as log:
-                lines = [line.decode(errors="replace")[:600] for line in log if UNEXPECTED.search(line)]
+                lines = [line.decode(errors="replace")[:600] for line in log if UNEXPECTED_LOG_LINE.search(line)]
             if lines:
                 found[name] = [f"{len(lines)} lines", *lines[:3]]
         return found

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 Span = tuple[int, int]
 
-INTERESTING = (
+EDGE_CASE_BYTES = (
     b"",
     b"\0",
     b"\xff" * 4,
@@ -25,7 +25,7 @@ INTERESTING = (
 )
 
 
-def spans(data: bytes, atoms: Sequence[bytes]) -> list[Span]:
+def atom_spans(data: bytes, atoms: Sequence[bytes]) -> list[Span]:
     """Return the positions of `atoms` in `data`."""
     found: list[Span] = []
     for atom in atoms:
@@ -39,7 +39,7 @@ def spans(data: bytes, atoms: Sequence[bytes]) -> list[Span]:
 def damaged(rng: random.Random, data: bytes, atoms: Sequence[bytes] = (), times: int | None = None) -> bytes:
     """Apply one to four mutations (or `times`) to `data`, leaving every occurrence of `atoms` intact."""
     for _ in range(rng.randint(1, 4) if times is None else times):
-        data = _mutate_once(rng, data, spans(data, atoms))
+        data = _mutate_once(rng, data, atom_spans(data, atoms))
     return data
 
 
@@ -60,7 +60,7 @@ def _mutate_once(rng: random.Random, data: bytes, protected: Sequence[Span]) -> 
         case 2 if free:
             return data[:at] + data[at + rng.randint(1, min(free, 40)) :]
         case 3:
-            return data[:at] + rng.choice(INTERESTING) + data[at:]
+            return data[:at] + rng.choice(EDGE_CASE_BYTES) + data[at:]
         case 4 if free:
             piece = data[at : at + rng.randint(1, min(free, 60))]
             return data[:at] + piece * rng.randint(2, 5) + data[at:]

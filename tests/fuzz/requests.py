@@ -17,7 +17,7 @@ HTTP_KEY: Final = "Zfuzz7"
 REDIS_KEY: Final = b"Rfuzz7"
 DISCONNECT_AFTER_S: Final = 0.15
 
-_STATUS: Final = re.compile(rb"(?:^|\r\n|\})HTTP/1\.1 (\d{3}) ")
+_STATUS_LINE: Final = re.compile(rb"(?:^|\r\n|\})HTTP/1\.1 (\d{3}) ")
 _ALLOWED_5XX: Final = frozenset({503, 504, 507})
 
 
@@ -25,7 +25,7 @@ def check_http_response(response: bytes) -> str | None:
     """The problem with the node's HTTP response, if any."""
     if response and not response.startswith(b"HTTP/1."):
         return f"not HTTP: {response[:60]!r}"
-    for status in map(int, _STATUS.findall(response)):
+    for status in map(int, _STATUS_LINE.findall(response)):
         if status >= 500 and status not in _ALLOWED_5XX:
             return f"{status}: {response[-400:]!r}"
     return None
@@ -134,7 +134,7 @@ def redis(rng: random.Random, token: str) -> Script:
 
 
 # The SHA-1 of node-redlock's release script.
-_RELEASE: Final = b"e4612211c9f8f51c257e26e056b0a654b3187242"
+_RELEASE_SCRIPT_SHA: Final = b"e4612211c9f8f51c257e26e056b0a654b3187242"
 
 
 def _redis_command(rng: random.Random) -> bytes:
@@ -154,7 +154,7 @@ def _redis_command(rng: random.Random) -> bytes:
                 (b"EXPIRE", key, b"5", b"LT"),
                 (b"TTL", key),
                 (b"KEYS", REDIS_KEY + b"*[^a-c]?\\**"),
-                (b"EVALSHA", _RELEASE, b"1", key, value),
+                (b"EVALSHA", _RELEASE_SCRIPT_SHA, b"1", key, value),
                 (b"SCAN", b"0", b"MATCH", REDIS_KEY + b"*", b"COUNT", b"10"),
                 (b"MULTI",),
                 (b"EXEC",),

@@ -24,7 +24,7 @@ from kvstore.transport.messages import BadMessage
 from tests.fuzz import requests
 from tests.fuzz.attack import Script, Stats, run_script, to_json
 from tests.fuzz.corpus import recorded_messages
-from tests.fuzz.frames import CLOSED, LATE, REFUSED, TRUNCATED, ConversationGenerator, Facts, frame, hello
+from tests.fuzz.frames import CLOSED, LATE, REFUSED, TRUNCATED, ConversationGenerator, TargetInfo, frame, hello
 from tests.fuzz.http2 import http2
 from tests.fuzz.mutations import damaged
 
@@ -53,7 +53,7 @@ class PeerPortFuzzer:
         facts = self.facts
         for stranger in (f"{facts['stranger']}-{number}" for number in range(facts["strangers"])):
             for name, peer_port in facts["peer_ports"].items():
-                node_facts = Facts(
+                node_facts = TargetInfo(
                     name, facts["cluster_id"], facts["members"], facts["min_term"], stranger, f"127.0.0.1:{port}"
                 )
                 self._generators.append((peer_port, ConversationGenerator(recorded_messages(), node_facts)))

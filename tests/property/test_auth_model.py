@@ -192,15 +192,15 @@ class AuthAgainstModel(RuleBasedStateMachine):
 AuthAgainstModel.TestCase.settings = settings(max_examples=20, stateful_step_count=25, deadline=None)
 TestAuthAgainstModel = AuthAgainstModel.TestCase
 
-KEY = [(1, bytes(32)), (2, bytes(range(32)))]
-VALID_TOKEN = tokens.sign(ShortToken("app", 3, 1_000.0), KEY)
+SIGNING_KEYS = [(1, bytes(32)), (2, bytes(range(32)))]
+VALID_TOKEN = tokens.sign(ShortToken("app", 3, 1_000.0), SIGNING_KEYS)
 
 
 @FEW_EXAMPLES
 @given(st.text(max_size=200) | st.builds("kvt1.{}.{}".format, st.text(max_size=60), st.text(max_size=60)))
 def test_arbitrary_text_is_rejected_as_a_token(text: str) -> None:
     with pytest.raises(tokens.BadToken):
-        tokens.read_token(text, KEY)
+        tokens.read_token(text, SIGNING_KEYS)
     with pytest.raises(tokens.BadToken):
         jwt_tokens.read_jwt(text, {}, "kvstore")
 
@@ -210,11 +210,11 @@ def test_arbitrary_text_is_rejected_as_a_token(text: str) -> None:
 def test_modified_token_is_rejected(place: int, character: str) -> None:
     changed = VALID_TOKEN[:place] + character + VALID_TOKEN[place + 1 :]
     try:
-        parsed = tokens.read_token(changed, KEY)
+        parsed = tokens.read_token(changed, SIGNING_KEYS)
     except tokens.BadToken:
         return
     # Base64 has spare bits at the end of the signature; what is signed is the same.
-    assert parsed == ShortToken("app", 3, 1_000.0, key=KEY[-1][0])
+    assert parsed == ShortToken("app", 3, 1_000.0, key=SIGNING_KEYS[-1][0])
     assert changed.rpartition(".")[0] == VALID_TOKEN.rpartition(".")[0]
 
 

@@ -164,60 +164,69 @@ def test_the_order_of_a_list_counts_in_the_digest():
 
 
 @pytest.fixture
-def queue():
+def machine_with_queue():
     machine = Machine()
     apply_batch(machine, (steps.PUSH, (b"q",), 0, (b"a", b"b", b"c"), 0))
     return machine
 
 
-def hand_out(machine):
+def pop_with_lease(machine):
     ((_, _, lease),) = apply_batch(machine, (steps.POP, (b"q",), LIST, 1, 1, 10_000))
     return lease
 
 
-def test_a_hand_out_is_released_or_returns_to_its_end(queue):
-    first, second, third = hand_out(queue), hand_out(queue), hand_out(queue)
-    assert (queue.kind_of(b"q"), queue.lease_keys(third)) == (None, [b"q"])
-    assert apply_batch(queue, (steps.RELEASE, (), (second, second))) == [1]
-    apply(queue, commands.expire(1, [second, third]))
-    assert apply_batch(queue, (steps.RETURN, (), (first, third))) == [1]
-    assert (list(queue.collections.get(b"q").flat()), len(queue.leases)) == ([b"a", b"c"], 0)
+def test_a_hand_out_is_released_or_returns_to_its_end(machine_with_queue):
+    first, second, third = (
+        pop_with_lease(machine_with_queue),
+        pop_with_lease(machine_with_queue),
+        pop_with_lease(machine_with_queue),
+    )
+    assert (machine_with_queue.kind_of(b"q"), machine_with_queue.lease_keys(third)) == (None, [b"q"])
+    assert apply_batch(machine_with_queue, (steps.RELEASE, (), (second, second))) == [1]
+    apply(machine_with_queue, commands.expire(1, [second, third]))
+    assert apply_batch(machine_with_queue, (steps.RETURN, (), (first, third))) == [1]
+    assert (list(machine_with_queue.collections.get(b"q").flat()), len(machine_with_queue.leases)) == ([b"a", b"c"], 0)
 
 
-def test_deleting_a_queue_discards_its_hand_outs(queue):
-    lease = hand_out(queue)
-    assert apply_batch(queue, (steps.DELETE, (b"q",)), (steps.RETURN, (), (lease,))) == [1, 0]
+def test_deleting_a_queue_discards_its_hand_outs(machine_with_queue):
+    lease = pop_with_lease(machine_with_queue)
+    assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), (steps.RETURN, (), (lease,))) == [1, 0]
 
 
-def test_a_guard_notices_a_collection_that_was_created_and_deleted(queue):
-    absent, present = queue.guard_of(b"other"), queue.guard_of(b"q")
-    apply_batch(queue, (steps.SET_ADD, (b"other",), (b"m",)), (steps.DELETE, (b"other",)))
-    assert apply_batch(queue, (steps.DELETE, (b"q",)), guards=[absent]) is None
-    assert apply_batch(queue, (steps.DELETE, (b"q",)), guards=[present]) == [1]
+def test_a_guard_notices_a_collection_that_was_created_and_deleted(machine_with_queue):
+    absent, present = machine_with_queue.guard_of(b"other"), machine_with_queue.guard_of(b"q")
+    apply_batch(machine_with_queue, (steps.SET_ADD, (b"other",), (b"m",)), (steps.DELETE, (b"other",)))
+    assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), guards=[absent]) is None
+    assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), guards=[present]) == [1]
 
 
-def test_only_an_atomic_batch_replaces_a_collection_by_a_string(queue):
+def test_only_an_atomic_batch_replaces_a_collection_by_a_string(machine_with_queue):
     puts = [commands.put(b"q", b"v"), commands.put(b"q", b"v", 0), commands.put(b"q", b"v", ttl_ms=5_000)]
-    assert {result.status for result in apply(queue, *puts)} == {WRONG_TYPE}
+    assert {result.status for result in apply(machine_with_queue, *puts)} == {WRONG_TYPE}
     hint = (commands.OP_PUT, b"q", b"v", 99, 0, None)
     entry = Command(commands.KIND_HINTS, [hint], Stamp(99, 0, "n1", 0), origin=commands.Origin("n2", 7, 0, 1, 99))
-    assert queue.apply(queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
-    apply_batch(queue, (steps.PUT, (b"q",), b"v", 0))
-    assert (queue.get(b"q").value, len(queue.collections)) == (b"v", 0)
+    assert machine_with_queue.apply(machine_with_queue.applied_index + 1, 1, entry)[0].status == SUPERSEDED
+    apply_batch(machine_with_queue, (steps.PUT, (b"q",), b"v", 0))
+    assert (machine_with_queue.get(b"q").value, len(machine_with_queue.collections)) == (b"v", 0)
 
 
-def test_retried_batch_applies_once_even_if_its_results_were_not_kept(queue):
-    apply_batch(queue, (steps.PUSH, (b"q",), 1, (bytes(100_000),), 0))
+def test_retried_batch_applies_once_even_if_its_results_were_not_kept(machine_with_queue):
+    apply_batch(machine_with_queue, (steps.PUSH, (b"q",), 1, (bytes(100_000),), 0))
     pop = commands.atomic_batch((), [(steps.POP, (b"q",), LIST, 1, 1, 0)], idempotency_token=b"once")
-    assert [result.status for result in apply(queue, pop, pop)] == [APPLIED, EXPIRED]
-    assert len(queue.collections.get(b"q")) == 3
+    assert [result.status for result in apply(machine_with_queue, pop, pop)] == [APPLIED, EXPIRED]
+    assert len(machine_with_queue.collections.get(b"q")) == 3
 
 
-def test_at_the_lease_limit_batches_are_refused_but_queues_still_drain(queue):
-    apply(queue, commands.set_setting("leases_max", 1), commands.grant(5_000))
+def test_at_the_lease_limit_batches_are_refused_but_queues_still_drain(machine_with_queue):
+    apply(machine_with_queue, commands.set_setting("leases_max", 1), commands.grant(5_000))
     op = commands.atomic_batch((), [(steps.DELETE, (b"q",)), (steps.PUT, (b"k",), b"v", 5_000)])
-    assert queue.apply(queue.applied_index + 1, 1, Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0)))[0].status == FULL
-    assert hand_out(queue)
+    assert (
+        machine_with_queue.apply(
+            machine_with_queue.applied_index + 1, 1, Command(KIND_OPS, [op], Stamp(9, 0, "n1", 0))
+        )[0].status
+        == FULL
+    )
+    assert pop_with_lease(machine_with_queue)
 
 
 @pytest.mark.parametrize(("before", "after"), [(100_000, 1_000_000), (5_000, 5_000)])

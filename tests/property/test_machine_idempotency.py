@@ -40,7 +40,7 @@ from kvstore.state.digest import raw_stamp, tombstone_hasher
 from kvstore.state.records import record_packer
 from tests.support.store.machines import contents_of, load, small_machine
 
-SMALL = {
+SMALL_LIMITS = {
     "tombstones_max": 3,
     "clock_drift_ms_max": 10,
     "idempotency_window_ms": 60,
@@ -52,11 +52,11 @@ SMALL = {
     "receipt_runs_max": 5,
     "origins_max": 3,
 }
-RUNS_SLACK = 1  # a fifth of receipt_runs_max
+RECEIPT_RUNS_SLACK = 1  # a fifth of receipt_runs_max
 EPOCHS_KEPT = 3
 SCARCE_SHARE = 2
 NODES = ["n1", "n2", "n3", "n4"]
-FORGER = "n4"
+FORGING_NODE = "n4"
 """The node that goes back to old epochs. Whoever can name the present one is believed, so that it has no promise."""
 
 Request = tuple[int, bytes, bytes, int | None]
@@ -84,17 +84,19 @@ class Model:
         last, wanted = self.last_stamp, command.stamp
         self.last_stamp = wanted if wanted > last else Stamp(last.ms, last.counter + 1, wanted.node, 0)
         entry = self.last_stamp
-        self.sessions = [each for each in self.sessions if entry.ms - each["used_ms"] < SMALL["session_window_ms"]]
-        self.keys = [each for each in self.keys if entry.ms - each["ms"] < SMALL["idempotency_window_ms"]]
+        self.sessions = [
+            each for each in self.sessions if entry.ms - each["used_ms"] < SMALL_LIMITS["session_window_ms"]
+        ]
+        self.keys = [each for each in self.keys if entry.ms - each["ms"] < SMALL_LIMITS["idempotency_window_ms"]]
         if command.origin is None:
-            return [self._client(op, entry) for op in command.ops]
-        return self._hints(command.origin, list(command.ops), entry)
+            return [self._apply_client_op(op, entry) for op in command.ops]
+        return self._apply_hints(command.origin, list(command.ops), entry)
 
     # Clients
 
-    def _client(self, op: Op, entry: Stamp) -> OpResult:
+    def _apply_client_op(self, op: Op, entry: Stamp) -> OpResult:
         if op[0] == commands.OP_OPEN_SESSION:
-            if len(self.sessions) == SMALL["sessions_max"]:
+            if len(self.sessions) == SMALL_LIMITS["sessions_max"]:
                 unused = [each for each in self.sessions if each["floor"] == 1 and not each["answers"]]
                 if not unused:
                     return OpResult(FULL, 0, 0, b"sessions_max")
@@ -111,11 +113,11 @@ class Model:
         if idempotency_token is None:
             return self._execute(request, entry)
         if isinstance(idempotency_token, bytes):
-            return self._with_idempotency_key(request, idempotency_token, entry)
+            return self._apply_with_idempotency_key(request, idempotency_token, entry)
         number, sequence, floor = idempotency_token
-        return self._in_session(request, number, sequence, floor, entry)
+        return self._apply_in_session(request, number, sequence, floor, entry)
 
-    def _in_session(self, request: Request, number: int, sequence: int, floor: int, entry: Stamp) -> OpResult:
+    def _apply_in_session(self, request: Request, number: int, sequence: int, floor: int, entry: Stamp) -> OpResult:
         found = [each for each in self.sessions if each["number"] == number]
         if not found:
             return OpResult(EXPIRED, 0, 0)
@@ -130,21 +132,21 @@ class Model:
         if sequence in session["answers"]:
             first, result = session["answers"][sequence]
             return result if first == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
-        share = SMALL["session_answers_max"]
-        if 2 * self.answers() >= SMALL["answers_max"]:
+        share = SMALL_LIMITS["session_answers_max"]
+        if 2 * self.stored_result_count() >= SMALL_LIMITS["answers_max"]:
             share = SCARCE_SHARE
-        if len(session["answers"]) >= share or self.answers() == SMALL["answers_max"]:
-            own = len(session["answers"]) >= SMALL["session_answers_max"]
+        if len(session["answers"]) >= share or self.stored_result_count() == SMALL_LIMITS["answers_max"]:
+            own = len(session["answers"]) >= SMALL_LIMITS["session_answers_max"]
             return OpResult(FULL, 0, 0, b"session_answers_max" if own else b"answers_max")
         result = self._execute(request, entry)
         session["answers"][sequence] = (request, result)
         return result
 
-    def _with_idempotency_key(self, request: Request, key: bytes, entry: Stamp) -> OpResult:
+    def _apply_with_idempotency_key(self, request: Request, key: bytes, entry: Stamp) -> OpResult:
         for each in self.keys:
             if each["key"] == key:
                 return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
-        if len([each for each in self.keys if not each["one"]]) >= SMALL["idempotency_keys_max"]:
+        if len([each for each in self.keys if not each["one"]]) >= SMALL_LIMITS["idempotency_keys_max"]:
             return OpResult(FULL, 0, 0, b"idempotency_keys_max")
         result = self._execute(request, entry)
         self.keys.append({"key": key, "ms": entry.ms, "request": request, "result": result, "one": False})
@@ -170,7 +172,7 @@ class Model:
 
     # Level ONE writes
 
-    def _hints(self, origin: Origin, ops: list[Op], entry: Stamp) -> list[OpResult]:
+    def _apply_hints(self, origin: Origin, ops: list[Op], entry: Stamp) -> list[OpResult]:
         known = self.origin(origin.node)
         current = known["epoch"] if known else 0
         if origin.epoch != current:
@@ -179,7 +181,7 @@ class Model:
             if origin.first_sequence != 1:
                 return [OpResult(GAP, 0, 0)] * len(ops)
             if known is None:
-                if len(self.origins) == SMALL["origins_max"]:
+                if len(self.origins) == SMALL_LIMITS["origins_max"]:
                     self.origins.pop(0)
                 known = {"node": origin.node, "results": {}}
                 self.origins.append(known)
@@ -210,7 +212,7 @@ class Model:
             if idempotency_token is not None and each["key"] == idempotency_token:
                 return each["result"] if each["request"] == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         # Of those that are bounded, and so share one time, the node's own order decides.
-        bound = max((wall_ms + SMALL["clock_drift_ms_max"], 0), (entry.ms, entry.counter))
+        bound = max((wall_ms + SMALL_LIMITS["clock_drift_ms_max"], 0), (entry.ms, entry.counter))
         ms, counter = min((ms, counter), bound)
         stamp = Stamp(ms, counter, node, sequence)
         self.last_stamp = max(self.last_stamp, stamp)
@@ -240,7 +242,7 @@ class Model:
         self.revision += 1
         self.records.pop(key, None)
         self.tombstones[key] = (stamp, self.revision)
-        if len(self.tombstones) > SMALL["tombstones_max"]:
+        if len(self.tombstones) > SMALL_LIMITS["tombstones_max"]:
             oldest = min(self.tombstones, key=lambda each: self.tombstones[each][1])
             self.floor = max(self.floor, self.tombstones.pop(oldest)[0])
         return OpResult(APPLIED, self.revision, 0)
@@ -252,7 +254,7 @@ class Model:
             return self.records[key].stamp
         return self.tombstones[key][0] if key in self.tombstones else self.floor
 
-    def answers(self) -> int:
+    def stored_result_count(self) -> int:
         return sum(len(each["answers"]) for each in self.sessions)
 
     def origin(self, node: str) -> dict[str, Any] | None:
@@ -279,7 +281,7 @@ def split_request_and_token(op: Op) -> tuple[Request, Any]:
     return (op[0], op[1], b"", op[2]), op[3] if len(op) == 4 else None
 
 
-def runs_from_the_end(results: list[OpResult]) -> list[int]:
+def later_run_counts(results: list[OpResult]) -> list[int]:
     """For each result, the number of runs after its own; 0 for the last run."""
     behind, runs = [0] * len(results), 0
     for place in range(len(results) - 2, -1, -1):
@@ -293,12 +295,12 @@ def runs_from_the_end(results: list[OpResult]) -> list[int]:
 KEYS = st.sampled_from([b"a", b"b", b"c", b"d", b"e"])
 VALUES = st.sampled_from([b"", b"1", b"2"])
 CONDITIONS = st.sampled_from([None, None, None, None, 0, -1, 1, 2])
-WAITS = st.sampled_from([0, 0, 0, 1, 2, 5, 12, 30, 49, 50, 60, -1, -15, -40])
+CLOCK_STEPS_MS = st.sampled_from([0, 0, 0, 1, 2, 5, 12, 30, 49, 50, 60, -1, -15, -40])
 IDEMPOTENCY_KEYS = st.sampled_from([b"i1", b"i2", b"i3", b"i4", b"i5"])
-PLAIN = st.tuples(st.just("plain"), KEYS, st.none() | VALUES, CONDITIONS)
-KEYED = st.tuples(st.just("keyed"), KEYS, st.none() | VALUES, CONDITIONS, IDEMPOTENCY_KEYS)
+PLAIN_WRITES = st.tuples(st.just("plain"), KEYS, st.none() | VALUES, CONDITIONS)
+WRITES_WITH_IDEMPOTENCY_KEY = st.tuples(st.just("keyed"), KEYS, st.none() | VALUES, CONDITIONS, IDEMPOTENCY_KEYS)
 # How far below the youngest session, which sequence above the session's floor, and whether the floor rises.
-IN_SESSION = st.tuples(
+SESSION_WRITES = st.tuples(
     st.just("session"),
     KEYS,
     st.none() | VALUES,
@@ -307,9 +309,19 @@ IN_SESSION = st.tuples(
     st.integers(-1, 4),
     st.sampled_from([0, 0, 0, 1, 2]),
 )
-SESSION = st.tuples(st.just("open")) | st.tuples(st.just("close"), st.integers(-1, 3))
-REPEATED = st.tuples(st.just("again"), st.integers(0, 19))
-CLIENT_OPS = st.lists(IN_SESSION | KEYED | PLAIN | SESSION | REPEATED | IN_SESSION | REPEATED, min_size=1, max_size=5)
+OPEN_OR_CLOSE_SESSION = st.tuples(st.just("open")) | st.tuples(st.just("close"), st.integers(-1, 3))
+RETRIES = st.tuples(st.just("again"), st.integers(0, 19))
+CLIENT_OPS = st.lists(
+    SESSION_WRITES
+    | WRITES_WITH_IDEMPOTENCY_KEY
+    | PLAIN_WRITES
+    | OPEN_OR_CLOSE_SESSION
+    | RETRIES
+    | SESSION_WRITES
+    | RETRIES,
+    min_size=1,
+    max_size=5,
+)
 HINTS = st.lists(
     st.tuples(
         KEYS, st.none() | VALUES, st.integers(-40, 40), st.integers(0, 2), st.none() | st.none() | IDEMPOTENCY_KEYS
@@ -334,8 +346,8 @@ class IdempotencyMachine(RuleBasedStateMachine):
         ]
         for each in self.patches:
             each.start()
-        self.machine = small_machine(**SMALL)
-        self.replica = small_machine(**SMALL)
+        self.machine = small_machine(**SMALL_LIMITS)
+        self.replica = small_machine(**SMALL_LIMITS)
         self.model = Model()
         self.now_ms = 1_000
         self.entries: list[bytes | None] = []
@@ -355,7 +367,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
     # -- what happens
 
-    @rule(drawn=CLIENT_OPS, wait=WAITS, leader=st.sampled_from(NODES))
+    @rule(drawn=CLIENT_OPS, wait=CLOCK_STEPS_MS, leader=st.sampled_from(NODES))
     def apply_client_operations(self, drawn: list[tuple[Any, ...]], wait: int, leader: str) -> None:
         ops = [self._op(each) for each in drawn]
         self._apply(Command(commands.KIND_OPS, ops, self._stamp(wait, leader)))
@@ -363,7 +375,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
     @rule(
         node=st.sampled_from(NODES),
         drawn=HINTS,
-        wait=WAITS,
+        wait=CLOCK_STEPS_MS,
         behind=st.sampled_from([0, 0, 0, -5, -40, 3, 20]),
         place=st.sampled_from([0, 0, 0, 0, 0, -1, -2, -9, 1, 3]),
         epoch=st.sampled_from(["current"] * 6 + ["older", "oldest", "unheard of"]),
@@ -404,19 +416,23 @@ class IdempotencyMachine(RuleBasedStateMachine):
         own = self.epochs[node][-1][0] if self.epochs[node] else 0
         self._begin_epoch(node, {"applied": self.model.mark(node)[0], "own": own, "zero": 0}[follows])
 
-    @rule(place=st.integers(0, 9), wait=WAITS)
+    @rule(place=st.integers(0, 9), wait=CLOCK_STEPS_MS)
     def forged_predecessor(self, place: int, wait: int) -> None:
         """Replay an earlier epoch that names the current one as its predecessor."""
-        current = self.model.mark(FORGER)[0]
-        epochs = [number for number, _ in self.epochs[FORGER] if (FORGER, number) in self.hints and number != current]
+        current = self.model.mark(FORGING_NODE)[0]
+        epochs = [
+            number
+            for number, _ in self.epochs[FORGING_NODE]
+            if (FORGING_NODE, number) in self.hints and number != current
+        ]
         if not epochs:
             return
         number = epochs[place % len(epochs)]
-        ops = self.hints[FORGER, number][:2]
-        origin = Origin(FORGER, number, current, 1)
+        ops = self.hints[FORGING_NODE, number][:2]
+        origin = Origin(FORGING_NODE, number, current, 1)
         self._apply(Command(commands.KIND_HINTS, ops, self._stamp(wait, "n2"), None, origin))
 
-    @rule(node=st.sampled_from(NODES), wait=WAITS)
+    @rule(node=st.sampled_from(NODES), wait=CLOCK_STEPS_MS)
     def empty_batch(self, node: str, wait: int) -> None:
         """A node starts a new epoch and forwards no writes in it."""
         self._begin_epoch(node, self.model.mark(node)[0])
@@ -440,7 +456,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.draining is not None)
     @rule(frames=st.integers(1, 5))
-    def drain(self, frames: int) -> None:
+    def read_snapshot_frames(self, frames: int) -> None:
         assert self.draining is not None
         for _ in range(frames):
             frame = next(self.draining, None)
@@ -465,19 +481,19 @@ class IdempotencyMachine(RuleBasedStateMachine):
         for known in self.model.origins:
             epochs = [epoch for epoch, results in known["results"].items() if results or epoch == known["epoch"]]
             for epoch, results in known["results"].items():
-                behind = runs_from_the_end(results)
+                behind = later_run_counts(results)
                 younger = list(known["results"].values())[list(known["results"]).index(epoch) + 1 :]
-                later = sum(max(runs_from_the_end(others), default=-1) + 1 for others in younger)
+                later = sum(max(later_run_counts(others), default=-1) + 1 for others in younger)
                 for sequence, result in enumerate(results, 1):
                     found = self.machine.hint_result(known["node"], epoch, sequence)
                     assert found == self.replica.hint_result(known["node"], epoch, sequence)
                     if found is None:
-                        forgotten = known["node"] == FORGER or epoch not in epochs[-EPOCHS_KEPT:]
-                        assert forgotten or later + behind[sequence - 1] >= SMALL["receipt_runs_max"]
+                        forgotten = known["node"] == FORGING_NODE or epoch not in epochs[-EPOCHS_KEPT:]
+                        assert forgotten or later + behind[sequence - 1] >= SMALL_LIMITS["receipt_runs_max"]
                     else:
                         assert found == OpResult(result.status, result.revision if result.status == APPLIED else 0, 0)
                         assert epoch in epochs[-EPOCHS_KEPT:]
-                        assert behind[sequence - 1] < SMALL["receipt_runs_max"] + RUNS_SLACK
+                        assert behind[sequence - 1] < SMALL_LIMITS["receipt_runs_max"] + RECEIPT_RUNS_SLACK
                 assert self.machine.hint_result(known["node"], epoch, len(results) + 1) is None
         for node in NODES:
             if self.model.origin(node) is None:
@@ -498,8 +514,8 @@ class IdempotencyMachine(RuleBasedStateMachine):
                 model.floor,
             )
             assert each.digest == digest
-            assert each.sessions_open == len(model.sessions) <= SMALL["sessions_max"]
-            assert each.answers_kept == model.answers() + len(model.keys)
+            assert each.sessions_open == len(model.sessions) <= SMALL_LIMITS["sessions_max"]
+            assert each.answers_kept == model.stored_result_count() + len(model.keys)
             assert (len(each), each.tombstone_count) == (len(model.records), len(model.tombstones))
         for node in NODES:
             assert self.machine.mark(node) == self.replica.mark(node) == model.mark(node)
@@ -585,7 +601,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
             if name in self.executed:
                 # Only an idempotency key may name a second request, once its window is over.
                 assert name[0] == "key"
-                assert now_ms - self.executed[name] >= SMALL["idempotency_window_ms"]
+                assert now_ms - self.executed[name] >= SMALL_LIMITS["idempotency_window_ms"]
             self.executed[name] = now_ms
         assert last == self.machine.revision
         if last == revision:
@@ -593,7 +609,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
     def _request_id(self, command: Command, op: Op, place: int) -> tuple[Any, ...] | None:
         if command.origin is not None:
-            if command.origin.node == FORGER:
+            if command.origin.node == FORGING_NODE:
                 return None
             return (command.origin.node, command.origin.epoch, command.origin.first_sequence + place)
         idempotency_token = split_request_and_token(op)[1]
@@ -628,18 +644,18 @@ def assert_contents(frames: list[bytes], model: Model) -> None:
     assert answers == [
         {sequence: result for sequence, (_, result) in each["answers"].items()} for each in model.sessions
     ]
-    assert all(len(each) <= SMALL["session_answers_max"] for each in answers)
-    assert sum(map(len, answers)) <= SMALL["answers_max"]
+    assert all(len(each) <= SMALL_LIMITS["session_answers_max"] for each in answers)
+    assert sum(map(len, answers)) <= SMALL_LIMITS["answers_max"]
     assert [(key, ms, OpResult(*result), one) for key, ms, _, *result, one in found["idempotency_keys"]] == [
         (each["key"], each["ms"], each["result"], each["one"]) for each in model.keys
     ]
     assert found["origins"] == [[each["node"], each["epoch"], each["mark"]] for each in model.origins]
-    assert len(found["origins"]) <= SMALL["origins_max"]
-    assert len(found["tombstones"]) <= SMALL["tombstones_max"]
+    assert len(found["origins"]) <= SMALL_LIMITS["origins_max"]
+    assert len(found["tombstones"]) <= SMALL_LIMITS["tombstones_max"]
     runs: dict[tuple[str, int], int] = {}
     for node, epoch, *_ in found["runs"]:
         runs[node, epoch] = runs.get((node, epoch), 0) + 1
-    assert all(count <= SMALL["receipt_runs_max"] + RUNS_SLACK for count in runs.values())
+    assert all(count <= SMALL_LIMITS["receipt_runs_max"] + RECEIPT_RUNS_SLACK for count in runs.values())
     for node in NODES:
         assert sum(each == node for each, _ in runs) <= EPOCHS_KEPT
 

@@ -188,7 +188,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @precondition(lambda self: self.draining is not None)
     @rule(frames=st.integers(1, 4))
-    def drain(self, frames: int) -> None:
+    def read_snapshot_frames(self, frames: int) -> None:
         assert self.draining is not None
         for _ in range(frames):
             frame = next(self.draining, None)

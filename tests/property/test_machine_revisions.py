@@ -42,7 +42,7 @@ from kvstore.state.machine import Compacted, Machine
 from kvstore.state.records import record_of
 from tests.support.store.machines import apply, contents_of, load, small_machine
 
-SMALL = {
+SMALL_LIMITS = {
     "tombstones_max": 2,
     "changes_max": 5,
     "lease_keys_max": 2,
@@ -53,7 +53,7 @@ SMALL = {
 
 KEYS = st.sampled_from([b"a", b"a\x00", b"ab", b"b", b"c", b"\xff"])
 BOUNDS = st.sampled_from([b"", b"a", b"ab", b"b", b"c"])
-ENDS = st.none() | st.sampled_from([b"a\x00", b"b", b"c", b"\xff"])
+RANGE_ENDS = st.none() | st.sampled_from([b"a\x00", b"b", b"c", b"\xff"])
 VALUES = st.sampled_from([b"", b"1", b"2", b"x" * 150])
 LEASES = st.sampled_from([0, 0, -1, 1, 2, 3, 4, 5, 6])
 
@@ -65,9 +65,9 @@ COMPARISONS = st.one_of(
 STEPS = st.one_of(
     st.tuples(st.just(OP_PUT), KEYS, VALUES, LEASES),
     st.tuples(st.just(OP_DELETE), KEYS),
-    st.tuples(st.just(OP_DELETE_RANGE), BOUNDS, ENDS),
+    st.tuples(st.just(OP_DELETE_RANGE), BOUNDS, RANGE_ENDS),
     st.tuples(st.just(STEP_GET), KEYS),
-    st.tuples(st.just(STEP_RANGE), BOUNDS, ENDS, st.integers(0, 3), st.integers(0, 1)),
+    st.tuples(st.just(STEP_RANGE), BOUNDS, RANGE_ENDS, st.integers(0, 3), st.integers(0, 1)),
 )
 
 
@@ -84,8 +84,8 @@ def is_valid_transaction(parts: Any) -> bool:
     return True
 
 
-NESTED = transaction_parts(STEPS).map(lambda parts: (OP_TXN, *parts))
-TRANSACTIONS = transaction_parts(STEPS | NESTED).filter(is_valid_transaction)
+NESTED_TRANSACTIONS = transaction_parts(STEPS).map(lambda parts: (OP_TXN, *parts))
+TRANSACTIONS = transaction_parts(STEPS | NESTED_TRANSACTIONS).filter(is_valid_transaction)
 
 
 class Model:
@@ -137,7 +137,7 @@ class Model:
         if (
             lease > 0
             and key not in self.keys_of_lease(lease)
-            and len(self.keys_of_lease(lease)) >= SMALL["lease_keys_max"]
+            and len(self.keys_of_lease(lease)) >= SMALL_LIMITS["lease_keys_max"]
         ):
             return OpResult(TOO_LARGE, 0, len(self.keys_of_lease(lease)))
         self.change({key: (value, lease)}, set())
@@ -148,7 +148,7 @@ class Model:
         if absent and key in self.now:
             return OpResult(PRECONDITION_FAILED, had[2], had[3])
         freed = had[4] in self.own and self.keys_of_lease(had[4]) == [key]
-        if len(self.leases) - freed == SMALL["leases_max"]:
+        if len(self.leases) - freed == SMALL_LIMITS["leases_max"]:
             return OpResult(FULL, 0, 0, b"leases_max")
         lease, self.next_lease = self.next_lease, self.next_lease + 1
         self.leases[lease] = ttl_ms
@@ -164,12 +164,12 @@ class Model:
 
     def delete_range(self, start: bytes, end: bytes | None) -> OpResult:
         keys = self.keys_in_range(start, end)
-        if len(keys) > SMALL["changes_max"]:
+        if len(keys) > SMALL_LIMITS["changes_max"]:
             return OpResult(TOO_LARGE, 0, len(keys))
         self.change({}, set(keys))
         return OpResult(APPLIED, self.revision, len(keys))
 
-    def end(self, lease: int) -> int:
+    def end_lease(self, lease: int) -> int:
         keys = self.keys_of_lease(lease)
         self.change({}, set(keys))
         self.leases.pop(lease, None)
@@ -177,7 +177,7 @@ class Model:
 
     # Transactions
 
-    def holds(self, comparison: Any) -> bool:
+    def comparison_holds(self, comparison: Any) -> bool:
         target, key, relation, to = comparison
         record = self.now.get(key)
         if target == 5:
@@ -193,7 +193,7 @@ class Model:
         reasons if the transaction must be refused.
         """
         taken: list[Any] = []
-        chosen = self.choose(parts, taken)
+        chosen = self.choose_branch(parts, taken)
         puts: dict[bytes, tuple[bytes, int]] = {}
         deletes: set[bytes] = set()
         for step in taken:
@@ -210,49 +210,49 @@ class Model:
                 attached[lease] = attached.get(lease, 0) + 1
                 if lease not in self.leases:
                     refusals.append(LEASE_NOT_FOUND)
-                elif attached[lease] > SMALL["lease_keys_max"]:
+                elif attached[lease] > SMALL_LIMITS["lease_keys_max"]:
                     refusals.append(TOO_LARGE)
-        if len(puts) + len(deletes) > SMALL["changes_max"]:
+        if len(puts) + len(deletes) > SMALL_LIMITS["changes_max"]:
             refusals.append(TOO_LARGE)
-        if self.cost(chosen) > SMALL["answer_bytes_max"]:
+        if self.response_bytes(chosen) > SMALL_LIMITS["answer_bytes_max"]:
             refusals.append(TOO_LARGE)
         if refusals:
             return None, refusals
-        answers = self.answers(chosen, puts)
+        answers = self.branch_responses(chosen, puts)
         self.change(puts, deletes)
         return OpResult(APPLIED, self.revision, int(chosen[0])), answers
 
-    def choose(self, parts: Any, taken: list[Any]) -> Any:
-        succeeded = all(self.holds(each) for each in parts[0])
+    def choose_branch(self, parts: Any, taken: list[Any]) -> Any:
+        succeeded = all(self.comparison_holds(each) for each in parts[0])
         steps = []
         for step in parts[1] if succeeded else parts[2]:
             if step[0] == OP_TXN:
-                steps.append(self.choose(step[1:], taken))
+                steps.append(self.choose_branch(step[1:], taken))
             else:
                 taken.append(step)
                 steps.append(step)
         return succeeded, steps
 
-    def cost(self, chosen: Any) -> int:
+    def response_bytes(self, chosen: Any) -> int:
         """The accounted size of the responses: 80 bytes per step and record, plus the keys of ranges and all values."""
         total = 0
         for step in chosen[1]:
             total += 80
             if isinstance(step[0], bool):
-                total += self.cost(step)
+                total += self.response_bytes(step)
             elif step[0] == STEP_GET and step[1] in self.now:
                 total += 80 + len(self.now[step[1]][0])
             elif step[0] == STEP_RANGE:
-                _, rows, _ = self.answer(step, {})
+                _, rows, _ = self.step_response(step, {})
                 total += sum(80 + len(row[0]) + len(row[1]) for row in rows)
         return total
 
-    def answers(self, chosen: Any, puts: dict[bytes, tuple[bytes, int]]) -> Any:
-        return [chosen[0], [self.answer(step, puts) for step in chosen[1]]]
+    def branch_responses(self, chosen: Any, puts: dict[bytes, tuple[bytes, int]]) -> Any:
+        return [chosen[0], [self.step_response(step, puts) for step in chosen[1]]]
 
-    def answer(self, step: Any, puts: dict[bytes, tuple[bytes, int]]) -> Any:
+    def step_response(self, step: Any, puts: dict[bytes, tuple[bytes, int]]) -> Any:
         if isinstance(step[0], bool):
-            return self.answers(step, puts)
+            return self.branch_responses(step, puts)
         kind = step[0]
         if kind == OP_PUT:
             return self.now.get(step[1], (b"", 0, 0, 0, 0))[3] + 1
@@ -288,7 +288,7 @@ def without_stamps(answers: Any) -> Any:
 class MachineAgainstStates(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.machine = small_machine(**SMALL)
+        self.machine = small_machine(**SMALL_LIMITS)
         self.model = Model()
 
     def apply(self, op: Op) -> OpResult:
@@ -315,14 +315,14 @@ class MachineAgainstStates(RuleBasedStateMachine):
     def delete(self, key: bytes) -> None:
         assert self.apply(delete(key)) == self.model.delete(key)
 
-    @rule(start=BOUNDS, end=ENDS)
+    @rule(start=BOUNDS, end=RANGE_ENDS)
     def delete_range(self, start: bytes, end: bytes | None) -> None:
         assert self.apply(delete_range(start, end)) == self.model.delete_range(start, end)
 
     @rule(ttl_ms=st.integers(1, 9))
     def grant(self, ttl_ms: int) -> None:
         result = self.apply(grant(ttl_ms))
-        if len(self.model.leases) == SMALL["leases_max"]:
+        if len(self.model.leases) == SMALL_LIMITS["leases_max"]:
             assert result.status != APPLIED
             return
         assert result == OpResult(APPLIED, self.model.next_lease, 0)
@@ -335,7 +335,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
             assert self.apply(revoke(lease)) == OpResult(LEASE_NOT_FOUND, 0, 0)
             return
         result = self.apply(revoke(lease))
-        ended = self.model.end(lease)
+        ended = self.model.end_lease(lease)
         assert result == OpResult(APPLIED, self.model.revision, ended)
 
     @rule(leases=st.lists(st.integers(1, 8), max_size=3, unique=True), stale=st.booleans())
@@ -347,7 +347,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
             return
         existing = [lease for lease in leases if lease in self.model.leases]
         for lease in existing:
-            self.model.end(lease)
+            self.model.end_lease(lease)
         assert result == OpResult(APPLIED, self.model.revision, len(existing))
 
     @rule(parts=TRANSACTIONS)
@@ -383,7 +383,7 @@ class MachineAgainstStates(RuleBasedStateMachine):
         machine, model = self.machine, self.model
         assert machine.revision == model.revision
         # What may be forgotten is bounded: revisions beyond the setting, and those whose tombstones were dropped.
-        assert machine.revision - machine.compacted <= SMALL["history_revisions_max"]
+        assert machine.revision - machine.compacted <= SMALL_LIMITS["history_revisions_max"]
         for revision in range(machine.compacted, model.revision + 1):
             state = model.states[revision]
             for key in (b"a", b"a\x00", b"ab", b"b", b"c", b"\xff", b"never"):

@@ -19,10 +19,10 @@ from tests.support.servers.memory_store import MemoryStore
 KEYS = st.sampled_from([b"a", b"b", b"c"])
 VALUES = st.sampled_from([b"", b"1", b"-7", b"x", b"9223372036854775807", b"long" * 50])
 NUMBERS = st.sampled_from([b"1", b"-1", b"9223372036854775807", b"-9223372036854775808", b"x"])
-TIMES = st.sampled_from([b"100", b"5000", b"0", b"-1"])
+TTL_ARGUMENTS = st.sampled_from([b"100", b"5000", b"0", b"-1"])
 
 
-def words(*parts: Any) -> st.SearchStrategy[list[bytes]]:
+def command_words(*parts: Any) -> st.SearchStrategy[list[bytes]]:
     drawn = [part if isinstance(part, st.SearchStrategy) else st.just(part) for part in parts]
     return st.tuples(*drawn).map(
         lambda found: [word for part in found for word in (part if isinstance(part, tuple | list) else (part,))]
@@ -50,19 +50,19 @@ CONDITIONS = st.sampled_from([(), (b"NX",), (b"XX",), (b"gt",), (b"LT",), (b"XX"
 
 def commands_on(keys: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[bytes]]:
     return st.one_of(
-        words(b"SET", keys, VALUES, OPTIONS),
-        words(st.sampled_from([b"SETNX", b"GETSET", b"APPEND"]), keys, VALUES),
-        words(st.sampled_from([b"SETEX", b"PSETEX"]), keys, TIMES, VALUES),
-        words(st.sampled_from([b"TTL", b"PTTL"]), keys),
-        words(st.sampled_from([b"GET", b"GETDEL", b"STRLEN", b"INCR", b"DECR", b"PERSIST", b"TYPE"]), keys),
-        words(st.sampled_from([b"INCRBY", b"DECRBY"]), keys, NUMBERS),
-        words(st.sampled_from([b"EXPIRE", b"PEXPIRE"]), keys, TIMES, CONDITIONS),
-        words(st.sampled_from([b"DEL", b"EXISTS", b"MGET"]), keys, keys),
-        words(st.sampled_from([b"MSET", b"MSETNX"]), keys, VALUES, keys, VALUES),
+        command_words(b"SET", keys, VALUES, OPTIONS),
+        command_words(st.sampled_from([b"SETNX", b"GETSET", b"APPEND"]), keys, VALUES),
+        command_words(st.sampled_from([b"SETEX", b"PSETEX"]), keys, TTL_ARGUMENTS, VALUES),
+        command_words(st.sampled_from([b"TTL", b"PTTL"]), keys),
+        command_words(st.sampled_from([b"GET", b"GETDEL", b"STRLEN", b"INCR", b"DECR", b"PERSIST", b"TYPE"]), keys),
+        command_words(st.sampled_from([b"INCRBY", b"DECRBY"]), keys, NUMBERS),
+        command_words(st.sampled_from([b"EXPIRE", b"PEXPIRE"]), keys, TTL_ARGUMENTS, CONDITIONS),
+        command_words(st.sampled_from([b"DEL", b"EXISTS", b"MGET"]), keys, keys),
+        command_words(st.sampled_from([b"MSET", b"MSETNX"]), keys, VALUES, keys, VALUES),
     )
 
 
-class Fixture:
+class StoreFixture:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.store = MemoryStore()
@@ -82,8 +82,8 @@ def to_call(command: list[bytes]) -> Call:
     return Call(row.pure, command)
 
 
-async def run_sequentially(commands: list[list[bytes]]) -> tuple[Fixture, list[Any]]:
-    fixture = Fixture()
+async def run_sequentially(commands: list[list[bytes]]) -> tuple[StoreFixture, list[Any]]:
+    fixture = StoreFixture()
     replies = []
     for command in commands:
         (reply,) = await fixture.changes.commit([to_call(command)], Level.QUORUM, {})
@@ -112,7 +112,7 @@ def test_transaction_matches_sequential_execution(before: list[list[bytes]], com
 def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[list[bytes]]) -> None:
     async def check() -> None:
         apart, replies = await run_sequentially(commands)
-        fixture = Fixture()
+        fixture = StoreFixture()
         calls = [to_call(command) for command in commands]
         results = await asyncio.gather(*(fixture.changes.single(b"a", call, Level.QUORUM) for call in calls))
         assert results == replies

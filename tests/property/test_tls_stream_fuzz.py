@@ -54,7 +54,7 @@ class FakeTransport(asyncio.Transport):
         """Do nothing."""
 
 
-class Handshakes:
+class HandshakeRecorder:
     """Records the outcomes of handshakes."""
 
     def __init__(self) -> None:
@@ -97,11 +97,11 @@ def client_hello() -> bytes:
 
 
 CLIENT_HELLO = client_hello()
-CHANGES = st.lists(st.tuples(st.integers(0, len(CLIENT_HELLO) - 1), st.integers(0, 255)), max_size=6)
+BYTE_CHANGES = st.lists(st.tuples(st.integers(0, len(CLIENT_HELLO) - 1), st.integers(0, 255)), max_size=6)
 
 
-async def feed(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[Handshakes, FakeTransport]:
-    handshakes, raw = Handshakes(), FakeTransport()
+async def feed_tls_stream(context: ssl.SSLContext, pieces: list[bytes]) -> tuple[HandshakeRecorder, FakeTransport]:
+    handshakes, raw = HandshakeRecorder(), FakeTransport()
     stream = TlsStream(lambda: context, handshakes, server_side=True, plain_answer=lambda: b"this is TLS")
     stream.connection_made(raw)
     for piece in pieces:
@@ -122,7 +122,12 @@ def split_at(data: bytes, cuts: list[int]) -> list[bytes]:
 @settings(
     max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow]
 )
-@given(CHANGES, st.binary(max_size=300), st.integers(0, len(CLIENT_HELLO)), st.lists(st.integers(0, 2_000), max_size=5))
+@given(
+    BYTE_CHANGES,
+    st.binary(max_size=300),
+    st.integers(0, len(CLIENT_HELLO)),
+    st.lists(st.integers(0, 2_000), max_size=5),
+)
 def test_damaged_client_hello_never_completes_the_handshake(
     context: ssl.SSLContext, changes: list[tuple[int, int]], behind: bytes, length: int, cuts: list[int]
 ) -> None:
@@ -130,7 +135,7 @@ def test_damaged_client_hello_never_completes_the_handshake(
     for at, value in changes:
         if at < len(data):
             data[at] = value
-    handshakes, raw = asyncio.run(feed(context, split_at(bytes(data) + behind, cuts)))
+    handshakes, raw = asyncio.run(feed_tls_stream(context, split_at(bytes(data) + behind, cuts)))
     assert handshakes.finished == 0
     assert set(handshakes.reasons) <= set(REASONS)
     assert len(handshakes.reasons) <= 1
@@ -142,7 +147,7 @@ def test_damaged_client_hello_never_completes_the_handshake(
 )
 @given(st.binary(min_size=1, max_size=400), st.lists(st.integers(0, 400), max_size=5))
 def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes, cuts: list[int]) -> None:
-    handshakes, raw = asyncio.run(feed(context, split_at(data, cuts)))
+    handshakes, raw = asyncio.run(feed_tls_stream(context, split_at(data, cuts)))
     assert handshakes.finished == 0
     if data[0] != 0x16:
         assert handshakes.reasons == ["not_tls"]
@@ -151,6 +156,8 @@ def test_non_tls_input_is_reported_as_such(context: ssl.SSLContext, data: bytes,
 
 def test_oversized_handshake_is_refused(context: ssl.SSLContext) -> None:
     record = b"\x16\x03\x01\x40\x00" + b"\x01\xff\xff\xff" + bytes(16_380)
-    handshakes, _ = asyncio.run(feed(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2)))
+    handshakes, _ = asyncio.run(
+        feed_tls_stream(context, [record] * (limits.TLS_HANDSHAKE_BYTES_MAX // len(record) + 2))
+    )
     assert handshakes.finished == 0
     assert handshakes.reasons

@@ -22,13 +22,13 @@ entries = st.lists(st.tuples(index, data), max_size=5)
 scalar = st.one_of(
     st.none(), st.booleans(), st.integers(-(1 << 63), (1 << 64) - 1), st.floats(allow_nan=False), st.text(), data
 )
-anything = st.recursive(
+any_value = st.recursive(
     scalar, lambda inner: st.one_of(st.lists(inner, max_size=4), st.dictionaries(st.text(), inner, max_size=4))
 )
-body = st.lists(anything, max_size=4)
-problem = st.dictionaries(st.text(), anything, max_size=4)
+body = st.lists(any_value, max_size=4)
+problem = st.dictionaries(st.text(), any_value, max_size=4)
 
-BY_TYPE: dict[type, st.SearchStrategy[Any]] = {
+STRATEGY_BY_MESSAGE_TYPE: dict[type, st.SearchStrategy[Any]] = {
     m.Append: st.builds(
         m.Append, index, index, index, index, index, st.booleans(), st.booleans(), entries, index, index
     ),
@@ -46,8 +46,8 @@ BY_TYPE: dict[type, st.SearchStrategy[Any]] = {
     m.TracedCall: st.builds(m.TracedCall, index, name, body, st.text(max_size=128), st.text(max_size=55)),
     m.Return: st.builds(m.Return, index, st.none() | body, st.none() | problem),
 }
-message = st.one_of(*BY_TYPE.values())
-cuts = st.lists(st.integers(0, 1 << 16), max_size=12)
+message = st.one_of(*STRATEGY_BY_MESSAGE_TYPE.values())
+split_offsets = st.lists(st.integers(0, 1 << 16), max_size=12)
 
 
 def split_at(stream: bytes, positions: list[int]) -> list[bytes]:
@@ -77,10 +77,10 @@ def frame(payload: bytes, flags: int) -> bytes:
 
 
 def test_every_message_type_is_covered() -> None:
-    assert set(BY_TYPE) == set(get_args(m.Message))
+    assert set(STRATEGY_BY_MESSAGE_TYPE) == set(get_args(m.Message))
 
 
-@given(st.lists(message, max_size=6), cuts)
+@given(st.lists(message, max_size=6), split_offsets)
 @settings(deadline=None)
 def test_messages_arrive_as_they_were_sent_in_any_pieces(sent: list[m.Message], positions: list[int]) -> None:
     stream = b"".join(map(framing.encode_message, sent))
@@ -98,7 +98,7 @@ def test_the_payload_is_the_msgpack_array_of_the_message(sent: m.Message) -> Non
     assert framing.decode_message(msgpack.packb(to_array(sent))) == sent
 
 
-@given(st.binary(max_size=400), cuts)
+@given(st.binary(max_size=400), split_offsets)
 @settings(deadline=None)
 def test_arbitrary_bytes_yield_no_message(stream: bytes, positions: list[int]) -> None:
     found, _ = read(split_at(stream, positions))
@@ -122,7 +122,12 @@ def test_after_a_damaged_byte_only_the_messages_before_it_arrive(sent: list[m.Me
     assert found == sent[:whole]
 
 
-@given(message, st.lists(st.tuples(st.integers(0, 1 << 16), st.integers(0, 255)), max_size=4), st.integers(0, 3), cuts)
+@given(
+    message,
+    st.lists(st.tuples(st.integers(0, 1 << 16), st.integers(0, 255)), max_size=4),
+    st.integers(0, 3),
+    split_offsets,
+)
 @settings(deadline=None)
 def test_damaged_payload_with_valid_checksum_raises_only_bad_message(
     sent: m.Message, changes: list[tuple[int, int]], flags: int, positions: list[int]

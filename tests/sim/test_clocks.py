@@ -25,12 +25,12 @@ from tests.support.store.sim_levels import (
 )
 
 SIX_HOURS_MS = 6 * 3_600_000
-ACCEPTED_S = 5.0
+JUMP_ACCEPTED_AFTER_S = 5.0
 
 
 @pytest.fixture(autouse=True)
 def _accept_jumps_quickly(monkeypatch):
-    monkeypatch.setattr(limits, "CLOCK_JUMP_ACCEPTED_S", ACCEPTED_S)
+    monkeypatch.setattr(limits, "CLOCK_JUMP_ACCEPTED_S", JUMP_ACCEPTED_AFTER_S)
 
 
 def now_ms(cluster) -> int:
@@ -54,7 +54,7 @@ def log_time_error_ms(cluster) -> int:
     return leader_machine(cluster).last_stamp.ms - now_ms(cluster)
 
 
-def jump(cluster, names, ms):
+def jump_clocks(cluster, names, ms):
     for name in names:
         cluster.jump_clock(name, ms)
 
@@ -70,7 +70,7 @@ def keep_writing(cluster, seconds):
 def restart_all(cluster, ms):
     for name in NODES:
         cluster.kill(name)
-    jump(cluster, NODES, ms)
+    jump_clocks(cluster, NODES, ms)
     cluster.start_all()
     cluster.run_for(2.0)
 
@@ -82,15 +82,15 @@ def create_stream_with_max_age(cluster):
 
 @pytest.mark.parametrize("ms", [SIX_HOURS_MS, -SIX_HOURS_MS])
 @pytest.mark.parametrize("count", [1, 2, 3])
-@pytest.mark.parametrize("seconds", [4.0, 2 * ACCEPTED_S], ids=["short", "long"])
+@pytest.mark.parametrize("seconds", [4.0, 2 * JUMP_ACCEPTED_AFTER_S], ids=["short", "long"])
 def test_idempotency_keys_events_and_history_survive_a_jump(cluster, ms, count, seconds):
     create_stream_with_max_age(cluster)
     assert idempotent_write(cluster) == 1
     jumping = (cluster.leader(), *others(cluster.leader()))[:count]
-    jump(cluster, jumping, ms)
+    jump_clocks(cluster, jumping, ms)
     keep_writing(cluster, seconds)
-    jump(cluster, jumping, -ms)
-    keep_writing(cluster, ACCEPTED_S + 3)
+    jump_clocks(cluster, jumping, -ms)
+    keep_writing(cluster, JUMP_ACCEPTED_AFTER_S + 3)
     assert idempotent_write(cluster) == 1
     assert len(leader_machine(cluster).streams.get(b"orders")) == 1
     assert abs(log_time_error_ms(cluster)) < 1_500
@@ -106,7 +106,7 @@ def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
     """Its log time predates the step and is near its own clock. Without a second step, six hours would pass."""
     idempotent_write(cluster)
     old, successor, third = leader_and_followers(cluster)
-    jump(cluster, (old, third), -SIX_HOURS_MS)
+    jump_clocks(cluster, (old, third), -SIX_HOURS_MS)
     before = running(cluster, old).engine.status().last_index
     run_until(cluster, lambda: running(cluster, old).engine.status().last_index > before)
     cluster.kill(third)
@@ -123,7 +123,7 @@ def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
 
 def test_a_short_jump_of_all_clocks_leaves_no_trace(cluster):
     idempotent_write(cluster)
-    jump(cluster, NODES, SIX_HOURS_MS)
+    jump_clocks(cluster, NODES, SIX_HOURS_MS)
     keep_writing(cluster, 3.0)
     assert abs(log_time_error_ms(cluster)) < 1_500
     assert leader_machine(cluster).feature_level == 1
@@ -162,7 +162,7 @@ def test_log_time_follows_clocks_after_restart_without_one_member(cluster):
     idempotent_write(cluster)
     for name in NODES:
         cluster.kill(name)
-    jump(cluster, NODES, SIX_HOURS_MS)
+    jump_clocks(cluster, NODES, SIX_HOURS_MS)
     for name in NODES[:2]:
         cluster.start(name)
     cluster.run_for(4.0)

@@ -439,7 +439,7 @@ async def _outcomes(requests):
     return await asyncio.gather(*requests, return_exceptions=True)
 
 
-class Divergence:
+class DivergedLogsScenario:
     """Five nodes with diverging logs.
 
     The old leader has replicated entries to one follower only, whose replies stall. The others elect a new leader and
@@ -479,7 +479,7 @@ class Divergence:
 
 def deliver_stale_reply() -> None:
     """Deliver a reply from an old term, for entries that its sender has since lost, to a leader that was re-elected."""
-    divergence = Divergence()
+    divergence = DivergedLogsScenario()
     cluster, old, near = (
         divergence.cluster,
         divergence.old,
@@ -514,7 +514,7 @@ def test_mutant_counting_old_replies_commits_without_a_majority():
 
 def deliver_early_commit() -> None:
     """Deliver a heartbeat that matches the logs' common prefix but carries a commit index beyond it."""
-    divergence = Divergence()
+    divergence = DivergedLogsScenario()
     member, leader = divergence.cluster.node(divergence.follower).engine, divergence.cluster.node(divergence.new).engine
     term = rules.term_at(member._journal.entries, divergence.common)
     commit = leader.status().commit_index
@@ -541,7 +541,7 @@ def restart(cluster: SimCluster, *names: str) -> None:
         cluster.start(name)
 
 
-class LostCommits:
+class LostCommitsScenario:
     """A cluster that has lost committed writes.
 
     `restored` is restored from a copy that lacks the last writes, and `lagging` was down when they were made. Both
@@ -573,7 +573,7 @@ def get(cluster: SimCluster, name: str, key: bytes, level: Level = Level.QUORUM)
 
 @pytest.mark.parametrize(("writes", "after"), [(5, 1), (5, 20), (60, 1)])
 def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster, writes, after):
-    divergence = LostCommits(cluster, writes=writes, after=after)
+    divergence = LostCommitsScenario(cluster, writes=writes, after=after)
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
     node = cluster.node(divergence.up_to_date)
@@ -599,7 +599,7 @@ def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster,
 
 def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
     """Otherwise an alarm could name a correct member, which an operator would then replace."""
-    divergence = LostCommits(cluster)
+    divergence = LostCommitsScenario(cluster)
     node = cluster.node(divergence.restored)
     cluster.network.block(divergence.restored, divergence.up_to_date)
     cluster.start(divergence.up_to_date)
@@ -630,7 +630,7 @@ def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
 
 @pytest.mark.parametrize(("writes", "after"), [(1, 1), (60, 300)])
 def test_node_unable_to_detect_lost_commits_converges(cluster, writes, after):
-    divergence = LostCommits(cluster, writes=writes, after=after)
+    divergence = LostCommitsScenario(cluster, writes=writes, after=after)
     cluster.start(divergence.up_to_date)
     cluster.run_for(2.0)
     assert cluster.converged()
@@ -639,7 +639,7 @@ def test_node_unable_to_detect_lost_commits_converges(cluster, writes, after):
 
 
 def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
-    divergence = LostCommits(cluster)
+    divergence = LostCommitsScenario(cluster)
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
     cluster.kill(divergence.restored)
@@ -656,7 +656,7 @@ def test_diverged_node_keeps_data_and_refuses_after_restart(cluster):
 
 
 def test_diverged_node_is_replaced_like_a_dead_member(cluster):
-    divergence = LostCommits(cluster)
+    divergence = LostCommitsScenario(cluster)
     cluster.start(divergence.up_to_date)
     cluster.run_for(0.5)
     cluster.run(cluster.call(divergence.restored, lambda node: node.membership.remove(divergence.up_to_date, 2.0)))

@@ -10,7 +10,7 @@ from kvjepsen.simulator.fleet import MUTANTS, Hosts, simulate_services
 from kvstore.testing.loop import EPOCH_MS, SimLoop, VirtualTime
 
 
-def short_and_long(short: int, long: int) -> pytest.MarkDecorator:
+def short_and_long_durations(short: int, long: int) -> pytest.MarkDecorator:
     """Parametrize `minutes`: a short duration for the default tier, and a long one for rare events."""
     return pytest.mark.parametrize("minutes", [short, pytest.param(long, marks=pytest.mark.long)])
 
@@ -36,7 +36,7 @@ def start_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
         each.close()
 
 
-@short_and_long(10, 60)
+@short_and_long_durations(10, 60)
 def test_an_idle_fleet_adds_nothing_to_the_log(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1")
     for number in range(2):
@@ -50,7 +50,7 @@ def test_an_idle_fleet_adds_nothing_to_the_log(start_hosts: Callable[..., Hosts]
     assert all(len(each.registry.hosts) == 2 for each in hosts.agents.values())
 
 
-@short_and_long(3, 10)
+@short_and_long_durations(3, 10)
 def test_agents_serve_cached_registry_during_quorum_loss(start_hosts: Callable[..., Hosts], minutes: int) -> None:
     hosts = start_hosts("n1", "n2", "n3")
     one, other = hosts.start_agent("one"), hosts.start_agent("other")

@@ -47,7 +47,7 @@ def assert_committed_in_order(cluster: SimCluster, name: str, receipts: list[str
 # -- forwarding to the leader
 
 
-def write_sixty(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
+def write_sixty_hints(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
     """Write sixty times at a follower, with two writes per batch. Return the follower and the receipts."""
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 2)
     _, away, _ = leader_and_followers(cluster)
@@ -72,7 +72,7 @@ def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -
         return answer
 
     running(cluster, leader)._calls.serve(CALL_HINTS, served)
-    away, receipts = write_sixty(cluster, monkeypatch)
+    away, receipts = write_sixty_hints(cluster, monkeypatch)
     assert len(lost) >= 30
     for name in NODES:
         assert_committed_in_order(cluster, away, receipts, name)
@@ -85,7 +85,7 @@ def delay_responses(cluster: SimCluster, monkeypatch) -> tuple[str, list[str]]:
     leader, away, _ = leader_and_followers(cluster)
     cluster.network.extra_s[leader, away] = 0.5
     monkeypatch.setattr(handoff, "RESPONSE_S_MAX", 0.05)
-    return write_sixty(cluster, monkeypatch)
+    return write_sixty_hints(cluster, monkeypatch)
 
 
 def test_resent_batches_apply_once_in_order(cluster, monkeypatch) -> None:

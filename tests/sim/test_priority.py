@@ -10,7 +10,7 @@ from kvstore.testing import SimCluster
 from kvstore.testing.cluster import silence_logs
 from tests.support.store.sim_levels import NODES, run_until, running, write
 
-SETTLED_S = limits.PRIORITY_SETTLE_S + 2.0
+SETTLE_WAIT_S = limits.PRIORITY_SETTLE_S + 2.0
 
 
 @pytest.fixture
@@ -38,17 +38,17 @@ def transfer(cluster, name):
 def test_leadership_moves_to_the_highest_priority_and_stays_there(start):
     cluster = start(n1=0, n2=90)
     transfer(cluster, "n1")
-    cluster.run_for(SETTLED_S)
+    cluster.run_for(SETTLE_WAIT_S)
     assert cluster.leader() == "n2"
     elections = cluster.invariants.elections_total
-    cluster.run_for(2 * SETTLED_S)
+    cluster.run_for(2 * SETTLE_WAIT_S)
     assert cluster.invariants.elections_total == elections
 
 
 def test_equal_priorities_cause_no_transfer(start):
     cluster = start(n3=0)
     transfer(cluster, "n2")
-    cluster.run_for(SETTLED_S)
+    cluster.run_for(SETTLE_WAIT_S)
     assert cluster.leader() == "n2"
 
 
@@ -74,7 +74,7 @@ def test_low_priority_member_leads_when_no_other_can(start):
     cluster.run_for(2.0)
     assert cluster.leader() == "n3"
     write(cluster, "n2", b"k", b"v")
-    cluster.run_for(SETTLED_S)
+    cluster.run_for(SETTLE_WAIT_S)
     assert cluster.leader() == "n2"
 
 

@@ -152,7 +152,7 @@ def small_chunks(monkeypatch):
     monkeypatch.setattr(limits, "SNAPSHOT_CHUNK_BYTES", 16 << 10)
 
 
-def catch_up_of(cluster, member, via):
+def catch_up_progress(cluster, member, via):
     view = cluster.run(cluster.call(via, Node.cluster))
     return next(each.catch_up for each in view.members if each.name == member)
 
@@ -161,15 +161,15 @@ def catch_up_of(cluster, member, via):
 def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
     leader, member = rejoin_lagging_member(cluster)
     write_steadily(cluster, leader, 1.0)
-    early = catch_up_of(cluster, member, via=others(leader, member)[0])
+    early = catch_up_progress(cluster, member, via=others(leader, member)[0])
     write_steadily(cluster, leader, 0.3)
-    later = catch_up_of(cluster, member, via=leader)
+    later = catch_up_progress(cluster, member, via=leader)
     assert 0 < early["snapshot_received_bytes"] < later["snapshot_received_bytes"] < later["snapshot_bytes"]
     write_steadily(cluster, leader, 9.0)
     node = running(cluster, leader)
     assert node.trace.counts["snapshot_sending"] == 1
     assert node.engine.applied_index - running(cluster, member).engine.applied_index < 3
-    assert catch_up_of(cluster, member, via=leader) is None
+    assert catch_up_progress(cluster, member, via=leader) is None
 
 
 @pytest.mark.usefixtures("small_chunks")

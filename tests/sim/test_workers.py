@@ -45,22 +45,22 @@ def get(key: bytes, level=QUORUM, **options: Any) -> Any:
     return lambda store: store.get(key, level=level, timeout_s=1.0, **options)
 
 
-def in_main(cluster: SimClusterWithWorkers, request: Any, name: str = "n1") -> Any:
+def call_in_main_process(cluster: SimClusterWithWorkers, request: Any, name: str = "n1") -> Any:
     return cluster.run(cluster.call(name, request))
 
 
-def in_worker(cluster: SimClusterWithWorkers, request: Any, name: str = "n1") -> Any:
+def call_in_worker(cluster: SimClusterWithWorkers, request: Any, name: str = "n1") -> Any:
     return cluster.run(cluster.call_worker(cluster.workers[name], request))
 
 
 @pytest.mark.parametrize("level", [ONE, QUORUM, ALL])
 def test_a_worker_that_is_behind_serves_no_old_value(single_node: SimClusterWithWorkers, level) -> None:
-    in_worker(single_node, put(b"k", b"old"))
+    call_in_worker(single_node, put(b"k", b"old"))
     feed = single_node.workers["n1"].to_worker
     feed.stall(True)
-    in_main(single_node, put(b"k", b"new"))
+    call_in_main_process(single_node, put(b"k", b"new"))
     single_node.loop.call_later(0.5, feed.stall, False)
-    assert in_worker(single_node, get(b"k", level)).record.value == b"new"
+    assert call_in_worker(single_node, get(b"k", level)).record.value == b"new"
 
 
 def test_requests_of_one_iteration_are_batched_to_main_process(single_node: SimClusterWithWorkers) -> None:
@@ -79,20 +79,20 @@ def test_one_writes_are_visible_in_all_processes_while_isolated(
 ) -> None:
     isolate(three_nodes, "n1")
     three_nodes.run_for(2.0)
-    in_main(three_nodes, put(b"a", level=ONE))
-    receipt = in_worker(three_nodes, put(b"b", level=ONE)).receipt
+    call_in_main_process(three_nodes, put(b"a", level=ONE))
+    receipt = call_in_worker(three_nodes, put(b"b", level=ONE)).receipt
     for _ in ("the first worker", "its replacement"):
-        page = in_worker(three_nodes, lambda store: store.range(b"", None, level=ONE, limit=10, timeout_s=1.0))
+        page = call_in_worker(three_nodes, lambda store: store.range(b"", None, level=ONE, limit=10, timeout_s=1.0))
         assert [(key, record.mod_revision) for key, record in page.records] == [(b"a", 0), (b"b", 0)]
         three_nodes.kill_worker("n1")
         three_nodes.run_for(0.5)
     with pytest.raises(NoQuorum) as refused:
-        in_worker(three_nodes, put(b"c"))
+        call_in_worker(three_nodes, put(b"c"))
     assert refused.value.outcome == "not_applied"
     assert three_nodes.workers["n1"].replica.ready() == running(three_nodes, "n1").ready() is not None
     heal(three_nodes, 6.0)
-    assert in_worker(three_nodes, lambda store: store.receipt(receipt, timeout_s=1.0)).state == "committed"
-    assert in_worker(three_nodes, get(b"b", ONE)).record.mod_revision == 2
+    assert call_in_worker(three_nodes, lambda store: store.receipt(receipt, timeout_s=1.0)).state == "committed"
+    assert call_in_worker(three_nodes, get(b"b", ONE)).record.mod_revision == 2
 
 
 def test_broken_link_gives_in_flight_write_unknown_outcome(single_node: SimClusterWithWorkers) -> None:
@@ -107,7 +107,7 @@ def test_broken_link_gives_in_flight_write_unknown_outcome(single_node: SimClust
     with pytest.raises(NoLeader, match="main process has ended") as refused:
         single_node.run(single_node.call_worker(worker, put(b"later")))
     assert refused.value.outcome == "not_applied"
-    assert in_main(single_node, get(b"k")).record is not None
+    assert call_in_main_process(single_node, get(b"k")).record is not None
 
 
 def test_worker_of_paused_main_process_survives_but_serves_nothing(single_node: SimClusterWithWorkers) -> None:
@@ -115,7 +115,7 @@ def test_worker_of_paused_main_process_survives_but_serves_nothing(single_node: 
     single_node.pause("n1")
     for request, outcome in ((put(b"k"), "unknown"), (get(b"k", ONE), None)):
         with pytest.raises(DeadlineExceeded) as late:
-            in_worker(single_node, request)
+            call_in_worker(single_node, request)
         assert late.value.outcome == outcome
     single_node.run_for(2 * limits.WORKER_SILENCE_S_MAX)
     assert "lost contact" in worker.replica.ready()
@@ -143,7 +143,7 @@ def test_a_worker_that_is_too_far_behind_is_replaced(
     worker = single_node.workers["n1"]
     worker.to_worker.stall(True)
     for _ in range(4):
-        in_main(single_node, put(b"k", bytes(1_000)))
+        call_in_main_process(single_node, put(b"k", bytes(1_000)))
     assert "bytes behind" in worker.feed.link.closed.result()
 
 
@@ -153,14 +153,14 @@ def test_a_new_worker_loads_snapshot_log_and_backlog(
     monkeypatch.setattr(limits, "WORKER_CHUNK_BYTES", 1)
     node = running(single_node, "n1")
     for number in range(30):
-        in_main(single_node, put(b"k%d" % number))
+        call_in_main_process(single_node, put(b"k%d" % number))
         if number == 20:
-            in_main(single_node, lambda node: node.backup(level=ONE, timeout_s=1.0)).close()
+            call_in_main_process(single_node, lambda node: node.backup(level=ONE, timeout_s=1.0)).close()
     single_node.kill_worker("n1")
     while "n1" not in single_node.workers or not single_node.workers["n1"].feed.responsive:
-        in_main(single_node, put(b"busy"))
+        call_in_main_process(single_node, put(b"busy"))
         single_node.run_for(0.004)
-    in_worker(single_node, get(b"busy"))
+    call_in_worker(single_node, get(b"busy"))
     copy = single_node.workers["n1"].replica.machine
     assert (len(copy), copy.digest, single_node.worker_starts_total) == (31, node.machine.digest, 2)
 
@@ -187,14 +187,14 @@ def test_unreplicated_state_comes_from_the_main_process(three_nodes: SimClusterW
             b'"members"' in await store.trace_lines(0, 100),
         ]
 
-    assert in_worker(three_nodes, requests) == [[60_000, 0], (b"k",), True, ("n2", "n2", list(NODES)), True]
+    assert call_in_worker(three_nodes, requests) == [[60_000, 0], (b"k",), True, ("n2", "n2", list(NODES)), True]
     assert running(three_nodes, "n1").backups._open == 0
 
 
 def test_backup_abandoned_by_the_worker_is_closed(single_node: SimClusterWithWorkers) -> None:
     single_node.workers["n1"].to_worker.stall(True)
     with pytest.raises(DeadlineExceeded):
-        in_worker(single_node, lambda store: store.backup(level=QUORUM, timeout_s=0.1))
+        call_in_worker(single_node, lambda store: store.backup(level=QUORUM, timeout_s=0.1))
     single_node.run_for(0.1)
     assert running(single_node, "n1").backups._open == 0
 
@@ -207,7 +207,7 @@ def test_client_stamp_advances_the_nodes_clock(single_node: SimClusterWithWorker
         await store.put(b"k", b"v", level=ONE, timeout_s=1.0)
         return (await store.view(queries.get(b"k"), level=ONE, timeout_s=1.0)).record.stamp, store.stamp()
 
-    written, highest = in_worker(single_node, write)
+    written, highest = call_in_worker(single_node, write)
     assert ahead[:2] < written[:2] <= highest[:2]
 
 
@@ -215,11 +215,11 @@ def test_membership_change_checked_against_stale_roles_is_refused(three_nodes: S
     feed = three_nodes.workers["n1"].to_worker
     feed.stall(True)
     enable = commands.auth(auth.AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record")
-    in_main(three_nodes, lambda node: node.write(enable, timeout_s=1.0))
-    in_main(three_nodes, get(b"k"))
+    call_in_main_process(three_nodes, lambda node: node.write(enable, timeout_s=1.0))
+    call_in_main_process(three_nodes, get(b"k"))
     three_nodes.loop.call_later(0.1, feed.stall, False)
     with pytest.raises(AuthChanged):
-        in_worker(three_nodes, lambda store: store.remove_member("n3", force=True, timeout_s=1.0))
+        call_in_worker(three_nodes, lambda store: store.remove_member("n3", force=True, timeout_s=1.0))
 
 
 def test_a_run_with_workers_passes() -> None:

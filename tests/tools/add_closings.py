@@ -3,12 +3,12 @@
 import re
 import sys
 
-ORDER = ("failed", "passed", "skipped", "deselected", "xfailed", "xpassed", "warning", "error")
+OUTCOME_ORDER = ("failed", "passed", "skipped", "deselected", "xfailed", "xpassed", "warning", "error")
 
 
 def add(lines: list[str]) -> str:
     """Combine lines such as `===== 3 passed, 1 skipped in 0.12s =====` into one."""
-    counts = dict.fromkeys(ORDER, 0)
+    counts = dict.fromkeys(OUTCOME_ORDER, 0)
     seconds = 0.0
     for line in lines:
         plain = re.sub(r"\x1b\[[0-9;]*m", "", line)
@@ -18,11 +18,11 @@ def add(lines: list[str]) -> str:
                 counts[known] += int(number)
         took = re.search(r" in ([\d.]+)s", plain)
         seconds += float(took[1]) if took else 0.0
-    parts = [f"{count} {_word(word, count)}" for word, count in counts.items() if count] or ["no tests ran"]
+    parts = [f"{count} {_pluralize(word, count)}" for word, count in counts.items() if count] or ["no tests ran"]
     return f" {', '.join(parts)} in {seconds:.2f}s ".center(80, "=")
 
 
-def _word(word: str, count: int) -> str:
+def _pluralize(word: str, count: int) -> str:
     return word + "s" if word in ("warning", "error") and count > 1 else word
 
 

@@ -23,7 +23,7 @@ The public names of `kvstore.client`. [The guide](../guides/python-client.md) sh
 `AsyncClient`, `AsyncWatch`, `AsyncMirror`, `AsyncLease`, `AsyncLock` and `AsyncElection` are the asyncio forms of the
 classes below: await their requests, and use `async with` and `async for`.
 """
-_HANDLES = ("Client", "Watch", "Mirror", "Lease", "Lock", "Election")
+_HANDLE_CLASSES = ("Client", "Watch", "Mirror", "Lease", "Lock", "Election")
 # The functions of `txn` that build comparisons; its other functions are internal.
 _COMPARISONS = (txn.value, txn.version, txn.create_revision, txn.mod_revision, txn.lease, txn.exists)
 _LINE_LENGTH_MAX = 100
@@ -126,7 +126,7 @@ def _is_record(value: Any) -> bool:
 
 def _sections() -> Iterator[str]:
     public = [getattr(client, name) for name in client.__all__]
-    for name in _HANDLES:
+    for name in _HANDLE_CLASSES:
         yield from _class(getattr(client, name), constructor=name == "Client")
 
     yield "## Functions"
@@ -139,7 +139,7 @@ def _sections() -> Iterator[str]:
         if (
             inspect.isclass(value)
             and not issubclass(value, Exception)
-            and value.__name__.removeprefix("Async") not in _HANDLES
+            and value.__name__.removeprefix("Async") not in _HANDLE_CLASSES
         ):
             yield from _record(value)
 

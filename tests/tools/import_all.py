@@ -21,7 +21,7 @@ def module_names() -> Iterator[str]:
                 yield module.name
 
 
-def annotated(module: ModuleType) -> Iterator[object]:
+def defined_members(module: ModuleType) -> Iterator[object]:
     """The classes, methods and functions that `module` defines."""
     for member in vars(module).values():
         if (inspect.isclass(member) or inspect.isfunction(member)) and member.__module__ == module.__name__:
@@ -37,7 +37,7 @@ def main() -> int:
     for name in names:
         current: object = name
         try:
-            for current in annotated(importlib.import_module(name)):
+            for current in defined_members(importlib.import_module(name)):
                 inspect.get_annotations(current)
         except Exception as error:
             failures += 1

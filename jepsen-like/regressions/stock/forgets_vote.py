@@ -20,8 +20,10 @@ def count_votes(candidate: str) -> int:
 
 
 request_vote("b")
-first = count_votes("b")
+first_votes = count_votes("b")
 restarted = cluster.start("a")
 term = restarted.raftCurrentTerm
 request_vote("c")
-print_result(version=VERSION, first_vote=first, term_after_restart=term, second_vote_in_the_same_term=count_votes("c"))
+print_result(
+    version=VERSION, first_vote=first_votes, term_after_restart=term, second_vote_in_the_same_term=count_votes("c")
+)

@@ -8,11 +8,11 @@ results = cluster.nodes["b"].write("k", "v")
 cluster.tick("b")
 cluster.deliver(("b", "a"))
 cluster.tick("a")
-lost = [message["type"] for message in cluster.queues["a", "b"]]
+lost_message_types = [message["type"] for message in cluster.queues["a", "b"]]
 cluster.queues["a", "b"].clear()
 cluster.advance(120.0)
 print_result(
-    lost=lost,
+    lost=lost_message_types,
     applied_by=[name for name in cluster.names if cluster.nodes[name].data == {"k": "v"}],
     same_leader=cluster.nodes["a"].leads,
     answers_after_two_minutes=results,

@@ -34,12 +34,12 @@ cluster = SteppedCluster("a", "b", "c", directory=sys.argv[1])
 leader = cluster.elect("a")
 results = leader.write("k", "v")
 cluster.advance(2.0)
-before = list(calls)
+calls_before = list(calls)
 for node in cluster.nodes.values():
     node._doDestroy()
 print_result(
     acknowledged=results == [0],
     on_every_node=all(node.data == {"k": "v"} for node in cluster.nodes.values()),
-    synced_by_then=before,
+    synced_by_then=calls_before,
     synced_at_an_orderly_end=sorted(set(calls)),
 )

@@ -7,7 +7,7 @@ leader = cluster.elect("a")
 for number in range(50):
     leader.write(f"k{number}", "v" * 1_000)
 cluster.advance(1.0)
-behind = cluster.nodes["c"].last_index()
+lagging_last_index = cluster.nodes["c"].last_index()
 for number in range(3):
     leader.write(f"more-{number}")
 cluster.advance(0.5, cut={"c"})
@@ -24,7 +24,7 @@ for _ in range(10):
     cluster.settle()
 cluster.tick("c")
 print_result(
-    lag_in_entries=leader.last_index() - behind,
+    lag_in_entries=leader.last_index() - lagging_last_index,
     entries_left_in_the_leaders_log=len(leader.log()),
     snapshots_sent=snapshots,
     snapshot_bytes=sent,

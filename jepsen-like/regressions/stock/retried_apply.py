@@ -10,7 +10,7 @@ from regressions.stock.stepped_cluster import SteppedCluster, print_result
 attempts = 0
 
 
-class Failing(stepped_cluster.Store):
+class FailingStore(stepped_cluster.Store):
     @replicated
     def fail(self) -> Any:
         global attempts
@@ -18,13 +18,13 @@ class Failing(stepped_cluster.Store):
         raise ValueError("this cannot be applied")
 
 
-stepped_cluster.Store = Failing  # type: ignore[misc]
+stepped_cluster.Store = FailingStore  # type: ignore[misc]
 cluster = SteppedCluster("a")
 node = cluster.nodes["a"]
 cluster.advance(2.0)
-failing: list[Any] = []
-node.fail(callback=lambda *answer: failing.append(answer))  # type: ignore[attr-defined]
-later = node.write("k", "v")
+failing_results: list[Any] = []
+node.fail(callback=lambda *answer: failing_results.append(answer))  # type: ignore[attr-defined]
+next_write_results = node.write("k", "v")
 for _ in range(100):
     cluster.now += 0.05
     try:
@@ -35,6 +35,6 @@ print_result(
     attempts=attempts,
     still_leads=node.leads,
     committed_behind_applied=node.raftCommitIndex - node.raftLastApplied,
-    answers=failing,
-    answers_to_the_next_write=later,
+    answers=failing_results,
+    answers_to_the_next_write=next_write_results,
 )

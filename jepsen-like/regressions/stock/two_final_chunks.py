@@ -2,11 +2,11 @@
 
 from regressions.stock.stepped_cluster import SteppedCluster, print_result
 
-BATCH = 2**16  # appendEntriesBatchSizeBytes, by default
+BATCH_BYTES = 2**16  # appendEntriesBatchSizeBytes, by default
 
 cluster = SteppedCluster("a", "b", "c")
 leader = cluster.elect("a")
-results = leader.write("k", "v" * (2 * BATCH - 64))
+results = leader.write("k", "v" * (2 * BATCH_BYTES - 64))
 errors: list[str] = []
 chunks: list[list[str]] = []
 for _ in range(20):

@@ -19,7 +19,7 @@ import pytest
 from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.topology import HOST, free_ports
 from tests.support.commands import kv
-from tests.support.programs.etcd import Clients, Etcd, Stub, channel, etcd_endpoints
+from tests.support.programs.etcd import Etcd, EtcdClientPrograms, Stub, channel, etcd_endpoints
 from tests.support.steady import wait_for
 
 pytestmark = pytest.mark.long
@@ -32,7 +32,7 @@ def etcdctl(endpoints: list[str], *arguments: str) -> subprocess.CompletedProces
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_python_etcd_libraries_work_at_every_node(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+def test_python_etcd_libraries_work_at_every_node(kv_cluster: ClusterFactory, etcd_clients: EtcdClientPrograms) -> None:
     for endpoint in etcd_endpoints(kv_cluster(3, etcd=True)):
         for library, python in (
             ("aetcd", etcd_clients.python),
@@ -60,7 +60,9 @@ def test_local_writes_are_readable_locally_without_a_majority(kv_cluster: Cluste
         asyncio.run(write_and_read(endpoint))
 
 
-def test_an_election_has_one_leader_while_nodes_die(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+def test_an_election_has_one_leader_while_nodes_die(
+    kv_cluster: ClusterFactory, etcd_clients: EtcdClientPrograms
+) -> None:
     cluster = kv_cluster(3, etcd=True)
     endpoints = etcd_endpoints(cluster)
     command = ["etcdctl", "elect", "who"]
@@ -103,7 +105,7 @@ def election_leader(endpoints: list[str]) -> str:
 
 
 def test_keys_are_imported_from_a_running_etcd(
-    kv_cluster: ClusterFactory, etcd_clients: Clients, tmp_path: Path
+    kv_cluster: ClusterFactory, etcd_clients: EtcdClientPrograms, tmp_path: Path
 ) -> None:
     cluster = kv_cluster(1, etcd=True)
     with Etcd(tmp_path) as etcd:
@@ -136,7 +138,9 @@ def static_server(body: bytes) -> Iterator[str]:
         server.shutdown()
 
 
-def test_traefik_routes_by_keys_and_follows_a_change(kv_cluster: ClusterFactory, etcd_clients: Clients) -> None:
+def test_traefik_routes_by_keys_and_follows_a_change(
+    kv_cluster: ClusterFactory, etcd_clients: EtcdClientPrograms
+) -> None:
     if not etcd_clients.traefik.exists():
         pytest.skip("traefik is not here: it comes from conda-forge, by micromamba")
     endpoints = etcd_endpoints(kv_cluster(3, etcd=True))

@@ -14,7 +14,7 @@ from kvcluster.pytest_plugin import ClusterFactory
 from kvcluster.supervisor import Cluster
 from kvcluster.topology import CLIENT_CERT_NAME
 from tests.support.commands import kv
-from tests.support.programs.etcd import Clients
+from tests.support.programs.etcd import EtcdClientPrograms
 from tests.support.programs.patroni import SCOPE, PatroniCluster, Writer, time_until
 
 PATIENCE_S = 120.0
@@ -44,7 +44,7 @@ def enable_auth(cluster: Cluster, directory: Path) -> None:
 @pytest.mark.long
 def test_primary_failover_loses_no_acknowledged_write(
     kv_cluster: ClusterFactory,
-    etcd_clients: Clients,
+    etcd_clients: EtcdClientPrograms,
     world_readable_dir: Path,
     record_property: Callable[[str, object], None],
 ) -> None:

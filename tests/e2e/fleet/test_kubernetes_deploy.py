@@ -20,7 +20,7 @@ from tests.support.programs.kubernetes import WAIT_S, ControlPlane, FakeKubelet,
 
 pytestmark = pytest.mark.long
 
-CORE = "/api/v1/namespaces/shop"
+CORE_API_PATH = "/api/v1/namespaces/shop"
 INGRESSES = "/apis/networking.k8s.io/v1/namespaces/shop/ingresses"
 POLICIES = "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies"
 AUTOSCALERS = "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers"
@@ -58,9 +58,11 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
     with plane, FakeKubelet(plane), closing(plane.api()) as api:
         restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
         api.request_ok("POST", "/api/v1/namespaces", {"metadata": {"name": "shop", "labels": restricted}})
-        api.request_ok("POST", f"{CORE}/services", {"metadata": {"name": "shop"}, "spec": {"ports": [{"port": 1}]}})
+        api.request_ok(
+            "POST", f"{CORE_API_PATH}/services", {"metadata": {"name": "shop"}, "spec": {"ports": [{"port": 1}]}}
+        )
         assert "was not made by 'kv deploy'" in deploy("apply", "-f", "shop.toml", code=7)
-        api.request_ok("DELETE", f"{CORE}/services/shop")
+        api.request_ok("DELETE", f"{CORE_API_PATH}/services/shop")
 
         crashed = deploy("apply", "-f", "shop.toml", "--image", "shop:crashing", code=4)
         assert crashed["reason"].endswith("CrashLoopBackOff: no such module")
@@ -69,7 +71,7 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         assert deploy("apply", "-f", "shop.toml", "--secrets", "secrets.env")["status"] == "success"
         first = container()
         assert api.request_ok("GET", DEPLOYMENT)["status"]["availableReplicas"] == 2
-        assert (names(f"{CORE}/services"), names(INGRESSES)) == (["shop"], ["shop"])
+        assert (names(f"{CORE_API_PATH}/services"), names(INGRESSES)) == (["shop"], ["shop"])
 
         file.write_text(table.replace("route =", "# route ="))
         assert deploy("apply", "-f", "shop.toml", "--image", "shop:2")["release"] == 3
@@ -91,8 +93,19 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
         assert api.request_ok("GET", DEPLOYMENT)["spec"]["replicas"] == 2
 
         deploy("remove", "shop")
-        assert not any(map(names, (f"{CORE}/pods", f"{CORE}/services", f"{CORE}/secrets", AUTOSCALERS, POLICIES)))
-        assert set(names(f"{CORE}/configmaps")) <= {"kube-root-ca.crt"}
+        assert not any(
+            map(
+                names,
+                (
+                    f"{CORE_API_PATH}/pods",
+                    f"{CORE_API_PATH}/services",
+                    f"{CORE_API_PATH}/secrets",
+                    AUTOSCALERS,
+                    POLICIES,
+                ),
+            )
+        )
+        assert set(names(f"{CORE_API_PATH}/configmaps")) <= {"kube-root-ca.crt"}
 
         # Pods that install their package are "restricted" too.
         spec = msgspec.convert({"command": "exec tool", "package": "tool==1", "memory_mib": 64}, ServiceSpec)
@@ -101,4 +114,4 @@ def test_service_is_deployed_changed_rolled_back_and_removed(
             kubernetes_bin / "kubectl", "apply", "--server-side", "-n", "shop", "-f-", stdin=json.dumps(document)
         )
         assert (applied.returncode, applied.stderr) == (0, "")
-        wait_for("a pod", lambda: names(f"{CORE}/pods"))
+        wait_for("a pod", lambda: names(f"{CORE_API_PATH}/pods"))

@@ -12,7 +12,7 @@ from tests.support.commands import SOURCES
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = sorted((ROOT / "docs" / "examples").glob("*.py"))
 # The short programs for everyday needs, and what they print.
-EVERYDAY = {
+EXPECTED_OUTPUTS = {
     "feature_flags": "user 7: new checkout\nuser 70: old checkout\n",
     "leader_election": "leading, step 0\nleading, step 1\nleading, step 2\n",
     "live_config": "red serif\nchanged: ['color']\nblue\n",
@@ -39,11 +39,11 @@ def test_the_examples_run(steady_cluster: ClusterFactory) -> None:
     with ThreadPoolExecutor(3) as pool:
         for example, done in zip(EXAMPLES, pool.map(run, EXAMPLES), strict=True):
             assert (done.returncode, done.stderr) == (0, ""), (example.name, done.stdout)
-            assert done.stdout == EVERYDAY.get(example.stem, done.stdout)
+            assert done.stdout == EXPECTED_OUTPUTS.get(example.stem, done.stdout)
 
 
 def test_everyday_needs_take_fifteen_lines_and_no_loop_for_retries() -> None:
-    for name in EVERYDAY:
+    for name in EXPECTED_OUTPUTS:
         lines = (ROOT / "docs" / "examples" / f"{name}.py").read_text(encoding="utf-8").splitlines()
         assert len(lines) <= 15, name
         assert not [line for line in lines if line.lstrip().startswith("while ")], name

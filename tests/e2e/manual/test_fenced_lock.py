@@ -17,7 +17,7 @@ CONTENDERS = 2
 
 # Increments the counter once each time it holds the lock, and records the new value under its fencing token in the same
 # transaction. At regular intervals it stops itself between its read and its write, until its lease has expired.
-CONTENDER = """
+CONTENDER_PROGRAM = """
 import os, signal, subprocess, sys, time
 from kvstore.client import Client
 from kvstore.client.txn import Put
@@ -51,7 +51,7 @@ with Client(endpoints, timeout_s=30) as client:
 
 def contend(endpoints: list[str], goal: int, every: int, faults: int, timeout_s: float) -> dict[str, int]:
     """Let processes count to `goal` under `faults` kills and pauses. Returns the number of each."""
-    program = [sys.executable, "-c", CONTENDER, ",".join(endpoints), str(goal), str(every)]
+    program = [sys.executable, "-c", CONTENDER_PROGRAM, ",".join(endpoints), str(goal), str(every)]
     counts = {"killed": 0, "paused": 0}
     rng = random.Random(11)
 

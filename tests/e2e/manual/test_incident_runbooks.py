@@ -8,18 +8,18 @@ pytestmark = pytest.mark.long
 
 PATIENCE_S = 500.0  # on a busy machine
 
-START = """
+START_NODE_SCRIPT = """
 kv serve --data-dir n1 --listen 127.0.0.1:8480 --audit-log audit.log 2> n1.log &
 export KV_ENDPOINTS=http://127.0.0.1:8480
 until kv put app/color red; do sleep 0.2; done
 """
-FILL = """
+FILL_AND_BACK_UP_SCRIPT = """
 seq 1 1500 | sed 's/.*/limit&=&/' | kv import --format env --prefix app/ -
 kv snapshot save nightly.kvsnap
 before=$(date -Ins)
 """
-DELETE = "kv delete --prefix app/ --yes"
-LEAK = """
+DELETE_COMMAND = "kv delete --prefix app/ --yes"
+LEAK_CREDENTIALS_SCRIPT = """
 kv role add apps
 kv role grant apps read,write --prefix app/
 KV_NEW_PASSWORD=leaked-password kv user add app
@@ -40,7 +40,12 @@ def commands(runbook):
 def test_deleted_keys_are_restored_from_the_history_and_from_a_backup(tmp_path):
     keep_history, from_history, from_backup = commands("deleted-prefix")
     from_history = from_history.replace("'10 minutes ago'", '"$before"')
-    steps = [START + FILL + DELETE, keep_history + from_history, DELETE, from_backup]
+    steps = [
+        START_NODE_SCRIPT + FILL_AND_BACK_UP_SCRIPT + DELETE_COMMAND,
+        keep_history + from_history,
+        DELETE_COMMAND,
+        from_backup,
+    ]
     deleted, restored, deleted_again, restored_again = run_commands(steps, tmp_path, PATIENCE_S)
     for output in (deleted, deleted_again):
         assert "1501 keys removed" in output.replace("1,501", "1501")
@@ -51,7 +56,7 @@ def test_deleted_keys_are_restored_from_the_history_and_from_a_backup(tmp_path):
 def test_a_leaked_password_is_replaced(tmp_path):
     change, audit, rotate = commands("leaked-password")
     audit = audit.removeprefix("ssh -t kv1 sudo ").replace("/var/log/kvstore/kv1/", "")
-    steps = [START + LEAK, change + USE_STOLEN_TOKEN, audit, rotate]
+    steps = [START_NODE_SCRIPT + LEAK_CREDENTIALS_SCRIPT, change + USE_STOLEN_TOKEN, audit, rotate]
     _, changed, audited, rotated = run_commands(steps, tmp_path, PATIENCE_S)
     assert "exit code 6" in changed
     assert '"keys": ["app/color"]' in audited

@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.support.pages import blocks, run_commands
 
 # Shell functions stand in for etcdctl and consul, and a second node for the Redis server.
-SET_UP = """
+SET_UP_SCRIPT = """
 etcdctl() {
     echo '{"header": {"cluster_id": 14841639068965178418, "revision": 7}, "count": 1, "kvs": [{"key": "c2hvcC9ob3N0",
            "create_revision": 2, "mod_revision": 7, "version": 3, "value": "ZGIxLmludGVybmFs"}]}'
@@ -24,6 +24,6 @@ until kv put ready yes; do sleep 0.2; done
 
 def test_data_of_each_system_is_imported(tmp_path: Path) -> None:
     imports = [block.text.replace("old:6379", "127.0.0.1:6379") for block in blocks("docs/guides/moving.md")]
-    *_, strings, jobs = run_commands([SET_UP, *imports, "kv get '' --prefix", "kv get __db1__:jobs"], tmp_path)
+    *_, strings, jobs = run_commands([SET_UP_SCRIPT, *imports, "kv get '' --prefix", "kv get __db1__:jobs"], tmp_path)
     assert "shop/host\tdb1.internal\nweb/color\tgreen\nweb/motd\thello\n" in strings
     assert jobs.endswith("resize\nmail\n")

@@ -16,7 +16,7 @@ def commands(page: str) -> list[str]:
     return [block.text for block in blocks(f"docs/{page}.md")]
 
 
-def repairs() -> list[str]:
+def repair_commands() -> list[str]:
     """The commands of the page on repairs, with the failures and waits that its text assumes in between."""
     (start,) = commands("operations/running")
     restore, replace, move, recover, reset_password = commands("operations/repair")
@@ -47,7 +47,7 @@ def check_repairs(outputs: list[str]) -> None:
 
 @pytest.mark.long
 def test_a_cluster_is_restored_repaired_and_recovered(tmp_path: Path) -> None:
-    check_repairs(run_commands(repairs(), tmp_path, PATIENCE_S, variables=PASSWORD | STEADY))
+    check_repairs(run_commands(repair_commands(), tmp_path, PATIENCE_S, variables=PASSWORD | STEADY))
 
 
 @pytest.mark.long
@@ -59,7 +59,7 @@ def test_encryption_keys_are_rotated(tmp_path: Path) -> None:
 
 
 # Wraps `kv`. A node is killed once while it starts. A command that changes something is killed once, then run twice.
-UNLUCKY = r"""
+FAULT_INJECTING_KV_SCRIPT = r"""
 kv() {
     local after=$((RANDOM % 2)).$((RANDOM % 10)) codes=0 again
     case "$*" in
@@ -89,9 +89,9 @@ kv() {
 @pytest.mark.parametrize("encryption", [False, True])
 def test_each_command_survives_a_kill_a_retry_and_a_repeat(encryption: bool, tmp_path: Path) -> None:
     """Wherever a command is killed, the final state that the page promises is reached."""
-    (tmp_path / "unlucky.sh").write_text(UNLUCKY)
+    (tmp_path / "unlucky.sh").write_text(FAULT_INJECTING_KV_SCRIPT)
     parts = run_commands(
-        commands("operations/encryption") if encryption else repairs(),
+        commands("operations/encryption") if encryption else repair_commands(),
         tmp_path,
         PATIENCE_S,
         variables=PASSWORD | {"BASH_ENV": str(tmp_path / "unlucky.sh")},

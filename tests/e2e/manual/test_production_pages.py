@@ -21,8 +21,8 @@ def commands(page: str) -> list[str]:
 
 
 SET_UP, APPLICATION, SETTING = commands("start/production")
-DOCTOR = "kv doctor --production"
-AS_SHOP = "KV_CONFIG=shop-credentials/client.toml"
+DOCTOR_COMMAND = "kv doctor --production"
+SHOP_PROFILE_VARIABLE = "KV_CONFIG=shop-credentials/client.toml"
 
 
 def test_the_set_up_has_eleven_plain_commands() -> None:
@@ -47,14 +47,14 @@ def prometheus(hosts: Site, path: str) -> dict:
     return json.loads(printed)["data"] if printed.startswith("{") else {}
 
 
-def scraped(hosts: Site) -> set[str]:
+def scraped_hosts(hosts: Site) -> set[str]:
     """The hosts whose metrics Prometheus has read."""
     time.sleep(0.5)  # each poll starts processes
     targets = prometheus(hosts, "targets").get("activeTargets", [])
     return {target["labels"]["instance"].partition(":")[0] for target in targets if target["health"] == "up"}
 
 
-def process_of(hosts: Site, name: str) -> str:
+def node_pid(hosts: Site, name: str) -> str:
     return hosts.hosts[name].shell(f"systemctl show --property=MainPID --value kvstore@{name}")
 
 
@@ -64,16 +64,16 @@ def certificate_of(hosts: Site, name: str) -> str:
 
 def wait_until_healthy(hosts: Site) -> None:
     def healthy() -> bool:
-        (report,) = hosts.type(DOCTOR, code=None)
+        (report,) = hosts.type(DOCTOR_COMMAND, code=None)
         return "3 of 3 voters reachable" in report and report.splitlines()[-1].startswith("fine")
 
     wait_for(healthy)
 
 
-def follow(hosts: Site, block: str) -> list[str]:
+def run_and_wait_until_healthy(hosts: Site, block: str) -> list[str]:
     """Run a block that ends with the doctor, which is repeated until the cluster is healthy."""
-    assert block.endswith(f"{DOCTOR}\n")
-    printed = hosts.type(block.removesuffix(f"{DOCTOR}\n"))
+    assert block.endswith(f"{DOCTOR_COMMAND}\n")
+    printed = hosts.type(block.removesuffix(f"{DOCTOR_COMMAND}\n"))
     wait_until_healthy(hosts)
     return printed
 
@@ -93,7 +93,7 @@ def set_up(hosts: Site) -> None:
     assert printed[7].endswith("kv3 is ready\n")
     assert printed[9].splitlines()[-1].startswith("fine")
     assert kv1.shell("getent hosts kv1").split() == ["127.0.1.1", "kv1"]
-    assert kv1.shell(f"stat -c %U /proc/{process_of(hosts, 'kv1')}") == "kvstore\n"
+    assert kv1.shell(f"stat -c %U /proc/{node_pid(hosts, 'kv1')}") == "kvstore\n"
     assert kv1.shell("systemctl is-enabled kvstore@kv1") == "enabled\n"
     wait_for(lambda: ".kvsnap\n" in kv1.shell("ls /var/backups/kvstore"))
     for path in ("v1/kv/a", "metrics"):
@@ -101,8 +101,8 @@ def set_up(hosts: Site) -> None:
         assert hosts.type(anonymous) == ["401"]
 
     assert hosts.type(APPLICATION)[2] == "locked\n"
-    hosts.type(f"{AS_SHOP} kv put other/color red", code=6)
-    wait_for(lambda: scraped(hosts) == {"kv1", "kv2", "kv3"})
+    hosts.type(f"{SHOP_PROFILE_VARIABLE} kv put other/color red", code=6)
+    wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv2", "kv3"})
     assert sum(len(group["rules"]) for group in prometheus(hosts, "rules")["groups"]) == len(load_rules())
     led = 'query?query=sum(kv_raft_has_leader%7Bjob="kvstore"%7D)'  # as the rules select it
     wait_for(lambda: [row["value"][1] for row in prometheus(hosts, led)["result"]] == ["3"])
@@ -120,10 +120,10 @@ def upgrade(hosts: Site) -> None:
 
 def renew_certificates(hosts: Site) -> None:
     assert hosts.type("ssh -t kv1 sudo python3 kv1.pyz") == ["kv1 is ready\n"]
-    process, certificate = process_of(hosts, "kv1"), certificate_of(hosts, "kv1")
-    follow(hosts, *commands("runbooks/expired-certificates"))
+    process, certificate = node_pid(hosts, "kv1"), certificate_of(hosts, "kv1")
+    run_and_wait_until_healthy(hosts, *commands("runbooks/expired-certificates"))
     assert certificate_of(hosts, "kv1") != certificate
-    assert process_of(hosts, "kv1") == process
+    assert node_pid(hosts, "kv1") == process
 
 
 def restart_node(hosts: Site) -> None:
@@ -133,10 +133,10 @@ def restart_node(hosts: Site) -> None:
     assert "kv2" in members
     assert "inactive (dead)" in unit
     assert "kvstore" in log
-    follow(hosts, restart)
+    run_and_wait_until_healthy(hosts, restart)
 
 
-def free_disk(hosts: Site) -> None:
+def free_disk_space(hosts: Site) -> None:
     inspect, check = commands("runbooks/disk-full")
     hosts.hosts["kv2"].shell("mount -o remount,size=256m /var/lib/kvstore")
     hosts.hosts["kv2"].shell("fallocate -l $(df -B1 --output=avail /var/lib/kvstore | tail -1) /var/lib/kvstore/junk")
@@ -144,10 +144,10 @@ def free_disk(hosts: Site) -> None:
     assert "100%" in usage
     assert "/var/lib/kvstore/junk" in files
     hosts.hosts["kv2"].shell("rm /var/lib/kvstore/junk; mount -o remount,size=4g /var/lib/kvstore")
-    follow(hosts, check)
+    run_and_wait_until_healthy(hosts, check)
 
 
-def free_store(hosts: Site) -> None:
+def free_store_space(hosts: Site) -> None:
     delete, raise_bound = commands("runbooks/store-full")
     hosts.type("head -c 500000 /dev/zero | kv put junk/1 -")
     usage, deleted = hosts.type(delete)
@@ -159,7 +159,7 @@ def free_store(hosts: Site) -> None:
 def add_and_remove_member(hosts: Site) -> None:
     add, remove = commands("operations/members")
     hosts.type(add)
-    wait_for(lambda: "4 of 4 voters reachable" in hosts.type(DOCTOR, code=None)[0])
+    wait_for(lambda: "4 of 4 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
     hosts.type(remove)
     wait_until_healthy(hosts)
     hosts.hosts["kv4"].shell("rm -r /var/lib/kvstore/kv4")
@@ -172,8 +172,8 @@ def restore_backup(hosts: Site) -> None:
     restore, copy, install, *rest = block.splitlines(keepends=True)
     hosts.type(restore + copy)
     assert "Nothing was changed" in hosts.type(install.removesuffix(" --replace-data\n"), code=4)[0]
-    follow(hosts, "".join([install, *rest]))
-    assert hosts.type(f"{AS_SHOP} kv get shop/color") == ["red"]
+    run_and_wait_until_healthy(hosts, "".join([install, *rest]))
+    assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/color") == ["red"]
     assert "kv1.replaced-" in hosts.hosts["kv1"].shell("ls /var/lib/kvstore")
 
 
@@ -190,20 +190,20 @@ def replace_disk_and_host(hosts: Site) -> None:
     same_host, other_host = commands("runbooks/lost-disk")
     stop(hosts, "kv2")
     hosts.hosts["kv2"].shell("rm -r /var/lib/kvstore/kv2")
-    wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR, code=None)[0])
-    follow(hosts, same_host)
+    wait_for(lambda: "2 of 3 voters reachable" in hosts.type(DOCTOR_COMMAND, code=None)[0])
+    run_and_wait_until_healthy(hosts, same_host)
     hosts.hosts["kv2"].destroy()
     hosts.type("kv --timeout 60 put shop/size large")
-    follow(hosts, other_host)
+    run_and_wait_until_healthy(hosts, other_host)
     assert hosts.type("kv get shop/size --level one --endpoints https://kv4:8480") == ["large"]
-    wait_for(lambda: scraped(hosts) == {"kv1", "kv3", "kv4"})
+    wait_for(lambda: scraped_hosts(hosts) == {"kv1", "kv3", "kv4"})
 
 
 def replace_majority(hosts: Site) -> None:
     hosts.hosts["kv3"].destroy()
     stop(hosts, "kv4")
-    follow(hosts, commands("runbooks/majority-lost")[1])
-    assert hosts.type(f"{AS_SHOP} kv get shop/size") == ["large"]
+    run_and_wait_until_healthy(hosts, commands("runbooks/majority-lost")[1])
+    assert hosts.type(f"{SHOP_PROFILE_VARIABLE} kv get shop/size") == ["large"]
     files = "kv-production/prometheus/kvstore"
     as_prometheus = f"--cacert {files}-ca.pem --cert {files}-client.pem --key {files}-client-key.pem"
     assert "kv_raft_has_leader 1" in hosts.type(f"curl -sf {as_prometheus} https://kv4:8480/metrics")[0]
@@ -216,8 +216,8 @@ STEPS = (
     upgrade,
     renew_certificates,
     restart_node,
-    free_disk,
-    free_store,
+    free_disk_space,
+    free_store_space,
     add_and_remove_member,
     restore_backup,
     bring_majority_back,

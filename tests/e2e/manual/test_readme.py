@@ -5,12 +5,12 @@ from pathlib import Path
 from tests.support.pages import blocks, run_commands
 
 # This block is not run here: test_quickstart.py covers it.
-SET_UP = "./cluster/quickstart.sh"
+SET_UP_SCRIPT = "./cluster/quickstart.sh"
 
 
 def test_the_tour_runs_from_top_to_bottom(tmp_path: Path) -> None:
     texts = [block.text for block in blocks("README.md") if block.language == "sh" and block.reason is None]
-    assert texts[0].startswith(SET_UP)
+    assert texts[0].startswith(SET_UP_SCRIPT)
     texts += [block.text for block in blocks("docs/start/tour.md")]
     (code,) = (block.text for block in blocks("README.md") if block.language == "python")
     texts.insert(2, f"python - <<'EOF'\n{code}\nEOF")

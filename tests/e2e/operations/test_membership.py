@@ -25,7 +25,7 @@ PATIENCE_S = 30.0
 
 
 @pytest.fixture
-def joiners(tmp_path: Path) -> Iterator[ExtraNodes]:
+def extra_nodes(tmp_path: Path) -> Iterator[ExtraNodes]:
     started = ExtraNodes(tmp_path, STEADY)
     try:
         yield started
@@ -51,15 +51,15 @@ def voters(view: dict[str, Any]) -> list[str]:
 
 
 async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
-    steady_cluster: ClusterFactory, joiners: ExtraNodes
+    steady_cluster: ClusterFactory, extra_nodes: ExtraNodes
 ) -> None:
     cluster = steady_cluster(3)
     first = cluster.topology.endpoints
     ledger = Ledger()
     async with AsyncClient(first, timeout_s=20) as client, load(first, ledger, seed=5):
         for name in ("n4", "n5"):
-            await client.add_member(name, joiners.reserve_addresses(name))
-            joiners.start(name, first[0])
+            await client.add_member(name, extra_nodes.reserve_addresses(name))
+            extra_nodes.start(name, first[0])
             await wait_for_view(client, lambda view, name=name: name in voters(view))
         await eventually(lambda: len(ledger) > 500)
         leader = cluster.wait_leader()
@@ -72,7 +72,7 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
         other = next(name for name in cluster.topology.names if name != leader)
         assert await client.remove_member(other) == 0
         # Query a remaining member: a removed one is not notified of its removal.
-        async with AsyncClient([joiners.http["n4"]]) as staying:
+        async with AsyncClient([extra_nodes.http["n4"]]) as staying:
             view = await wait_for_view(staying, lambda view: len(view["members"]) == 3 and view["leader"])
     remaining = {member["name"]: member["http"] for member in view["members"]}
     assert {"n4", "n5"} < set(remaining)
@@ -80,23 +80,23 @@ async def test_cluster_grows_and_shrinks_under_load_despite_a_kill(
     assert report.findings == []
 
 
-async def test_single_node_adds_a_member_without_a_restart(joiners: ExtraNodes) -> None:
-    joiners.reserve_addresses("n1")
-    joiners.start("n1")
-    async with AsyncClient([joiners.http["n1"]], timeout_s=20) as client:
+async def test_single_node_adds_a_member_without_a_restart(extra_nodes: ExtraNodes) -> None:
+    extra_nodes.reserve_addresses("n1")
+    extra_nodes.start("n1")
+    async with AsyncClient([extra_nodes.http["n1"]], timeout_s=20) as client:
         await wait_for_view(client, lambda view: view["leader"] == "n1")
         await client.put(b"from", b"before")
-        host, port = joiners.peer["n1"].rsplit(":", 1)
+        host, port = extra_nodes.peer["n1"].rsplit(":", 1)
         with socket.create_server((host, int(port))):  # a node that is alone leaves its port to others
-            await client.add_member("n2", joiners.reserve_addresses("n2"))
-            joiners.start("n2", join=joiners.http["n1"])
-            await joiners.wait_for_log("n1", "cannot_listen_for_peers")
+            await client.add_member("n2", extra_nodes.reserve_addresses("n2"))
+            extra_nodes.start("n2", join=extra_nodes.http["n1"])
+            await extra_nodes.wait_for_log("n1", "cannot_listen_for_peers")
             assert (await client.put(b"while", b"no peer can connect")).outcome == "committed"
         await wait_for_view(client, lambda view: voters(view) == ["n1", "n2"])
-        async with AsyncClient([joiners.http["n2"]], timeout_s=20) as other:
+        async with AsyncClient([extra_nodes.http["n2"]], timeout_s=20) as other:
             assert await other.get_value(b"from") == b"before"
             assert (await other.put(b"to", b"both", level="all")).outcome == "committed"
-    assert joiners.terminate("n2") == 0
+    assert extra_nodes.terminate("n2") == 0
 
 
 async def test_a_wiped_directory_is_refused_under_its_old_name(steady_cluster: ClusterFactory) -> None:
@@ -136,7 +136,7 @@ async def test_leadership_can_be_handed_to_a_named_member(steady_cluster: Cluste
 
 @pytest.mark.long
 async def test_a_running_client_follows_a_cluster_that_moves(
-    steady_cluster: ClusterFactory, joiners: ExtraNodes, monkeypatch: pytest.MonkeyPatch
+    steady_cluster: ClusterFactory, extra_nodes: ExtraNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 2.0)
     cluster = steady_cluster(1)
@@ -151,14 +151,14 @@ async def test_a_running_client_follows_a_cluster_that_moves(
         token, _ = await client.get_token("root", "root's password")
         token_file = cluster.topology.data_dir("n1").parent / "join.token"
         token_file.write_text(token)
-        await client.add_member("n2", joiners.reserve_addresses("n2"))
-        joiners.start("n2", cluster.endpoints[0], None, "--join-token-file", str(token_file))
+        await client.add_member("n2", extra_nodes.reserve_addresses("n2"))
+        extra_nodes.start("n2", cluster.endpoints[0], None, "--join-token-file", str(token_file))
         await wait_for_view(client, lambda view: "n2" in voters(view) and client._members.candidates)
-        async with AsyncClient(joiners.http["n2"], **login) as operator:
+        async with AsyncClient(extra_nodes.http["n2"], **login) as operator:
             await operator.transfer_leader("n2")
             await operator.remove_member("n1")
         cluster.kill("n1")
         assert await client.increment("count/a") == 2
-        assert client.endpoints == (joiners.http["n2"],)
+        assert client.endpoints == (extra_nodes.http["n2"],)
         await asyncio.wait_for(changes.get(), PATIENCE_S)
         assert counts["a"] == "2"

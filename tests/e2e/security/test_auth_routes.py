@@ -58,7 +58,7 @@ def create_users(cluster: Cluster) -> dict[str, str]:
 
 
 # These would change the cluster under the test, so only their refusal is checked.
-REFUSED_ONLY = {"members", "users", "auth"}
+OPERATIONS_TESTED_ONLY_FOR_REFUSAL = {"members", "users", "auth"}
 
 
 def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: ClusterFactory) -> None:
@@ -71,7 +71,7 @@ def test_every_role_gets_exactly_its_permissions_on_every_node(steady_cluster: C
         for operation, request in requests:
             for user, token in (*tokens.items(), (None, None)):
                 allowed = user is not None and set(operation.needs.split()) <= {user} and operation.prefix != ""
-                if allowed and operation.name in REFUSED_ONLY:
+                if allowed and operation.name in OPERATIONS_TESTED_ONLY_FOR_REFUSAL:
                     continue
                 status, problem = connection.request(request.method, request.target, token, request.body)
                 context = (node.name, str(request), user, status, problem)

@@ -9,20 +9,20 @@ from kvstore.client import AsyncClient
 from tests.support.programs.slow_entries import PROGRAM
 from tests.support.steady import put_everywhere
 
-ENV = {"KV_ELECTION_MS_MIN": "2500", "KV_ELECTION_MS_MAX": "3000", "PYTHONPATH": str(Path(__file__).parents[3])}
-ENTRY_S = b"7"
+NODE_ENV = {"KV_ELECTION_MS_MIN": "2500", "KV_ELECTION_MS_MAX": "3000", "PYTHONPATH": str(Path(__file__).parents[3])}
+APPLY_DELAY_S = b"7"
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("tls", [False, True])
 async def test_the_leader_stays_while_all_nodes_apply_a_long_entry_together(kv_cluster, tls):
-    cluster = kv_cluster(3, env=ENV, program=PROGRAM, tls=tls)
+    cluster = kv_cluster(3, env=NODE_ENV, program=PROGRAM, tls=tls)
     leader = cluster.topology.node(cluster.wait_leader())
     async with AsyncClient([leader.http], timeout_s=60, tls=cluster.tls) as client:
         before = await client.cluster()
-        await client.put("slow", ENTRY_S)
+        await client.put("slow", APPLY_DELAY_S)
         applied_s = time.monotonic()
         await put_everywhere(client, b"after", b"v")
-        assert time.monotonic() - applied_s < 0.7 * float(ENTRY_S), "the followers began only after the leader"
+        assert time.monotonic() - applied_s < 0.7 * float(APPLY_DELAY_S), "the followers began only after the leader"
         after = await client.cluster()
     assert (after.leader, after.term) == (before.leader, before.term)

@@ -40,7 +40,7 @@ Send = Callable[[Any, str | None], Awaitable[str]]
 
 
 @asynccontextmanager
-async def running(server: Any) -> AsyncIterator[Callable[[], Awaitable[HttpConnection]]]:
+async def running_server(server: Any) -> AsyncIterator[Callable[[], Awaitable[HttpConnection]]]:
     """Yields a function that opens a connection."""
     conns: list[HttpConnection] = []
 
@@ -83,7 +83,7 @@ async def http_sender(accounts: Accounts) -> AsyncIterator[Send]:
         assert ("WWW-Authenticate: Bearer\r\n" in head) == (status == 401) == (problem["code"] == UNAUTHENTICATED)
         return str(problem["code"])
 
-    async with running(HttpServer(accounts.store, Metrics(), gate=accounts.gate, **SERVER_OPTIONS)) as connect:
+    async with running_server(HttpServer(accounts.store, Metrics(), gate=accounts.gate, **SERVER_OPTIONS)) as connect:
         yield send
 
 
@@ -98,7 +98,7 @@ async def redis_sender(accounts: Accounts) -> AsyncIterator[Send]:
         word = (await conn.reader.readline()).split()[0]
         return {b"-NOPERM": FORBIDDEN, b"-NOAUTH": UNAUTHENTICATED}.get(word, ALLOWED)
 
-    async with running(
+    async with running_server(
         RedisServer(accounts.store, Metrics(), gate=accounts.gate, drain_s=0.05, **SERVER_OPTIONS)
     ) as connect:
         yield send
@@ -131,7 +131,7 @@ async def grpc_sender(accounts: Accounts) -> AsyncIterator[Send]:
             call.cancel()
 
     server = etcd_server(accounts)
-    async with running(server), channel("{}:{}".format(*server.address)) as connection:
+    async with running_server(server), channel("{}:{}".format(*server.address)) as connection:
         yield send
 
 
@@ -144,7 +144,7 @@ async def gateway_sender(accounts: Accounts) -> AsyncIterator[Send]:
             (await first_response(await connect(), "POST", GATEWAY_PATHS[method.short], token, body))[2].decode()
         )
 
-    async with running(etcd_server(accounts)) as connect:
+    async with running_server(etcd_server(accounts)) as connect:
         yield send
 
 

@@ -86,7 +86,7 @@ async def test_completion_never_prompts_for_a_password(run: ProgramRunner) -> No
     assert "config/a" in out  # auth is not enabled here, so anonymous clients may read
 
 
-BASH = """
+BASH_COMPLETION_SCRIPT = """
 eval "$(kv completion bash)"
 COMP_WORDS=(kv {words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _kv_completion kv; printf '%s\\n' "${{COMPREPLY[@]}}"
 """
@@ -96,7 +96,7 @@ COMP_WORDS=(kv {words}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1)); _kv_completion
 async def test_completion_works_in_bash(run: ProgramRunner, words: str, offered: str) -> None:
     if shutil.which("bash") is None:
         pytest.skip("bash is not installed")
-    code, out, err = await run("bash", "--norc", "-c", BASH.format(words=words))
+    code, out, err = await run("bash", "--norc", "-c", BASH_COMPLETION_SCRIPT.format(words=words))
     assert (code, out.strip(), err) == (0, offered, "")
 
 

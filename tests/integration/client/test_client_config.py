@@ -13,11 +13,11 @@ from kvstore.client import AsyncClient, Client, InvalidConfig, Tls, Unauthentica
 from kvstore.testing import InProcessStore
 
 SECRET = "s3cr@t/word"
-QUOTED = "s3cr%40t%2Fword"
+QUOTED_SECRET = "s3cr%40t%2Fword"
 
 
 @pytest.fixture(autouse=True)
-def folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
+def working_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     for name in [name for name in os.environ if name.startswith("KV_")]:
         monkeypatch.delenv(name)
     profile._read.cache_clear()
@@ -43,7 +43,7 @@ def settings_of_kv() -> dict[str, object]:
     return command.main([], standalone_mode=False)
 
 
-PROFILE = {"KV_CONFIG": "bundle/kv.toml"}
+PROFILE_ENV = {"KV_CONFIG": "bundle/kv.toml"}
 
 
 @pytest.mark.parametrize(
@@ -55,12 +55,12 @@ PROFILE = {"KV_CONFIG": "bundle/kv.toml"}
         ({"KV_TOKEN": "t", "KV_TOKEN_FILE": "secret"}, {"token": "of-file"}),
         ({"KV_TOKEN": "t", "KV_USER": "bo", "KV_PASSWORD": "p"}, {"user": "bo", "password": "p"}),
         ({"KV_USER": "bo", "KV_PASSWORD": "p", "KV_PASSWORD_FILE": "secret"}, {"user": "bo", "password": "of-file"}),
-        (PROFILE, {"endpoints": ("https://p:1",), "user": "ada", "password": "of-profile", "timeout_s": 7}),
-        (PROFILE | {"KV_PASSWORD": "p"}, {"user": "ada", "password": "p"}),
-        (PROFILE | {"KV_USER": "ada"}, {"user": "ada", "password": "of-profile"}),
-        (PROFILE | {"KV_TOKEN": "t"}, {"token": "t"}),
+        (PROFILE_ENV, {"endpoints": ("https://p:1",), "user": "ada", "password": "of-profile", "timeout_s": 7}),
+        (PROFILE_ENV | {"KV_PASSWORD": "p"}, {"user": "ada", "password": "p"}),
+        (PROFILE_ENV | {"KV_USER": "ada"}, {"user": "ada", "password": "of-profile"}),
+        (PROFILE_ENV | {"KV_TOKEN": "t"}, {"token": "t"}),
         (
-            PROFILE | {"KV_URL": f"kvs://bo:{QUOTED}@a,[::1]:2?timeout=3"},
+            PROFILE_ENV | {"KV_URL": f"kvs://bo:{QUOTED_SECRET}@a,[::1]:2?timeout=3"},
             {"endpoints": ("https://a:8480", "https://[::1]:2"), "user": "bo", "password": SECRET, "timeout_s": 3},
         ),
         ({"KV_URL": "kv://a/?token=t", "KV_ENDPOINTS": "b"}, {"endpoints": ("http://b:8480",), "token": "t"}),
@@ -83,12 +83,12 @@ def test_password_of_another_user_is_never_sent(monkeypatch: pytest.MonkeyPatch)
         settings_of_kv()
 
 
-def test_relative_paths_start_at_the_profile_or_else_the_working_directory(folder: Path) -> None:
-    assert config.profile("bundle/kv.toml")["cacert"].text == str(folder / "bundle/ca.pem")
-    (folder / "ca.pem").touch()
+def test_relative_paths_start_at_the_profile_or_else_the_working_directory(working_directory: Path) -> None:
+    assert config.profile("bundle/kv.toml")["cacert"].text == str(working_directory / "bundle/ca.pem")
+    (working_directory / "ca.pem").touch()
     assert config.profile("bundle/kv.toml")["cacert"].text == "ca.pem"
-    (folder / "bundle/ca.pem").touch()
-    assert config.profile("bundle/kv.toml")["cacert"].text == str(folder / "bundle/ca.pem")
+    (working_directory / "bundle/ca.pem").touch()
+    assert config.profile("bundle/kv.toml")["cacert"].text == str(working_directory / "bundle/ca.pem")
 
 
 @pytest.mark.parametrize(
@@ -120,13 +120,13 @@ def auth_store() -> Iterator[InProcessStore]:
         yield store
 
 
-def test_url_and_profile_carry_endpoints_and_credentials(auth_store: InProcessStore, folder: Path) -> None:
-    with Client.from_url(auth_store.endpoint.replace("http://", f"kv://root:{QUOTED}@"), timeout_s=60) as client:
+def test_url_and_profile_carry_endpoints_and_credentials(auth_store: InProcessStore, working_directory: Path) -> None:
+    with Client.from_url(auth_store.endpoint.replace("http://", f"kv://root:{QUOTED_SECRET}@"), timeout_s=60) as client:
         token, _ = client.get_token("root", SECRET)
-    (folder / "own.toml").write_text(
+    (working_directory / "own.toml").write_text(
         f'[client]\nendpoints = ["{auth_store.endpoint}"]\ntoken = "{token}"\ntimeout = 60\n'
     )
-    with Client.from_profile(folder / "own.toml") as client:
+    with Client.from_profile(working_directory / "own.toml") as client:
         assert client.auth_status()["user"] == "root"
 
 

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from kvstore.etcd.methods import METHODS
 from kvstore.etcd.proto import rpc_pb2
 from kvstore.etcd.records import inside, span
-from tests.support.programs.etcd import MISSING, PROGRAM, Etcd, Stub, channel
+from tests.support.programs.etcd import MISSING_MESSAGE, PROGRAM, Etcd, Stub, channel
 from tests.support.security.etcd_permissions import PERMISSION_CASES, check_range_permissions
 from tests.support.servers.etcd_server import EtcdFixture
 
-pytestmark = pytest.mark.skipif(PROGRAM is None, reason=MISSING)
+pytestmark = pytest.mark.skipif(PROGRAM is None, reason=MISSING_MESSAGE)
 
 REQUESTS = {method.short: method.request for method in METHODS.values()}
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
@@ -57,22 +57,22 @@ def with_fields(required: dict[str, Any], **optional: Any) -> st.SearchStrategy[
 keys = st.sampled_from(KEYS)
 values = st.sampled_from([b"", b"1", b"2"])
 bounds = [b"b", b"c", b"a", b"ab"]
-ends = st.sampled_from([*bounds, b"\0"])
-true = st.just(True)
+range_ends = st.sampled_from([*bounds, b"\0"])
+always_true = st.just(True)
 revisions = st.builds(Revision, st.integers(-1, 12))
 leases = st.builds(Lease, st.integers(0, 3))
 
-puts = with_fields({"key": keys, "value": values}, lease=leases, prev_kv=true)
-deletes = with_fields({"key": keys}, range_end=ends, prev_kv=true)
+puts = with_fields({"key": keys, "value": values}, lease=leases, prev_kv=always_true)
+deletes = with_fields({"key": keys}, range_end=range_ends, prev_kv=always_true)
 ranges = with_fields(
     {"key": keys},
-    range_end=ends,
+    range_end=range_ends,
     limit=st.integers(0, 3),
     sort_order=st.integers(0, 2),
     sort_target=st.integers(0, 4),
-    serializable=true,
-    keys_only=true,
-    count_only=true,
+    serializable=always_true,
+    keys_only=always_true,
+    count_only=always_true,
     min_mod_revision=revisions,
     max_mod_revision=revisions,
     min_create_revision=revisions,
@@ -94,7 +94,7 @@ compares = st.one_of(
 
 # Here a nested transaction deletes nothing that the outer one deletes. Also, etcd does not detect that a delete to the
 # end of the keyspace overlaps a put in the same list.
-bounded_deletes = with_fields({"key": keys}, range_end=st.sampled_from(bounds), prev_kv=true)
+bounded_deletes = with_fields({"key": keys}, range_end=st.sampled_from(bounds), prev_kv=always_true)
 
 
 def transactions(**kinds: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str, Any]]:
@@ -105,26 +105,34 @@ def transactions(**kinds: st.SearchStrategy[Any]) -> st.SearchStrategy[dict[str,
 
 requests = st.one_of(
     st.tuples(
-        st.just("Put"), with_fields({"key": keys, "value": values}, lease=leases, prev_kv=true, ignore_lease=true)
+        st.just("Put"),
+        with_fields({"key": keys, "value": values}, lease=leases, prev_kv=always_true, ignore_lease=always_true),
     ),
-    st.tuples(st.just("Put"), with_fields({"key": keys, "ignore_value": true}, lease=leases, prev_kv=true)),
+    st.tuples(
+        st.just("Put"), with_fields({"key": keys, "ignore_value": always_true}, lease=leases, prev_kv=always_true)
+    ),
     st.tuples(st.just("DeleteRange"), deletes),
     st.tuples(st.just("Range"), ranges),
     st.tuples(
-        st.just("Range"), with_fields({"key": keys, "revision": revisions}, range_end=ends, limit=st.integers(0, 3))
+        st.just("Range"),
+        with_fields({"key": keys, "revision": revisions}, range_end=range_ends, limit=st.integers(0, 3)),
     ),
     st.tuples(st.just("Txn"), transactions(request_delete_range=bounded_deletes, request_txn=transactions())),
     st.tuples(st.just("Compact"), with_fields({"revision": revisions})),
     st.tuples(st.just("LeaseGrant"), with_fields({"TTL": st.integers(100, 200)})),
     st.tuples(st.just("LeaseRevoke"), with_fields({"ID": leases})),
-    st.tuples(st.just("LeaseTimeToLive"), with_fields({"ID": leases}, keys=true)),
+    st.tuples(st.just("LeaseTimeToLive"), with_fields({"ID": leases}, keys=always_true)),
     st.tuples(st.just("LeaseKeepAlive"), with_fields({"ID": leases})),
     st.tuples(st.just("LeaseLeases"), optional_fields()),
 )
 watches = st.tuples(
     st.just("Watch"),
     with_fields(
-        {"key": keys}, range_end=ends, start_revision=revisions, prev_kv=true, filters=st.sampled_from([[0], [1]])
+        {"key": keys},
+        range_end=range_ends,
+        start_revision=revisions,
+        prev_kv=always_true,
+        filters=st.sampled_from([[0], [1]]),
     ),
 )
 
@@ -148,14 +156,14 @@ class ServerUnderTest:
         """The events that each watch has delivered, by watch id."""
         self.compacted = 0
 
-    async def begin(self) -> None:
+    async def begin_example(self) -> None:
         for lease in (await self.stub.LeaseLeases(rpc_pb2.LeaseLeasesRequest())).leases:
             await self.stub.LeaseRevoke(rpc_pb2.LeaseRevokeRequest(ID=lease.ID))
         self.leases = []
         await self.stub.put(b"a")
         self.start_revision = (await self.stub.DeleteRange(rpc_pb2.DeleteRangeRequest(**ALL_KEYS))).header.revision
 
-    def end(self) -> None:
+    def end_example(self) -> None:
         if self.stream is not None:
             self.stream.cancel()
         self.stream, self.events, self.compacted = None, {}, 0
@@ -252,7 +260,7 @@ class ServerPair:
         self._watches: dict[int, dict[str, Any]] = {}
 
     async def compare(self, sequence: list[tuple[str, dict[str, Any]]]) -> None:
-        await asyncio.gather(self.etcd.begin(), self.ours.begin())
+        await asyncio.gather(self.etcd.begin_example(), self.ours.begin_example())
         try:
             for method, fields in sequence:
                 if method == "Watch":
@@ -266,8 +274,8 @@ class ServerPair:
             await self.compare_watch_events()
         finally:
             self._watches = {}
-            self.etcd.end()
-            self.ours.end()
+            self.etcd.end_example()
+            self.ours.end_example()
 
     async def assert_same(self, call: str, *arguments: Any) -> Any:
         expected, actual = await asyncio.gather(
@@ -303,7 +311,7 @@ def runner() -> Iterator[asyncio.Runner]:
 
 
 @pytest.fixture(scope="module")
-def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerPair]:
+def server_pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerPair]:
     async def connect(address: str) -> ServerUnderTest:
         return ServerUnderTest(Stub(channel(address)))
 
@@ -317,25 +325,27 @@ def pair(runner: asyncio.Runner, tmp_path_factory: pytest.TempPathFactory) -> It
     runner.run(node.server.close())
 
 
-def compare(runner: asyncio.Runner, pair: ServerPair, sequences: st.SearchStrategy[Any], count: int) -> None:
+def compare(runner: asyncio.Runner, server_pair: ServerPair, sequences: st.SearchStrategy[Any], count: int) -> None:
     @settings(max_examples=count, deadline=None, derandomize=count < 100, suppress_health_check=list(HealthCheck))
     @given(sequences)
     def same(sequence: list[tuple[str, dict[str, Any]]]) -> None:
-        runner.run(pair.compare(sequence))
+        runner.run(server_pair.compare(sequence))
 
     same()
 
 
 @pytest.mark.parametrize("count", [20, pytest.param(3_000, marks=pytest.mark.long)])
-def test_random_requests_match_etcd(runner: asyncio.Runner, pair: ServerPair, count: int) -> None:
-    compare(runner, pair, st.lists(requests, max_size=12), count)
+def test_random_requests_match_etcd(runner: asyncio.Runner, server_pair: ServerPair, count: int) -> None:
+    compare(runner, server_pair, st.lists(requests, max_size=12), count)
 
 
 @pytest.mark.parametrize("count", [5, pytest.param(500, marks=pytest.mark.long)])
-def test_watches_match_etcd(runner: asyncio.Runner, pair: ServerPair, count: int) -> None:
-    compare(runner, pair, st.lists(st.one_of(watches, requests), min_size=3, max_size=12), count)
+def test_watches_match_etcd(runner: asyncio.Runner, server_pair: ServerPair, count: int) -> None:
+    compare(runner, server_pair, st.lists(st.one_of(watches, requests), min_size=3, max_size=12), count)
 
 
-def test_permissions_match_etcd(runner: asyncio.Runner, pair: ServerPair) -> None:
+def test_permissions_match_etcd(runner: asyncio.Runner, server_pair: ServerPair) -> None:
     """etcd's behaviour is the reference. Before 3.5.33, a user who could watch a key could watch all later keys too."""
-    runner.run(check_range_permissions(pair.etcd.stub, [each for each in PERMISSION_CASES if each[1][1] != "\0"]))
+    runner.run(
+        check_range_permissions(server_pair.etcd.stub, [each for each in PERMISSION_CASES if each[1][1] != "\0"])
+    )

@@ -8,7 +8,7 @@ import pytest
 from kvfleet.agent.demo import LoadGenerator
 from tests.support.steady import eventually
 
-HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
+RESPONSE_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\n"
 
 
 @pytest.mark.parametrize(("kill", "interrupted", "failed"), [("before", 0, 1), ("during", 1, 0), ("never", 0, 1)])
@@ -19,7 +19,7 @@ async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, interrup
         nonlocal has_broken_off
         try:
             await reader.readuntil(b"\r\n\r\n")
-            writer.write(HEAD + (b"ok" if has_broken_off else b""))
+            writer.write(RESPONSE_HEAD + (b"ok" if has_broken_off else b""))
             if not has_broken_off and kill == "during":
                 requests.kill(instance.pid)
             has_broken_off = True

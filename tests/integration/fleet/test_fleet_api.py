@@ -49,7 +49,7 @@ async def api_url(agent: Agent) -> AsyncIterator[str]:
     await server.close()
 
 
-async def _up(_request: web.Request) -> web.Response:
+async def _respond_ok(_request: web.Request) -> web.Response:
     return web.Response()
 
 
@@ -57,7 +57,7 @@ async def _up(_request: web.Request) -> web.Response:
 async def service_port() -> AsyncIterator[int]:
     """The port of a healthy service."""
     application = web.Application()
-    application.add_routes([web.get("/up", _up)])
+    application.add_routes([web.get("/up", _respond_ok)])
     runner = web.AppRunner(application)
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()

@@ -12,7 +12,7 @@ from kvstore import limits
 from tests.support.servers.http_server import HttpConnection
 from tests.support.steady import eventually
 
-LONG_S = 600.0
+LONG_TIMEOUT_S = 600.0
 
 
 class ServerUnderTest:
@@ -50,7 +50,7 @@ class ServerUnderTest:
 
 
 @asynccontextmanager
-async def serving(**options) -> AsyncIterator[ServerUnderTest]:
+async def running_server(**options) -> AsyncIterator[ServerUnderTest]:
     served = ServerUnderTest(**options)
     await served.server.start()
     try:
@@ -71,7 +71,7 @@ async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
     monkeypatch: pytest.MonkeyPatch, total: int, per_address: int, detail: str
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", total)
-    async with serving(per_address=per_address) as served:
+    async with running_server(per_address=per_address) as served:
         first, _ = await served.accepted_connection(), await served.accepted_connection()
         refusal = await (await served.connect()).reply()
         assert (refusal.status, refusal.headers["Retry-After"]) == (429, "1")
@@ -82,7 +82,7 @@ async def test_a_connection_beyond_a_limit_is_refused_until_another_ends(
 
 
 async def test_while_draining_each_connection_gets_one_more_response() -> None:
-    async with serving(drain_s=LONG_S) as served:
+    async with running_server(drain_s=LONG_TIMEOUT_S) as served:
         idle, busy = await served.accepted_connection(), await served.busy_connection()
         closed = asyncio.create_task(served.server.close())
         await eventually(lambda: served.server.closing)
@@ -97,7 +97,7 @@ async def test_while_draining_each_connection_gets_one_more_response() -> None:
 
 
 async def test_idle_connections_and_endless_requests_do_not_block_close() -> None:
-    async with serving(drain_s=0, shutdown_s=0.01) as served:
+    async with running_server(drain_s=0, shutdown_s=0.01) as served:
         conns = await served.accepted_connection(), await served.busy_connection()
         await served.server.close()
         assert [await conn.reader.read() for conn in conns] == [b"", b""]
@@ -105,7 +105,7 @@ async def test_idle_connections_and_endless_requests_do_not_block_close() -> Non
 
 
 async def test_port_in_use_fails_the_start() -> None:
-    async with serving() as served:
+    async with running_server() as served:
         second = HttpServer(web.Application(), served.server.listener.address)
         with pytest.raises(OSError, match=r"(?i)address already in use"):
             await second.start()

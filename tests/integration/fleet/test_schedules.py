@@ -36,13 +36,13 @@ from tests.support.servers.http_server import HttpFixture
 from tests.support.steady import eventually
 
 
-def ms(text: str, zone: str = "UTC") -> int:
+def epoch_ms(text: str, zone: str = "UTC") -> int:
     return round(datetime.fromisoformat(text).replace(tzinfo=ZoneInfo(zone)).timestamp() * 1_000)
 
 
 def due_times(cron: str, after: str, until: str) -> list[str]:
     """The due times in Berlin local time, with their UTC offset."""
-    schedule, at, end = Schedule(cron=cron, timezone="Europe/Berlin", stream="s"), ms(after), ms(until)
+    schedule, at, end = Schedule(cron=cron, timezone="Europe/Berlin", stream="s"), epoch_ms(after), epoch_ms(until)
     found = []
     while (at := next_due_ms(schedule, at)) < end:
         found.append(datetime.fromtimestamp(at / 1_000, ZoneInfo("Europe/Berlin")).isoformat())
@@ -63,12 +63,12 @@ def test_due_time_skipped_or_repeated_by_daylight_saving_fires_once() -> None:
 
 def test_only_the_last_missed_run_starts_unless_too_old() -> None:
     schedule = Schedule(cron="*/10 * * * *", stream="s")
-    midnight = ms("2026-01-01T00:00")
-    assert last_due_ms(schedule, midnight, ms("2026-01-01T00:35")) == ms("2026-01-01T00:30")
-    assert last_due_ms(schedule, midnight, ms("2026-01-01T00:09")) is None
+    midnight = epoch_ms("2026-01-01T00:00")
+    assert last_due_ms(schedule, midnight, epoch_ms("2026-01-01T00:35")) == epoch_ms("2026-01-01T00:30")
+    assert last_due_ms(schedule, midnight, epoch_ms("2026-01-01T00:09")) is None
     daily = Schedule(cron="0 0 * * *", stream="s")
-    assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T00:59")) == midnight
-    assert last_due_ms(daily, ms("2025-12-31T12:00"), ms("2026-01-01T01:01")) is None
+    assert last_due_ms(daily, epoch_ms("2025-12-31T12:00"), epoch_ms("2026-01-01T00:59")) == midnight
+    assert last_due_ms(daily, epoch_ms("2025-12-31T12:00"), epoch_ms("2026-01-01T01:01")) is None
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_schedule_that_is_never_due_or_does_nothing_is_refused(invalid: Schedule
         validate_schedule(invalid)
 
 
-START_MS = ms("2026-01-01T00:00:30")
+START_MS = epoch_ms("2026-01-01T00:00:30")
 
 
 class Clock:
@@ -341,5 +341,7 @@ def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
 
 
 def test_times_are_utc_without_a_zone() -> None:
-    assert next_due_ms(Schedule(cron="0 3 * * *", stream="s"), ms("2026-01-01T00:00")) == ms("2026-01-01T03:00")
+    assert next_due_ms(Schedule(cron="0 3 * * *", stream="s"), epoch_ms("2026-01-01T00:00")) == epoch_ms(
+        "2026-01-01T03:00"
+    )
     assert datetime.fromtimestamp(0, UTC).year == 1970

@@ -20,7 +20,7 @@ from tests.support.fakes.scripted_redis import ScriptedRedisServer
 from tests.support.harness.recorded import parse_history
 
 OK, NIL, QUEUED, NO_ARRAY = b"+OK\r\n", b"$-1\r\n", b"+QUEUED\r\n", b"*-1\r\n"
-DONE = b"*1\r\n+OK\r\n"
+EXEC_OK_REPLY = b"*1\r\n+OK\r\n"
 KEY = "register/0"
 
 Scenario = Callable[[Worker], Awaitable[object]]
@@ -111,7 +111,7 @@ async def test_read_without_a_reply_observes_nothing(reply: bytes | None) -> Non
 @pytest.mark.parametrize(
     ("script", "outcome", "error", "last"),
     [
-        ([OK, bulk_reply(1), OK, QUEUED, DONE], "ok", None, b"EXEC"),
+        ([OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY], "ok", None, b"EXEC"),
         ([OK, bulk_reply(1), OK, QUEUED, NO_ARRAY], "fail", UNMET, b"EXEC"),
         ([OK, bulk_reply(3), OK], "fail", UNMET, b"UNWATCH"),
         ([OK, None], "fail", "NothingWritten", b"GET register/0"),
@@ -137,7 +137,7 @@ async def test_compare_and_set_uses_watch_and_exec(
 
 
 async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
-    async with recording_worker(OK, b"-TIMEOUT x\r\n", OK, bulk_reply(1), OK, QUEUED, DONE) as recording:
+    async with recording_worker(OK, b"-TIMEOUT x\r\n", OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY) as recording:
         for key in (KEY, "register/1"):
             await RedisRegister(recording.worker).cas(key, ReadResult(1), 2, "quorum")
         assert [op.outcome for op in recording.history().operations] == ["fail", "ok"]
@@ -147,7 +147,7 @@ async def test_watch_is_cleared_when_its_key_cannot_be_read() -> None:
 async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
     seen = set()
     for seed in range(8):
-        async with recording_worker(OK, NIL, OK, QUEUED, DONE, seed=seed) as recording:
+        async with recording_worker(OK, NIL, OK, QUEUED, EXEC_OK_REPLY, seed=seed) as recording:
             await RedisRegister(recording.worker).cas(KEY, ReadResult(None), 2, "quorum")
             assert recording.last().outcome == "ok"
             seen.add(recording.server.commands[0])
@@ -215,8 +215,8 @@ async def _increment_twice(worker: Worker) -> None:
         (_write_and_read, [OK, OK, bulk_reply(2)], [OK, b"-NOQUORUM x\r\n", bulk_reply(2)], "linearizable"),
         (
             _cas_twice,
-            [OK, OK, bulk_reply(1), OK, QUEUED, DONE, OK, bulk_reply(2), OK],
-            [OK, OK, bulk_reply(1), OK, QUEUED, DONE, OK, bulk_reply(1), OK, QUEUED, DONE],
+            [OK, OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY, OK, bulk_reply(2), OK],
+            [OK, OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY, OK, bulk_reply(1), OK, QUEUED, EXEC_OK_REPLY],
             "linearizable",
         ),
         (_read_at_one, [b"-NOQUORUM x\r\n", OK, NIL, OK], [b"-NOQUORUM x\r\n", OK, bulk_reply(1), OK], "at one"),

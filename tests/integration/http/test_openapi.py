@@ -43,19 +43,21 @@ class FuzzedServer:
 
 
 @pytest.fixture
-async def fuzzed() -> AsyncIterator[FuzzedServer]:
-    fuzzed = FuzzedServer()
+async def fuzzed_server() -> AsyncIterator[FuzzedServer]:
+    fuzzed_server = FuzzedServer()
     # Leases and keys with small ids and revisions, so that some generated requests hit them.
     for number in range(KEY_COUNT):
-        fuzzed.store.apply(commands.grant(60_000, None))
-        fuzzed.store.apply(commands.put(b"%d" % number, b"v"))
-    await fuzzed.server.start()
-    yield fuzzed
-    await fuzzed.server.close()
+        fuzzed_server.store.apply(commands.grant(60_000, None))
+        fuzzed_server.store.apply(commands.put(b"%d" % number, b"v"))
+    await fuzzed_server.server.start()
+    yield fuzzed_server
+    await fuzzed_server.server.close()
 
 
 @pytest.mark.long
-async def test_every_response_to_valid_and_invalid_requests_is_documented(fuzzed: FuzzedServer, tmp_path: Path) -> None:
+async def test_every_response_to_valid_and_invalid_requests_is_documented(
+    fuzzed_server: FuzzedServer, tmp_path: Path
+) -> None:
     # HEAD is GET without a body. Transactions account for most boundary cases, so here they get only random cases.
     # tests/e2e/security/test_openapi.py covers both in full.
     for options in (
@@ -75,10 +77,10 @@ async def test_every_response_to_valid_and_invalid_requests_is_documented(fuzzed
         # After this, unauthenticated requests are refused (tests/integration/auth/test_auth_http.py).
         ("--phases", "coverage,fuzzing", "--max-examples", "3", "--include-path", ENABLE_AUTH),
     ):
-        result = await asyncio.to_thread(fuzz, fuzzed.endpoint, tmp_path, *options, seed=1, bound_s=300)
+        result = await asyncio.to_thread(fuzz, fuzzed_server.endpoint, tmp_path, *options, seed=1, bound_s=300)
         assert not result.failures, result.failures
         assert result.cases >= 20
-    returned = fuzzed.returned_statuses()
+    returned = fuzzed_server.returned_statuses()
     for route in ROUTES:
         statuses = returned[route.method, route.path]
         assert 500 not in statuses, route
@@ -89,8 +91,8 @@ async def test_every_response_to_valid_and_invalid_requests_is_documented(fuzzed
         assert not has_input or any(400 <= status < 500 for status in statuses), f"{route.path} refused nothing"
 
 
-async def test_the_document_is_plain_json(fuzzed: FuzzedServer) -> None:
-    reader, writer = await asyncio.open_connection(*fuzzed.server.address)
+async def test_the_document_is_plain_json(fuzzed_server: FuzzedServer) -> None:
+    reader, writer = await asyncio.open_connection(*fuzzed_server.server.address)
     writer.write(b"GET /openapi.json HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     head, _, body = (await asyncio.wait_for(reader.read(), 10)).partition(b"\r\n\r\n")
     writer.close()

@@ -83,35 +83,39 @@ CLOSING_REQUESTS = [  # the connection closes after these
 ]
 PUT = b"PUT /v1/kv/k HTTP/1.1\r\n"
 GET = b"GET /v1/kv/k HTTP/1.1\r\n"
-HOST = b"Host: x\r\n" + REQUEST_ID
+HOST_HEADERS = b"Host: x\r\n" + REQUEST_ID
 BODY = b"Content-Length: 1\r\n\r\nv"
 # Description, request and expected status; the key has revision 1.
 UNUSUAL_REQUESTS = [
     ("no host", GET + REQUEST_ID + b"\r\n", 400),
     ("no host, as it may be then", b"GET /v1/kv/k HTTP/1.0\r\n" + REQUEST_ID + b"\r\n", 200),
     ("an empty host", GET + b"Host:\r\n" + REQUEST_ID + b"\r\n", 200),
-    ("two hosts", GET + HOST + b"Host: y\r\n\r\n", 400),
-    ("a blank before the colon", PUT + HOST + b'If-Match : "9"\r\n' + BODY, 400),
-    ("a tab before the colon", PUT + HOST + b'If-Match\t: "9"\r\n' + BODY, 400),
-    ("a blank before the name", PUT + HOST + b' If-Match: "9"\r\n' + BODY, 400),
-    ("a header of two lines", PUT + HOST + b'If-Match:\r\n "9"\r\n' + BODY, 400),
-    ("a header without a name", PUT + HOST + b": 1\r\n" + BODY, 400),
-    ("a line without a colon", PUT + HOST + b"If-Match\r\n" + BODY, 400),
+    ("two hosts", GET + HOST_HEADERS + b"Host: y\r\n\r\n", 400),
+    ("a blank before the colon", PUT + HOST_HEADERS + b'If-Match : "9"\r\n' + BODY, 400),
+    ("a tab before the colon", PUT + HOST_HEADERS + b'If-Match\t: "9"\r\n' + BODY, 400),
+    ("a blank before the name", PUT + HOST_HEADERS + b' If-Match: "9"\r\n' + BODY, 400),
+    ("a header of two lines", PUT + HOST_HEADERS + b'If-Match:\r\n "9"\r\n' + BODY, 400),
+    ("a header without a name", PUT + HOST_HEADERS + b": 1\r\n" + BODY, 400),
+    ("a line without a colon", PUT + HOST_HEADERS + b"If-Match\r\n" + BODY, 400),
     ("line ends of another kind", PUT.replace(b"\r", b"") + b"Host: x\n\n", 400),
-    ("a body in chunks, and a length", PUT + HOST + b"Transfer-Encoding: chunked\r\n" + BODY, 400),
-    ("chunks by a name with a blank", PUT + HOST + b"Transfer-Encoding : chunked\r\n\r\n1\r\nv\r\n0\r\n\r\n", 400),
-    ("a length with a sign", PUT + HOST + BODY.replace(b"1", b"+1"), 400),
-    ("two lengths that are the same", PUT + HOST + b"Content-Length: 1\r\n" + BODY, 400),
-    ("a part of a value", PUT + HOST + b"Content-Range: bytes 0-0/9\r\n" + BODY, 400),
-    ("a raw byte in a path", GET.replace(b"/k", b"/\xc3\xa9") + HOST + b"\r\n", 400),
-    ("a place elsewhere", GET.replace(b"/v1", b"http://y:1/v1") + HOST + b"\r\n", 200),
-    ("no place", GET.replace(b"/v1", b"http:///v1") + HOST + b"\r\n", 400),
-    ("a broken place", GET.replace(b"/v1", b"http://[::1/v1") + HOST + b"\r\n", 400),
-    ("no path", GET.replace(b"/v1/kv/k", b"*") + HOST + b"\r\n", 400),
-    ("an end by another name", GET + HOST + b"Proxy-Connection: close\r\n\r\n", 200),
-    ("a socket of old", GET + HOST + b"Sec-WebSocket-Key1: 1\r\n\r\n", 400),
-    ("a value that is known", GET + HOST + b'If-None-Match: "1"\r\n\r\n', 304),
-    ("a file that is known", GET.replace(b"/v1/kv/k", b"/ui") + HOST + b"If-None-Match: *\r\n\r\n", 304),
+    ("a body in chunks, and a length", PUT + HOST_HEADERS + b"Transfer-Encoding: chunked\r\n" + BODY, 400),
+    (
+        "chunks by a name with a blank",
+        PUT + HOST_HEADERS + b"Transfer-Encoding : chunked\r\n\r\n1\r\nv\r\n0\r\n\r\n",
+        400,
+    ),
+    ("a length with a sign", PUT + HOST_HEADERS + BODY.replace(b"1", b"+1"), 400),
+    ("two lengths that are the same", PUT + HOST_HEADERS + b"Content-Length: 1\r\n" + BODY, 400),
+    ("a part of a value", PUT + HOST_HEADERS + b"Content-Range: bytes 0-0/9\r\n" + BODY, 400),
+    ("a raw byte in a path", GET.replace(b"/k", b"/\xc3\xa9") + HOST_HEADERS + b"\r\n", 400),
+    ("a place elsewhere", GET.replace(b"/v1", b"http://y:1/v1") + HOST_HEADERS + b"\r\n", 200),
+    ("no place", GET.replace(b"/v1", b"http:///v1") + HOST_HEADERS + b"\r\n", 400),
+    ("a broken place", GET.replace(b"/v1", b"http://[::1/v1") + HOST_HEADERS + b"\r\n", 400),
+    ("no path", GET.replace(b"/v1/kv/k", b"*") + HOST_HEADERS + b"\r\n", 400),
+    ("an end by another name", GET + HOST_HEADERS + b"Proxy-Connection: close\r\n\r\n", 200),
+    ("a socket of old", GET + HOST_HEADERS + b"Sec-WebSocket-Key1: 1\r\n\r\n", 400),
+    ("a value that is known", GET + HOST_HEADERS + b'If-None-Match: "1"\r\n\r\n', 304),
+    ("a file that is known", GET.replace(b"/v1/kv/k", b"/ui") + HOST_HEADERS + b"If-None-Match: *\r\n\r\n", 304),
 ]
 KEYS = [b"a", b"a%2Fb", b"caf%C3%A9", b"%ff%00", b"a//../b", b"b", b"c" * 300]
 
@@ -164,7 +168,7 @@ def random_requests(rng: random.Random) -> list[list[bytes]]:
 
 
 @pytest.fixture(autouse=True)
-def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_lingering_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection_module._CONNECTION_BOUNDS, "lingering_time", 0.05)
 
 
@@ -187,7 +191,7 @@ async def test_plain_request_may_precede_an_unusual_one(first: bytes, unusual: b
     ("unusual", "status"), [each[1:] for each in UNUSUAL_REQUESTS], ids=[each[0] for each in UNUSUAL_REQUESTS]
 )
 async def test_unusual_request_is_handled_the_same_on_both_paths(unusual: bytes, status: int) -> None:
-    requests = [[PUT + HOST + BODY], [unusual], [CLOSING_REQUESTS[0].replace(b"%b", b"k")]]
+    requests = [[PUT + HOST_HEADERS + BODY], [unusual], [CLOSING_REQUESTS[0].replace(b"%b", b"k")]]
     plain = await responses_to(requests, aiohttp=False)
     assert plain == await responses_to(requests, aiohttp=True)
     assert [each if each is True else each[0] for each in plain] == [
@@ -222,7 +226,7 @@ class TokenFixture(AuthHttpFixture):
         self.clocks.s += 1
 
 
-def enable_again(node: TokenFixture) -> None:
+def reenable_auth(node: TokenFixture) -> None:
     node.change(AUTH_DISABLE)
     node.change(AUTH_ENABLE, SIGNING_KEY, ROOT_PASSWORD_RECORD)
 
@@ -240,7 +244,7 @@ EVENTS_BETWEEN_REQUESTS: dict[str, tuple[Callable[[TokenFixture], Any], list[int
     "their key goes": (lambda node: node.new_keys("other"), [400, 200, 200], [401, 401, 401]),
     "another key comes": (lambda node: node.new_keys("h", "other"), [400, 200, 200], [401, 200, 200]),
     "auth is disabled": (lambda node: node.change(AUTH_DISABLE), [400, 200, 200], [400, 200, 200]),
-    "auth is enabled again": (enable_again, [401, 401, 401], [400, 200, 200]),
+    "auth is enabled again": (reenable_auth, [401, 401, 401], [400, 200, 200]),
 }
 
 

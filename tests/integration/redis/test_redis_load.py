@@ -18,8 +18,8 @@ from tests.support.steady import eventually
 from tests.support.turns import TurnMeter
 
 MIB = 1 << 20
-COUNT = 600
-NAMES = [f"m{number:04}" for number in range(COUNT)]
+ELEMENT_COUNT = 600
+ELEMENTS = [f"m{number:04}" for number in range(ELEMENT_COUNT)]
 
 
 @pytest.fixture
@@ -37,13 +37,13 @@ def small_slices(monkeypatch):
 
 
 async def fill(redis):
-    await redis("RPUSH", "list", *NAMES)
-    await redis("SADD", "set", *NAMES)
-    await redis("SADD", "even", *NAMES[::2])
-    await redis("HSET", "hash", *(part for name in NAMES for part in (name, name.upper())))
-    await redis("ZADD", "ranked", *(part for score, name in enumerate(NAMES) for part in (score, name)))
-    await redis("MSET", *(part for name in NAMES for part in (name, name)))
-    await redis.transaction(*(f"XADD stream {number}-1 f v" for number in range(COUNT)))
+    await redis("RPUSH", "list", *ELEMENTS)
+    await redis("SADD", "set", *ELEMENTS)
+    await redis("SADD", "even", *ELEMENTS[::2])
+    await redis("HSET", "hash", *(part for name in ELEMENTS for part in (name, name.upper())))
+    await redis("ZADD", "ranked", *(part for score, name in enumerate(ELEMENTS) for part in (score, name)))
+    await redis("MSET", *(part for name in ELEMENTS for part in (name, name)))
+    await redis.transaction(*(f"XADD stream {number}-1 f v" for number in range(ELEMENT_COUNT)))
 
 
 class EncodedElements:
@@ -90,7 +90,7 @@ async def test_large_replies_encoded_in_slices_equal_unsliced_ones(server, redis
     clients = [await server.connect() for _ in range(3)]
     for client in (redis, *clients):
         await client("HELLO", protocol)
-    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 100 * COUNT)
+    monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 100 * ELEMENT_COUNT)
     expected = [await redis(command) for command in LARGE_READS]
     monkeypatch.setattr(limits, "SLICE_ITEMS_MAX", 16)
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 64)
@@ -104,19 +104,19 @@ async def test_large_replies_encoded_in_slices_equal_unsliced_ones(server, redis
 
 
 async def test_large_reply_is_consistent_despite_writes_between_slices(server, redis, small_slices):
-    await redis("RPUSH", "list", *NAMES * 5)
+    await redis("RPUSH", "list", *ELEMENTS * 5)
     writer = await server.connect()
     redis.write("LRANGE list 0 -1")
     while not server.store.budget.usage()["responses"]:
         await asyncio.sleep(0)
     assert await writer("LTRIM list 0 0") == "OK"
     assert server.store.budget.usage()["responses"]
-    assert await redis.read() == NAMES * 5
+    assert await redis.read() == ELEMENTS * 5
 
 
-@pytest.mark.parametrize("command", [["LPOS list absent"], ["EXISTS", *NAMES]], ids=["LPOS", "EXISTS"])
+@pytest.mark.parametrize("command", [["LPOS list absent"], ["EXISTS", *ELEMENTS]], ids=["LPOS", "EXISTS"])
 async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server, redis, small_slices, command):
-    await redis("RPUSH", "list", *NAMES * 10)
+    await redis("RPUSH", "list", *ELEMENTS * 10)
     with TurnMeter() as one:
         await redis(*command)
     clients = [await server.connect() for _ in range(10)]
@@ -126,31 +126,31 @@ async def test_concurrent_expensive_reads_run_in_separate_loop_iterations(server
 
 
 async def test_oversized_sliced_reply_is_replaced_by_an_error(redis, small_slices, monkeypatch):
-    await redis("RPUSH", "list", *NAMES)
-    monkeypatch.setattr(limits, "REDIS_REPLY_BYTES_MAX", COUNT * 13 - 1)
+    await redis("RPUSH", "list", *ELEMENTS)
+    monkeypatch.setattr(limits, "REDIS_REPLY_BYTES_MAX", ELEMENT_COUNT * 13 - 1)
     assert (await redis("LRANGE list 0 -1")).startswith("-TOOLARGE ")
     first, second, length = await redis.transaction("LRANGE list 1 -1", "LRANGE list 1 -1", "LLEN list")
-    assert (first, second[:10], length) == (NAMES[1:], "-TOOLARGE ", COUNT)
+    assert (first, second[:10], length) == (ELEMENTS[1:], "-TOOLARGE ", ELEMENT_COUNT)
 
 
 async def test_large_samples_are_drawn_in_slices(redis, small_slices):
-    await redis("HSET", "hash", *(part for name in NAMES for part in (name, name.upper())))
+    await redis("HSET", "hash", *(part for name in ELEMENTS for part in (name, name.upper())))
     with TurnMeter() as meter:
-        everything = await redis("HRANDFIELD", "hash", 2 * COUNT)
-    assert (sorted(everything), everything != NAMES) == (NAMES, True)
-    assert meter.longest < COUNT // 4
-    repeated = await redis("HRANDFIELD", "hash", -2 * COUNT, "WITHVALUES")
-    assert (len(repeated), [name.upper() for name in repeated[::2]]) == (4 * COUNT, repeated[1::2])
+        everything = await redis("HRANDFIELD", "hash", 2 * ELEMENT_COUNT)
+    assert (sorted(everything), everything != ELEMENTS) == (ELEMENTS, True)
+    assert meter.longest < ELEMENT_COUNT // 4
+    repeated = await redis("HRANDFIELD", "hash", -2 * ELEMENT_COUNT, "WITHVALUES")
+    assert (len(repeated), [name.upper() for name in repeated[::2]]) == (4 * ELEMENT_COUNT, repeated[1::2])
 
 
 async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(server, redis, small_slices):
     with mock.patch.object(View, "run", autospec=True, side_effect=View.run) as run:
         peak, before = 0, 0
-        writing = asyncio.create_task(redis.transaction(*(f"SET {name} v" for name in NAMES)))
+        writing = asyncio.create_task(redis.transaction(*(f"SET {name} v" for name in ELEMENTS)))
         while not writing.done():
             peak, before = max(peak, run.call_count - before), run.call_count
             await asyncio.sleep(0)
-    assert writing.result() == ["OK"] * COUNT
+    assert writing.result() == ["OK"] * ELEMENT_COUNT
     assert 0 < peak <= limits.TURN_ITEMS_MAX
     assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
 
@@ -170,28 +170,28 @@ async def test_a_stored_union_is_computed_in_slices_and_again_if_a_set_changes(s
             yield part
 
     with mock.patch.object(sets, "_parts", counted_parts):
-        assert await redis.transaction("SUNIONSTORE stored even set", "SCARD stored") == [COUNT + 1] * 2
-    assert max(counts) < COUNT
+        assert await redis.transaction("SUNIONSTORE stored even set", "SCARD stored") == [ELEMENT_COUNT + 1] * 2
+    assert max(counts) < ELEMENT_COUNT
 
 
 @pytest.mark.parametrize("command", ["SUNION even set absent", "SINTER set even", "SDIFF set even"])
 async def test_large_sets_are_combined_in_shards(redis, small_slices, monkeypatch, command):
-    await redis.transaction(f"SADD set {' '.join(NAMES)}", f"SADD even {' '.join(NAMES[::2])}")
+    await redis.transaction(f"SADD set {' '.join(ELEMENTS)}", f"SADD even {' '.join(ELEMENTS[::2])}")
     expected = await redis(command)
     monkeypatch.setattr(limits, "REDIS_SET_SHARD_MEMBERS_MAX", 100)
     with mock.patch.object(sets, "_parts", side_effect=sets._parts) as parts:
         assert sorted(await redis(command)) == sorted(expected)
-    assert parts.call_count > COUNT // 100
+    assert parts.call_count > ELEMENT_COUNT // 100
 
 
 async def test_spop_of_a_large_set_does_not_visit_every_member(redis):
-    await redis("SADD", "set", *NAMES, *(name.upper() for name in NAMES))
+    await redis("SADD", "set", *ELEMENTS, *(name.upper() for name in ELEMENTS))
     with mock.patch.object(sets, "sample", side_effect=AssertionError):
         popped = [await redis("SPOP set"), *await redis("SPOP set 600")]
         in_transaction, left = await redis.transaction("SPOP set 50", "SCARD set")
     popped += in_transaction + await redis("SPOP set 1000")
-    assert left == 2 * COUNT - 651
-    assert sorted(popped) == sorted(NAMES + [name.upper() for name in NAMES])
+    assert left == 2 * ELEMENT_COUNT - 651
+    assert sorted(popped) == sorted(ELEMENTS + [name.upper() for name in ELEMENTS])
 
 
 async def test_scan_cursors_fit_a_double(redis):
@@ -201,7 +201,7 @@ async def test_scan_cursors_fit_a_double(redis):
         while not pages or cursor != "0":
             cursor, page = await redis(*command, f"{float(cursor):.0f}", "COUNT", 100)
             seen, pages = seen | set(page), pages + 1
-        assert (seen >= set(NAMES), pages >= COUNT // 100) == (True, True), command
+        assert (seen >= set(ELEMENTS), pages >= ELEMENT_COUNT // 100) == (True, True), command
 
 
 # Blocked clients and subscribers.
@@ -222,8 +222,8 @@ async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redi
             in_flight.pop()
 
     monkeypatch.setattr(server.store, "write", tracking_write)
-    await redis("RPUSH", "jobs", *NAMES[:30])
-    assert [await worker.read() for worker in workers] == [["jobs", name] for name in NAMES[:30]]
+    await redis("RPUSH", "jobs", *ELEMENTS[:30])
+    assert [await worker.read() for worker in workers] == [["jobs", name] for name in ELEMENTS[:30]]
 
 
 async def test_refused_writes_keep_workers_blocked_and_give_others_loading(server, redis, monkeypatch):
@@ -254,11 +254,11 @@ async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, re
         await subscriber("PSUBSCRIBE new*" if number % 2 else "SUBSCRIBE news")
     late = await server.connect()
     with TurnMeter() as meter:
-        await redis.transaction(*(f"PUBLISH news {name}" for name in NAMES[:10]))
+        await redis.transaction(*(f"PUBLISH news {name}" for name in ELEMENTS[:10]))
         await late("SUBSCRIBE news")
         await redis("PUBLISH news last")
         for subscriber in subscribers:
-            assert [(await subscriber.read())[-1] for _ in range(11)] == [*NAMES[:10], "last"]
+            assert [(await subscriber.read())[-1] for _ in range(11)] == [*ELEMENTS[:10], "last"]
     assert await late.read() == ["message", "news", "last"]
     assert meter.total > 40 * 11 * 4
     assert meter.longest <= 2 * limits.TURN_ITEMS_MAX
@@ -327,14 +327,14 @@ async def test_large_argument_waits_for_memory_before_it_is_refused(redis, budge
 
 
 async def test_watched_keys_and_channels_are_charged_until_they_are_released(redis, budget):
-    await redis("WATCH", *NAMES)
-    await eventually(lambda: budget.used > 400 * COUNT)
+    await redis("WATCH", *ELEMENTS)
+    await eventually(lambda: budget.used > 400 * ELEMENT_COUNT)
     await redis("UNWATCH")
     await eventually(lambda: budget.used == 0)
     for command, charged in (("SUBSCRIBE", True), ("UNSUBSCRIBE", False)):
-        redis.write(command, *NAMES)
-        assert [(await redis.read())[1] for _ in NAMES] == NAMES
-        await eventually(lambda charged=charged: budget.used > 400 * COUNT if charged else budget.used == 0)
+        redis.write(command, *ELEMENTS)
+        assert [(await redis.read())[1] for _ in ELEMENTS] == ELEMENTS
+        await eventually(lambda charged=charged: budget.used > 400 * ELEMENT_COUNT if charged else budget.used == 0)
 
 
 @pytest.mark.parametrize("command", ["LRANGE list 0 -1", "GET k"])

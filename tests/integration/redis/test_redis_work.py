@@ -13,7 +13,7 @@ from kvstore.state.collection import List
 from kvstore.state.machine import Machine
 from tests.support.servers.redis_server import TextRedisFixture
 
-LENGTH = 1_000
+COLLECTION_LENGTH = 1_000
 TOO_MUCH_WORK = "-TOOLARGE the transaction or script changes or searches too many elements; nothing was applied"
 
 
@@ -28,10 +28,10 @@ async def server(monkeypatch):
 @pytest.fixture
 async def redis(server, monkeypatch):
     redis = await server.connect()
-    await redis("RPUSH", "list", *range(LENGTH))
-    await redis("RPUSH", "same", *["x"] * LENGTH)
-    await redis("SADD", "set", *range(LENGTH))
-    await redis("ZADD", "ranked", *sorted([*range(LENGTH)] * 2))
+    await redis("RPUSH", "list", *range(COLLECTION_LENGTH))
+    await redis("RPUSH", "same", *["x"] * COLLECTION_LENGTH)
+    await redis("SADD", "set", *range(COLLECTION_LENGTH))
+    await redis("ZADD", "ranked", *sorted([*range(COLLECTION_LENGTH)] * 2))
     await redis("SET", "large", "x" * 100_000)
     await redis.transaction(*["XADD stream * f v"] * 200)
     monkeypatch.setattr(limits, "ATOMIC_BATCH_WORK_UNITS_MAX", 100 * work.CHANGE)
@@ -72,7 +72,7 @@ async def test_too_much_work_is_refused_as_a_whole(server, redis, queued):
 @pytest.mark.parametrize(
     "queued",
     [
-        ["LPUSH list x", f"LTRIM list 0 {LENGTH - 1}"] * 40,
+        ["LPUSH list x", f"LTRIM list 0 {COLLECTION_LENGTH - 1}"] * 40,
         ["ZREMRANGEBYSCORE ranked 0 20"] * 100,
         ["XADD stream MAXLEN 180 * f v"] * 30,
         ["DEL list same set ranked stream large"] * 2,
@@ -91,7 +91,7 @@ async def test_script_cannot_catch_the_refusal_and_other_clients_are_unaffected(
     calls = (client("EVAL", script, 1, "list", count) for client, count in zip(clients, (5, 20, 5, 5), strict=True))
     replies = await asyncio.gather(*calls)
     assert replies.pop(1).startswith(TOO_MUCH_WORK)
-    assert (replies, await redis("LLEN list")) == ([None] * 3, LENGTH + 3)
+    assert (replies, await redis("LLEN list")) == ([None] * 3, COLLECTION_LENGTH + 3)
 
 
 @pytest.mark.parametrize(("searches", "status"), [(64, APPLIED), (100, TOO_LARGE)])

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-_ALIKE_MIN = 3
+_ALIKE_VALUES_MIN = 3
 
 
 def shape_of(value: Any) -> str:
@@ -18,6 +18,6 @@ def shape_of(value: Any) -> str:
         return ""
     below = {name: shape_of(each) for name, each in value.items()}
     alike = set(below.values())
-    if len(below) >= _ALIKE_MIN and len(alike) == 1 and "" not in alike:
+    if len(below) >= _ALIKE_VALUES_MIN and len(alike) == 1 and "" not in alike:
         return f"{{NAME: {alike.pop()}}}"
     return "{" + ", ".join(name if not shape else f"{name}: {shape}" for name, shape in below.items()) + "}"

@@ -77,7 +77,7 @@ class SimulatedFleet:
                 break
         return self.rollout.deployments[-1].status
 
-    def spread(self) -> list[int]:
+    def tasks_per_host(self) -> list[int]:
         return [len(self.runs[name].tasks) for name in self.names]
 
     def report(self, number: int, **fields: object) -> None:

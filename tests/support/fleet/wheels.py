@@ -7,7 +7,7 @@ from pathlib import Path
 
 # Shuts down gracefully on SIGTERM. Serves GET /up, /kb, /big, /slow and /events, and echoes a POST. Listens at the
 # address LISTEN.
-_SHOP = """
+_SHOP_PROGRAM = """
 import os, signal, sys, threading, time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -67,7 +67,7 @@ def shop(directory: Path, version: str, before: str = "", needs: str = "") -> No
     info = f"shop-{version}.dist-info"
     files = {
         "shop/__init__.py": "",
-        "shop/__main__.py": _SHOP.format(version=version, before=before),
+        "shop/__main__.py": _SHOP_PROGRAM.format(version=version, before=before),
         f"{info}/METADATA": metadata,
         f"{info}/WHEEL": "Wheel-Version: 1.0\nGenerator: tests\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }

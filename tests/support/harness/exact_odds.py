@@ -9,10 +9,10 @@ from collections.abc import Callable
 from fractions import Fraction
 from itertools import product
 
-Up = tuple[bool, ...]
+NodesUp = tuple[bool, ...]
 
 
-def subsets(n: int, p: Fraction) -> list[tuple[Up, Fraction]]:
+def subsets(n: int, p: Fraction) -> list[tuple[NodesUp, Fraction]]:
     """Every combination of nodes up and down, with its probability."""
     found = []
     for up in product((True, False), repeat=n):
@@ -23,7 +23,7 @@ def subsets(n: int, p: Fraction) -> list[tuple[Up, Fraction]]:
     return found
 
 
-def probability_of(served: Callable[[Up], bool], n: int, p: Fraction) -> Fraction:
+def probability_of(served: Callable[[NodesUp], bool], n: int, p: Fraction) -> Fraction:
     """The total probability of the combinations for which `served` holds."""
     return sum((probability for up, probability in subsets(n, p) if served(up)), Fraction(0))
 
@@ -37,10 +37,10 @@ def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:
     return [Fraction(weight, p.denominator**n) for weight in weights]
 
 
-def is_served(level: str, pinned: bool) -> Callable[[Up], bool]:
+def is_served(level: str, pinned: bool) -> Callable[[NodesUp], bool]:
     """The predicate for a level: one node, a majority or all are up; for a pinned client, also the first node."""
 
-    def served(up: Up) -> bool:
+    def served(up: NodesUp) -> bool:
         if pinned and not up[0]:
             return False
         if level == "one":

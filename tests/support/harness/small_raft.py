@@ -15,7 +15,7 @@ from tests.support.harness.small_state import BUGS, Entry, Respond, State
 HEARTBEAT_MS = 12.0
 ELECTION_MS = 70.0
 STEP_DOWN_MS = 350.0
-BATCHES = (1, 1, 1, 6)
+BATCH_SIZES = (1, 1, 1, 6)
 
 
 class Clock:
@@ -110,18 +110,18 @@ class Node:
     def campaign(self) -> None:
         self.role, self.leader, self.last_heard = "candidate", None, self.cluster.clock.now
         self.term, self.voted_for, self.votes = self.term + 1, self.name, {self.name}
-        term, last = self.term, self.last()
+        term, last = self.term, self.last_term_and_index()
         for other in self.others():
             self.send(other, lambda other=other: other.on_vote_request(self, term, last))
         self.win_if_elected()
         self.wait_for_leader()
 
-    def last(self) -> tuple[int, int]:
+    def last_term_and_index(self) -> tuple[int, int]:
         return (self.log[-1].term if self.log else 0, len(self.log))
 
     def on_vote_request(self, candidate: "Node", term: int, last: tuple[int, int]) -> None:
         self.see_term(term)
-        granted = term == self.term and self.voted_for in (None, candidate.name) and last >= self.last()
+        granted = term == self.term and self.voted_for in (None, candidate.name) and last >= self.last_term_and_index()
         if granted:
             self.voted_for, self.last_heard = candidate.name, self.cluster.clock.now
             for callback in list(self.cluster.on_vote):
@@ -223,7 +223,7 @@ class Node:
         return low
 
     def append_to(self, other: "Node", prev: int, leader_state: LeaderState) -> None:
-        term, entries = self.term, self.log[prev : prev + self.cluster.rng.choice(BATCHES)]
+        term, entries = self.term, self.log[prev : prev + self.cluster.rng.choice(BATCH_SIZES)]
         before = self.log[prev - 1] if prev > 0 else None
         self.send(other, lambda: other.on_append(self, term, prev, before, entries, leader_state))
 

@@ -35,7 +35,7 @@ def run(seed: int, bug: str = "") -> History:
     for client in clients:
         client.schedule_next()
     _observe_nodes(cluster, recorder)
-    _Faults(cluster, recorder)
+    _Nemesis(cluster, recorder)
     cluster.clock.run_until(LOAD_MS + SETTLE_MS)
     _final_reads(cluster, recorder)
     return read(sink.getvalue())
@@ -221,7 +221,7 @@ class _PendingOperation:
             self.client.schedule_next()
 
 
-class _Faults:
+class _Nemesis:
     """A nemesis that periodically injects a fault and heals it later."""
 
     def __init__(self, cluster: Cluster, recorder: Recorder) -> None:

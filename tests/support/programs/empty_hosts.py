@@ -19,11 +19,11 @@ from tests.support.commands import ROOT
 from tests.support.programs.systemd import Machine
 
 PYTHON = "/usr/bin/python3"
-DESK = "desk"
+WORKSTATION = "desk"
 PATIENCE_S = 600.0
 
 _ENVIRONMENT = "env -i HOME=/root LANG=C.UTF-8 PATH=/usr/sbin:/usr/bin:/sbin:/bin"
-_CLONE = "/srv/kvstore"
+_CLONE_PATH = "/srv/kvstore"
 _SOURCES = ("kvstore", "cli", "cluster", "jepsen-like", "pyproject.toml", "README.md", "LICENSE")
 # Compiling every module of every dependency would take half of a test's time.
 _PIP_CONF = "[global]\ncompile = false\nno-index = true\nfind-links = /srv/index\ndisable-pip-version-check = true\n"
@@ -60,21 +60,21 @@ class EmptyHost(Machine):
 
 
 class Site:
-    """The hosts by name. DESK has a clone of the project and an active, empty Python environment."""
+    """The hosts by name. WORKSTATION has a clone of the project and an active, empty Python environment."""
 
     def __init__(self, hosts: dict[str, EmptyHost]) -> None:
         self.hosts = hosts
-        self._session = [f"cd {_CLONE}", ". .venv/bin/activate"]
+        self._session = [f"cd {_CLONE_PATH}", ". .venv/bin/activate"]
 
     def type(self, script: str, *, code: int | None = 0) -> list[str]:
         """Run each line; returns what each printed."""
         return [self._line(line, code) for line in script.splitlines()]
 
     def _line(self, line: str, code: int | None) -> str:
-        desk = self.hosts[DESK]
+        desk = self.hosts[WORKSTATION]
         match shlex.split(line):
             case ["scp", file, target]:
-                shutil.copy(desk.path(f"{_CLONE}/{file}"), self.hosts[target.removesuffix(":")].path("/root"))
+                shutil.copy(desk.path(f"{_CLONE_PATH}/{file}"), self.hosts[target.removesuffix(":")].path("/root"))
                 return ""
             case ["ssh", "-t", host, "sudo", *command]:
                 return self.hosts[host].shell(f"cd; umask 077; {shlex.join(command)}", code=code)
@@ -88,8 +88,10 @@ class Site:
 
 @contextmanager
 def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
-    """Boot hosts with these names, and DESK. `fill_index` must have filled `directory`."""
-    hosts = {name: EmptyHost(directory, name, f"10.80.0.{number}") for number, name in enumerate([*names, DESK], 1)}
+    """Boot hosts with these names, and WORKSTATION. `fill_index` must have filled `directory`."""
+    hosts = {
+        name: EmptyHost(directory, name, f"10.80.0.{number}") for number, name in enumerate([*names, WORKSTATION], 1)
+    }
     network = Network(directory, [])
     with network, ExitStack() as running:
         for host in hosts.values():
@@ -101,8 +103,8 @@ def site(directory: Path, names: Sequence[str]) -> Iterator[Site]:
             host.run("cat > /etc/hosts", stdin="".join(["127.0.0.1 localhost\n", *lines]))
             host.run("rm -rf /opt/kvstore /root/.config/pip /root/.pip; cat > /etc/pip.conf", stdin=_PIP_CONF)
             shutil.copytree(directory / "index", host.path("/srv/index"))
-        clone = hosts[DESK].path(_CLONE)
+        clone = hosts[WORKSTATION].path(_CLONE_PATH)
         clone.mkdir()
         subprocess.run(["cp", "-r", *_SOURCES, clone], cwd=ROOT, check=True)
-        hosts[DESK].shell(f"cd {_CLONE}; python3 -m venv .venv")
+        hosts[WORKSTATION].shell(f"cd {_CLONE_PATH}; python3 -m venv .venv")
         yield Site(hosts)

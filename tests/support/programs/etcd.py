@@ -16,7 +16,7 @@ from kvstore.etcd.proto import rpc_pb2
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = os.environ.get("KV_TEST_ETCD") or shutil.which("etcd")
-MISSING = "etcd is not here: cluster/install-extras.sh"
+MISSING_MESSAGE = "etcd is not here: cluster/install-extras.sh"
 
 
 class Etcd:
@@ -77,8 +77,8 @@ def channel(address: str) -> grpc.aio.Channel:
     )
 
 
-class Clients:
-    """Programs that keep their state in etcd, installed into `directory`. Raises Missing."""
+class EtcdClientPrograms:
+    """Programs that keep their state in etcd, installed into `directory`. Raises MissingProgram."""
 
     def __init__(self, directory: Path) -> None:
         marker = directory / "whole"
@@ -86,10 +86,10 @@ class Clients:
             script = ROOT / "cluster/install-extras.sh"
             done = subprocess.run([script, "--etcd-clients", directory], capture_output=True, text=True, check=False)
             if done.returncode or not (directory / "etcetra").exists():
-                raise Missing((done.stdout + done.stderr).strip().rpartition("\n")[2])
+                raise MissingProgram((done.stdout + done.stderr).strip().rpartition("\n")[2])
             marker.touch()
         if not shutil.which("etcd") or not shutil.which("etcdctl"):
-            raise Missing(MISSING)
+            raise MissingProgram(MISSING_MESSAGE)
         self.postgres = max(Path("/usr/lib/postgresql").glob("*/bin/postgres")).parent
         self.python = directory / "patroni/bin"
         """Patroni, and a Python that has aetcd and etcd3gw."""
@@ -97,7 +97,7 @@ class Clients:
         self.traefik = directory / "traefik/bin/traefik"
 
 
-class Missing(Exception):
+class MissingProgram(Exception):
     """A required program is missing and could not be installed."""
 
 

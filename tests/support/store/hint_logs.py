@@ -110,11 +110,11 @@ class HintLogFixture:
             rng=rng,
             loop=self.loop,
             clock=self.clock,
-            wake=self._woken,
+            wake=self._count_wakeup,
             on_failure=self.failures.append,
         )
 
-    def _woken(self) -> None:
+    def _count_wakeup(self) -> None:
         self.wakes += 1
 
     def submit(self, key: bytes, value: bytes | None, idempotency_key: bytes | None = None) -> "asyncio.Future[Hint]":

@@ -165,5 +165,5 @@ class JournalCrashMachine(RuleBasedStateMachine):
         self.model.reopen(self.disk)
 
     @invariant()
-    def memory_is_right(self) -> None:
+    def memory_matches_model(self) -> None:
         self.model.check_memory()

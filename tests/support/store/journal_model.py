@@ -92,7 +92,7 @@ class JournalModel:
     def sync(self, *, force_commit: bool = False, reserve: bool = False) -> None:
         commits = self.journal.dirty or force_commit
         self.journal.sync(force_commit=force_commit, reserve=reserve)
-        self._now_durable(commits)
+        self._mark_durable(commits)
 
     def compact(self, index: int, keep_bytes: int) -> None:
         self.covered = max(self.covered, index)
@@ -104,7 +104,7 @@ class JournalModel:
         self.configurations.append(configuration)
         self.commits.append(index)
         self.journal.reset(index, term, configuration)
-        self._now_durable(commits=True)
+        self._mark_durable(commits=True)
 
     def renew(self) -> None:
         self.journal.renew()
@@ -113,7 +113,9 @@ class JournalModel:
         """Open the journal after a crash, check it against the guarantee, and continue from there."""
         self.journal = journal = Journal.open(disk, DIRECTORY, segment_bytes=self.segment_bytes, vault=self.vault)
         matching = [log for log in self.logs if log.matches(journal.entries)]
-        assert matching, f"{_brief(journal.entries)} is none of {[_brief(log.entries) for log in self.logs]}"
+        assert matching, (
+            f"{_summarize_entries(journal.entries)} is none of {[_summarize_entries(log.entries) for log in self.logs]}"
+        )
         assert journal.entries[0][1] <= max(self.covered, matching[-1].entries[0][1]), (
             "the log begins behind its snapshot"
         )
@@ -145,22 +147,22 @@ class JournalModel:
         assert journal.commit_index == self.commits[-1]
         assert journal.durable_index <= journal.entries[-1][1]
 
-    def _now_durable(self, commits: bool) -> None:
+    def _mark_durable(self, commits: bool) -> None:
         del self.logs[:-1], self.votes[:-1], self.configurations[:-1]
         if commits:
             del self.commits[:-1]
 
 
-def _brief(entries: list[tuple[bytes, int, int]] | tuple[tuple[bytes, int, int], ...]) -> str:
+def _summarize_entries(entries: list[tuple[bytes, int, int]] | tuple[tuple[bytes, int, int], ...]) -> str:
     return f"{entries[0][1]}..{entries[-1][1]} ({[term for _, _, term in entries][:30]})"
 
 
-RECORDS_AT = 8192
+FIRST_RECORD_OFFSET = 8192
 
 
 def record_starts(data: bytes) -> Iterator[tuple[int, int]]:
     """Yield the offset and kind of each record in a segment, and finally the end offset with kind 0."""
-    position = RECORDS_AT
+    position = FIRST_RECORD_OFFSET
     while position + 9 <= len(data):
         length, kind = struct.unpack_from("<IB", data, position + 4)
         if not length:

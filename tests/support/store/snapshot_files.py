@@ -18,7 +18,7 @@ def save(store: SnapshotStore, index: int, frames: list[bytes], term: int = 2) -
     return writer.commit()
 
 
-def pieces(file: File, size: int) -> Iterator[tuple[int, bytes]]:
+def read_chunks(file: File, size: int) -> Iterator[tuple[int, bytes]]:
     for offset in range(0, file.size(), size):
         yield offset, file.pread(size, offset)
     file.close()

@@ -23,14 +23,14 @@ from tests.support.cli.kv_command import Kv
 from tests.support.commands import ROOT
 
 BACKUP = ROOT / "tests" / "golden" / "releases" / "0.7.0" / "snapshot.kvsnap"
-packed_once = functools.cache(wheel.pack)
+cached_pack = functools.cache(wheel.pack)
 
 
 @pytest.fixture
 def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]) -> Kv:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KV_CONFIG", raising=False)
-    monkeypatch.setattr(wheel, "pack", packed_once)
+    monkeypatch.setattr(wheel, "pack", cached_pack)
     command = Kv(["https://kv1:8480"], monkeypatch, capfdbinary)
     prepared = command.json("cluster", "init", "kv1", "kv2.example", "far=192.0.2.3", "--redis")
     assert shape_of(prepared) == ELSEWHERE["cluster init"]
@@ -172,7 +172,7 @@ def test_prometheus_accepts_the_generated_job(kv: Kv) -> None:
 
 def test_the_wheel_of_a_bundle_has_every_package_and_the_unit() -> None:
     target = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    names = zipfile.ZipFile(io.BytesIO(packed_once().content)).namelist()
+    names = zipfile.ZipFile(io.BytesIO(cached_pack().content)).namelist()
     for source in target["packages"]:
         assert any(name.startswith(target["sources"].get(source, Path(source).name) + "/") for name in names), source
     assert "kvcluster/deploy/systemd/kvstore@.service" in names

@@ -29,16 +29,16 @@ from kvfleet.registry.rows import Host, ServiceInstance
 from kvstore.errors import BadRequest
 
 SPEC = ServiceSpec(command="true", route="/", callers=("billing",))
-RESTRICTED = ServiceInstance("users-1-1", "users", "127.0.0.1", 8001, 0, metadata=route_metadata(SPEC))
+RESTRICTED_INSTANCE = ServiceInstance("users-1-1", "users", "127.0.0.1", 8001, 0, metadata=route_metadata(SPEC))
 NOT_RUNNING = Mock(return_value=False)
-OPEN = ServiceInstance("shop-1-1", "shop", "127.0.0.1", 8002, 0)
+UNRESTRICTED_INSTANCE = ServiceInstance("shop-1-1", "shop", "127.0.0.1", 8002, 0)
 
 
 def test_callers_come_from_the_release_and_default_to_none() -> None:
     assert current_route(Mock(), DeployedService(Service(1, 1), Rollout(1), {1: Release(SPEC, 0)})).callers == (
         "billing",
     )
-    assert route_from_metadata(RESTRICTED.metadata).callers == ()
+    assert route_from_metadata(RESTRICTED_INSTANCE.metadata).callers == ()
 
 
 @pytest.mark.parametrize("invalid", [{"route": ""}, {"callers": ("a b",)}, {"callers": None, "callers_dry_run": True}])
@@ -93,12 +93,14 @@ def loaded_rulesets(nft: AsyncMock) -> list[str]:
 
 
 async def test_a_flushed_table_is_restored_and_a_silent_proxy_keeps_its_address(nft: AsyncMock, tmp_path: Path) -> None:
-    agent = agent_with(RESTRICTED, OPEN, replace(RESTRICTED, id="only-registered", port=22))
+    agent = agent_with(
+        RESTRICTED_INSTANCE, UNRESTRICTED_INSTANCE, replace(RESTRICTED_INSTANCE, id="only-registered", port=22)
+    )
     agent.registry.hosts = {"lb": Host("10.0.0.7", "", "", 0)}
     first = Firewall(agent, tmp_path, ["lb"], NOT_RUNNING)
-    await first.before_start(RESTRICTED, [8001, 9001])
+    await first.before_start(RESTRICTED_INSTANCE, [8001, 9001])
     await first.start()
-    await first.before_start(OPEN, [8002])
+    await first.before_start(UNRESTRICTED_INSTANCE, [8002])
     assert len(loaded_rulesets(nft)) == 1
     nft.return_value = "flushed"
     await first.stop()
@@ -114,8 +116,8 @@ async def test_a_host_that_cannot_close_ports_refuses_the_service(
     nft: AsyncMock, tmp_path: Path, allowed: list[str], reason: str
 ) -> None:
     nft.side_effect = FirewallUnavailable("not permitted")
-    host_firewall = Firewall(agent_with(RESTRICTED), tmp_path, allowed, NOT_RUNNING)
-    await host_firewall.before_start(OPEN, [8002])
+    host_firewall = Firewall(agent_with(RESTRICTED_INSTANCE), tmp_path, allowed, NOT_RUNNING)
+    await host_firewall.before_start(UNRESTRICTED_INSTANCE, [8002])
     status = host_firewall.report(HostStatus(("*",)))
     refusal = status.refuses("web-1", "users", Release(SPEC, 0))
     assert (reason in refusal, bool(refusal)) == (True, bool(reason))
@@ -132,7 +134,7 @@ async def test_a_process_starts_only_once_its_port_is_closed(nft: AsyncMock, tmp
     runner.supervisor.start = lambda *_: closed_at_start.append(
         f"{{ {agent.instances[0].port} }}" in "".join(loaded_rulesets(nft))
     )
-    start = runner._ensure_running("users-1-1", Assignment("users", Program(), metadata=RESTRICTED.metadata))
+    start = runner._ensure_running("users-1-1", Assignment("users", Program(), metadata=RESTRICTED_INSTANCE.metadata))
     if works:
         await start
     else:

@@ -49,10 +49,10 @@ def instance(
     service_instance = ServiceInstance(
         f"shop-{port}", "shop", "10.0.0.1", port, port, metadata={"route": route}, health_status=health
     )
-    return RegisteredInstance(_maintained(service_instance, maintenance), "a", True)
+    return RegisteredInstance(_with_maintenance(service_instance, maintenance), "a", True)
 
 
-def _maintained(service_instance: ServiceInstance, maintenance: str) -> ServiceInstance:
+def _with_maintenance(service_instance: ServiceInstance, maintenance: str) -> ServiceInstance:
     return msgspec.structs.replace(service_instance, maintenance=maintenance)
 
 
@@ -264,7 +264,7 @@ def test_every_haproxy_must_find_an_instance_healthy() -> None:
     assert proxy_check_problem("c", proxies) == "fails the check of HAProxy on lb-2: status 400"
 
 
-def deployed(good: int, *specs: ServiceSpec) -> DeployedService:
+def deployed_service(good: int, *specs: ServiceSpec) -> DeployedService:
     """The releases 1, 2, ... of a service."""
     by_number = {number: releases.Release(spec, 0) for number, spec in enumerate(specs, 1)}
     return DeployedService(releases.Service(len(specs), 1), releases.Rollout(good), by_number)
@@ -273,10 +273,10 @@ def deployed(good: int, *specs: ServiceSpec) -> DeployedService:
 def test_the_route_of_a_deployed_service_is_that_of_its_last_complete_release() -> None:
     old, new = ServiceSpec(route="a.example", timeout_s=300), ServiceSpec(route="b.example", encrypted=True)
     registered = service(instance(1, route="other.example"))
-    assert current_route(registered, deployed(1, old, new)) == Route((("a.example", ""),), timeout_s=300)
-    assert current_route(registered, deployed(2, old, new)) == Route((("b.example", ""),), encrypted=True)
-    assert current_route(registered, deployed(1, ServiceSpec(), new)).label == "b.example"
-    assert current_route(registered, deployed(1, ServiceSpec())) is None
+    assert current_route(registered, deployed_service(1, old, new)) == Route((("a.example", ""),), timeout_s=300)
+    assert current_route(registered, deployed_service(2, old, new)) == Route((("b.example", ""),), encrypted=True)
+    assert current_route(registered, deployed_service(1, ServiceSpec(), new)).label == "b.example"
+    assert current_route(registered, deployed_service(1, ServiceSpec())) is None
 
 
 def test_sticky_route_keeps_no_client_on_a_draining_instance() -> None:
@@ -310,14 +310,14 @@ def test_a_wildcard_before_a_hyphen_is_no_flag_of_haproxy() -> None:
 
 def test_route_stays_without_instances_once_it_has_served() -> None:
     spec = ServiceSpec(route="a.example/api")
-    assert current_route(service(), deployed(1, spec)).label == "a.example/api"
-    assert current_route(service(), deployed(0, spec)) is None
-    assert current_route(service(), deployed(1, ServiceSpec(), spec)) is None
+    assert current_route(service(), deployed_service(1, spec)).label == "a.example/api"
+    assert current_route(service(), deployed_service(0, spec)) is None
+    assert current_route(service(), deployed_service(1, ServiceSpec(), spec)) is None
 
 
 def test_canary_is_balanced_by_weight() -> None:
     spec = ServiceSpec(route="a.example", balance="leastconn")
-    settled = deployed(1, spec, spec)
+    settled = deployed_service(1, spec, spec)
     on_trial = settled._replace(rollout=releases.Rollout(1, traffic=Traffic(2, 0.05)))
     assert [current_route(service(), each).balance for each in (settled, on_trial)] == ["leastconn", "roundrobin"]
 

@@ -322,7 +322,7 @@ def test_instances_run_only_on_eligible_hosts() -> None:
     )
 
 
-def deployed(names: str, **spec: object) -> SimulatedFleet:
+def deployed_fleet(names: str, **spec: object) -> SimulatedFleet:
     fleet = SimulatedFleet([*names], ServiceSpec(command="x", **spec))
     fleet.deploy()
     assert fleet.run() is SUCCESS
@@ -331,28 +331,28 @@ def deployed(names: str, **spec: object) -> SimulatedFleet:
 
 @pytest.mark.parametrize(("replicas", "spread"), [(2, [0, 1, 1]), (3, [1, 1, 1]), (7, [2, 2, 3])])
 def test_surplus_instances_stop_on_the_fullest_host(replicas: int, spread: list[int]) -> None:
-    fleet = deployed("abc", replicas=10)
+    fleet = deployed_fleet("abc", replicas=10)
     fleet.service = Service(1, replicas)
     fleet.run()
-    assert sorted(fleet.spread()) == spread
+    assert sorted(fleet.tasks_per_host()) == spread
 
 
 @pytest.mark.parametrize(("trouble", "reason"), [("full", "no room"), ("stuck", "not done within 150 s")])
 def test_a_host_that_cannot_prepare_a_release_is_skipped(trouble: str, reason: str) -> None:
-    fleet = deployed("abc", replicas=3)
+    fleet = deployed_fleet("abc", replicas=3)
     fleet.ready_min = 3
     getattr(fleet, trouble).add("a")
     fleet.deploy()
     assert fleet.run() is SUCCESS
-    assert (fleet.rollout.latest.skipped, fleet.spread()[0]) == ({"a": reason}, 0)
+    assert (fleet.rollout.latest.skipped, fleet.tasks_per_host()[0]) == ({"a": reason}, 0)
     getattr(fleet, trouble).clear()
     fleet.deploy()
     assert fleet.run() is SUCCESS
-    assert (fleet.rollout.latest.skipped, fleet.spread()) == ({}, [1, 1, 1])
+    assert (fleet.rollout.latest.skipped, fleet.tasks_per_host()) == ({}, [1, 1, 1])
 
 
 def test_a_release_that_cannot_be_installed_is_not_tried_on_every_host() -> None:
-    fleet = deployed("abcdefghij", replicas=2)
+    fleet = deployed_fleet("abcdefghij", replicas=2)
     fleet.deploy("not installable")
     assert fleet.run() is FAILED
     assert len(fleet.rollout.latest.skipped) <= limits.FLEET_PREPARE_FAILURES_MAX + 1
@@ -360,7 +360,7 @@ def test_a_release_that_cannot_be_installed_is_not_tried_on_every_host() -> None
 
 @pytest.mark.parametrize(("after_s", "good"), [(5, 1), (limits.FLEET_PROBATION_S + 1, 2)])
 def test_crashes_shortly_after_a_deployment_roll_it_back(after_s: int, good: int) -> None:
-    fleet = deployed("abc", replicas=3)
+    fleet = deployed_fleet("abc", replicas=3)
     fleet.deploy()
     assert fleet.run() is SUCCESS
     fleet.now_s += after_s
@@ -373,7 +373,7 @@ def test_crashes_shortly_after_a_deployment_roll_it_back(after_s: int, good: int
 
 
 def test_crashes_of_instances_that_were_ready_fail_a_deployment() -> None:
-    fleet = deployed("a", replicas=5)
+    fleet = deployed_fleet("a", replicas=5)
     fleet.deploy()
     while sum(task.ready and task.release == 2 for task in fleet.statuses["a"].tasks.values()) < 3:
         fleet.run(1)
@@ -383,7 +383,7 @@ def test_crashes_of_instances_that_were_ready_fail_a_deployment() -> None:
 
 
 def test_the_wait_for_each_instance_does_not_count_towards_the_deadline() -> None:
-    fleet = deployed("abc", replicas=20, strategy=DeploymentStrategy(min_ready_s=30, deadline_s=30))
+    fleet = deployed_fleet("abc", replicas=20, strategy=DeploymentStrategy(min_ready_s=30, deadline_s=30))
     fleet.deploy()
     assert fleet.run() is SUCCESS
     assert fleet.rollout.latest.updated_at_ms - fleet.rollout.latest.created_at_ms > 60_000
@@ -391,16 +391,16 @@ def test_the_wait_for_each_instance_does_not_count_towards_the_deadline() -> Non
 
 @pytest.mark.parametrize(("names", "ready_min"), [("a", 0), ("abc", 2), ("abcd", 3)])
 def test_instances_that_need_the_same_port_are_replaced_one_at_a_time(names: str, ready_min: int) -> None:
-    fleet = deployed(names, replicas=min(3, len(names)), port=8000)
+    fleet = deployed_fleet(names, replicas=min(3, len(names)), port=8000)
     fleet.ready_min = ready_min
     for behaviour, outcome in (("", SUCCESS), ("crashes", FAILED), ("", SUCCESS)):
         fleet.deploy(behaviour)
         assert fleet.run() is outcome
-        assert (fleet.ready(), max(fleet.spread())) == (fleet.spec.replicas, 1)
+        assert (fleet.ready(), max(fleet.tasks_per_host())) == (fleet.spec.replicas, 1)
 
 
 def test_old_instances_stay_until_haproxy_finds_the_new_one_healthy() -> None:
-    fleet = deployed("a", route="/")
+    fleet = deployed_fleet("a", route="/")
     fleet.names.append("proxy")
     fleet.runs["proxy"] = HostRun()
     fleet.statuses["proxy"] = HostStatus(proxy=ProxyStatus(("shop-1-1",), {"shop-2-1": "status 400"}))
@@ -411,7 +411,7 @@ def test_old_instances_stay_until_haproxy_finds_the_new_one_healthy() -> None:
 
 
 def test_a_release_that_the_store_has_lost_stays_until_the_next_deployment() -> None:
-    fleet = deployed("ab", replicas=2)
+    fleet = deployed_fleet("ab", replicas=2)
     backup = fleet.service, fleet.rollout
     fleet.deploy()
     fleet.run()
@@ -445,7 +445,7 @@ def test_release_command_runs_on_one_host_and_never_concurrently() -> None:
     ("lost", "reason"), [(True, "may or may not have run"), (False, "has not finished within 300 s")]
 )
 def test_a_release_command_without_a_result_fails_the_deployment_and_is_not_repeated(lost: bool, reason: str) -> None:
-    fleet = deployed("ab", replicas=2)
+    fleet = deployed_fleet("ab", replicas=2)
     fleet.deploy(release="migrate")
     assert job_hosts(fleet) == ["a"]
     fleet.silent_since = {"a": fleet.now_s} if lost else {}
@@ -456,17 +456,17 @@ def test_a_release_command_without_a_result_fails_the_deployment_and_is_not_repe
 
 @pytest.mark.parametrize(("replicas", "returned"), [(1, 0), (3, 1), (7, 2)])
 def test_a_drained_host_is_emptied_and_filled_again_without_a_gap(replicas: int, returned: int) -> None:
-    fleet = deployed("abc", replicas=replicas)
+    fleet = deployed_fleet("abc", replicas=replicas)
     fleet.ready_min, fleet.draining = replicas, {"a"}
     for _ in range(60):
         fleet.run(1)
-    assert (fleet.spread()[0], sum(fleet.spread())) == (0, replicas)
+    assert (fleet.tasks_per_host()[0], sum(fleet.tasks_per_host())) == (0, replicas)
     fleet.deploy()
-    assert (fleet.run(), fleet.spread()[0]) == (SUCCESS, 0)
+    assert (fleet.run(), fleet.tasks_per_host()[0]) == (SUCCESS, 0)
     fleet.draining, fleet.returning, started_before = set(), {"a"}, len(fleet.started)
     for _ in range(60):
         fleet.run(1)
-    assert (fleet.spread()[0], sum(fleet.spread()), len(fleet.started) - started_before) == (
+    assert (fleet.tasks_per_host()[0], sum(fleet.tasks_per_host()), len(fleet.started) - started_before) == (
         returned,
         replicas,
         returned,
@@ -474,7 +474,7 @@ def test_a_drained_host_is_emptied_and_filled_again_without_a_gap(replicas: int,
 
 
 def test_the_only_host_keeps_its_instances_when_it_is_drained() -> None:
-    fleet = deployed("a", replicas=2)
+    fleet = deployed_fleet("a", replicas=2)
     fleet.draining = {"a"}
     for _ in range(20):
         fleet.run(1)
@@ -482,7 +482,7 @@ def test_the_only_host_keeps_its_instances_when_it_is_drained() -> None:
 
 
 def test_complete_service_rolls_back_with_its_application_at_any_time() -> None:
-    fleet = deployed("a")
+    fleet = deployed_fleet("a")
     fleet.deploy()
     fleet.run()
     now_ms = int(1000 * (fleet.now_s + 2 * limits.FLEET_PROBATION_S))

@@ -43,7 +43,7 @@ POLICY = ScalingPolicy(2, 10, response_time_threshold_ms=1000)
 START_S = 1_000
 
 
-def steps(
+def scaling_steps(
     replicas: int, load: Callable[[int], Load], seconds: int = 900, policy: ScalingPolicy = POLICY
 ) -> list[tuple[int, int]]:
     """The second and the new number of each step. `load`: the report for a number of instances."""
@@ -59,34 +59,34 @@ def steps(
 
 
 def test_scales_up_to_the_maximum() -> None:
-    assert steps(2, lambda n: Load(n, 1.0)) == [(0, 3), (30, 5), (60, 8), (90, 10)]
+    assert scaling_steps(2, lambda n: Load(n, 1.0)) == [(0, 3), (30, 5), (60, 8), (90, 10)]
     assert scaled_up(replace(POLICY, max_replicas=20, scale_up_factor=1.1), 10) == 11
 
 
 def test_scales_down_after_five_minutes_regardless_of_memory() -> None:
-    assert steps(10, lambda n: Load(n, 0.0, 79.0)) == [(300, 7), (330, 5), (360, 4), (390, 3), (420, 2)]
+    assert scaling_steps(10, lambda n: Load(n, 0.0, 79.0)) == [(300, 7), (330, 5), (360, 4), (390, 3), (420, 2)]
 
 
 def test_steady_load_converges_on_a_stable_instance_count() -> None:
-    assert steps(2, lambda n: Load(n, min(1.0, 3.5 / n))) == [(0, 3), (30, 5)]
+    assert scaling_steps(2, lambda n: Load(n, min(1.0, 3.5 / n))) == [(0, 3), (30, 5)]
 
 
 def test_unknown_instances_count_as_idle_upwards_and_busy_downwards() -> None:
-    assert steps(4, lambda _: Load(2, 1.0)) == []
-    assert steps(10, lambda _: Load(2, 0.0)) == []
+    assert scaling_steps(4, lambda _: Load(2, 1.0)) == []
+    assert scaling_steps(10, lambda _: Load(2, 0.0)) == []
 
 
 @pytest.mark.parametrize("metrics", [{"response_ms": 3000.0, "requests_per_s": 50.0}, {"memory_mib": 90.0}])
 def test_a_step_that_did_not_help_is_not_repeated(metrics: dict[str, float]) -> None:
-    assert [step for step in steps(2, lambda n: Load(n, 0.1, **metrics)) if step[1] > 2] == [(0, 3)]
+    assert [step for step in scaling_steps(2, lambda n: Load(n, 0.1, **metrics)) if step[1] > 2] == [(0, 3)]
 
 
 def test_a_step_that_served_more_requests_is_repeated() -> None:
-    assert [n for _, n in steps(2, lambda n: Load(n, 0.1, 0.0, 3000.0, 10.0 * n))] == [3, 5, 8, 10]
+    assert [n for _, n in scaling_steps(2, lambda n: Load(n, 0.1, 0.0, 3000.0, 10.0 * n))] == [3, 5, 8, 10]
 
 
 def test_dry_run_reports_each_decision_once() -> None:
-    assert steps(2, lambda n: Load(n, 1.0), policy=replace(POLICY, dry_run=True)) == [(0, 3)]
+    assert scaling_steps(2, lambda n: Load(n, 1.0), policy=replace(POLICY, dry_run=True)) == [(0, 3)]
     service = Service(1, 2, 0, 2, 10)
     (event,) = scaling_events("shop", service, Rollout(), Rollout(scaled=Scaled(2, 1, "cpu 1 of 0.8", would=3)))
     assert (event.fields["type"], event.fields["from"], event.fields["to"]) == ("deployment.would_scale", "2", "3")

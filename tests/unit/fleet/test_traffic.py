@@ -87,7 +87,7 @@ def test_a_trial_needs_a_route() -> None:
         validate_spec("shop", ServiceSpec(command="true", strategy=DeploymentStrategy(CANARY)))
 
 
-class FleetInTrial(SimulatedFleet):
+class FleetWithNewRelease(SimulatedFleet):
     """Four instances of release 1, and release 2 at the start of its watch."""
 
     def __init__(self, strategy: StrategyType) -> None:
@@ -119,7 +119,7 @@ class FleetInTrial(SimulatedFleet):
 def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadline(
     strategy: StrategyType, share: float, new: int
 ) -> None:
-    fleet = FleetInTrial(strategy)
+    fleet = FleetWithNewRelease(strategy)
     fleet.run(190)
     assert fleet.releases_running() == [1] * 4 + [2] * new
     assert fleet.rollout.traffic.describe_watch(1000 * fleet.now_s) == f"{100 * share:g} % for 10 s more"
@@ -129,7 +129,7 @@ def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadlin
 
 @pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
 def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType) -> None:
-    fleet = FleetInTrial(strategy)
+    fleet = FleetWithNewRelease(strategy)
     started = len(fleet.started)
     fleet.add_proxy(shop=TrialReport(2, "5 of 25"))
     assert fleet.run() is DeploymentStatus.FAILED
@@ -138,14 +138,14 @@ def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType)
 
 
 def test_promote_ends_the_watch() -> None:
-    fleet = FleetInTrial(CANARY)
+    fleet = FleetWithNewRelease(CANARY)
     fleet.add_proxy(shop=TrialReport(2))
     fleet.service = replace(fleet.service, promoted=2)
     assert (fleet.run(90), fleet.rollout.latest.reason) == (DeploymentStatus.SUCCESS, "")
 
 
 def test_watch_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
-    fleet = FleetInTrial(CANARY)
+    fleet = FleetWithNewRelease(CANARY)
     fleet.add_proxy()
     fleet.silent_since["lb"] = fleet.now_s
     fleet.run(60)
@@ -159,7 +159,7 @@ def test_watch_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
 
 @pytest.mark.parametrize("strategy", [CANARY, BLUE_GREEN])
 def test_third_release_replaces_the_canary(strategy: StrategyType) -> None:
-    fleet = FleetInTrial(strategy)
+    fleet = FleetWithNewRelease(strategy)
     fleet.deploy()
     fleet.run(1)
     assert (fleet.rollout.traffic.is_idle(2), fleet.rollout.traffic.is_idle(1)) == (True, False)

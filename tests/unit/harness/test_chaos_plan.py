@@ -161,17 +161,17 @@ def test_plan_command_includes_external_endpoints() -> None:
     assert "--endpoints" not in Plan().command()
 
 
-OVER_HTTP = tuple(name for name in WORKLOADS if name not in ("jobs", "deadline", "roles"))
+HTTP_WORKLOADS = tuple(name for name in WORKLOADS if name not in ("jobs", "deadline", "roles"))
 
 
 @pytest.mark.parametrize(
     ("options", "workloads", "protocols"),
     [
-        ({}, OVER_HTTP, ("http",)),
-        ({"workloads": "all"}, OVER_HTTP, ("http",)),
+        ({}, HTTP_WORKLOADS, ("http",)),
+        ({"workloads": "all"}, HTTP_WORKLOADS, ("http",)),
         ({"workloads": "all", "protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
         ({"protocols": "redis"}, ("register", "counter", "jobs", "deadline"), ("redis",)),
-        ({"protocols": "http,redis"}, (*OVER_HTTP, "jobs", "deadline"), ("http", "redis")),
+        ({"protocols": "http,redis"}, (*HTTP_WORKLOADS, "jobs", "deadline"), ("http", "redis")),
         ({"protocols": "redis", "workloads": "counter"}, ("counter",), ("redis",)),
         ({"mutant": "watch-ignored"}, ("register",), ("redis",)),
     ],
@@ -187,7 +187,7 @@ def test_default_workloads_depend_on_protocols(
 
 def test_all_workloads_means_those_supporting_the_scenarios_protocols() -> None:
     assert _plan("redis-door", {"workloads": "all"}).workloads == ("register", "counter", "jobs", "deadline")
-    assert _plan("split", {"workloads": "all"}).workloads == OVER_HTTP
+    assert _plan("split", {"workloads": "all"}).workloads == HTTP_WORKLOADS
 
 
 def test_scenarios_cover_single_and_mixed_protocols() -> None:
@@ -225,7 +225,7 @@ def test_every_round_of_a_suite_has_other_seeds_and_folders() -> None:
     assert {plan.seconds for _, plan in wanted} == {5.0}
 
 
-LISTED = {
+CHOICES_BY_OPTION = {
     ("run", "--workload"): tuple(WORKLOADS),
     ("run", "--nemesis"): tuple(FAULTS),
     ("run", "--scenario"): tuple(scenario_names()),
@@ -234,14 +234,14 @@ LISTED = {
 }
 
 
-@pytest.mark.parametrize(("command", "option"), LISTED)
+@pytest.mark.parametrize(("command", "option"), CHOICES_BY_OPTION)
 def test_help_lists_choices_and_fits_the_terminal(
     command: str, option: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     assert main.run(["chaos", command, option, "help"]) == 0
     piped = capsys.readouterr().out.splitlines()
-    assert tuple(line.split()[0] for line in piped[1:]) == LISTED[command, option]
+    assert tuple(line.split()[0] for line in piped[1:]) == CHOICES_BY_OPTION[command, option]
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert main.run(["chaos", command, option, "help"]) == 0
     shown = capsys.readouterr().out.splitlines()
@@ -249,7 +249,7 @@ def test_help_lists_choices_and_fits_the_terminal(
     # The same words, with each description wrapped within its own column.
     assert " ".join(shown).split() == " ".join(piped).split()
     behind = piped[0].index(piped[0].split()[1])
-    assert tuple(line[:behind].strip() for line in shown[1:] if line[0] != " ") == LISTED[command, option]
+    assert tuple(line[:behind].strip() for line in shown[1:] if line[0] != " ") == CHOICES_BY_OPTION[command, option]
 
 
 def test_non_empty_output_folder_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -8,8 +8,8 @@ from kvjepsen.records import FINAL, GONE, Fault, Operation
 from tests.support.harness.histories import history, op
 
 # Times are in milliseconds: the key is attached at 0 with a TTL of 30 ms, and kept alive at 20.
-ATTACHED = op("attach", 30_000_000, (0, 1))
-KEPT_ALIVE = op("keep", 50_000_000, (20, 22))
+ATTACH_OP = op("attach", 30_000_000, (0, 1))
+KEEP_ALIVE_OP = op("keep", 50_000_000, (20, 22))
 
 
 def read(shown: int | None, began: int, ended: int, level: str = "quorum") -> Operation:
@@ -22,30 +22,30 @@ def finding_kinds(*operations: Operation) -> set[str]:
 
 def test_key_that_lives_then_expires_is_valid() -> None:
     gone = op("read", None, (90, 91), client=FINAL, level="quorum")
-    result = leases.check(history(ATTACHED, read(1, 2, 3), KEPT_ALIVE, read(1, 40, 41), gone))
+    result = leases.check(history(ATTACH_OP, read(1, 2, 3), KEEP_ALIVE_OP, read(1, 40, 41), gone))
     assert (result.verdict, result.keys, result.keepalives) == (Verdict.VALID, 1, 1)
     assert (result.judged, result.expired) == (3, 1)  # the keepalive itself is judged, too
 
 
 @pytest.mark.parametrize(("began", "ended"), [(2, 3), (28, 29), (23, 49)])
 def test_expiry_before_the_deadline_is_found(began: int, ended: int) -> None:
-    kept = () if began == 2 else (KEPT_ALIVE,)
-    assert finding_kinds(ATTACHED, *kept, read(None, began, ended)) == {"too early"}
+    kept = () if began == 2 else (KEEP_ALIVE_OP,)
+    assert finding_kinds(ATTACH_OP, *kept, read(None, began, ended)) == {"too early"}
 
 
 def test_keepalive_rejected_before_the_deadline_is_found() -> None:
-    assert finding_kinds(ATTACHED, op("keep", 50_000_000, (20, 22), fail=GONE)) == {"too early"}
-    assert finding_kinds(ATTACHED, op("keep", 70_000_000, (31, 32), fail=GONE)) == set()
+    assert finding_kinds(ATTACH_OP, op("keep", 50_000_000, (20, 22), fail=GONE)) == {"too early"}
+    assert finding_kinds(ATTACH_OP, op("keep", 70_000_000, (31, 32), fail=GONE)) == set()
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        (ATTACHED, read(None, 29, 30)),  # the TTL had run out when the response arrived
-        (ATTACHED, KEPT_ALIVE, read(None, 21, 31)),  # it began before the keepalive was answered
-        (ATTACHED, op("keep", 50_000_000, (20, None)), read(None, 32, 33)),  # the keepalive's outcome is unknown
-        (ATTACHED, op("keep", 50_000_000, (20, 22), fail="no_leader"), read(None, 32, 33)),
-        (ATTACHED, read(None, 2, 3, "one")),  # another node may be behind
+        (ATTACH_OP, read(None, 29, 30)),  # the TTL had run out when the response arrived
+        (ATTACH_OP, KEEP_ALIVE_OP, read(None, 21, 31)),  # it began before the keepalive was answered
+        (ATTACH_OP, op("keep", 50_000_000, (20, None)), read(None, 32, 33)),  # the keepalive's outcome is unknown
+        (ATTACH_OP, op("keep", 50_000_000, (20, 22), fail="no_leader"), read(None, 32, 33)),
+        (ATTACH_OP, read(None, 2, 3, "one")),  # another node may be behind
         (op("attach", 30_000_000, (0, None)), read(None, 2, 3)),
     ],
 )
@@ -56,11 +56,11 @@ def test_permitted_histories_have_no_findings(operations: tuple[Operation, ...])
 @pytest.mark.parametrize("level", ["quorum", "one"])
 def test_key_that_never_expires_is_found(level: str) -> None:
     stays = op("read", 1, (90, 91), client=FINAL, level=level)
-    assert finding_kinds(ATTACHED, stays) == {"stayed"}
+    assert finding_kinds(ATTACH_OP, stays) == {"stayed"}
 
 
 def test_history_without_reads_is_unknown() -> None:
-    assert leases.check(history(ATTACHED)).verdict is Verdict.UNKNOWN
+    assert leases.check(history(ATTACH_OP)).verdict is Verdict.UNKNOWN
 
 
 def background_writes(until_ms: int, outage: range = range(0)) -> list[Operation]:
@@ -71,17 +71,17 @@ def background_writes(until_ms: int, outage: range = range(0)) -> list[Operation
 
 @pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(500, 2_000), set())])
 def test_key_with_a_deadline_is_late_only_while_writes_are_served(outage: range, found: set[str]) -> None:
-    result = leases.check_deadlines(history(ATTACHED, *background_writes(3_000, outage), read(1, 3_010, 3_011)))
+    result = leases.check_deadlines(history(ATTACH_OP, *background_writes(3_000, outage), read(1, 3_010, 3_011)))
     assert {finding.kind for finding in result.findings} == found
 
 
 @pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(8_000, 9_000), set())])
 def test_lease_is_late_only_without_a_gap_in_service(outage: range, found: set[str]) -> None:
-    assert finding_kinds(ATTACHED, KEPT_ALIVE, *background_writes(12_000, outage), read(1, 11_910, 11_911)) == found
+    assert finding_kinds(ATTACH_OP, KEEP_ALIVE_OP, *background_writes(12_000, outage), read(1, 11_910, 11_911)) == found
 
 
 @pytest.mark.parametrize(("fault", "found"), [("clock-set", {"too late"}), ("transfer", set()), ("reboot", set())])
 def test_wall_clock_fault_does_not_excuse_a_late_lease(fault: str, found: set[str]) -> None:
-    recorded = history(ATTACHED, KEPT_ALIVE, *background_writes(12_000), read(1, 11_910, 11_911))
+    recorded = history(ATTACH_OP, KEEP_ALIVE_OP, *background_writes(12_000), read(1, 11_910, 11_911))
     recorded.faults.append(Fault(10_000, 10 * 10**9, fault, "n1", None))
     assert {finding.kind for finding in leases.check(recorded).findings} == found

@@ -11,12 +11,12 @@ from tests.support.harness.histories import history, op
 
 Events = list[list[Any]]
 
-FIRST = op("change", {"n": 1, "put": ["a"], "delete": []}, (0, 1), revision=5)
-SECOND = op("change", {"n": 2, "put": ["a", "b"], "delete": ["c", "d"]}, (2, 3), revision=6)
-ALL: Events = [[5, "a", 1], [6, "a", 2], [6, "b", 2], [6, "c", None]]
+FIRST_CHANGE = op("change", {"n": 1, "put": ["a"], "delete": []}, (0, 1), revision=5)
+SECOND_CHANGE = op("change", {"n": 2, "put": ["a", "b"], "delete": ["c", "d"]}, (2, 3), revision=6)
+ALL_EVENTS: Events = [[5, "a", 1], [6, "a", 2], [6, "b", 2], [6, "c", None]]
 
 
-def received(events: Events, moment: int = 50, client: str = "w", f: str = "watched") -> Operation:
+def watch_op(events: Events, moment: int = 50, client: str = "w", f: str = "watched") -> Operation:
     return op(f, events, (moment, moment + 1), client=client)
 
 
@@ -25,56 +25,75 @@ def finding_kinds(*operations: Operation) -> set[str]:
 
 
 def test_every_change_once_and_in_order() -> None:
-    result = watches.check(history(FIRST, SECOND, received(ALL[:1]), received(ALL[1:], 60), received(ALL, 70, "v")))
+    result = watches.check(
+        history(
+            FIRST_CHANGE,
+            SECOND_CHANGE,
+            watch_op(ALL_EVENTS[:1]),
+            watch_op(ALL_EVENTS[1:], 60),
+            watch_op(ALL_EVENTS, 70, "v"),
+        )
+    )
     assert (result.verdict, result.changes, result.watchers, result.events) == (Verdict.VALID, 2, 2, 8)
 
 
 @pytest.mark.parametrize(
     ("events", "kind"),
     [
-        (ALL[1:], "not told"),
-        (ALL[:1], "not told"),
-        ([*ALL[1:], ALL[0]], "order"),
-        ([*ALL, ALL[-1]], "order"),
-        ([ALL[0], ALL[2], ALL[1], ALL[3]], "order"),
-        ([*ALL, [7, "a", 2]], "twice"),
-        ([*ALL, [7, "a", 9]], "wrong"),
-        (ALL[:2], "wrong"),
-        ([*ALL, [6, "e", None]], "wrong"),
-        ([ALL[0], [6, "a", 2], [6, "b", 1]], "mixed"),
+        (ALL_EVENTS[1:], "not told"),
+        (ALL_EVENTS[:1], "not told"),
+        ([*ALL_EVENTS[1:], ALL_EVENTS[0]], "order"),
+        ([*ALL_EVENTS, ALL_EVENTS[-1]], "order"),
+        ([ALL_EVENTS[0], ALL_EVENTS[2], ALL_EVENTS[1], ALL_EVENTS[3]], "order"),
+        ([*ALL_EVENTS, [7, "a", 2]], "twice"),
+        ([*ALL_EVENTS, [7, "a", 9]], "wrong"),
+        (ALL_EVENTS[:2], "wrong"),
+        ([*ALL_EVENTS, [6, "e", None]], "wrong"),
+        ([ALL_EVENTS[0], [6, "a", 2], [6, "b", 1]], "mixed"),
     ],
 )
 def test_missing_reordered_or_wrong_events_are_found(events: Events, kind: str) -> None:
-    assert kind in finding_kinds(FIRST, SECOND, received(events))
+    assert kind in finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(events))
 
 
 def test_event_for_a_refused_change_is_found() -> None:
     refused = op("change", {"n": 3, "put": ["a"], "delete": []}, (4, 5), fail="no_quorum")
-    assert finding_kinds(FIRST, SECOND, refused, received([*ALL, [7, "a", 3]])) == {"wrong"}
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, refused, watch_op([*ALL_EVENTS, [7, "a", 3]])) == {"wrong"}
 
 
 def test_change_of_unknown_outcome_is_delivered_whole_or_never() -> None:
     unknown = op("change", {"n": 3, "put": ["a", "b"], "delete": []}, (4, None))
-    assert finding_kinds(FIRST, SECOND, unknown, received(ALL)) == set()
-    assert finding_kinds(FIRST, SECOND, unknown, received([*ALL, [7, "a", 3], [7, "b", 3]])) == set()
-    assert finding_kinds(FIRST, SECOND, unknown, received([*ALL, [7, "a", 3]])) == {"wrong"}
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op(ALL_EVENTS)) == set()
+    assert (
+        finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op([*ALL_EVENTS, [7, "a", 3], [7, "b", 3]])) == set()
+    )
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op([*ALL_EVENTS, [7, "a", 3]])) == {"wrong"}
 
 
 def test_watchers_that_disagree_are_found() -> None:
-    assert finding_kinds(FIRST, SECOND, received(ALL), received(ALL[:3], 60, "v")) == {"differ"}
+    assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), watch_op(ALL_EVENTS[:3], 60, "v")) == {
+        "differ"
+    }
     unknown = op("change", {"n": 3, "put": ["a"], "delete": []}, (4, None))
-    assert finding_kinds(FIRST, SECOND, unknown, received(ALL), received([*ALL, [7, "a", 3]], 60, "v")) == {"differ"}
+    assert finding_kinds(
+        FIRST_CHANGE, SECOND_CHANGE, unknown, watch_op(ALL_EVENTS), watch_op([*ALL_EVENTS, [7, "a", 3]], 60, "v")
+    ) == {"differ"}
 
 
 def test_reported_compaction_excuses_only_its_own_gap() -> None:
-    assert finding_kinds(FIRST, SECOND, received([1, 5], 48, f="compacted"), received(ALL[1:])) == set()
-    assert finding_kinds(FIRST, SECOND, received([1, 4], 48, f="compacted"), received(ALL[1:])) == {"not told"}
+    assert (
+        finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op([1, 5], 48, f="compacted"), watch_op(ALL_EVENTS[1:]))
+        == set()
+    )
+    assert finding_kinds(
+        FIRST_CHANGE, SECOND_CHANGE, watch_op([1, 4], 48, f="compacted"), watch_op(ALL_EVENTS[1:])
+    ) == {"not told"}
 
 
 def test_failed_watcher_is_reported() -> None:
-    assert finding_kinds(FIRST, SECOND, received(ALL), op("watched", None, (60, 61), client="w", fail="no_leader")) == {
-        "ended"
-    }
+    assert finding_kinds(
+        FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), op("watched", None, (60, 61), client="w", fail="no_leader")
+    ) == {"ended"}
 
 
 def test_final_read_must_match_last_event() -> None:
@@ -82,10 +101,10 @@ def test_final_read_must_match_last_event() -> None:
         return op("read", n, (90, 91), key=key, client=FINAL, level="quorum")
 
     for key, n in (("a", 2), ("c", None), ("never", None)):
-        assert finding_kinds(FIRST, SECOND, received(ALL), final(key, n)) == set()
+        assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), final(key, n)) == set()
     for key, n in (("a", 1), ("a", None), ("c", 4), ("never", 3)):
-        assert finding_kinds(FIRST, SECOND, received(ALL), final(key, n)) == {"end"}
+        assert finding_kinds(FIRST_CHANGE, SECOND_CHANGE, watch_op(ALL_EVENTS), final(key, n)) == {"end"}
 
 
 def test_history_without_watchers_is_unknown() -> None:
-    assert watches.check(history(FIRST, SECOND)).verdict is Verdict.UNKNOWN
+    assert watches.check(history(FIRST_CHANGE, SECOND_CHANGE)).verdict is Verdict.UNKNOWN

@@ -11,7 +11,7 @@ from tests.support.commands import kv
 
 CORPUS = Path(__file__).parents[3] / "jepsen-like" / "corpus"
 VERDICTS = dict(line.split("\t") for line in (CORPUS / "verdicts.tsv").read_text(encoding="utf-8").splitlines())
-WORDS = {"valid": "linearizable", "invalid": "not-linearizable"}
+VERDICT_WORDS = {"valid": "linearizable", "invalid": "not-linearizable"}
 
 
 def load(name: str) -> tuple[History, str]:
@@ -29,7 +29,7 @@ def test_every_file_has_a_verdict() -> None:
 @pytest.mark.parametrize("name", VERDICTS)
 def test_verdict_matches_published_one(name: str) -> None:
     history, model = load(name)
-    assert WORDS[check(history, model).verdict] == VERDICTS[name]
+    assert VERDICT_WORDS[check(history, model).verdict] == VERDICTS[name]
 
 
 @pytest.mark.parametrize("name", [name for name in VERDICTS if name.startswith("jepsen-etcd")])
@@ -38,7 +38,7 @@ def test_verdict_does_not_depend_on_failed_cas_observations(name: str) -> None:
     history, model = load(name)
     for op in history.operations:
         op.error = None
-    assert WORDS[check(history, model).verdict] == VERDICTS[name]
+    assert VERDICT_WORDS[check(history, model).verdict] == VERDICTS[name]
 
 
 @pytest.mark.parametrize("name", VERDICTS)
@@ -56,7 +56,7 @@ def test_witness_alone_is_not_linearizable(name: str) -> None:
         elif op.i not in found.ops:
             op.error = None
     result = check(alone, model)
-    assert WORDS[result.verdict] == "not-linearizable"
+    assert VERDICT_WORDS[result.verdict] == "not-linearizable"
     assert result.witness is not None
     assert len(result.witness.ops) <= len(found.ops)
 

@@ -15,7 +15,7 @@ from kvjepsen.nemesis.driver import Nemesis
 from kvjepsen.nemesis.fault import EffectScope, Injection
 
 
-class _Delayed:
+class _DelayFault:
     """A fault that delays traffic while it is active."""
 
     name, title, effect_scope, duration_s = "delay", "it takes longer", EffectScope.LINKS, (0.2, 0.2)
@@ -31,7 +31,7 @@ class _Delayed:
 
 
 async def test_fault_starting_after_the_end_lasts_until_observable(monkeypatch: pytest.MonkeyPatch) -> None:
-    fault = _Delayed()
+    fault = _DelayFault()
     monkeypatch.setattr(driver, "FAULTS", {"delay": fault})
 
     async def _cluster_state(self: Nemesis) -> driver._ClusterState:

@@ -35,7 +35,7 @@ def correct_observation(trial: Trial) -> Observation:
     return Observation(trial, "n1", outcomes)
 
 
-def evaluated(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
+def evaluate_with_defaults(observations: list[Observation], ps: list[float], **more: Any) -> Evaluation:
     return evaluate(observations, ps, **{"unreached": [], "problems": [], **more})
 
 
@@ -237,7 +237,9 @@ class TestRunning:
 
 class TestVerdict:
     def test_correct_store_confirms_exact_and_refutes_documented_formula(self) -> None:
-        found = evaluated([correct_observation(trial) for n in (3, 4) for trial in exhaustive_trials(n)], [0.1, 0.5])
+        found = evaluate_with_defaults(
+            [correct_observation(trial) for n in (3, 4) for trial in exhaustive_trials(n)], [0.1, 0.5]
+        )
         assert found.verdict == "confirmed"
         assert {cell["verdict"] for cell in found.cells} == {"confirmed"}
         assert summary_lines(found, 1, [], 1.0)[-1].endswith("(no majority has failed) is refuted for n=4")
@@ -251,7 +253,7 @@ class TestVerdict:
     def test_one_mismatch_refutes(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         observations[2].outcomes["quorum"] = "unknown"
-        found = evaluated(observations, [0.1])
+        found = evaluate_with_defaults(observations, [0.1])
         assert found.verdict == "refuted"
         assert [cell["mismatches"] for cell in found.cells] == [0, 1, 0]
         assert found.notes[0].startswith("MISMATCH n3/n1/leader-in: quorum must be served when 1 of 3 fail")
@@ -259,16 +261,20 @@ class TestVerdict:
     def test_a_lost_write_refutes(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         observations[0].wrong.append("quorum: gone")
-        assert evaluated(observations, [0.1]).verdict == "refuted"
+        assert evaluate_with_defaults(observations, [0.1]).verdict == "refuted"
 
     def test_problem_refutes_and_unreached_trials_give_incomplete(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
-        assert evaluated(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
-        assert evaluated(observations[:-1], [0.1], unreached=[observations[-1].trial]).verdict == "incomplete"
-        assert evaluated([], [0.1]).verdict == "incomplete"
+        assert evaluate_with_defaults(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
+        assert (
+            evaluate_with_defaults(observations[:-1], [0.1], unreached=[observations[-1].trial]).verdict == "incomplete"
+        )
+        assert evaluate_with_defaults([], [0.1]).verdict == "incomplete"
 
     def test_drawn_trials_reject_the_documented_formula_for_even_n(self) -> None:
-        found = evaluated([correct_observation(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5])
+        found = evaluate_with_defaults(
+            [correct_observation(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5]
+        )
         quorum = next(cell for cell in found.cells if cell["level"] == "quorum")
         assert found.verdict == "confirmed"
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
@@ -279,7 +285,7 @@ class TestVerdict:
         observations = [
             correct_observation(trial._replace(p=0.1)) for trial in plan_trials([3], [0.5], 200, 1, every=False)
         ]
-        assert evaluated(observations, [0.1]).verdict == "refuted"
+        assert evaluate_with_defaults(observations, [0.1]).verdict == "refuted"
 
     def test_strata_are_weighted_by_probability(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(4)]
@@ -292,7 +298,7 @@ class TestVerdict:
 class TestReport:
     def test_the_document_has_the_shape_of_odds_json(self) -> None:
         trials = [*exhaustive_trials(4), *plan_trials([4], [0.3], 5, 1, every=False)]
-        found = evaluated([correct_observation(trial) for trial in trials], [0.3])
+        found = evaluate_with_defaults([correct_observation(trial) for trial in trials], [0.3])
         shown = build_document(
             found, command="kv chaos odds", seed=1, fault="kill", simulated=False, trials=14, unreached=[], seconds=1.0,
             failover_s=None,
@@ -305,7 +311,7 @@ class TestReport:
         assert all(len(line) == len(table_rows(found.cells)[0]) for line in table_rows(found.cells))
 
     def test_page_is_complete_and_self_contained(self) -> None:
-        found = evaluated([correct_observation(trial) for trial in exhaustive_trials(4)], [0.3])
+        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(4)], [0.3])
         shown = build_document(
             found, command="kv chaos odds --out '<x>'", seed=1, fault="kill", simulated=False, trials=14, unreached=[],
             seconds=1.0, failover_s=None,
@@ -320,7 +326,7 @@ class TestReport:
 
     def test_the_picture_has_a_panel_for_each_number_of_nodes(self) -> None:
         trials = [trial for n in (3, 4) for trial in plan_trials([n], [0.1, 0.3], 5, 1, every=False)]
-        found = evaluated([correct_observation(trial) for trial in trials], [])
+        found = evaluate_with_defaults([correct_observation(trial) for trial in trials], [])
         drawing = render_svg({"cells": found.cells})
         root = ElementTree.fromstring(drawing)
         titles = [each.text for each in root.iter("{http://www.w3.org/2000/svg}text") if each.get("class") == "title"]
@@ -330,14 +336,14 @@ class TestReport:
 
     def test_summary_names_unreached_trials(self) -> None:
         trials = exhaustive_trials(4)
-        found = evaluated([correct_observation(trials[0])], [0.3], unreached=trials[1:])
+        found = evaluate_with_defaults([correct_observation(trials[0])], [0.3], unreached=trials[1:])
         lines = summary_lines(found, 1, trials[1:], 2.0)
         assert lines[-1] == "1 trials, 2 s: incomplete, so neither formula is confirmed"
         assert trials[1].id in lines[-2]
         assert "and 9 more" in lines[-2]
 
     def test_failover_times_are_reported_separately(self) -> None:
-        found = evaluated([correct_observation(trial) for trial in exhaustive_trials(3)], [0.3])
+        found = evaluate_with_defaults([correct_observation(trial) for trial in exhaustive_trials(3)], [0.3])
         gaps = clusters.summarize_failover([0.5, 0.4, 0.9])
         assert gaps == {"rounds": 3, "median": 0.5, "p99": 0.9, "worst": 0.9}
         assert clusters.summarize_failover([]) is None

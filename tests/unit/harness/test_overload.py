@@ -15,7 +15,7 @@ from kvstore.etcd.methods import METHODS
 from kvstore.http.routes import ROUTES
 from kvstore.redis.commands import COMMANDS
 
-COVERED = {name for operation in OPERATIONS.values() for name in operation.covers}
+COVERED_CALLS = {name for operation in OPERATIONS.values() for name in operation.covers}
 
 # Redis commands without a row. A new command belongs here only if it takes no count, range, pattern or list of
 # elements, or if a covered command runs the same code on as much data.
@@ -27,7 +27,7 @@ LIGHT_COMMANDS = """
     READONLY READWRITE KV.LEVEL KV.RECEIPT WAIT PING ECHO HELLO AUTH SELECT QUIT RESET CLIENT TIME COMMAND CONFIG INFO
     SENTINEL ROLE
 """
-SAME_CODE = {"FLUSHALL": "FLUSHDB", "BRPOP": "BLPOP", "BZPOPMIN": "BZMPOP", "BZPOPMAX": "BZMPOP"}
+EQUIVALENT_COMMANDS = {"FLUSHALL": "FLUSHDB", "BRPOP": "BLPOP", "BZPOPMIN": "BZMPOP", "BZPOPMAX": "BZMPOP"}
 
 # Their ranges and lists are stored, not read.
 LIGHT_ROUTES = {"POST /v1/auth/roles/{name}/grant", "POST /v1/auth/roles/{name}/revoke"}
@@ -48,7 +48,7 @@ def test_every_route_with_a_count_range_or_list_has_a_row():
         or any(map(takes_a_list, (route.operation.body or {}).values()))
     }
     assert {"GET /v1/kv", "POST /v1/batch"} <= heavy
-    assert heavy - COVERED - LIGHT_ROUTES == set()
+    assert heavy - COVERED_CALLS - LIGHT_ROUTES == set()
 
 
 def test_every_etcd_method_with_a_count_or_range_has_a_row():
@@ -64,12 +64,14 @@ def test_every_etcd_method_with_a_count_or_range_has_a_row():
         if {"limit", "range_end"} & {*fields(method.request.DESCRIPTOR, set())}
     }
     assert {"Range", "Txn", "Watch"} <= heavy
-    assert heavy - COVERED - LIGHT_METHODS == set()
+    assert heavy - COVERED_CALLS - LIGHT_METHODS == set()
 
 
 def test_every_redis_command_has_a_row_or_is_known_to_be_light():
     light = set(LIGHT_COMMANDS.split())
-    assert {SAME_CODE.get(command.name, command.name) for command in COMMANDS} - COVERED - light == set()
+    assert {
+        EQUIVALENT_COMMANDS.get(command.name, command.name) for command in COMMANDS
+    } - COVERED_CALLS - light == set()
     for command in COMMANDS:
         function = command.pure or command.served or command.local
         if command.name in light and command.keys[0] and inspect.isfunction(function):
@@ -79,7 +81,9 @@ def test_every_redis_command_has_a_row_or_is_known_to_be_light():
 
 def test_rows_cover_only_what_exists():
     routes = {f"{route.method} {route.path}" for route in ROUTES}
-    assert routes | {command.name for command in COMMANDS} | {method.short for method in METHODS.values()} >= COVERED
+    assert (
+        routes | {command.name for command in COMMANDS} | {method.short for method in METHODS.values()} >= COVERED_CALLS
+    )
 
 
 def check_events(*events):

@@ -41,7 +41,7 @@ class Clock:
         return self.now
 
 
-def recorded(fill: Any) -> bytes:
+def recorded_bytes(fill: Any) -> bytes:
     sink = io.BytesIO()
     fill(Recorder(sink, Clock()))
     return sink.getvalue()
@@ -55,7 +55,7 @@ def read(tmp_path: Path, data: bytes, form: str = "jsonl", name: str = "h") -> H
 
 class TestRecorder:
     def test_line_has_the_documented_fields_in_order(self) -> None:
-        data = recorded(lambda recorder: recorder.ok(recorder.invoke(1, "write", key="x", value=5), revision=7))
+        data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "write", key="x", value=5), revision=7))
         for line in data.splitlines():
             assert list(msgspec.json.decode(line)) == FIELDS
 
@@ -68,7 +68,7 @@ class TestRecorder:
             recorder.observe("n1", {"term": 3, "role": "leader"})
             recorder.ok(get, value=5, revision=8, version=2, node="n3")
 
-        found = read(tmp_path, recorded(fill))
+        found = read(tmp_path, recorded_bytes(fill))
         write, get = found.operations
         assert (write.i, write.t_ns, write.process, write.f, write.key, write.value) == (
             0,
@@ -88,7 +88,7 @@ class TestRecorder:
 
     def test_a_key_that_is_not_text_survives(self, tmp_path: Path) -> None:
         key = b"\xff\x00a".decode("utf-8", "surrogateescape")
-        data = recorded(lambda recorder: recorder.ok(recorder.invoke(1, "write", key=key, value=1)))
+        data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "write", key=key, value=1)))
         assert b'"key_base64":"/wBh"' in data
         assert b'"key":' not in data
         assert read(tmp_path, data).operations[0].key == key
@@ -108,7 +108,7 @@ class TestRecorder:
         )
     )
     def test_any_json_is_a_value(self, value: Any) -> None:
-        data = recorded(lambda recorder: recorder.ok(recorder.invoke(1, "add", value=value), value=value))
+        data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "add", value=value), value=value))
         pairing = Pairing()
         for raw in data.splitlines():
             pairing.add(msgspec.json.decode(raw, type=Line))
@@ -117,7 +117,7 @@ class TestRecorder:
 
 class TestPairing:
     def test_operation_without_completion_stays_open(self, tmp_path: Path) -> None:
-        found = read(tmp_path, recorded(lambda recorder: recorder.invoke(1, "write", value=1)))
+        found = read(tmp_path, recorded_bytes(lambda recorder: recorder.invoke(1, "write", value=1)))
         assert (found.operations[0].outcome, found.operations[0].ended) == ("info", NEVER)
 
     def test_info_stays_open_and_its_process_may_continue(self, tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ class TestPairing:
             recorder.info(recorder.invoke(1, "write", value=1), "timeout")
             recorder.ok(recorder.invoke(1, "write", value=2))
 
-        first, second = read(tmp_path, recorded(fill)).operations
+        first, second = read(tmp_path, recorded_bytes(fill)).operations
         assert (first.outcome, first.error, first.ended, first.answered) == ("info", "timeout", NEVER, 1)
         assert (second.outcome, second.ended) == ("ok", 3)
 
@@ -136,7 +136,7 @@ class TestPairing:
             getattr(recorder, accepted)(write)
             recorder.ok(write, revision=9)
 
-        (write,) = read(tmp_path, recorded(fill)).operations
+        (write,) = read(tmp_path, recorded_bytes(fill)).operations
         assert (write.outcome, write.answered, write.ended, write.revision) == ("ok", 1, 2, 9)
 
     def test_a_write_at_one_that_was_superseded_failed(self, tmp_path: Path) -> None:
@@ -145,12 +145,12 @@ class TestPairing:
             recorder.ok(write)
             recorder.fail(write, "superseded")
 
-        (write,) = read(tmp_path, recorded(fill)).operations
+        (write,) = read(tmp_path, recorded_bytes(fill)).operations
         assert (write.outcome, write.error) == ("fail", "superseded")
         assert not write.took_effect
 
     def test_a_write_at_one_without_its_receipt_is_of_unknown_outcome(self, tmp_path: Path) -> None:
-        data = recorded(lambda recorder: recorder.ok(recorder.invoke(1, "write", value=1, level="one")))
+        data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "write", value=1, level="one")))
         assert (read(tmp_path, data).operations[0].outcome) == "info"
 
     def test_final_reads_are_the_final_clients_successful_reads(self, tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ class TestPairing:
             recorder.ok(recorder.invoke(2, "read", client="final", node="n1"), value=2)
             recorder.fail(recorder.invoke(2, "read", client="final", node="n1"), "timeout")
 
-        assert [op.shown for op in read(tmp_path, recorded(fill)).final_reads()] == [2]
+        assert [op.shown for op in read(tmp_path, recorded_bytes(fill)).final_reads()] == [2]
 
 
 def line(**fields: Any) -> bytes:

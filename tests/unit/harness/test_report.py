@@ -19,8 +19,8 @@ from kvjepsen.report.timeline import CompressedTimeAxis, _states, select_window
 from tests.support.commands import kv
 from tests.support.harness.chaos_runs import FAULTS, START_NS, write_run
 
-VOID = {"meta", "br"}
-HOSTILE = '</script></style></svg><img src="https://evil.example/x" onerror=alert(1)>"\'&\x00\x1b[31m\u202e'
+VOID_ELEMENTS = {"meta", "br"}
+HOSTILE_TEXT = '</script></style></svg><img src="https://evil.example/x" onerror=alert(1)>"\'&\x00\x1b[31m\u202e'
 
 
 class Page(HTMLParser):
@@ -39,7 +39,7 @@ class Page(HTMLParser):
     def handle_starttag(self, name: str, attributes: list[tuple[str, str | None]]) -> None:
         self.elements.append(name)
         self.attributes += [(name, key, value) for key, value in attributes]
-        if name not in VOID:
+        if name not in VOID_ELEMENTS:
             self.open.append(name)
 
     def handle_endtag(self, name: str) -> None:
@@ -143,7 +143,7 @@ def test_page_loads_no_external_resources(tmp_path: Path, kind: str) -> None:
     assert "prefers-color-scheme: dark" in text
 
 
-def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE) -> Path:
+def hostile_run(directory: Path, many: int = 1, payload: str = HOSTILE_TEXT) -> Path:
     """Write a run in which every string of results and history is `payload`, with `many` of each item."""
     directory.mkdir(exist_ok=True)
     bytes_key = b"\xff".decode("utf-8", "surrogateescape") + payload
@@ -210,7 +210,9 @@ def test_recorded_text_is_escaped(tmp_path: Path) -> None:
     assert "\\xff" in page.text
 
 
-@pytest.mark.parametrize("payload", ["&" * 450, "\u202e" * 450, HOSTILE * 5], ids=["escaped", "unprintable", "mixed"])
+@pytest.mark.parametrize(
+    "payload", ["&" * 450, "\u202e" * 450, HOSTILE_TEXT * 5], ids=["escaped", "unprintable", "mixed"]
+)
 def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str) -> None:
     directory = hostile_run(tmp_path, 12, payload)
     results = json.loads((directory / "results.json").read_text(encoding="utf-8"))

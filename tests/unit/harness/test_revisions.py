@@ -9,7 +9,7 @@ from tests.support.harness.histories import history, op
 
 VALID, INVALID, UNKNOWN = Verdict.VALID, Verdict.INVALID, Verdict.UNKNOWN
 
-FIRST = op("write", 1, (0, 1), revision=5, version=1)
+FIRST_WRITE = op("write", 1, (0, 1), revision=5, version=1)
 
 
 def check_operations(*operations: Operation) -> tuple[Verdict, str, tuple[int, ...]]:
@@ -20,7 +20,7 @@ def check_operations(*operations: Operation) -> tuple[Verdict, str, tuple[int, .
 
 def test_consistent_revisions_are_valid() -> None:
     assert check_operations(
-        FIRST,
+        FIRST_WRITE,
         op("read", 1, (2, 3), revision=5, version=1),
         op("cas", [1, 2], (4, 5), revision=7, version=2),
         op("cas", [1, 3], (6, 7), fail="precondition_failed"),
@@ -65,7 +65,7 @@ def test_consistent_revisions_are_valid() -> None:
 def test_each_violation_is_reported_with_its_operations(
     others: list[Operation], problem: str, ops: tuple[int, ...]
 ) -> None:
-    verdict, message, shown = check_operations(FIRST, *others)
+    verdict, message, shown = check_operations(FIRST_WRITE, *others)
     assert verdict is INVALID
     assert problem in message
     assert shown == ops
@@ -78,30 +78,32 @@ def test_revision_order_against_real_time_is_invalid() -> None:
 
 def test_a_write_of_unknown_outcome_accounts_for_a_revision_once() -> None:
     lost, seen = op("write", 9, (2, None)), op("read", 9, (3, 4), revision=6)
-    assert check_operations(FIRST, lost, seen)[0] is VALID
+    assert check_operations(FIRST_WRITE, lost, seen)[0] is VALID
     assert (
-        check_operations(FIRST, lost, seen, op("write", 2, (5, 6), revision=7), op("read", 9, (7, 8), revision=8))[0]
+        check_operations(
+            FIRST_WRITE, lost, seen, op("write", 2, (5, 6), revision=7), op("read", 9, (7, 8), revision=8)
+        )[0]
         is INVALID
     )
-    assert check_operations(FIRST, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None)))[0] is INVALID
+    assert check_operations(FIRST_WRITE, op("read", 9, (2, 3), revision=6), op("write", 9, (4, None)))[0] is INVALID
 
 
 def test_unobserved_write_may_explain_a_version_jump() -> None:
     jump = op("write", 2, (4, 5), revision=7, version=3)
-    assert check_operations(FIRST, jump)[0] is INVALID
-    assert check_operations(FIRST, op("write", 9, (2, None)), jump)[0] is VALID
-    assert check_operations(FIRST, op("write", 9, (6, None)), jump)[0] is UNKNOWN
+    assert check_operations(FIRST_WRITE, jump)[0] is INVALID
+    assert check_operations(FIRST_WRITE, op("write", 9, (2, None)), jump)[0] is VALID
+    assert check_operations(FIRST_WRITE, op("write", 9, (6, None)), jump)[0] is UNKNOWN
     assert (
-        check_operations(FIRST, op("delete", None, (2, None)), op("write", 2, (4, 5), revision=7, version=1))[0]
+        check_operations(FIRST_WRITE, op("delete", None, (2, None)), op("write", 2, (4, 5), revision=7, version=1))[0]
         is VALID
     )
 
 
 def test_possible_unobserved_write_defers_to_the_search() -> None:
     lost = op("write", 9, (2, None))
-    assert check_operations(FIRST, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
-    assert check_operations(FIRST, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN
-    assert check_operations(FIRST, op("read", None, (4, 5)), op("delete", None, (6, None)))[0] is INVALID
+    assert check_operations(FIRST_WRITE, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
+    assert check_operations(FIRST_WRITE, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN
+    assert check_operations(FIRST_WRITE, op("read", None, (4, 5)), op("delete", None, (6, None)))[0] is INVALID
 
 
 @pytest.mark.parametrize(
@@ -110,12 +112,12 @@ def test_possible_unobserved_write_defers_to_the_search() -> None:
     ids=["write", "read", "append"],
 )
 def test_verdict_is_unknown_without_revisions(untold: Operation) -> None:
-    assert check_operations(FIRST, untold)[0] is UNKNOWN
+    assert check_operations(FIRST_WRITE, untold)[0] is UNKNOWN
 
 
 def test_reads_between_the_same_writes_keep_real_time_order() -> None:
     around = (
-        FIRST,
+        FIRST_WRITE,
         op("delete", None, (2, 11), revision=6),
         op("write", 2, (3, 12), revision=7),
     )
@@ -159,14 +161,14 @@ class TestWholeStore:
     def test_a_key_that_fails_is_among_the_findings(self) -> None:
         old = op("read", 1, (4, 5), revision=5, level="one")
         newer, stale = op("write", 2, (2, 3), revision=6), op("read", 1, (6, 7), revision=5)
-        assert check(history(FIRST, newer, old)).verdict is VALID
-        result = check(history(FIRST, newer, old, stale))
+        assert check(history(FIRST_WRITE, newer, old)).verdict is VALID
+        result = check(history(FIRST_WRITE, newer, old, stale))
         assert [(finding.kind, finding.ops) for finding in result.findings] == [
             ("not linearizable", (2, 6)),
             ("stale read", (2, 6)),
         ]
 
     def test_counts_keys_mutations_and_reads(self) -> None:
-        result = check(history(FIRST, op("read", 1, (2, 3), revision=5), op("write", 1, (4, 5), key="b")))
+        result = check(history(FIRST_WRITE, op("read", 1, (2, 3), revision=5), op("write", 1, (4, 5), key="b")))
         assert (result.verdict, result.keys, result.undecided, result.mutations, result.reads) == (UNKNOWN, 2, 1, 1, 1)
         assert check(history()).verdict is UNKNOWN

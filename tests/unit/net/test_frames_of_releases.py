@@ -12,22 +12,22 @@ from tests.golden.releases.frames import envelope_fields, message_fields, payloa
 
 RELEASES = sorted((Path(__file__).parents[2] / "golden" / "releases").glob("*/frames.json"))
 
-Row = tuple[str, dict[str, Any], bytes]
+RecordedFrame = tuple[str, dict[str, Any], bytes]
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.parent.name)
-def recorded(request: pytest.FixtureRequest) -> dict[str, Any]:
+def recorded_release(request: pytest.FixtureRequest) -> dict[str, Any]:
     return json.loads(request.param.read_bytes())
 
 
-def rows(recorded: dict[str, Any], name: str) -> list[Row]:
-    found = [(kind, fields, bytes.fromhex(data)) for kind, fields, data in recorded[name]]
+def recorded_frames(recorded_release: dict[str, Any], name: str) -> list[RecordedFrame]:
+    found = [(kind, fields, bytes.fromhex(data)) for kind, fields, data in recorded_release[name]]
     assert found
     return found
 
 
-def test_old_greetings_decode_and_are_a_prefix_of_ours(recorded: dict[str, Any]) -> None:
-    for kind, fields, data in rows(recorded, "greetings"):
+def test_old_greetings_decode_and_are_a_prefix_of_ours(recorded_release: dict[str, Any]) -> None:
+    for kind, fields, data in recorded_frames(recorded_release, "greetings"):
         greeting = framing.decode_greeting(data)
         assert type(greeting).__name__ == kind
         assert message_fields(greeting).items() >= fields.items()
@@ -35,25 +35,25 @@ def test_old_greetings_decode_and_are_a_prefix_of_ours(recorded: dict[str, Any])
         assert payload(framing.encode_greeting(greeting))[1:].startswith(data[1:])
 
 
-def test_old_messages_decode_and_encode_identically(recorded: dict[str, Any]) -> None:
-    for kind, fields, data in rows(recorded, "messages"):
+def test_old_messages_decode_and_encode_identically(recorded_release: dict[str, Any]) -> None:
+    for kind, fields, data in recorded_frames(recorded_release, "messages"):
         message = framing.decode_message(data)
         assert (type(message).__name__, message_fields(message)) == (kind, fields)
         assert payload(framing.encode_message(message)) == data
 
 
-def test_old_frames_are_split_and_decompressed(recorded: dict[str, Any]) -> None:
-    messages = rows(recorded, "messages")
+def test_old_frames_are_split_and_decompressed(recorded_release: dict[str, Any]) -> None:
+    messages = recorded_frames(recorded_release, "messages")
     flags = set()
-    for number, frame in recorded["frames"]:
+    for number, frame in recorded_release["frames"]:
         data = bytes.fromhex(frame)
         assert payload(data) == messages[number][2]
         flags.add(data[8])
     assert flags == {0, 1}
 
 
-def test_old_log_entries_decode_and_encode_identically(recorded: dict[str, Any]) -> None:
-    for _, fields, data in rows(recorded, "envelopes"):
+def test_old_log_entries_decode_and_encode_identically(recorded_release: dict[str, Any]) -> None:
+    for _, fields, data in recorded_frames(recorded_release, "envelopes"):
         assert envelope_fields(data) == fields
         command = commands.decode(data)
         operations.check_command(command)

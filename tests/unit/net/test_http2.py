@@ -11,7 +11,7 @@ from kvstore.net.http2.server import check_liveness
 from kvstore.net.http2.stream import Stream, StreamGone
 from tests.support.fakes.http2_client import REQUEST_HEADERS, FrameClient, data, run_until_idle, server
 
-HEAD = encoded([(b":status", b"200")])
+RESPONSE_HEADERS = encoded([(b":status", b"200")])
 TRAILERS = encoded([(b"checked", b"yes")])
 
 
@@ -19,7 +19,7 @@ async def echo(stream: Stream) -> None:
     body = b""
     while part := await stream.read(1_000):
         body += part
-    await stream.send(body, head=HEAD, trailers=TRAILERS)
+    await stream.send(body, head=RESPONSE_HEADERS, trailers=TRAILERS)
 
 
 async def never_respond(stream: Stream) -> None:
@@ -63,7 +63,7 @@ async def test_padding_priorities_and_unknown_frames_are_ignored():
 
 async def test_reading_a_long_body_opens_the_window():
     async def first(stream: Stream) -> None:
-        await stream.send(b"%d" % len(await stream.read(300_000)), head=HEAD, trailers=b"")
+        await stream.send(b"%d" % len(await stream.read(300_000)), head=RESPONSE_HEADERS, trailers=b"")
 
     client = FrameClient(server(first))
     client.send(client.headers(1))
@@ -98,7 +98,7 @@ async def test_response_waits_for_stream_and_connection_windows():
 
 async def test_streams_share_the_window_of_their_connection():
     async def long(stream: Stream) -> None:
-        await stream.send(bytes(50_000), head=HEAD, trailers=b"")
+        await stream.send(bytes(50_000), head=RESPONSE_HEADERS, trailers=b"")
 
     client = FrameClient(server(long), {f.INITIAL_WINDOW_SIZE: 1 << 20})
     for number in (1, 3, 5):
@@ -138,7 +138,7 @@ async def test_stalled_reader_is_cut_off(monkeypatch, blocked):
 
     async def send_until_gone(stream: Stream) -> None:
         try:
-            await stream.send(b"x", head=HEAD)
+            await stream.send(b"x", head=RESPONSE_HEADERS)
         except StreamGone:
             ended.set()
             raise
@@ -171,13 +171,13 @@ async def test_complete_request_can_be_answered_without_a_task():
     client.send(client.headers(7), f.rst_stream(7, f.CANCEL))
     assert [stream.id for stream in inline_streams] == [1, 3]  # 5 arrived in parts, and 7 was reset
     assert len(client.connection.running) == 3
-    inline_streams[0].answer(b"1", head=HEAD, trailers=HEAD)
+    inline_streams[0].answer(b"1", head=RESPONSE_HEADERS, trailers=RESPONSE_HEADERS)
     fields, body = await client.response(1)
     assert (fields, body) == ({":status": "200"}, b"1")
     assert not client.connection.running
     # A response larger than the window is sent as the client opens it.
     client.request(9, b"two")
-    inline_streams[-1].answer(bytes(25), head=HEAD, trailers=HEAD)
+    inline_streams[-1].answer(bytes(25), head=RESPONSE_HEADERS, trailers=RESPONSE_HEADERS)
     assert len((await client.response(9))[1]) == 10
     client.send(f.window_update(9, 100))
     assert (await client.response(9)) == ({":status": "200"}, bytes(15))
@@ -186,7 +186,7 @@ async def test_complete_request_can_be_answered_without_a_task():
         client.request(number, b"three")
         disconnect()
         await run_until_idle()
-        inline_streams[-1].answer(b"3", head=HEAD, trailers=HEAD)
+        inline_streams[-1].answer(b"3", head=RESPONSE_HEADERS, trailers=RESPONSE_HEADERS)
     assert not client.connection.running
 
 
@@ -249,12 +249,12 @@ async def test_malformed_request_resets_only_its_stream():
         ([f.rst_stream(7, 0)], f.PROTOCOL_ERROR),
         ([data(7, b"x")], f.PROTOCOL_ERROR),
         ([data(0, b"x")], f.PROTOCOL_ERROR),
-        ([f.frame(f.HEADERS, f.END_HEADERS, 2, HEAD)], f.PROTOCOL_ERROR),
+        ([f.frame(f.HEADERS, f.END_HEADERS, 2, RESPONSE_HEADERS)], f.PROTOCOL_ERROR),
         ([f.frame(f.HEADERS, f.END_HEADERS, 1, b"\xff\xff\xff")], f.COMPRESSION_ERROR),
         ([f.frame(f.HEADERS, f.END_HEADERS | f.PADDED, 1, b"\x09")], f.PROTOCOL_ERROR),
-        ([f.frame(f.HEADERS, 0, 1, HEAD), f.frame(f.PING, 0, 0, bytes(8))], f.PROTOCOL_ERROR),
-        ([f.frame(f.CONTINUATION, 0, 1, HEAD)], f.PROTOCOL_ERROR),
-        ([f.frame(f.PUSH_PROMISE, 0, 1, HEAD)], f.PROTOCOL_ERROR),
+        ([f.frame(f.HEADERS, 0, 1, RESPONSE_HEADERS), f.frame(f.PING, 0, 0, bytes(8))], f.PROTOCOL_ERROR),
+        ([f.frame(f.CONTINUATION, 0, 1, RESPONSE_HEADERS)], f.PROTOCOL_ERROR),
+        ([f.frame(f.PUSH_PROMISE, 0, 1, RESPONSE_HEADERS)], f.PROTOCOL_ERROR),
         ([b"\x00\x40\x01" + bytes(6)], f.FRAME_SIZE_ERROR),
     ],
 )
@@ -276,7 +276,7 @@ async def test_graceful_shutdown_waits_for_the_last_response():
 
     async def slow(stream: Stream) -> None:
         await release.wait()
-        await stream.send(b"done", head=HEAD, trailers=b"")
+        await stream.send(b"done", head=RESPONSE_HEADERS, trailers=b"")
 
     lost = asyncio.Event()
     http2_server = server(slow)

@@ -11,7 +11,7 @@ from kvstore.net.http2.headers import encoded
 from kvstore.net.http2.stream import Stream
 from tests.support.fakes.http2_client import FrameClient, data, run_until_idle, server
 
-HEAD = encoded([(b":status", b"200")])
+RESPONSE_HEADERS = encoded([(b":status", b"200")])
 
 
 async def never_respond(stream: Stream) -> None:
@@ -23,7 +23,7 @@ async def respond_with_size(stream: Stream) -> None:
     size = 0
     while part := await stream.read(4 << 20):
         size += len(part)
-    await stream.send(b"%d" % size, head=HEAD, trailers=b"")
+    await stream.send(b"%d" % size, head=RESPONSE_HEADERS, trailers=b"")
 
 
 def test_rate_is_counted_per_second():
@@ -134,7 +134,7 @@ async def test_largest_consumer_is_closed_when_memory_runs_out(monkeypatch):
 
 async def test_unread_responses_count_against_the_budget(monkeypatch):
     async def large(stream: Stream) -> None:
-        await stream.send(bytes(30_000), head=HEAD, trailers=b"")
+        await stream.send(bytes(30_000), head=RESPONSE_HEADERS, trailers=b"")
 
     monkeypatch.setattr(limits, "BUFFER_BYTES_MAX", 100_000)
     http2_server = server(large)

@@ -146,7 +146,7 @@ def test_a_claimed_length_costs_nothing_until_bytes_arrive() -> None:
     assert decoder.pending == 1_008
 
 
-def lz4_claiming(size: int, content: bytes) -> bytes:
+def lz4_with_false_size(size: int, content: bytes) -> bytes:
     """An LZ4 frame of `content` whose header claims `size` and has a valid checksum."""
     packed = bytearray(lz4.frame.compress(content))
     packed[6:14] = size.to_bytes(8, "little")
@@ -162,7 +162,7 @@ def lz4_claiming(size: int, content: bytes) -> bytes:
 
 @pytest.mark.parametrize("size", [1, 99_999, 100_001, 25_000_000, limits.DECOMPRESSED_BYTES_MAX + 1, 1 << 62])
 def test_false_decompressed_size_is_refused_without_allocation(size: int) -> None:
-    data = frame(lz4_claiming(size, b"a" * 100_000), flags=1)
+    data = frame(lz4_with_false_size(size, b"a" * 100_000), flags=1)
     assert peak_bytes(lambda: payloads(data)) < 1_000_000
 
 

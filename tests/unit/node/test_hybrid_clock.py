@@ -57,12 +57,12 @@ def test_replicated_drift_limit_is_read_on_every_use() -> None:
     assert clock.highest().ms == 1_050
 
 
-MS = st.integers(0, 2_000)
+MILLISECONDS = st.integers(0, 2_000)
 STEPS = st.lists(
-    st.tuples(st.just("wall"), MS)
+    st.tuples(st.just("wall"), MILLISECONDS)
     | st.tuples(st.just("next"), st.integers(0, 3))
-    | st.tuples(st.just("resume"), MS, st.integers(0, 3))
-    | st.tuples(st.just("observed"), MS, st.integers(0, 3)),
+    | st.tuples(st.just("resume"), MILLISECONDS, st.integers(0, 3))
+    | st.tuples(st.just("observed"), MILLISECONDS, st.integers(0, 3)),
     max_size=40,
 )
 

@@ -17,7 +17,7 @@ from tests.support.steady import eventually
 from tests.support.store.machines import apply
 from tests.support.turns import TurnMeter
 
-NEVER = 1e12
+DISTANT_DEADLINE_S = 1e12
 
 
 class WatchedStore:
@@ -33,7 +33,7 @@ class WatchedStore:
     async def synced_watch(self, watched):
         watch = self.watches.open(watched, self.machine.revision + 1)
         watch.wake()
-        assert await watch.changes(NEVER) == []
+        assert await watch.changes(DISTANT_DEADLINE_S) == []
         return watch
 
 
@@ -41,7 +41,7 @@ async def read_until_current(watch):
     """(revision, key) of all changes up to the present revision."""
     seen = []
     watch.wake()
-    while events := await watch.changes(NEVER):
+    while events := await watch.changes(DISTANT_DEADLINE_S):
         seen += [event[:2] for event in events]
     return seen
 
@@ -50,7 +50,7 @@ async def test_one_change_reaches_many_watches_in_slices_and_is_encoded_once():
     store, encode = WatchedStore(), mock.Mock(return_value=b"encoded")
     targets = [WatchTarget(b"config", False), WatchTarget(b"c", True), WatchTarget(b"", True, (b"a", b"d"))]
     watches = [await store.synced_watch(targets[number % 3]) for number in range(3_000)]
-    readers = [asyncio.ensure_future(watch.changes(NEVER)) for watch in watches]
+    readers = [asyncio.ensure_future(watch.changes(DISTANT_DEADLINE_S)) for watch in watches]
     await asyncio.sleep(0)
     with TurnMeter() as meter:
         store.apply(put(b"config", b"v"))
@@ -81,7 +81,7 @@ async def test_watch_that_catches_up_gets_its_scattered_changes_together(monkeyp
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
     store = WatchedStore()
     store.apply(*(put(b"%d" % (number % 20), b"") for number in range(100)))
-    events = await store.watches.open(WatchTarget(b"0", False), 1).changes(NEVER)
+    events = await store.watches.open(WatchTarget(b"0", False), 1).changes(DISTANT_DEADLINE_S)
     assert [event.revision for event in events] == [1, 21, 41, 61, 81]
 
 
@@ -90,11 +90,11 @@ async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch
     monkeypatch.setattr(limits, "TURN_ITEMS_MAX", 10)
     store = WatchedStore()
     store.apply(*(put(b"other", b"") for _ in range(100)), put(b"k", b""))
-    first = asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(NEVER))
+    first = asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(DISTANT_DEADLINE_S))
     later = []
     while not first.done():
         assert len(later) < limits.WATCHES_MAX // 2
-        later.append(asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(NEVER)))
+        later.append(asyncio.ensure_future(store.watches.open(WatchTarget(b"k", False), 1).changes(DISTANT_DEADLINE_S)))
         await asyncio.sleep(0)
     assert {events[0].revision for events in await asyncio.gather(first, *later)} == {101}
 
@@ -111,11 +111,11 @@ async def test_snapshot_without_the_history_ends_only_the_watches_that_needed_it
     store = WatchedStore()
     behind = await store.synced_watch(WatchTarget(b"k", False))
     future = store.watches.open(WatchTarget(b"k", False), 4)
-    reading = asyncio.ensure_future(future.changes(NEVER))
+    reading = asyncio.ensure_future(future.changes(DISTANT_DEADLINE_S))
     await asyncio.sleep(0)
     store.machine = Machine()
     store.apply(put(b"k", b""), put(b"k", b""), compact(2))
-    assert await behind.changes(NEVER) == WatchEnd("compacted", 3)
+    assert await behind.changes(DISTANT_DEADLINE_S) == WatchEnd("compacted", 3)
     store.apply(put(b"k", b""), put(b"k", b""))
     assert [event.revision for event in await reading] == [4]
 
@@ -125,7 +125,7 @@ async def test_queue_holds_a_bounded_number_of_bytes(monkeypatch):
     store = WatchedStore()
     watch = await store.synced_watch(WatchTarget(b"", True))
     store.apply(*(put(b"%d" % number, bytes(1_000)) for number in range(7)))
-    assert [len(await watch.changes(NEVER)) for _ in range(3)] == [3, 3, 1]
+    assert [len(await watch.changes(DISTANT_DEADLINE_S)) for _ in range(3)] == [3, 3, 1]
 
 
 async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_nothing():
@@ -161,7 +161,7 @@ async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monk
     async def read(watched, start, watch):
         seen = []
         while True:
-            seen += [event[:2] for event in await watch.changes(NEVER)]
+            seen += [event[:2] for event in await watch.changes(DISTANT_DEADLINE_S)]
             history = [change[:2] for change in store.machine.changes(start - 1, 10_000)]
             assert seen == [(at, key) for at, key in history if at <= watch.revision and key in targets[watched]]
             if written and watch.revision >= store.machine.revision:

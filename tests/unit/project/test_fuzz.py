@@ -13,12 +13,12 @@ from tests.fuzz import http2, requests
 from tests.fuzz.campaign import failures
 from tests.fuzz.frames import (
     BAD,
+    CLOSE_REASONS,
     CLOSED,
-    ENDS,
     REFUSED,
     TRUNCATED,
     ConversationGenerator,
-    Facts,
+    TargetInfo,
     can_change_state,
     hello,
     predict_outcome,
@@ -26,8 +26,8 @@ from tests.fuzz.frames import (
 from tests.fuzz.load import Ledger
 from tests.fuzz.mutations import damaged
 
-FACTS = Facts("n1", "c" * 32, {"n1": "a", "n2": "b", "n3": "c"}, 5, "stranger-1", "127.0.0.1:1")
-RECORDED = (
+TARGET = TargetInfo("n1", "c" * 32, {"n1": "a", "n2": "b", "n3": "c"}, 5, "stranger-1", "127.0.0.1:1")
+RECORDED_MESSAGES = (
     m.Append(7, 3, 9, 6, 8, False, False, [(7, b"x" * 900)], 1, 2),
     m.AppendReply(7, 3, True, 9, 6, 8, 8),
     m.VoteRequest(7, 9, 6, True, False),
@@ -40,7 +40,7 @@ RECORDED = (
 
 
 def conversations(count: int) -> list[tuple[str, int, bytes]]:
-    generator = ConversationGenerator(RECORDED, FACTS)
+    generator = ConversationGenerator(RECORDED_MESSAGES, TARGET)
     made = [generator.conversation(random.Random(number)) for number in range(count)]
     return [(each.ends, each.mutated, each.data) for each in made]
 
@@ -49,33 +49,35 @@ def test_conversations_are_deterministic_and_cover_every_ending() -> None:
     made = conversations(400)
     assert made[:50] == conversations(50)
     assert {ends for ends, _, _ in made} >= {BAD, TRUNCATED, REFUSED, CLOSED}
-    assert all(ends in ENDS for ends, _, _ in made)
+    assert all(ends in CLOSE_REASONS for ends, _, _ in made)
     assert sum(count for _, count, _ in made) > 5 * len(made)
 
 
 def test_no_generated_message_is_dangerous() -> None:
-    received = [message for _, _, data in conversations(400) for message in predict_outcome(data, FACTS)[1]]
+    received = [message for _, _, data in conversations(400) for message in predict_outcome(data, TARGET)[1]]
     assert len(received) > 1_000
-    assert not [message for message in received if can_change_state(message, FACTS.min_term)]
+    assert not [message for message in received if can_change_state(message, TARGET.min_term)]
     assert {type(message) for message in received} > {m.Append, m.AppendReply, m.Call, m.Return, m.SnapshotChunk}
-    assert can_change_state(RECORDED[0], FACTS.min_term)
-    assert can_change_state(RECORDED[6], FACTS.min_term)
+    assert can_change_state(RECORDED_MESSAGES[0], TARGET.min_term)
+    assert can_change_state(RECORDED_MESSAGES[6], TARGET.min_term)
 
 
 def test_conversation_ending_is_predicted() -> None:
-    valid = framing.encode_greeting(hello(FACTS, random.Random(1)))
-    assert predict_outcome(valid, FACTS) == (CLOSED, [])
-    assert predict_outcome(valid[:-1], FACTS)[0] == TRUNCATED
-    assert predict_outcome(b"GET / HTTP/1.1\r\n\r\n", FACTS)[0] == BAD
-    assert predict_outcome(framing.encode_greeting(hello(FACTS, random.Random(1), cluster_id="d")), FACTS)[0] == REFUSED
+    valid = framing.encode_greeting(hello(TARGET, random.Random(1)))
+    assert predict_outcome(valid, TARGET) == (CLOSED, [])
+    assert predict_outcome(valid[:-1], TARGET)[0] == TRUNCATED
+    assert predict_outcome(b"GET / HTTP/1.1\r\n\r\n", TARGET)[0] == BAD
     assert (
-        predict_outcome(framing.encode_greeting(hello(FACTS, random.Random(1), name="n1", identity="a")), FACTS)[0]
+        predict_outcome(framing.encode_greeting(hello(TARGET, random.Random(1), cluster_id="d")), TARGET)[0] == REFUSED
+    )
+    assert (
+        predict_outcome(framing.encode_greeting(hello(TARGET, random.Random(1), name="n1", identity="a")), TARGET)[0]
         == REFUSED
     )
-    message = framing.encode_message(RECORDED[0])
-    assert predict_outcome(valid + message, FACTS) == (CLOSED, [RECORDED[0]])
+    message = framing.encode_message(RECORDED_MESSAGES[0])
+    assert predict_outcome(valid + message, TARGET) == (CLOSED, [RECORDED_MESSAGES[0]])
     flipped = message[:-1] + bytes((message[-1] ^ 1,))
-    assert predict_outcome(valid + message + flipped, FACTS) == (BAD, [RECORDED[0]])
+    assert predict_outcome(valid + message + flipped, TARGET) == (BAD, [RECORDED_MESSAGES[0]])
 
 
 def test_damage_leaves_markers_whole() -> None:

@@ -36,7 +36,7 @@ def record(value: bytes, revision: int, version: int) -> Record:
     return Record(value, 1, revision, version, 0, ZERO_STAMP)
 
 
-Fill = Callable[[HintLedger], None]
+LedgerFiller = Callable[[HintLedger], None]
 
 
 def record_two_writes(ledger: HintLedger) -> None:
@@ -45,7 +45,7 @@ def record_two_writes(ledger: HintLedger) -> None:
 
 
 async def settled_ledger(
-    fill: Fill, receipts: Mapping[str, tuple[str, int | None, str | None]]
+    fill: LedgerFiller, receipts: Mapping[str, tuple[str, int | None, str | None]]
 ) -> tuple[HintLedger, list[str]]:
     ledger = HintLedger()
     fill(ledger)

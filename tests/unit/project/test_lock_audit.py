@@ -18,9 +18,9 @@ from tests.tools.lock_audit import (
     pins,
 )
 
-CLEAN: dict[str, Any] = {"info": {"name": "a", "yanked": False}, "vulnerabilities": [], "urls": []}
+CLEAN_PACKAGE: dict[str, Any] = {"info": {"name": "a", "yanked": False}, "vulnerabilities": [], "urls": []}
 # A shortened response of the index.
-VULNERABLE = {
+VULNERABLE_PACKAGE = {
     "info": {"name": "requests", "version": "2.19.0", "yanked": False, "yanked_reason": None},
     "vulnerabilities": [
         {
@@ -48,24 +48,24 @@ def fake_index(releases: dict[Pin, Any]) -> Any:
 
 
 def test_advisories_are_reported_unless_withdrawn() -> None:
-    (found,) = advisories(VULNERABLE)
+    (found,) = advisories(VULNERABLE_PACKAGE)
     assert found.startswith("PYSEC-2018-28 CVE-2018-18074: The Requests package before 2.20.0")
     assert found.endswith("(fixed: 2.20.0)")
     assert "\n" not in found
-    assert advisories(CLEAN) == []
+    assert advisories(CLEAN_PACKAGE) == []
     assert advisories({"info": {"yanked": True, "yanked_reason": "broken"}, "vulnerabilities": []}) == [
         "withdrawn from the index: broken"
     ]
 
 
 def test_complete_audit_without_advisories_passes() -> None:
-    result = audit([A, B], fake_index({A: CLEAN, B: CLEAN}))
+    result = audit([A, B], fake_index({A: CLEAN_PACKAGE, B: CLEAN_PACKAGE}))
     assert result.exit_code == OK
     assert result.lines() == ["audited 2 of 2 locked versions, 0 with something known"]
 
 
 def test_skipped_packages_are_counted_with_reasons_and_do_not_pass() -> None:
-    result = audit([A, B, C], fake_index({A: CLEAN, B: "HTTP status 404", C: CLEAN}))
+    result = audit([A, B, C], fake_index({A: CLEAN_PACKAGE, B: "HTTP status 404", C: CLEAN_PACKAGE}))
     assert result.exit_code == INCOMPLETE
     assert result.lines()[-2:] == [
         "audited 2 of 3 locked versions, 0 with something known",
@@ -74,7 +74,7 @@ def test_skipped_packages_are_counted_with_reasons_and_do_not_pass() -> None:
 
 
 def test_advisory_takes_precedence_over_skipped_packages() -> None:
-    result = audit([A, B], fake_index({A: VULNERABLE, B: "HTTP status 404"}))
+    result = audit([A, B], fake_index({A: VULNERABLE_PACKAGE, B: "HTTP status 404"}))
     assert result.exit_code == FOUND
     assert result.lines()[0].startswith("a 1: PYSEC-2018-28")
 

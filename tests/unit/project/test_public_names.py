@@ -17,7 +17,9 @@ from tests.support import pages
 from tests.support.public_names import MODULES, TABLES, Table, parse, released, text
 
 ROOT = Path(__file__).resolve().parents[3]
-ADVICE = "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
+FAILURE_ADVICE = (
+    "A released name must stay as an alias, and be used as before; do not change tests/golden/public/ instead."
+)
 
 # These words put a requirement on the caller, so they may be removed but not added. "await" may not change at all. All
 # other words may be added but not removed.
@@ -197,7 +199,7 @@ def test_released_api_is_still_present_and_compatible(kind: str) -> None:
     assert parse(text(before)) == before
     assert len(before) > 40
     problems = incompatibilities(before, TABLES[kind]())
-    assert not problems, "\n".join([ADVICE, *problems])
+    assert not problems, "\n".join([FAILURE_ADVICE, *problems])
 
 
 # Each module that the manual runs with `python -m`: arguments, and a part of its output.
@@ -257,4 +259,4 @@ def _run_module(module: str, arguments: list[str], monkeypatch: pytest.MonkeyPat
     "path", ["kvstore/redis/client.py", "jepsen-like/kvjepsen/scenarios", "jepsen-like/kvjepsen/held_disk.py"]
 )
 def test_documented_files_keep_their_paths(path: str) -> None:
-    assert (ROOT / path).exists(), f"{path}: {ADVICE}"
+    assert (ROOT / path).exists(), f"{path}: {FAILURE_ADVICE}"

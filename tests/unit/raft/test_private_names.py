@@ -16,12 +16,12 @@ from kvstore.raft import core
 ROOT = Path(__file__).resolve().parents[3]
 MANGLING_PREFIX = "_SyncObj"
 # These are not name-mangled, but they are not public API either.
-OTHER_NAMES = ("_onTick", "_checkCommandsToApply", "_poller", "conf")
+UNMANGLED_NAMES = ("_onTick", "_checkCommandsToApply", "_poller", "conf")
 GLOBALS = ("monotonicTime", "PIPE_NOTIFIER_ENABLED")
 METHODS = [f"{MANGLING_PREFIX}{name}" for name in core.PRIVATE_METHODS] + ["_checkCommandsToApply"]
 OVERRIDDEN_METHODS = [name for name in METHODS if name in vars(core.Core)]
 
-ADVICE = """
+FAILURE_ADVICE = """
 PySyncObj is not the version that kvstore/raft/core.py was written for. Do not adapt the name and go on.
 1. Keep `pysyncobj==` in pyproject.toml where it was, unless there is a reason to change it.
 2. Read what changed in syncobj.py between the two versions: every handler that raft.py replaces or calls, every
@@ -63,15 +63,17 @@ def test_only_the_adapter_uses_private_names() -> None:
 
 @pytest.mark.parametrize("name", core.PRIVATE_NAMES)
 def test_private_attribute_exists(engine: SyncObj, name: str) -> None:
-    assert hasattr(engine, MANGLING_PREFIX + name), f"SyncObj has no attribute {name} any more.\n{ADVICE}"
+    assert hasattr(engine, MANGLING_PREFIX + name), f"SyncObj has no attribute {name} any more.\n{FAILURE_ADVICE}"
 
 
 @pytest.mark.parametrize("name", core.PRIVATE_METHODS)
 def test_the_method_exists_and_the_engine_calls_it(name: str) -> None:
     method = getattr(SyncObj, MANGLING_PREFIX + name, None)
-    assert callable(method), f"SyncObj has no method {name} any more.\n{ADVICE}"
+    assert callable(method), f"SyncObj has no method {name} any more.\n{FAILURE_ADVICE}"
     calls = re.findall(rf"self\.{name}\b", inspect.getsource(SyncObj))
-    assert calls, f"SyncObj does not use its {name} any more: what the adapter put in its place is dead.\n{ADVICE}"
+    assert calls, (
+        f"SyncObj does not use its {name} any more: what the adapter put in its place is dead.\n{FAILURE_ADVICE}"
+    )
 
 
 def parameters(method: Any) -> list[tuple[str, Any]]:
@@ -81,21 +83,23 @@ def parameters(method: Any) -> list[tuple[str, Any]]:
 @pytest.mark.parametrize("name", OVERRIDDEN_METHODS)
 def test_overridden_methods_keep_their_signatures(name: str) -> None:
     ours, theirs = parameters(getattr(core.Core, name)), parameters(getattr(SyncObj, name))
-    assert ours == theirs, f"{name} takes other parameters.\n{ADVICE}"
+    assert ours == theirs, f"{name} takes other parameters.\n{FAILURE_ADVICE}"
 
 
-@pytest.mark.parametrize("name", OTHER_NAMES)
+@pytest.mark.parametrize("name", UNMANGLED_NAMES)
 def test_undocumented_attribute_exists(engine: SyncObj, name: str) -> None:
-    assert hasattr(engine, name), f"SyncObj has no {name} any more.\n{ADVICE}"
+    assert hasattr(engine, name), f"SyncObj has no {name} any more.\n{FAILURE_ADVICE}"
 
 
 @pytest.mark.parametrize("name", GLOBALS)
 def test_patched_global_exists(name: str) -> None:
-    assert re.search(rf"\b{name}\b", inspect.getsource(SyncObj)), f"SyncObj does not read {name} any more.\n{ADVICE}"
-    assert hasattr(syncobj, name), f"pysyncobj.syncobj has no global {name} any more.\n{ADVICE}"
+    assert re.search(rf"\b{name}\b", inspect.getsource(SyncObj)), (
+        f"SyncObj does not read {name} any more.\n{FAILURE_ADVICE}"
+    )
+    assert hasattr(syncobj, name), f"pysyncobj.syncobj has no global {name} any more.\n{FAILURE_ADVICE}"
 
 
 def test_the_version_is_pinned_and_is_the_one_installed() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     (pin,) = [each for each in project["project"]["dependencies"] if each.startswith("pysyncobj")]
-    assert pin == f"pysyncobj=={syncobj.VERSION}", ADVICE  # type: ignore[attr-defined]
+    assert pin == f"pysyncobj=={syncobj.VERSION}", FAILURE_ADVICE  # type: ignore[attr-defined]

@@ -12,7 +12,7 @@ from kvstore.redis.commands.unsupported import UNSUPPORTED
 
 REFERENCE = Path(__file__).parents[3] / "docs/reference"
 
-REQUIRED = """
+REQUIRED_COMMANDS = """
 PING ECHO HELLO AUTH SELECT QUIT CLIENT COMMAND CONFIG INFO DBSIZE TIME GET SET SETNX SETEX GETSET GETDEL MGET MSET
 MSETNX DEL UNLINK EXISTS TYPE STRLEN APPEND INCR INCRBY DECR DECRBY EXPIRE PEXPIRE TTL PTTL PERSIST SCAN KEYS MULTI EXEC
 DISCARD WATCH UNWATCH WAIT SUBSCRIBE PSUBSCRIBE READONLY READWRITE KV.LEVEL
@@ -25,7 +25,7 @@ def test_page_of_commands_is_up_to_date() -> None:
     )
 
 
-@pytest.mark.parametrize("name", REQUIRED.split())
+@pytest.mark.parametrize("name", REQUIRED_COMMANDS.split())
 def test_required_command_is_implemented(name: str) -> None:
     command = find(name.lower().encode())
     assert command is not None

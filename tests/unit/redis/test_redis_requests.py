@@ -13,7 +13,7 @@ from kvstore.redis.replies import error
 from kvstore.redis.requests import ProtocolError, Refused, Requests
 
 
-def always_room(size: int) -> bool:
+def always_has_room(size: int) -> bool:
     return True
 
 
@@ -41,7 +41,7 @@ COMMANDS = st.lists(
 @settings(max_examples=300, deadline=None)
 @given(COMMANDS, st.lists(st.integers(0, 400), max_size=6))
 def test_commands_parse_the_same_in_any_chunks(commands: list[list[bytes]], offsets: list[int]) -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     found = [item for part in split_at(b"".join(map(encode_command, commands)), offsets) for item in reader.take(part)]
     assert found == [each for each in commands if each]
     assert reader.waiting == 0
@@ -64,13 +64,13 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
     data = encode_command(command)
     offset %= len(data)
     data = data[:offset] + inserted + data[offset + removed :]
-    pieces = Requests(always_room)
+    pieces = Requests(always_has_room)
     found: list[requests.Item] = []
     for byte in data:
         found += pieces.take(bytes((byte,)))
         if found and isinstance(found[-1], ProtocolError):
             break
-    assert replies_of(Requests(always_room).take(data) if data else []) == replies_of(found)
+    assert replies_of(Requests(always_has_room).take(data) if data else []) == replies_of(found)
 
 
 @pytest.mark.parametrize(
@@ -90,12 +90,12 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
     ],
 )
 def test_words_and_quotes_are_those_of_redis(line: bytes, words: list[bytes] | None) -> None:
-    (found,) = Requests(always_room).take(line + b"\r\n")
+    (found,) = Requests(always_has_room).take(line + b"\r\n")
     assert (None if isinstance(found, ProtocolError) else found) == words
 
 
 def test_empty_command_before_a_partial_one_is_skipped() -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     assert reader.take(b"*0\r\n*2\r\n$3\r\nGET\r\n$40\r\nabc\r\n") == []
     assert reader.take(b"x" * 35 + b"\r\n") == [[b"GET", b"abc\r\n" + b"x" * 35]]
     assert reader.take(encode_command([b"PING"])) == [[b"PING"]]
@@ -104,7 +104,7 @@ def test_empty_command_before_a_partial_one_is_skipped() -> None:
 @settings(max_examples=300, deadline=None)
 @given(st.binary(min_size=1, max_size=80), st.lists(st.integers(0, 80), max_size=4))
 def test_any_bytes_are_read_or_refused(data: bytes, offsets: list[int]) -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     for part in split_at(data, offsets):
         items = reader.take(part)
         for item in items:
@@ -129,14 +129,14 @@ def random_element(rng: random.Random, depth: int) -> bytes:
 def test_replies_in_the_place_of_commands_are_refused() -> None:
     rng = random.Random(5)
     for _ in range(5_000):
-        reader = Requests(always_room)
+        reader = Requests(always_has_room)
         data = b"*%d\r\n" % rng.randrange(1, 4) + b"".join(random_element(rng, 1) for _ in range(rng.randrange(1, 4)))
         for item in reader.take(data):
             assert isinstance(item, ProtocolError | Refused) or all(type(each) is bytes for each in item)
 
 
 def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     monkeypatch.setattr(requests._IncrementalParser, "take", lambda self, data: pytest.fail("read slowly"))
     many = [[b"SET", b"k%d" % number, b"x" * 100] for number in range(500)]
     assert reader.take(b"".join(map(encode_command, many))) == many
@@ -153,7 +153,7 @@ def test_complete_input_is_parsed_by_hiredis(monkeypatch: pytest.MonkeyPatch) ->
     ],
 )
 def test_announced_huge_array_never_reaches_hiredis(data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
 
     class ForbiddenReader:
         def feed(self, data: bytes) -> None:
@@ -164,13 +164,13 @@ def test_announced_huge_array_never_reaches_hiredis(data: bytes, monkeypatch: py
 
 
 def test_empty_commands_are_ignored() -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     assert reader.take(b"*0\r\n*-1\r\n\r\n*1\r\n$4\r\nPING\r\n") == [[b"PING"]]
     assert reader.take(b"*0\r\n" + encode_command([b"PING"])) == [[b"PING"]]
 
 
 def test_inline_commands_are_parsed() -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     data = b'PING\r\nset  k "a \\"b\\x00\\n" \'c d\'\nGET k\r\n'
     assert reader.take(data) == [[b"PING"], [b"set", b"k", b'a "b\x00\n', b"c d"], [b"GET", b"k"]]
     assert reader.take(encode_command([b"GET", b"k"])) == [[b"GET", b"k"]]
@@ -179,7 +179,7 @@ def test_inline_commands_are_parsed() -> None:
 
 
 def test_oversized_command_is_refused_and_skipped() -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     large = b"x" * (limits.VALUE_BYTES_MAX + 1)
     found = []
     data = encode_command([b"SET", b"k", large, b"rest"]) + encode_command([b"PING"])
@@ -200,13 +200,13 @@ def test_command_is_refused_when_buffer_budget_is_exhausted() -> None:
 
 
 def test_argument_too_large_to_skip_is_a_protocol_error() -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     (broken,) = reader.take(b"*2\r\n$3\r\nSET\r\n$%d\r\n" % (limits.REDIS_SKIPPED_BYTES_MAX + 1))
     assert isinstance(broken, ProtocolError)
 
 
 def test_many_commands_in_random_chunks_are_all_parsed() -> None:
-    reader = Requests(always_room)
+    reader = Requests(always_has_room)
     commands = [[b"SET", b"key", b"x" * 1_000] for _ in range(200)]
     data = b"".join(map(encode_command, commands))
     rng = random.Random(7)

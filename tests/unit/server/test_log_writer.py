@@ -12,7 +12,7 @@ import pytest
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.log_writer import DroppingHandler
 
-LINES = 3_000
+LINE_COUNT = 3_000
 
 
 @pytest.mark.parametrize("blocking", [True, False])
@@ -21,11 +21,11 @@ def test_lines_are_dropped_and_counted_while_the_reader_hangs(blocking):
     os.set_blocking(writer, blocking)
     reported = queue.Queue()
     handler = DroppingHandler(writer, reported.put)
-    for number in range(LINES):
+    for number in range(LINE_COUNT):
         handler.handle(logging.makeLogRecord({"msg": f"{number:01000d}"}))
-    assert 0 < handler.dropped_total < LINES
+    assert 0 < handler.dropped_total < LINE_COUNT
     with os.fdopen(reader, "rb") as pipe:
-        numbers = [int(pipe.readline()) for _ in range(LINES - handler.dropped_total)]
+        numbers = [int(pipe.readline()) for _ in range(LINE_COUNT - handler.dropped_total)]
     assert numbers == sorted(set(numbers))
     assert reported.get(timeout=60) == handler.dropped_total
     handler.close()

@@ -41,7 +41,7 @@ class FakeLoop:
 
 
 @pytest.fixture
-def monitored() -> Iterator[tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace]]:
+def monitored_node() -> Iterator[tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace]]:
     engine, loop, trace = FakeEngine(), FakeLoop(), ProtocolTrace("n1", lambda: 0)
 
     async def cluster() -> None:
@@ -59,41 +59,41 @@ def monitored() -> Iterator[tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace]]
         task.close()
 
 
-def advance(monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace], seconds: int) -> None:
+def advance(monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace], seconds: int) -> None:
     for _ in range(seconds):
-        monitored[2].now += monitoring.CHECK_EVERY_S
-        monitored[0]._check()
+        monitored_node[2].now += monitoring.CHECK_EVERY_S
+        monitored_node[0]._check()
 
 
 def test_stall_is_reported_once_and_so_is_its_end(
-    monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
+    monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
 ) -> None:
-    monitor, engine, _, trace = monitored
-    advance(monitored, 5)
+    monitor, engine, _, trace = monitored_node
+    advance(monitored_node, 5)
     assert monitor.stalled_s == 0
     engine.last = 12
-    advance(monitored, 9)
+    advance(monitored_node, 9)
     assert monitor.stalled_s == 8
     assert trace.counts == {"commit_stalled": 1}
     engine.commit = 11
-    advance(monitored, 1)
+    advance(monitored_node, 1)
     assert (monitor.stalled_s, trace.counts["commit_resumed"]) == (0, 1)
     engine.commit = 12
-    advance(monitored, 3)
+    advance(monitored_node, 3)
     assert monitor.stalled_s == 0
 
 
 def test_backlog_is_not_a_stall_while_commits_advance(
-    monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
+    monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
 ) -> None:
-    monitor, engine, _, trace = monitored
+    monitor, engine, _, trace = monitored_node
     for _ in range(20):
         engine.commit += 1
         engine.last = engine.commit + 1_000
-        advance(monitored, 1)
+        advance(monitored_node, 1)
         assert monitor.stalled_s == 0
     engine.leads = False
-    advance(monitored, 20)
+    advance(monitored_node, 20)
     assert monitor.stalled_s == 0
     assert not trace.counts
 
@@ -115,6 +115,8 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
     assert calls == ["removal", "compare", "compare"]
 
 
-def test_peers_are_checked_one_check_at_a_time(monitored: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace]) -> None:
-    advance(monitored, 40)
-    assert len(monitored[2].tasks) == 1
+def test_peers_are_checked_one_check_at_a_time(
+    monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
+) -> None:
+    advance(monitored_node, 40)
+    assert len(monitored_node[2].tasks) == 1

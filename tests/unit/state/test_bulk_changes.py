@@ -9,7 +9,7 @@ from kvstore.state import collection, scan_index
 from kvstore.state.collection import Hash, SortedSet
 from kvstore.state.ranking import Ranking
 
-COUNT = 1_500
+ITEM_COUNT = 1_500
 
 
 def items(kind, numbers):
@@ -18,7 +18,7 @@ def items(kind, numbers):
 
 def filled_collection(kind):
     container = kind()
-    container.put_all(items(kind, range(COUNT)))
+    container.put_all(items(kind, range(ITEM_COUNT)))
     return container
 
 
@@ -35,8 +35,8 @@ def observable_state(container):
 @pytest.mark.parametrize("count", [20, 1_200, 4_000])
 def test_puts_and_removals_equal_single_ones(kind, count):
     rng, bulk, singly = random.Random(count), filled_collection(kind), filled_collection(kind)
-    added = items(kind, rng.sample(range(3 * COUNT), count))
-    removed = rng.choices(list(items(kind, range(3 * COUNT))), k=count)
+    added = items(kind, rng.sample(range(3 * ITEM_COUNT), count))
+    removed = rng.choices(list(items(kind, range(3 * ITEM_COUNT))), k=count)
     bulk.put_all(added)
     for member, value in added.items():
         singly.put_all({member: value})
@@ -45,7 +45,7 @@ def test_puts_and_removals_equal_single_ones(kind, count):
     assert observable_state(bulk) == observable_state(singly)
 
 
-@pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(COUNT)])
+@pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(ITEM_COUNT)])
 def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(ranks):
     bulk, singly = filled_collection(SortedSet), filled_collection(SortedSet)
     for _, member in singly.slice(ranks):
@@ -53,12 +53,12 @@ def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(rank
     with mock.patch.object(collection, "_new_hash", side_effect=collection._new_hash) as hashed:
         bulk.delete_range(ranks)
     assert observable_state(bulk) == observable_state(singly)
-    assert hashed.call_count == min(len(ranks), COUNT - len(ranks))
+    assert hashed.call_count == min(len(ranks), ITEM_COUNT - len(ranks))
 
 
 def test_the_scan_index_is_not_searched_for_each_of_many_members():
     with mock.patch.object(scan_index, "insort") as inserted, mock.patch.object(scan_index, "bisect_left") as searched:
-        filled_collection(Hash).discard_all(items(Hash, range(COUNT // 2)))
+        filled_collection(Hash).discard_all(items(Hash, range(ITEM_COUNT // 2)))
     assert inserted.call_count == searched.call_count == 0
 
 

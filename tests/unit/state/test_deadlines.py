@@ -183,7 +183,7 @@ def test_malformed_reading_is_an_unknown_command(reading):
 # -- downtime
 
 
-def resume(machine, *ops, at, clock_ms):
+def apply_with_resumed_clock(machine, *ops, at, clock_ms):
     command = Command(KIND_OPS, ops, Stamp(at, 0, "n1", 0), clock=ClockReading(clock_ms, resumed=True))
     machine.apply(machine.applied_index + 1, machine.applied_term + 1, command)
 
@@ -191,7 +191,7 @@ def resume(machine, *ops, at, clock_ms):
 def test_downtime_is_credited_after_ten_minutes_and_only_to_earlier_deadlines():
     machine, delay = Machine(), DOWNTIME_CREDIT_DELAY_MS
     apply(machine, batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
-    resume(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
+    apply_with_resumed_clock(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
     machine = restore_copy(machine)
     apply(machine, at=2 * HOUR_MS + delay - 1, clock_ms=999 + delay)
     assert machine.remaining_ms(b"old") == 10 * HOUR_MS - delay + 1
@@ -204,11 +204,11 @@ def test_downtime_is_credited_after_ten_minutes_and_only_to_earlier_deadlines():
 def test_downtimes_in_quick_succession_add_up():
     machine = Machine()
     apply(machine, batch_op(put_step(b"first", 10 * HOUR_MS)), at=0, clock_ms=0)
-    resume(machine, batch_op(put_step(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
-    resume(machine, at=3 * HOUR_MS, clock_ms=0)
+    apply_with_resumed_clock(machine, batch_op(put_step(b"second", 10 * HOUR_MS)), at=HOUR_MS, clock_ms=0)
+    apply_with_resumed_clock(machine, at=3 * HOUR_MS, clock_ms=0)
     apply(machine, at=4 * HOUR_MS, clock_ms=HOUR_MS)
     assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [6, 7]
-    resume(machine, at=6 * HOUR_MS, clock_ms=HOUR_MS)
+    apply_with_resumed_clock(machine, at=6 * HOUR_MS, clock_ms=HOUR_MS)
     apply(machine, at=7 * HOUR_MS, clock_ms=2 * HOUR_MS)
     assert [machine.remaining_ms(key) // HOUR_MS for key in (b"first", b"second")] == [3, 4]
     assert [expire_due(machine, hours * HOUR_MS + 5_000) for hours in (4, 5, 6)] == [0, 1, 1]

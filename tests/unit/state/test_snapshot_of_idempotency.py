@@ -52,7 +52,7 @@ def populated_machine(rows: int = 3) -> Machine:
     return machine
 
 
-def probe(machine: Machine) -> list[Any]:
+def probe_responses(machine: Machine) -> list[Any]:
     """The machine's responses to retries, late copies, new requests and the passing of time."""
     seen: list[Any] = [
         apply(
@@ -91,8 +91,8 @@ def test_restored_machine_behaves_like_the_original(rows: int) -> None:
     assert (restored.sessions_open, restored.answers_kept) == (machine.sessions_open, machine.answers_kept)
     for node in ("n0", "n1", "n2", "n9"):
         assert restored.mark(node) == machine.mark(node)
-    results = probe(machine)
-    assert probe(restored) == results
+    results = probe_responses(machine)
+    assert probe_responses(restored) == results
     # Make sure that the comparison is not vacuous.
     repeated, late, duplicate, gap, *_ = results
     assert [each.status for each in repeated].count(APPLIED) >= 3
@@ -181,7 +181,7 @@ def test_snapshot_is_unaffected_by_changes_while_draining() -> None:
     restored = load(seen)
     assert list(restored.snapshot()) == expected
     assert list(machine.snapshot()) != expected
-    assert probe(restored) == probe(populated_machine(40))
+    assert probe_responses(restored) == probe_responses(populated_machine(40))
 
 
 def test_missing_or_repeated_frame_is_refused() -> None:

@@ -20,8 +20,8 @@ from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.snapshots import SnapshotStore, check_snapshot
 from kvstore.testing.disk import KEPT, LOST, SimDisk
-from tests.support.store.journal_model import DIRECTORY, RECORDS_AT, node_disk, record_starts
-from tests.support.store.snapshot_files import FRAMES, pieces, save
+from tests.support.store.journal_model import DIRECTORY, FIRST_RECORD_OFFSET, node_disk, record_starts
+from tests.support.store.snapshot_files import FRAMES, read_chunks, save
 from tests.support.store.vaults import key, ring, vault
 
 SEGMENT_BYTES = 8192 + 6144
@@ -106,15 +106,15 @@ def test_bit_flip_below_the_durable_mark_is_reported_with_position() -> None:
     starts = [start for start, _ in record_starts(disk.read(FIRST_SEGMENT))]
     for offset in [
         *range(320),
-        *range(320, RECORDS_AT, 61),
-        *range(RECORDS_AT, group_offsets(disk.read(FIRST_SEGMENT))[-1], 3),
+        *range(320, FIRST_RECORD_OFFSET, 61),
+        *range(FIRST_RECORD_OFFSET, group_offsets(disk.read(FIRST_SEGMENT))[-1], 3),
     ]:
         found = disk.after_crash(KEPT)
         found.flip(FIRST_SEGMENT, offset, bit=offset % 8)
         with pytest.raises(CorruptData) as raised:
             open_journal(found, vault(1))
         assert raised.value.path == FIRST_SEGMENT
-        if offset >= RECORDS_AT:
+        if offset >= FIRST_RECORD_OFFSET:
             assert raised.value.offset == max(start for start in starts if start <= offset)
 
 
@@ -270,7 +270,7 @@ def test_snapshot_is_sent_in_clear_and_encrypted_by_the_receiver(
     assert opened is not None
     info, file = opened
     incoming = receiver.incoming(info.index, info.term, info.size)
-    for offset, data in pieces(file, 7_000):
+    for offset, data in read_chunks(file, 7_000):
         incoming.write(offset, data)
     got = incoming.commit()
     assert (got.size, got.key_id) == (info.size, receiver_key or 0)
@@ -408,9 +408,9 @@ def test_a_write_that_failed_is_never_tried_again_with_other_bytes(tmp_path: Pat
 def test_header_distinguishes_plain_from_encrypted_journals() -> None:
     header = form.SegmentHeader(0, 3, b"12345678", 0, 1, 0, 2, "n1", 1, Configuration(0, ()))
     plain, start = form.decode_header(form.encode_header(header), "x")
-    assert (plain, start) == (header, RECORDS_AT)
+    assert (plain, start) == (header, FIRST_RECORD_OFFSET)
     region, _ = form.encode_sealed_header(header, vault(9), 9)
     found, start = form.decode_header(region, "x")
     assert found._replace(key=None) == header
     assert found.key is not None
-    assert (found.key.key_id, start, len(region)) == (9, RECORDS_AT, RECORDS_AT)
+    assert (found.key.key_id, start, len(region)) == (9, FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET)

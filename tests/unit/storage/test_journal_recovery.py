@@ -10,7 +10,7 @@ from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.journal import Journal
 from kvstore.testing.disk import KEPT, LOST, SECTOR_BYTES, SimDisk
-from tests.support.store.journal_model import DIRECTORY, RECORDS_AT, node_disk, record_starts
+from tests.support.store.journal_model import DIRECTORY, FIRST_RECORD_OFFSET, node_disk, record_starts
 
 SEGMENT_BYTES = 8192 + 6144
 FIRST_SEGMENT = f"{DIRECTORY}/{1:016d}.seg"
@@ -50,7 +50,7 @@ def test_truncation_anywhere_in_the_last_4_kib_keeps_complete_records(groups: li
     data = disk.read(FIRST_SEGMENT)
     starts = list(record_starts(data))
     end = starts[-1][0]
-    assert (end - 4096 < RECORDS_AT) == (groups is SHORT_GROUPS)
+    assert (end - 4096 < FIRST_RECORD_OFFSET) == (groups is SHORT_GROUPS)
     ends = [after for (_, kind), (after, _) in itertools.pairwise(starts) if kind == form.KIND_ENTRY]
     # The first group's header and the term are the first two records.
     term_end = starts[2][0]
@@ -83,8 +83,8 @@ def test_a_bit_flipped_anywhere_below_the_last_durable_mark_stops_the_node() -> 
     starts = [start for start, kind in record_starts(disk.read(FIRST_SEGMENT))]
     groups = [start for start, kind in record_starts(disk.read(FIRST_SEGMENT)) if kind == form.KIND_GROUP]
     header = range(250)
-    padding = range(250, RECORDS_AT, 61)
-    records = range(RECORDS_AT, groups[-1])
+    padding = range(250, FIRST_RECORD_OFFSET, 61)
+    records = range(FIRST_RECORD_OFFSET, groups[-1])
     for offset in [*header, *padding, *records]:
         found = disk.after_crash(KEPT)
         found.flip(FIRST_SEGMENT, offset, bit=offset % 8)
@@ -92,7 +92,7 @@ def test_a_bit_flipped_anywhere_below_the_last_durable_mark_stops_the_node() -> 
             open_journal(found)
         assert raised.value.path == FIRST_SEGMENT
         assert raised.value.offset <= max(offset, 16)
-        if offset >= RECORDS_AT:
+        if offset >= FIRST_RECORD_OFFSET:
             assert raised.value.offset == starts[bisect_right(starts, offset) - 1]
         assert "Do not delete" in raised.value.advice or "Start the version" in raised.value.advice
         assert found.open_files == 0
@@ -120,7 +120,7 @@ def test_last_group_is_protected_after_close_or_reopen(how: str) -> None:
         disk = disk.after_crash(KEPT)
     else:
         journal.close()
-    for offset in range(RECORDS_AT, end, 7):
+    for offset in range(FIRST_RECORD_OFFSET, end, 7):
         found = disk.after_crash(KEPT)
         found.flip(FIRST_SEGMENT, offset)
         with pytest.raises(CorruptData):
@@ -151,7 +151,7 @@ def test_bit_flip_in_a_finished_segment_is_refused() -> None:
 def test_truncated_finished_segment_is_refused() -> None:
     disk, _ = write_journal([[900]] * 8)
     end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
-    for size in (0, 5, 100, RECORDS_AT, RECORDS_AT + 1000, end - 1):
+    for size in (0, 5, 100, FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET + 1000, end - 1):
         found = disk.after_crash(KEPT)
         found.cut(FIRST_SEGMENT, size)
         with pytest.raises(CorruptData):
@@ -208,7 +208,7 @@ def test_a_segment_of_a_later_format_asks_for_a_later_version(monkeypatch: pytes
 
 def test_the_header_region_grows_with_a_large_configuration() -> None:
     header = form.SegmentHeader(0, 1, b"saltsalt", 0, 1, 0, 0, None, 1, Configuration(0, ()))
-    assert len(form.encode_header(header)) == RECORDS_AT
+    assert len(form.encode_header(header)) == FIRST_RECORD_OFFSET
     large = header._replace(voted_for="n" * 9000)
     region = form.encode_header(large)
     assert len(region) > 9000 + 4096
@@ -223,7 +223,7 @@ def test_records_that_were_cut_off_never_come_back() -> None:
     journal.append(b"\0stale", 3, 1)
     journal.sync()
     data = bytearray(disk.read(FIRST_SEGMENT))
-    data[RECORDS_AT + 2 * SECTOR_BYTES : RECORDS_AT + 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
+    data[FIRST_RECORD_OFFSET + 2 * SECTOR_BYTES : FIRST_RECORD_OFFSET + 3 * SECTOR_BYTES] = bytes(SECTOR_BYTES)
     file = disk.open(FIRST_SEGMENT)
     file.pwrite(bytes(data), 0)
     file.sync()
@@ -258,10 +258,13 @@ def test_a_value_that_looks_like_a_group_is_not_taken_for_one() -> None:
     """Without the segment's salt, no value can imitate what recovery looks for after a torn record."""
     disk = node_disk()
     journal = open_journal(disk)
-    fakes = b"".join(form.group_record(b"saltsalt", offset, offset) for offset in range(RECORDS_AT, RECORDS_AT + 500))
+    fakes = b"".join(
+        form.group_record(b"saltsalt", offset, offset)
+        for offset in range(FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET + 500)
+    )
     journal.append(b"\0" + fakes[:4000], 2, 1)
     journal.sync()
-    disk.flip(FIRST_SEGMENT, RECORDS_AT + 50)
+    disk.flip(FIRST_SEGMENT, FIRST_RECORD_OFFSET + 50)
     assert open_journal(disk).entries == [(form.NOOP, 1, 0)]
 
 

@@ -15,7 +15,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.snapshots import SnapshotStore
 from kvstore.testing.disk import KEPT, LOST, Fate, PowerLoss, SimDisk
 from tests.support.store.journal_model import node_disk
-from tests.support.store.snapshot_files import FRAMES, MEMBERS, pieces, save
+from tests.support.store.snapshot_files import FRAMES, MEMBERS, read_chunks, save
 
 DIRECTORY = "data/snapshots"
 
@@ -222,7 +222,7 @@ def test_snapshot_is_transferred_byte_for_byte() -> None:
     receiver = SnapshotStore(disk, DIRECTORY)
     sent = save(sender, 10, FRAMES)
     incoming = receiver.incoming(sent.index, sent.term, sent.size)
-    for offset, data in pieces(from_disk.open(sent.path), 1000):
+    for offset, data in read_chunks(from_disk.open(sent.path), 1000):
         assert incoming.offset == offset
         incoming.write(offset, data)
     assert incoming.commit() == sent
@@ -239,7 +239,7 @@ def test_snapshot_corrupted_in_transit_is_refused_and_discarded(damage: str) -> 
     receiver = SnapshotStore(disk, DIRECTORY)
     sent = save(sender, 10, FRAMES)
     incoming = receiver.incoming(sent.index + (damage == "index"), sent.term + (damage == "term"), sent.size)
-    for offset, data in pieces(from_disk.open(sent.path), 1000):
+    for offset, data in read_chunks(from_disk.open(sent.path), 1000):
         if damage == "bit" and offset == 1000:
             data = bytes([data[0] ^ 1]) + data[1:]
         if not (damage == "short" and offset + len(data) == sent.size):
@@ -268,7 +268,7 @@ def test_a_snapshot_that_is_being_sent_stays_readable_when_a_newer_one_replaces_
     reader, frames = disk.open(old.path), store.frames(old)
     save(store, 20, [b"new"])
     assert not disk.exists(old.path)
-    assert b"".join(data for _, data in pieces(reader, 700)) == whole
+    assert b"".join(data for _, data in read_chunks(reader, 700)) == whole
     assert list(frames) == FRAMES
 
 
