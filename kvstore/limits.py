@@ -129,6 +129,7 @@ BUSY_CHECK_CPU_S: Final = 0.01
 BUSY_TURN_S_MAX: Final = 30.0
 # The cycle collector: the time between two scans of new objects, and the growth of a process, beyond that of its data,
 # that causes a scan of all objects.
+GC_NEW_ELEMENTS_MAX: Final = 400_000  # in new lists; more are frozen without a scan
 GC_INTERVAL_S: Final = 0.2
 GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
 GC_GROWTH_MEMORY_SHARE: Final = 0.125

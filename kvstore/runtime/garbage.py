@@ -26,6 +26,12 @@ def _new_objects() -> int:
     return young + gc.get_threshold()[0] * sum(collections)
 
 
+def freeze_long_lists() -> None:
+    """Freeze the new objects without a scan if their lists are long, as the copies for large replies are."""
+    if sum([len(each) for each in gc.get_objects() if type(each) is list]) > limits.GC_NEW_ELEMENTS_MAX:
+        gc.freeze()
+
+
 class GarbageCollector:
     """For a process that may use `memory_bytes`. `data_bytes` estimates the memory of its state and log.
     `failed_bytes` is the size of all failed writes: an error that is raised again can hold its request in a cycle.
@@ -44,6 +50,7 @@ class GarbageCollector:
         while True:
             await asyncio.sleep(limits.GC_INTERVAL_S)
             await slices.take(limits.TURN_ITEMS_MAX)  # a turn without other long work
+            freeze_long_lists()
             self.collect()
 
     def collect(self) -> None:

@@ -46,6 +46,15 @@ def process(monkeypatch):
     return FakeProcess(monkeypatch)
 
 
+@pytest.mark.parametrize(("length", "scanned"), [(50, 2), (51, 0)])
+def test_long_new_lists_are_not_scanned(process, monkeypatch, length, scanned):
+    monkeypatch.setattr(limits, "GC_NEW_ELEMENTS_MAX", 100)
+    process.young = 2
+    monkeypatch.setattr(garbage.gc, "get_objects", lambda: [[b""] * length, [b""] * length], raising=False)
+    garbage.freeze_long_lists()
+    assert process.grow(0) == scanned
+
+
 def test_growing_and_shrinking_data_is_scanned_once(process):
     assert [process.grow(100, resident=150, data=100) for _ in range(10)] == [100] * 10
     assert process.grow(1, data=-1_000) == 1
