@@ -163,7 +163,7 @@ class _Range(_KeyCall):
         elif self.known:
             return False
         else:
-            self.services.node.freshen(self, Level.ONE, self.until)
+            self.services.node.ensure_fresh(self, Level.ONE, self.until)
         return True
 
     def on_fresh(self) -> None:

@@ -124,7 +124,7 @@ class AllReads:
         match body:
             case [bytes(key), int(index)] if len(key) <= limits.KEY_BYTES_MAX:
                 # Its state counts only once a leader has confirmed its log (R12).
-                at = self._context.in_s(INSPECT_S_MAX)
+                at = self._context.deadline_in(INSPECT_S_MAX)
                 self._context.fence.check(read=True)
                 await self._context.leaders.wait(at, read=True)
                 await self._wait_applied(index, at)

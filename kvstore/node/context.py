@@ -22,6 +22,6 @@ class NodeContext(NamedTuple):
     fence: Fence
     state: MachineOwner
 
-    def in_s(self, seconds: float) -> float:
+    def deadline_in(self, seconds: float) -> float:
         """The loop time `seconds` from now."""
         return self.loop.time() + seconds

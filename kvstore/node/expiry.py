@@ -73,7 +73,7 @@ class KeyExpiry:
             self._in_flight += 1
             proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
             proposal.add_done_callback(self._on_proposal_done)
-            self._paused_until = self._context.in_s(limits.EXPIRY_PAUSE_S)  # or the next would share its entry
+            self._paused_until = self._context.deadline_in(limits.EXPIRY_PAUSE_S)  # or the next would share its entry
         self.check()
 
     def _has_backlog(self) -> bool:
@@ -90,7 +90,7 @@ class KeyExpiry:
             machine = self._state.machine
             is_behind = machine.deadlines.find_earliest() < machine.deadlines.clock_ms or machine.eviction_pending
             pause_s = 0.0 if is_behind else limits.EXPIRY_PAUSE_S
-        self._paused_until = self._context.in_s(pause_s)
+        self._paused_until = self._context.deadline_in(pause_s)
         self.check()
 
     async def persist_clock(self, timeout_s: float) -> None:
@@ -98,7 +98,7 @@ class KeyExpiry:
         if self._wait_ms() is not None:
             with suppress(Expired, KvError, NotProposed):
                 await self._context.deadlines.wait(
-                    self._proposals.add(commands.expire_keys(0)), self._context.in_s(timeout_s)
+                    self._proposals.add(commands.expire_keys(0)), self._context.deadline_in(timeout_s)
                 )
 
     def close(self) -> None:

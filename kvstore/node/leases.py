@@ -72,7 +72,7 @@ class LeaseKeeper:
 
     async def lease(self, lease: int, *, timeout_s: float) -> LeaseAnswer:
         """A lease with its remaining time and its keys."""
-        at = self._context.in_s(timeout_s)
+        at = self._context.deadline_in(timeout_s)
         ((ttl_ms, left_ms),) = await self._query([lease], at, renew=False)
         if not ttl_ms:
             raise LeaseNotFound("there is no such lease", read=True)
@@ -81,11 +81,11 @@ class LeaseKeeper:
 
     async def remaining_ms(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """The remaining time of each lease, 0 for one that does not exist."""
-        return [left_ms for _, left_ms in await self._query(leases, self._context.in_s(timeout_s), renew=False)]
+        return [left_ms for _, left_ms in await self._query(leases, self._context.deadline_in(timeout_s), renew=False)]
 
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
         """Renew each lease. Returns their TTLs in milliseconds, 0 for a lease that does not exist."""
-        return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.in_s(timeout_s), renew=True)]
+        return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.deadline_in(timeout_s), renew=True)]
 
     async def _query(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
         """(TTL, remaining time) of each lease in milliseconds, from the leader. Safe to repeat."""
@@ -101,7 +101,7 @@ class LeaseKeeper:
                     raise DeadlineExceeded("no leader answered in time") from None
                 if self._engine.leader == leader:
                     with suppress(KvError):  # the pause ended without a leader change
-                        await self._context.leaders.wait_change(min(at, self._context.in_s(0.05)), read=False)
+                        await self._context.leaders.wait_change(min(at, self._context.deadline_in(0.05)), read=False)
                 continue
             await self._context.leaders.wait(at, read=False)
 
@@ -126,7 +126,7 @@ class LeaseKeeper:
                 and all(type(lease) is int for lease in leases)
                 and 0 < timeout_ms <= limits.TIMEOUT_MS_MAX
             ):
-                at = self._context.in_s(timeout_ms / 1000)
+                at = self._context.deadline_in(timeout_ms / 1000)
                 return [list(times) for times in await self._query_locally(leases, at, renew=renew)]
         raise BadRequest("a forwarded keepalive is malformed")
 
@@ -220,7 +220,7 @@ class LeaseKeeper:
         term = self._engine.status().term
         while self._timers is None:
             with suppress(KvError):
-                await self._catch_up(self._context.in_s(limits.EXPIRY_RETRY_S))
+                await self._catch_up(self._context.deadline_in(limits.EXPIRY_RETRY_S))
                 self._timers = LeaseTimers(self._context.loop, self._state, self._clock_ms, self._expire)
             if not self._engine.leads:
                 return

@@ -62,7 +62,7 @@ from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
 from kvstore.raft.core import REGULAR
 from kvstore.raft.follower import Diverged
-from kvstore.raft.interfaces import ProposalDone
+from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.node import RaftNode
 from kvstore.state.machine import Machine
 from kvstore.storage.disk import DiskExecutor
@@ -248,7 +248,7 @@ class Node(AppliedState):
             self.clock_ms,
         )
         self._receipts = Receipts(self._context, self._hints, reads.catch_up)
-        self.view, self.read, self.freshen = reads.view, reads.read, reads.wait
+        self.view, self.read, self.ensure_fresh = reads.view, reads.read, reads.wait
         self.read_now, self.record_now = reads.read_now, reads.record_now
 
     def _init_expiry(self, clock: Clock) -> None:
@@ -371,7 +371,7 @@ class Node(AppliedState):
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
         """See NodeStore."""
         self.fence.check(read=True)
-        return await self._receipts.get(text, self._context.in_s(timeout_s))
+        return await self._receipts.get(text, self._context.deadline_in(timeout_s))
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
         """See NodeStore."""
@@ -412,7 +412,7 @@ class Node(AppliedState):
         """See NodeStore."""
         self.fence.check(read=True, level=Level.QUORUM)
         if start is None:
-            await self.reads.fresh(Level.QUORUM, self._context.in_s(timeout_s))
+            await self.reads.fresh(Level.QUORUM, self._context.deadline_in(timeout_s))
             start = self.machine.revision + 1
         return self.watches.open(WatchTarget(key, prefix, within), start)
 
@@ -575,7 +575,7 @@ class Node(AppliedState):
             self._bytes_applied = 0
             self.compaction.snapshot_if_log_grew(self.machine)
 
-    def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
+    def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
         """The entries to append next."""
         if self._log_clock.holding:
             return self._log_clock.take_clock_step()

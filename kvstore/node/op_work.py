@@ -69,4 +69,4 @@ def _stream_changes(action: int, name: bytes, arguments: Sequence[Any], machine:
     if action not in (streams.STREAM_ADD, streams.STREAM_TRIM):
         return _count_elements(arguments)
     trim, stream = arguments[2 if action == streams.STREAM_ADD else 0], machine.streams.get(name)
-    return 0 if trim is None or stream is None else stream.below(trim)
+    return 0 if trim is None or stream is None else stream.count_to_trim(trim)

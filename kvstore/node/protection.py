@@ -26,7 +26,7 @@ def has_client_lease(machine: Machine, key: bytes) -> bool:
     Before feature level 8, Redis keys got such leases too. So a long lease from then with one key does not count.
     """
     record, leases, deadlines = machine.get(key), machine.leases, machine.deadlines
-    if record is None or not record.lease or leases.is_own(record.lease):
+    if record is None or not record.lease or leases.ends_with_last_key(record.lease):
         return False
     is_old = not deadlines.running or record.lease < deadlines.first_lease
     is_long = (leases.ttl_ms(record.lease) or 0) > limits.LONG_LEASE_MS

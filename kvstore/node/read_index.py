@@ -18,7 +18,7 @@ from kvstore.errors import (
 from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
-from kvstore.raft.interfaces import ReadDone
+from kvstore.raft.interfaces import ReadCallback
 
 log = structlog.get_logger()
 
@@ -35,13 +35,13 @@ class QuorumReads:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._engine = context.engine
-        self._waiting: list[ReadDone] = []
+        self._waiting: list[ReadCallback] = []
         self._requesting: asyncio.Task[None] | None = None
         self.requests_total = 0
         self.forwarded_total = 0
         context.calls.serve(CALL_READ_INDEX, self._serve)
 
-    def request(self, done: ReadDone, count: int = 1) -> bool:
+    def request(self, done: ReadCallback, count: int = 1) -> bool:
         """Calls `done` with the read index, which covers every write acknowledged before this call, or with an error.
         Returns False, and does not call it, if no leader is known. `count`: the reads that share it, for metrics.
         """
@@ -88,7 +88,7 @@ class QuorumReads:
                 try:
                     if leader is None or leader == self._engine.name:
                         raise NoLeader("the leader changed", read=True)
-                    at = self._context.in_s(RETRY_S)
+                    at = self._context.deadline_in(RETRY_S)
                     (index,) = await self._context.calls.call(leader, CALL_READ_INDEX, [], at, while_leading=True)
                 except Expired:
                     failure = NoLeader(f"the leader {leader} did not answer", read=True)
@@ -106,7 +106,7 @@ class QuorumReads:
         future: asyncio.Future[int] = self._context.loop.create_future()
         self._engine.read_index(partial(_complete_future, future))
         try:
-            index = await self._context.deadlines.wait(future, self._context.in_s(RETRY_S))
+            index = await self._context.deadlines.wait(future, self._context.deadline_in(RETRY_S))
         except Expired:
             raise NoLeader("no majority confirmed the leader in time", read=True) from None
         self._engine.send_commit()

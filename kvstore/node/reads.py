@@ -30,7 +30,7 @@ from kvstore.node.store import Pending
 log = structlog.get_logger()
 T = TypeVar("T")
 
-_new: Final = tuple.__new__
+_new_tuple: Final = tuple.__new__
 
 
 class BoundedStaleness:
@@ -119,11 +119,11 @@ class Reads:
 
     def wait(self, pending: Pending, level: Level, at: float) -> None:
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires."""
-        pending.owner, pending.level, pending.at, pending.bucket, pending.read_index = self, level, at, None, 0
+        pending.owner, pending.level, pending.at, pending.deadline_bucket, pending.read_index = self, level, at, None, 0
         if level is Level.QUORUM and self._context.fence.reason is None and self.open < limits.READS_PENDING_MAX:
             self.open += 1
             pending.ended = False
-            pending.bucket = self._context.deadlines.enter(pending, at)
+            pending.deadline_bucket = self._context.deadlines.enter(pending, at)
             if not self._arrived:
                 self._context.loop.call_soon(self._request_index)
             self._arrived.append(pending)
@@ -161,8 +161,8 @@ class Reads:
         """Complete a read, now that everything that it must see is applied."""
         pending.ended = True
         self.open -= 1
-        if pending.bucket is not None:
-            pending.bucket.pop(pending, None)
+        if pending.deadline_bucket is not None:
+            pending.deadline_bucket.pop(pending, None)
         try:
             pending.on_fresh()
         except Exception:  # a fault in one response must not stop the node
@@ -186,9 +186,9 @@ class Reads:
 
     def _defer(self, pending: Pending) -> None:
         """Continues in a task: no leader is known, or the read needs more than an index."""
-        if pending.bucket is not None:
-            pending.bucket.pop(pending, None)
-            pending.bucket = None
+        if pending.deadline_bucket is not None:
+            pending.deadline_bucket.pop(pending, None)
+            pending.deadline_bucket = None
         pending.ended = True  # only the task completes it now
         task = self._context.loop.create_task(self._wait_in_task(pending))
         self._tasks.add(task)
@@ -200,7 +200,7 @@ class Reads:
                 await self._all_reads.check(pending.key, pending.at)
                 await self.fresh(Level.ONE, pending.at)
             else:
-                await self._until_fresh(pending.level, pending.at)
+                await self._wait_for_freshness(pending.level, pending.at)
         except Exception as error:
             self.open -= 1
             if not isinstance(error, KvError):
@@ -225,7 +225,7 @@ class Reads:
         else:
             if (refused := self._status.refusal(level, read=True)) is not None:
                 raise refused
-            await self._wait_within_read_limit(level, self._until_fresh(level, at, staleness_s_max))
+            await self._wait_within_read_limit(level, self._wait_for_freshness(level, at, staleness_s_max))
         if min_revision is not None and min_revision > self._state.machine.revision:
             reached = self._revisions.catch_up(self._context.deadlines, min_revision, self._state.machine.revision, at)
             await self._wait_within_read_limit(level, reached)
@@ -237,7 +237,7 @@ class Reads:
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """See `kvstore.node.store.DataStore`."""
-        at = self._context.in_s(timeout_s)
+        at = self._context.deadline_in(timeout_s)
         if level is not Level.ALL:
             await self.fresh(level, at, query.min_revision, query.max_staleness_s)
         elif query.key is None:
@@ -259,7 +259,7 @@ class Reads:
         record = self.record_now(key, level) if level is Level.ONE else machine.get(key)
         # tuple.__new__, because the constructor of a NamedTuple costs as much as the rest.
         state = machine.revision, machine.applied_index, self._context.leaders.leader, self._clock.highest()
-        return _new(ReadAnswer, (record, *state))
+        return _new_tuple(ReadAnswer, (record, *state))
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """See `kvstore.node.store.NodeStore`."""
@@ -285,7 +285,7 @@ class Reads:
         finally:
             self.open -= 1
 
-    async def _until_fresh(self, level: Level, at: float, staleness_s_max: float | None = None) -> None:
+    async def _wait_for_freshness(self, level: Level, at: float, staleness_s_max: float | None = None) -> None:
         if level is Level.QUORUM or not self._status.serves_level_one:
             await self.catch_up(at)
             return

@@ -64,11 +64,11 @@ class Pending:
     raise or block. The attributes belong to the node, which sets only those that the request needs.
     """
 
-    __slots__ = ("at", "bucket", "count", "ended", "key", "level", "ops", "owner", "read_index", "size")
+    __slots__ = ("at", "count", "deadline_bucket", "ended", "key", "level", "ops", "owner", "read_index", "size")
 
     at: float
     """The deadline, in event loop time."""
-    bucket: dict[Any, None] | None
+    deadline_bucket: dict[Any, None] | None
     """The `Deadlines` bucket that will time it out, or None. It is removed from the bucket when it completes."""
     count: int
     """The number of operations of a write, which equals the number of its results."""
@@ -231,7 +231,7 @@ class NodeStore(DataStore, Protocol):
     async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
         """Waits until this node has applied `auth_revision`. Raises DeadlineExceeded."""
 
-    def freshen(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires, or `on_error`."""
 
     def record_now(self, key: bytes, level: Level) -> Record | None:

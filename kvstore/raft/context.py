@@ -58,7 +58,7 @@ class Context:
     @property
     def election_s_min(self) -> float:
         """The shortest election timeout, adapted to the disk."""
-        return self.settings.election_s_min * self.disk.stretch(self.now_s)
+        return self.settings.election_s_min * self.disk.election_timeout_factor(self.now_s)
 
     @property
     def voters(self) -> tuple[str, ...]:
@@ -85,11 +85,11 @@ class Context:
         """Send at once. Only for messages that do not depend on unsynced state."""
         self.transport.send(peer, message)
 
-    def hold(self, peer: str, message: Message) -> None:
+    def send_after_sync(self, peer: str, message: Message) -> None:
         """Send after this step's fsync, unless the term has changed by then."""
         self.held.append((peer, self.core.term, message))
 
-    def release(self) -> None:
+    def send_held_messages(self) -> None:
         """Send the held messages. During a background sync, a reply acknowledges only durable entries."""
         if not self.held:
             return
@@ -123,7 +123,7 @@ class Context:
             self.held.append(self._partial_reply)
             self._partial_reply = None
 
-    def discard(self) -> None:
+    def discard_held_messages(self) -> None:
         """Discard the held messages, because the fsync that they depend on has failed."""
         self.held.clear()
 
@@ -135,6 +135,6 @@ class Context:
             self.full = not self.journal.room(self.burst_bytes)
             self.reserve_used = not self.journal.fits(self.burst_bytes)
 
-    def drop(self) -> None:
+    def count_dropped_message(self) -> None:
         """Count a peer message that was dropped as stale or malformed."""
         self.dropped_total += 1

@@ -36,13 +36,13 @@ class DiskSpeed:
         self.fast = self._sync_s <= limits.FAST_SYNC_S_MAX and ended_s >= self._slow_until_s
         self._latest.append((began_s, ended_s))
 
-    def latest_max_s(self, now_s: float) -> float:
+    def longest_recent_sync_s(self, now_s: float) -> float:
         """The longest of the latest syncs, one that is still running included; 0 if there was none recently."""
         running = [] if self.syncing_since_s is None else [(self.syncing_since_s, now_s)]
         since_s = now_s - limits.LATEST_SYNCS_S_MAX
         return max((end - start for start, end in (*self._latest, *running) if end >= since_s), default=0.0)
 
-    def stretch(self, now_s: float) -> float:
+    def election_timeout_factor(self, now_s: float) -> float:
         """The factor for election timeouts: 1 on a healthy disk."""
         sync_s = self._sync_s if now_s < self._valid_until_s else 0.0
         if self.syncing_since_s is not None:

@@ -50,7 +50,7 @@ class FirstElection:
         return self._founds and not self.waits_for
 
     @property
-    def waits(self) -> bool:
+    def must_wait(self) -> bool:
         """Whether this node may not vote yet."""
         return bool(self._missing) and bool(self.waits_for)
 
@@ -64,13 +64,13 @@ class FirstElection:
 
     def on_handshake(self, peer: Peer) -> bool:
         """Record whether `peer` has a log. True if that ended the wait."""
-        if not self.waits:
+        if not self.must_wait:
             return False
         if peer.has_log:
             self._have_logs.add(peer.name)
         else:
             self._missing.discard(peer.name)
-        return not self.waits
+        return not self.must_wait
 
 
 class Elections:
@@ -124,9 +124,9 @@ class Elections:
         if kind == "request_vote":
             term, last_index, last_term = message["term"], message["last_log_index"], message["last_log_term"]
             transfer = term == self._transfer_term
-            context.hold(peer, VoteRequest(term, last_index, last_term, pre=False, transfer=transfer))
+            context.send_after_sync(peer, VoteRequest(term, last_index, last_term, pre=False, transfer=transfer))
         elif kind == "response_vote":
-            context.hold(peer, VoteReply(message["term"], granted=True, pre=False))
+            context.send_after_sync(peer, VoteReply(message["term"], granted=True, pre=False))
             context.trace("vote_granted", term=message["term"], to=peer)
         elif kind == "next_node_idx":
             context.engine_accepted = message["success"]
@@ -142,12 +142,12 @@ class Elections:
         if self._pre_vote_won:
             self._pre_vote_won = False
             return
-        if core.stretch_timeout(context.disk.stretch(context.now_s)):
+        if core.stretch_timeout(context.disk.election_timeout_factor(context.now_s)):
             return
         former = core.leader
         core.postpone_election()
         core.forget_leader()
-        if context.name not in context.voters or self._first_election.waits or self._defers_to_priority(former):
+        if context.name not in context.voters or self._first_election.must_wait or self._defers_to_priority(former):
             return
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1
@@ -185,7 +185,7 @@ class Elections:
         # The candidate counts the response only if this node votes in its configuration. So a learner responds too: it
         # may have been promoted by an entry that it has not received yet, and then its vote is needed.
         if not considered:
-            context.drop()
+            context.count_dropped_message()
             context.trace("vote_ignored", term=message.term, of=peer, pre=message.pre)
             return
         candidate_last = (message.last_term, message.last_index)
@@ -193,13 +193,13 @@ class Elections:
             if rules.grants_pre_vote(core.term, message.term, context.last, candidate_last):
                 context.send(peer, VoteReply(message.term, granted=True, pre=True))
             else:
-                context.hold(peer, VoteReply(core.term, granted=False, pre=True))
+                context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))
                 if message.term > core.term:
                     self._campaign_in_its_place()
         elif message.term < core.term:
-            context.hold(peer, VoteReply(core.term, granted=False, pre=False))
+            context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=False))
         elif rules.repeats_vote(core.term, core.voted_for, peer, message.term):
-            context.hold(peer, VoteReply(core.term, granted=True, pre=False))
+            context.send_after_sync(peer, VoteReply(core.term, granted=True, pre=False))
         else:
             core.deliver(
                 peer,
@@ -237,7 +237,7 @@ class Elections:
                     core.expire_election_timeout()
             return
         if core.role != CANDIDATE or message.term != core.term or peer not in context.voters:
-            context.drop()
+            context.count_dropped_message()
             return
         if self._votes_term != core.term:
             self._votes_term, self._votes = core.term, set()

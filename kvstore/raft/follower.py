@@ -155,10 +155,10 @@ class Follower:
         context = self._context
         core, journal = context.core, context.journal
         if not self._is_current_term(peer, message.term):
-            context.hold(peer, AppendReply(core.term, NO_MESSAGE, False, 0, 0, 0, 0))
+            context.send_after_sync(peer, AppendReply(core.term, NO_MESSAGE, False, 0, 0, 0, 0))
             return
         if not _is_well_formed(message):
-            context.drop()
+            context.count_dropped_message()
             return
         verified = self._verified_term == message.term
         if not verified:
@@ -203,7 +203,7 @@ class Follower:
     def _reply(self, peer: str, message: Append, *, success: bool, index: int, hint_term: int = 0) -> None:
         if message.seq != NO_MESSAGE:  # a commit notice gets no reply
             reply = AppendReply(self._context.core.term, message.seq, success, index, hint_term, 0, 0)
-            self._context.hold(peer, reply)
+            self._context.send_after_sync(peer, reply)
 
     def _replace_tail(self, peer: str, term: int, fit: rules.Accept) -> None:
         """Append through the engine: the leader or term is new, or conflicting entries must be truncated."""
@@ -261,16 +261,16 @@ class Follower:
         context = self._context
         core = context.core
         if message.offset + len(message.data) > message.size:
-            context.drop()
+            context.count_dropped_message()
             return
         if not self._is_current_term(peer, message.term):
-            context.hold(peer, SnapshotReply(core.term, NO_MESSAGE, 0, 0, done=False))
+            context.send_after_sync(peer, SnapshotReply(core.term, NO_MESSAGE, 0, 0, done=False))
             return
         self._record_contact(peer, message.term)
         self._check_divergence(peer, message.index, message.index_term)
         if message.index <= core.commit_index:
             self.abort_snapshot()
-            context.hold(peer, SnapshotReply(core.term, message.seq, message.index, message.size, done=True))
+            context.send_after_sync(peer, SnapshotReply(core.term, message.seq, message.index, message.size, done=True))
             return
         self._replaced_term = message.term
         snapshot_id = (message.index, message.index_term, message.size)
@@ -285,7 +285,9 @@ class Follower:
             # Report it instead of stalling, which would also delay the step's other held messages.
             self.abort_snapshot()
             room = False
-        context.hold(peer, SnapshotReply(core.term, message.seq, message.index, self._received, done=done, room=room))
+        context.send_after_sync(
+            peer, SnapshotReply(core.term, message.seq, message.index, self._received, done=done, room=room)
+        )
 
     def _write_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
         """Write the next chunk. True once the snapshot is complete and installed.
@@ -307,7 +309,7 @@ class Follower:
             info = incoming.commit()
         except CorruptData:  # it was damaged on its way, and is requested again
             self.abort_snapshot()
-            self._context.drop()
+            self._context.count_dropped_message()
             return False
         self._incoming, self._load, self._received = None, None, message.size
         if (info.index, info.term) != (message.index, message.index_term):  # a newer one was stored but not installed

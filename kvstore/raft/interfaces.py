@@ -12,11 +12,11 @@ from kvstore.transport.messages import Call, Return
 
 # Called exactly once with (result of applying, log index, error). The error is set if the proposal was not applied, or
 # is not known to be.
-ProposalDone = Callable[[Any, int, KvError | None], None]
+ProposalCallback = Callable[[Any, int, KvError | None], None]
 # The read index, or 0 and an error. Called exactly once.
-ReadDone = Callable[[int, KvError | None], None]
+ReadCallback = Callable[[int, KvError | None], None]
 # Called exactly once: with None when every voter meets level ALL, or with an error.
-AllDone = Callable[[KvError | None], None]
+DoneCallback = Callable[[KvError | None], None]
 
 
 class Loop(Protocol):
@@ -55,7 +55,7 @@ class Host(Protocol):
     def on_applied(self, index: int) -> None:
         """Everything up to `index` has been applied."""
 
-    def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
+    def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
         """The commands to append now; called only on the leader. `full`: only commands that free disk space."""
 
     def load_snapshot(self, frames: Generator[bytes, None, None]) -> SnapshotLoad:
@@ -142,13 +142,13 @@ class Engine(Protocol):
     def status(self) -> Status:
         """Role, indices and progress, for display and for decisions that tolerate stale data."""
 
-    def kick(self) -> None:
+    def notify_proposals(self) -> None:
         """Signal that the host has new proposals."""
 
-    def holders(self, index: int) -> int:
+    def count_voters_holding(self, index: int) -> int:
         """How many voters are known to hold `index` durably."""
 
-    def read_index(self, done: ReadDone, count: int = 1) -> None:
+    def read_index(self, done: ReadCallback, count: int = 1) -> None:
         """Confirm leadership in a round that starts after this call, then call `done` with the read index."""
 
     def send_commit(self, peer: str | None = None) -> None:
@@ -163,16 +163,16 @@ class Engine(Protocol):
     def cancel_when_fresh(self, done: Callable[[], None]) -> None:
         """Cancel a call of `when_fresh`."""
 
-    def when_all_have(self, index: int, done: AllDone) -> None:
+    def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` when every voter has applied `index` and made a commit index that covers it durable."""
 
-    def change(self, members: tuple[Member, ...], done: ProposalDone) -> Objection | None:
+    def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
         """Append a configuration with these members, effective at once. Returns the objection if it cannot begin."""
 
     def storage_full(self) -> bool:
         """Whether, as far as this leader knows, a majority has no room for more entries."""
 
-    def transfer(self, target: str | None, done: AllDone) -> None:
+    def transfer(self, target: str | None, done: DoneCallback) -> None:
         """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
 
     def behind(self, index: int) -> list[str]:

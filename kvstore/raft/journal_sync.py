@@ -56,7 +56,7 @@ class JournalSync:
             began = self._clock.monotonic()
             # The reserve is for records accepted on a full disk: votes, terms, and entries that free space.
             journal.sync(force_commit=force, reserve=True)
-            self._measure(began)
+            self._record_duration(began)
             if lead is not None and not lead.peers:
                 self._synced()  # the only voter commits by its own fsync, at the next step
 
@@ -77,11 +77,11 @@ class JournalSync:
 
     def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None
-        self._measure(began)
+        self._record_duration(began)
         self._context.acknowledge_synced_entries()
         self._synced()
 
-    def _measure(self, began: float) -> None:
+    def _record_duration(self, began: float) -> None:
         ended = self._clock.monotonic()
         self._context.disk.observe(began, ended)
         self._on_duration(ended - began)

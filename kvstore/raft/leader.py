@@ -13,7 +13,7 @@ from kvstore import limits
 from kvstore.errors import NoLeader
 from kvstore.raft import rules
 from kvstore.raft.context import Context
-from kvstore.raft.interfaces import AllDone, Backlog, ReadDone
+from kvstore.raft.interfaces import Backlog, DoneCallback, ReadCallback
 from kvstore.raft.lone_writes import LoneWrites
 from kvstore.raft.progress import Progress, SnapshotTransfer
 from kvstore.raft.reads import ReadRounds
@@ -37,9 +37,9 @@ _logger = structlog.get_logger()
 COMMIT_DELAY_S_MAX = 0.01
 _NEVER = float("inf")
 
-_match = attrgetter("match")
-_room = attrgetter("room")
-_reserve = attrgetter("reserve")
+_get_match_index = attrgetter("match")
+_get_has_room = attrgetter("room")
+_get_has_reserve = attrgetter("reserve")
 _silent_since_s = attrgetter("silent_since_s")
 _confirmed_s = attrgetter("confirmed_s")
 
@@ -69,7 +69,7 @@ class Leadership:
         self._repeat_round_at = _NEVER  # set while a round is in flight that has not gone to all voters
         self.lone_writes = LoneWrites(context)
         self._seq = 0
-        self.level_all_waiters: list[tuple[int, AllDone]] = []
+        self.level_all_waiters: list[tuple[int, DoneCallback]] = []
         self._sent_commit = 0
         self._last_index = context.last[1]
         self._appended_s = -_NEVER
@@ -200,16 +200,16 @@ class Leadership:
     @property
     def storage_full(self) -> bool:
         """Whether fewer than a majority of the voters have room for more entries."""
-        able: int = sum(map(_room, self._voters)) + (self._is_voter and not self._context.full)
+        able: int = sum(map(_get_has_room, self._voters)) + (self._is_voter and not self._context.full)
         return 2 * able <= self._voters_total
 
     @property
     def reserve_used(self) -> bool:
         """Whether fewer than a majority of the voters have room for deletes in their reserve."""
-        able: int = sum(map(_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
+        able: int = sum(map(_get_has_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
         return 2 * able <= self._voters_total
 
-    def holders(self, index: int) -> int:
+    def count_voters_holding(self, index: int) -> int:
         """How many voters are known to hold `index` durably."""
         count = int(self._context.journal.durable_index >= index)
         for progress in self._voters:
@@ -260,7 +260,7 @@ class Leadership:
     def commit(self) -> None:
         """Commit up to the highest entry of this term that is durable on a majority of the voters (R13)."""
         core, journal = self._context.core, self._context.journal
-        others = map(_match, self._voters)
+        others = map(_get_match_index, self._voters)
         held = [journal.durable_index, *others] if self._is_voter else [*others]
         index = rules.committed(journal.entries, core.commit_index, self.term, held)
         if index > core.commit_index:
@@ -433,7 +433,7 @@ class Leadership:
         log = self._context.journal.entries
         progress = self.progress.get(peer)
         if progress is None or message.seq == NO_MESSAGE or message.index > log[-1][1]:
-            self._context.drop()
+            self._context.count_dropped_message()
             return
         progress.on_reply(message, self._context.now_s)
         if message.success:
@@ -471,7 +471,7 @@ class Leadership:
         """Continue with the next chunks, or with entries once the snapshot is installed."""
         progress = self.progress.get(peer)
         if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
-            self._context.drop()
+            self._context.count_dropped_message()
             return
         progress.last_message_s = progress.last_reply_s = self._context.now_s
         if not message.room:
@@ -489,7 +489,7 @@ class Leadership:
 
     # -- reads
 
-    def read(self, done: ReadDone, count: int) -> None:
+    def read(self, done: ReadCallback, count: int) -> None:
         """Confirm leadership in a round that starts after this call, then call `done` with its commit index."""
         self.reads.add(done, count)
 
@@ -529,7 +529,7 @@ class Leadership:
 
     # -- level ALL
 
-    def when_all_have(self, index: int, done: AllDone) -> None:
+    def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` once every voter has applied `index` and made a commit index that covers it durable."""
         self.level_all_waiters.append((index, done))
         self.send_commit_at = 0.0  # send it at once, and request that it be made durable

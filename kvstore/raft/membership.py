@@ -8,7 +8,7 @@ import msgpack
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft import rules
 from kvstore.raft.context import Context
-from kvstore.raft.interfaces import Objection, ProposalDone
+from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
 
 # The rules:
@@ -156,7 +156,7 @@ class ActiveConfiguration:
         return latest_configuration(self._context.journal.entries, self._configuration_before_log(), index)
 
     def change(
-        self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalDone, *, leads: bool
+        self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalCallback, *, leads: bool
     ) -> Objection | None:
         """Append a configuration with these members, effective at once. Returns the objection, if any (M2, M3)."""
         core, journal = self._context.core, self._context.journal

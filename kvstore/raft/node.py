@@ -40,7 +40,7 @@ from kvstore.raft.core import LEADER, ROLE_NAMES, Core
 from kvstore.raft.disk_speed import DiskSpeed
 from kvstore.raft.elections import Elections, FirstElection
 from kvstore.raft.follower import Follower
-from kvstore.raft.interfaces import AllDone, Backlog, Host, Loop, Objection, ProposalDone, ReadDone, Status
+from kvstore.raft.interfaces import Backlog, DoneCallback, Host, Loop, Objection, ProposalCallback, ReadCallback, Status
 from kvstore.raft.journal_sync import JournalSync
 from kvstore.raft.leader import Leadership
 from kvstore.raft.membership import ActiveConfiguration
@@ -227,11 +227,11 @@ class RaftNode:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
         return self._configuration_tracker.at(index)
 
-    def holders(self, index: int) -> int:
+    def count_voters_holding(self, index: int) -> int:
         """How many voters are known to hold `index` durably."""
         if self.leadership is None:
             return int(self._journal.durable_index >= index)
-        return self.leadership.holders(index)
+        return self.leadership.count_voters_holding(index)
 
     def behind(self, index: int) -> list[str]:
         """Voters that are not known to have applied `index` and made its commit durable."""
@@ -289,7 +289,7 @@ class RaftNode:
 
     # -- requests of the service layer
 
-    def read_index(self, done: ReadDone, count: int = 1) -> None:
+    def read_index(self, done: ReadCallback, count: int = 1) -> None:
         """Confirm leadership in a round that starts after this call: `done(index, None)`, or `done(0, error)`."""
         if self.leadership is None:
             done(0, NoLeader("this node does not lead", read=True))
@@ -317,7 +317,7 @@ class RaftNode:
         """Cancel a call of `when_fresh`."""
         self._freshness_waiters.forget(done)
 
-    def when_all_have(self, index: int, done: AllDone) -> None:
+    def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` once every voter has applied `index` and made its commit durable, or with an error."""
         if self.leadership is None:
             done(NoLeader("this node does not lead"))
@@ -325,7 +325,7 @@ class RaftNode:
         self.leadership.when_all_have(index, done)
         self._wake()
 
-    def transfer(self, target: str | None, done: AllDone) -> None:
+    def transfer(self, target: str | None, done: DoneCallback) -> None:
         """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
         self._read_clock()
         if self.leadership is None or self._transfer is not None:
@@ -345,7 +345,7 @@ class RaftNode:
         self._context.trace("handover", term=self._core.term, to=target)
         self._wake()
 
-    def change(self, members: tuple[Member, ...], done: ProposalDone) -> Objection | None:
+    def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
         """Append a configuration with these members, effective at once (M1). Returns the objection, if any (M2, M3)."""
         self._read_clock()
         objection = self._configuration_tracker.change(members, self._pending, done, leads=self.leads)
@@ -423,7 +423,7 @@ class RaftNode:
         if self.leadership is not None:
             self._end_leadership(self.leadership)
 
-    def kick(self) -> None:
+    def notify_proposals(self) -> None:
         """Signal that the host has new proposals."""
         self._appender.requested = True
         self._wake()
@@ -479,7 +479,7 @@ class RaftNode:
         if journal.dirty or journal.failed or journal.background_sync:
             self._journal_sync.sync(None, commit_too=False, blocking=False)
         if self._context.held:
-            self._context.release()
+            self._context.send_held_messages()
         if core.applied_index < core.commit_index:
             self._applier.apply_slice()
         if self._pending.completions:
@@ -536,15 +536,15 @@ class RaftNode:
             self._take_proposals(self.leadership)
             self._send_to_followers(self.leadership)
         self._sync()
-        self._context.release()
+        self._context.send_held_messages()
         if replies_first:
             self._applier.apply_slice()
         self._resolve()
 
     def _receive(self, peer: str, message: wire.Message) -> None:
         core = self._core
-        if self._first_election.waits and not isinstance(message, wire.Append | wire.SnapshotChunk):
-            self._context.drop()  # M6: adopting a term would make its directory look as if it had voted
+        if self._first_election.must_wait and not isinstance(message, wire.Append | wire.SnapshotChunk):
+            self._context.count_dropped_message()  # M6: adopting a term would make it look as if it had voted
             return
         if not core.knows(peer):
             core.add_unknown_peer(peer)
@@ -565,7 +565,7 @@ class RaftNode:
             case wire.AppendReply() | wire.SnapshotReply() | wire.ReadRoundReply():
                 self._receive_reply(peer, message)
             case _:
-                self._context.drop()
+                self._context.count_dropped_message()
 
     def _receive_reply(self, peer: str, message: wire.AppendReply | wire.SnapshotReply | wire.ReadRoundReply) -> None:
         """Dispatch a reply. A higher term ends this leadership; a lower one is dropped (R4, Raft 5.1)."""
@@ -573,7 +573,7 @@ class RaftNode:
         if message.term > self._core.term:
             self._core.step_down(message.term)
         elif lead is None or message.term != lead.term or self._core.term != lead.term:
-            self._context.drop()
+            self._context.count_dropped_message()
         elif isinstance(message, wire.AppendReply):
             lead.append_reply(peer, message)
         elif isinstance(message, wire.SnapshotReply):
@@ -668,7 +668,7 @@ class RaftNode:
         disk.
         """
         self._stalled = self._context.full = self._context.reserve_used = True
-        self._context.discard()
+        self._context.discard_held_messages()
         self._inbox.clear()
         if self.leadership is not None and self.leadership.peers:
             self._core.step_down(self._core.term)

@@ -9,7 +9,7 @@ from typing import Any
 
 from kvstore import write_failures
 from kvstore.errors import KvError
-from kvstore.raft.interfaces import ProposalDone
+from kvstore.raft.interfaces import ProposalCallback
 from kvstore.write_failures import WriteFailure
 
 
@@ -17,10 +17,10 @@ class PendingProposals:
     """Completes each proposal exactly once. A step collects `completions`, and `resolve` calls them at its end."""
 
     def __init__(self) -> None:
-        self._open: dict[int, tuple[int, ProposalDone]] = {}
-        self.completions: list[tuple[ProposalDone, Any, int, KvError | None]] = []
+        self._open: dict[int, tuple[int, ProposalCallback]] = {}
+        self.completions: list[tuple[ProposalCallback, Any, int, KvError | None]] = []
 
-    def add(self, index: int, term: int, done: ProposalDone) -> None:
+    def add(self, index: int, term: int, done: ProposalCallback) -> None:
         """A proposal was appended at `index` in `term`."""
         if index in self._open:  # an earlier leadership's entry at this index was overwritten
             self.fail_unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
@@ -44,7 +44,7 @@ class PendingProposals:
                 _, done = self._open.pop(index)
                 self.refuse(done, write_failures.error(failure))
 
-    def refuse(self, done: ProposalDone, error: KvError) -> None:
+    def refuse(self, done: ProposalCallback, error: KvError) -> None:
         """Call `done` with `error` at the end of the step."""
         self.completions.append((done, None, 0, error))
 

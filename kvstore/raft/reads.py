@@ -8,7 +8,7 @@ that has already been sent. One round is in flight at a time.
 from collections.abc import Collection
 from typing import Protocol
 
-from kvstore.raft.interfaces import ReadDone
+from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.rules import is_majority
 
 
@@ -30,8 +30,8 @@ class ReadRounds:
 
     def __init__(self, group: Group) -> None:
         self._group = group
-        self.waiting: list[ReadDone] = []
-        self.in_round: list[ReadDone] = []
+        self.waiting: list[ReadCallback] = []
+        self.in_round: list[ReadCallback] = []
         self.confirmed_by: set[str] = set()
         """The members that have confirmed the latest round."""
         self._waiting_count = 0
@@ -39,7 +39,7 @@ class ReadRounds:
         self.round = 0
         self.reads_total = 0
 
-    def add(self, done: ReadDone, count: int = 1) -> None:
+    def add(self, done: ReadCallback, count: int = 1) -> None:
         """Queue `count` reads; `done(read index, None)` or `done(0, error)` is called exactly once."""
         self.waiting.append(done)
         self._waiting_count += count
@@ -68,14 +68,14 @@ class ReadRounds:
         if self.in_round and number == self.round:
             self.confirmed_by.add(peer)
 
-    def confirmed(self) -> tuple[list[ReadDone], int]:
+    def confirmed(self) -> tuple[list[ReadCallback], int]:
         """The reads that are confirmed, with their read index; empty while the round lacks a majority."""
         if not self.in_round or not is_majority(self.confirmed_by, self._group.voters):
             return [], 0
         done, self.in_round = self.in_round, []
         return done, self._index
 
-    def abort(self) -> list[ReadDone]:
+    def abort(self) -> list[ReadCallback]:
         """Remove and return all waiting reads, for the caller to fail when the leadership ends."""
         rest = self.in_round + self.waiting
         self.in_round, self.waiting = [], []

@@ -6,7 +6,7 @@ that voters who still hear the leader respond anyway (rule R7).
 
 from kvstore.errors import NoLeader
 from kvstore.raft.context import Context
-from kvstore.raft.interfaces import AllDone
+from kvstore.raft.interfaces import DoneCallback
 from kvstore.raft.leader import Leadership
 from kvstore.transport.messages import TimeoutNow
 
@@ -14,12 +14,14 @@ from kvstore.transport.messages import TimeoutNow
 class LeadershipTransfer:
     """A transfer in progress; the leader accepts no proposals meanwhile."""
 
-    def __init__(self, context: Context, lead: Leadership, target: str, done: AllDone) -> None:
+    def __init__(self, context: Context, lead: Leadership, target: str, done: DoneCallback) -> None:
         self.target = target
         self._context = context
         self._lead = lead
         self._done = done
-        self._deadline_s = context.now_s + context.settings.election_s_max * context.disk.stretch(context.now_s)
+        self._deadline_s = context.now_s + context.settings.election_s_max * context.disk.election_timeout_factor(
+            context.now_s
+        )
         self._timeout_now_sent = False
 
     def step(self) -> bool:

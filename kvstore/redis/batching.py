@@ -106,7 +106,7 @@ class Batcher:
         waiting = _Waiting(self, "read", done)
         waiting.level = level
         try:
-            self._store.freshen(waiting, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
+            self._store.ensure_fresh(waiting, level, waiting.began_s + limits.REDIS_COMMAND_S_MAX)
         except Exception as error:
             _log.error("redis_read_failed", exc_info=error)
             waiting.on_error(InternalError("the server failed; see its log", read=True))

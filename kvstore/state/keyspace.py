@@ -45,7 +45,7 @@ class FrozenIteration(Generic[V]):
         self.done = False
 
     @property
-    def held(self) -> int:
+    def saved_count(self) -> int:
         """The number of old values and removed keys saved for this walk."""
         return len(self._saved) + len(self._removed)
 

@@ -61,7 +61,7 @@ class Leases:
         """The number of keys attached to `lease`."""
         return len(self._keys.get(lease, ()))
 
-    def is_own(self, lease: int) -> bool:
+    def ends_with_last_key(self, lease: int) -> bool:
         """Whether `lease` was created by a put with a time to live, and so ends with its last key (L4)."""
         return lease in self._own
 

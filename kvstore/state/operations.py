@@ -73,7 +73,7 @@ from kvstore.state.digest import DIGEST_MASK, RawStamp
 from kvstore.state.records import PackedRecord, RecordPacker, metadata, record_packer
 from kvstore.state.transactions import transact
 
-_new: Final = tuple.__new__
+_new_tuple: Final = tuple.__new__
 _WRONG_TYPE: Final = OpResult(WRONG_TYPE, 0, 0)
 
 # The operations of clients, applied to the contents in the order of their entry (SM3 to SM7 and SM9 of `machine`).
@@ -136,7 +136,7 @@ def _put_unconditional(
     else:
         revision = contents.revision + 1
         version = changes.write(contents, revision, key, value, old, pack)
-        result = _new(OpResult, (APPLIED, revision, version, b""))
+        result = _new_tuple(OpResult, (APPLIED, revision, version, b""))
     if idempotency_token is not None:
         contents.sessions.keep(session, sequence, digest, result)
     return result

@@ -60,8 +60,8 @@ _COUNTER_MAX: Final = (1 << _COUNTER_BITS) - 1
 
 # The node names of stamps, interned as numbers and shared by all states in this process.
 _NODES_MAX: Final = 1 << 16
-_NAMES: Final[dict[int, str]] = {}
-_NUMBERS: Final[dict[str, int]] = {}
+_NODE_NAMES: Final[dict[int, str]] = {}
+_NODE_NUMBERS: Final[dict[str, int]] = {}
 _next_number = count().__next__
 
 
@@ -71,8 +71,8 @@ def _node_number(node: str) -> int | None:
     if number >= _NODES_MAX:
         return None
     # Two threads that load snapshots may come here at once. Then a name has two numbers, and both stand for it.
-    _NAMES[number] = node
-    return _NUMBERS.setdefault(node, number)
+    _NODE_NAMES[number] = node
+    return _NODE_NUMBERS.setdefault(node, number)
 
 
 @lru_cache(maxsize=1)
@@ -84,7 +84,7 @@ def record_packer(stamp: RawStamp) -> RecordPacker:
     base = hasher_for_stamp(stamp)
     ms, counter, node, sequence = stamp
     value_bytes_max, compact, full = -1, b"", b""
-    number = _NUMBERS.get(node)
+    number = _NODE_NUMBERS.get(node)
     if number is None:
         number = _node_number(node)
     if number is not None and ms <= _MS_MAX and counter <= _COUNTER_MAX:
@@ -127,7 +127,7 @@ def record_stamp(record: PackedRecord) -> RawStamp:
     """The stamp of a record."""
     if isinstance(record, bytes):
         _, node, clock, sequence = _unpack_stamp(record)
-        return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], sequence if record[0] else 0
+        return clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence if record[0] else 0
     return cast(RawRecord, record)[5]
 
 
@@ -143,7 +143,7 @@ def stored_bytes(key: bytes, record: PackedRecord) -> int:
     return KEY_OVERHEAD_BYTES + len(key) + value_bytes(record)
 
 
-_new: Final = tuple.__new__
+_new_tuple: Final = tuple.__new__
 
 
 def record_of(record: PackedRecord) -> Record:
@@ -152,10 +152,10 @@ def record_of(record: PackedRecord) -> Record:
     if isinstance(record, bytes):
         if record[0] == _COMPACT:
             _, node, clock, _, mod = _unpack_compact(record)
-            stamp = _new(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], 0))
-            return _new(Record, (record[_COMPACT_HEAD_BYTES:], mod, mod, 1, 0, stamp))
+            stamp = _new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], 0))
+            return _new_tuple(Record, (record[_COMPACT_HEAD_BYTES:], mod, mod, 1, 0, stamp))
         _, node, clock, sequence, _, create, mod, version, lease = _unpack_full(record)
-        stamp = _new(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NAMES[node], sequence))
-        return _new(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
+        stamp = _new_tuple(Stamp, (clock >> _COUNTER_BITS, clock & _COUNTER_MAX, _NODE_NAMES[node], sequence))
+        return _new_tuple(Record, (record[_FULL_HEAD_BYTES:], create, mod, version, lease, stamp))
     value, create, mod, version, lease, raw, _ = cast(RawRecord, record)
-    return _new(Record, (value, create, mod, version, lease, _new(Stamp, raw)))
+    return _new_tuple(Record, (value, create, mod, version, lease, _new_tuple(Stamp, raw)))

@@ -299,7 +299,7 @@ class Stream:
             return 0
         return self._position_from(min(oldest, self._lowest_needed_id())) - self._first
 
-    def below(self, trim: Trim) -> int:
+    def count_to_trim(self, trim: Trim) -> int:
         """The number of oldest events that `trim` removes."""
         kind, threshold, limit = trim
         dropped = len(self) - threshold if kind == TRIM_EVENTS else self._position_from(threshold) - self._first
@@ -353,7 +353,7 @@ class Stream:
         """The id of the last existing event, FIRST_ID if there is none."""
         return self._events[-1][_ID] if len(self) else FIRST_ID
 
-    def raw(self, start: EventId, limit: int, bytes_max: int) -> Iterator[tuple[EventId, int, bytes]]:
+    def packed_events(self, start: EventId, limit: int, bytes_max: int) -> Iterator[tuple[EventId, int, bytes]]:
         """The events from `start` on as `pack_delivered` takes them."""
         for record in self.records(start, LAST_ID, limit, bytes_max):
             yield _row(record)

@@ -267,7 +267,7 @@ class Streams:
         self._changed.add(name)
         self.appended.add(name)
         if trim is not None:
-            self._drop(name, stream, stream.below(trim))
+            self._drop(name, stream, stream.count_to_trim(trim))
         return OpResult(APPLIED, moment.revision, 0, event)
 
     def _get_or_create(self, moment: StreamContext, name: bytes) -> Stream | None:
@@ -289,7 +289,7 @@ class Streams:
 
     def _trim(self, moment: StreamContext, name: bytes, trim: Trim) -> OpResult:
         stream = self._streams.get(name)
-        count = 0 if stream is None else stream.below(trim)
+        count = 0 if stream is None else stream.count_to_trim(trim)
         if stream is not None:
             self._drop(name, stream, count)
         return OpResult(APPLIED, moment.revision, count)
@@ -565,7 +565,7 @@ def _consume_new(
         return _bound_reached("stream_pending_max")
     start = id_after(group.last_id)
     count = count if no_ack else min(count, room)
-    given = list(stream.raw(start, count, bytes_max)) if start is not None else []
+    given = list(stream.packed_events(start, count, bytes_max)) if start is not None else []
     for event, _, _ in given:
         if group.read != UNKNOWN and not stream.has_deletions_from(event):
             group.read += 1
@@ -679,7 +679,7 @@ class _Delivery:
         if self._ids_alone:
             self.add_id(event, times)
             return True
-        ((_, revision, packed),) = self._stream.raw(event, 1, 0)
+        ((_, revision, packed),) = self._stream.packed_events(event, 1, 0)
         self._room -= len(packed)
         if self._room < 0 and self.events:
             return False

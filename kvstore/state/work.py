@@ -223,7 +223,7 @@ def _trim_work(target: _SizeBounds, trim: streams.Trim | None) -> int:
     if trim is None:
         return 0
     kind, threshold, limit = trim
-    count = target.stored.below((kind, threshold, 0)) if isinstance(target.stored, Stream) else 0
+    count = target.stored.count_to_trim((kind, threshold, 0)) if isinstance(target.stored, Stream) else 0
     return target.remove_stored(range(min(count, len(target.charged) + limit) if limit else count))
 
 

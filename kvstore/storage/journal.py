@@ -211,7 +211,7 @@ class Journal:
         journal = cls(files, found, entropy)
         journal._write_durability_mark()
         with suppress(StorageFull):
-            journal.renew()
+            journal.switch_to_active_key()
         files.replenish()
         return journal
 
@@ -391,7 +391,7 @@ class Journal:
             return self._offset + needed + kept_bytes <= self._capacity
         return self._offset + needed <= self._capacity or self._files.next_bytes >= needed + kept_bytes
 
-    def renew(self) -> None:
+    def switch_to_active_key(self) -> None:
         """Begin a new segment unless the current one is encrypted with the active key.
 
         Raises StorageFull, with nothing changed, and JournalFailed.

@@ -138,7 +138,7 @@ class SnapshotStore:
             return self._latest._replace(size=file.size()), file
 
     @property
-    def current(self) -> bool:
+    def uses_active_key(self) -> bool:
         """Whether the newest snapshot uses the active key, or is plain while there is none. True without a snapshot."""
         newest = self.latest()
         return newest is None or newest.key_id == self._vault.active

@@ -96,7 +96,7 @@ class Feed:
             load=self._load,
             alive=self._alive,
             write=self._write,
-            freshen=self._freshen,
+            ensure_fresh=self._ensure_fresh,
             observe_stamp=lambda stamp: node.observe_stamp(Stamp(*stamp)),
             close_backup=self._close_backup,
             open_backup=self._open_backup,
@@ -254,8 +254,8 @@ class Feed:
         """Whether a permission check at `auth_revision` no longer counts (rule WK4)."""
         return self._node.auth.enabled and auth_revision != self._node.auth.revision
 
-    def _freshen(self, respond: Respond, level: str, timeout_s: float) -> None:
-        self._node.freshen(_Reads(respond), Level(level), self._loop.time() + timeout_s)
+    def _ensure_fresh(self, respond: Respond, level: str, timeout_s: float) -> None:
+        self._node.ensure_fresh(_Reads(respond), Level(level), self._loop.time() + timeout_s)
 
     async def _wait_until_fresh(self, name: str, conditions: Sequence[Any], level: str, timeout_s: float) -> None:
         """Waits as for a query with these `conditions`: key, minimum revision and maximum staleness."""

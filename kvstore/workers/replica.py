@@ -248,9 +248,9 @@ class Replica(AppliedState):
     def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
         """See NodeStore."""
         pending.key = key
-        self.freshen(pending, level, at)
+        self.ensure_fresh(pending, level, at)
 
-    def freshen(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
         """See NodeStore, and rule WK2."""
         pending.owner, pending.level, pending.at = self, level, at
         if level is Level.ALL:
@@ -266,7 +266,9 @@ class Replica(AppliedState):
     def _send_reads(self, group: list[Pending], level: Level) -> None:
         at = group[-1].at
         done = partial(self._freshened, group)
-        self.link.request("freshen", (level, at - self._loop.time()), done, at=at + limits.WORKER_GRACE_S, read=True)
+        self.link.request(
+            "ensure_fresh", (level, at - self._loop.time()), done, at=at + limits.WORKER_GRACE_S, read=True
+        )
 
     def _freshened(self, group: list[Pending], error: KvError | None) -> None:
         for pending in group:
@@ -280,7 +282,7 @@ class Replica(AppliedState):
 
     async def _fresh(self, level: Level, timeout_s: float) -> None:
         waiting = AwaitedFreshness(self._loop)
-        self.freshen(waiting, level, self._loop.time() + timeout_s)
+        self.ensure_fresh(waiting, level, self._loop.time() + timeout_s)
         await waiting.future
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:

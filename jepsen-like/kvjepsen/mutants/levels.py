@@ -16,7 +16,7 @@ from kvstore.node.hinted.hints import HintLog
 from kvstore.node.hinted.overlay import Overlay
 from kvstore.node.read_index import QuorumReads
 from kvstore.raft.follower import Follower
-from kvstore.raft.interfaces import ReadDone
+from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership
 from kvstore.state import changes
 from kvstore.state.applied_hints import AppliedHints, _ResultRuns
@@ -169,7 +169,7 @@ def level_all_needs_only_a_majority() -> Iterator[None]:
 def quorum_read_served_locally() -> Iterator[None]:
     """A QUORUM read is served from the node's local state, without a read index."""
 
-    def request(self: QuorumReads, done: ReadDone, count: int = 1) -> bool:
+    def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
         done(self._context.engine.applied_index, None)
         return True
 

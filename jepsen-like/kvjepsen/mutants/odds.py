@@ -54,7 +54,7 @@ def level_one_needs_a_leader() -> Iterator[None]:
 
         async def write_with_leader() -> None:
             try:
-                await context.leaders.wait(context.in_s(_LEADER_WAIT_S), read=False)
+                await context.leaders.wait(context.deadline_in(_LEADER_WAIT_S), read=False)
             except KvError as error:
                 pending.on_result([error] * len(ops), 0, NO_ENTRY)
             else:

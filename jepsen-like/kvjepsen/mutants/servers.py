@@ -36,7 +36,7 @@ from kvstore.node.lease_timers import LeaseTimers
 from kvstore.node.read_index import QuorumReads
 from kvstore.node.watches import Batch, Event, Watch
 from kvstore.raft import rules
-from kvstore.raft.interfaces import ReadDone
+from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.leader import Leadership
 from kvstore.raft.node import RaftNode
 from kvstore.redis import updates
@@ -375,7 +375,7 @@ def most_fsyncs_skipped() -> Iterator[None]:
 def non_monotonic_reads() -> Iterator[None]:
     """Every second QUORUM read is served from local state, which violates monotonic reads."""
 
-    def request(self: QuorumReads, done: ReadDone, count: int = 1) -> bool:
+    def request(self: QuorumReads, done: ReadCallback, count: int = 1) -> bool:
         reads[0] += 1
         if not reads[0] % 2:
             return original(self, done, count)

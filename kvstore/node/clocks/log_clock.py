@@ -26,7 +26,7 @@ from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.context import NodeContext
 from kvstore.node.proposals import Features
 from kvstore.raft.core import REGULAR
-from kvstore.raft.interfaces import ProposalDone
+from kvstore.raft.interfaces import ProposalCallback
 from kvstore.util.clock import Clock
 
 log = structlog.get_logger()
@@ -158,13 +158,13 @@ class LogClock:
         self._task = self._step = None
         self.holding = False
 
-    def release(self) -> None:
+    def release_writes(self) -> None:
         """Release held writes, unless a step is in progress."""
         if self.holding and self._task is None:
             self.holding = False
-            self._context.engine.kick()
+            self._context.engine.notify_proposals()
 
-    def correct(self) -> None:
+    def correct_log_time(self) -> None:
         """Bring log time to the wall clock. Call it once a majority has confirmed this leader's wall clock."""
         gap_ms = abs(self._gap_ms())
         if self._task is not None or self._wall.jumped or gap_ms <= self._wall.drift_ms_max():
@@ -175,7 +175,7 @@ class LogClock:
             self.holding = True
             self._task = self._context.loop.create_task(self._reconcile_with_wall_clock())
 
-    def take_clock_step(self) -> list[tuple[bytes, ProposalDone]]:
+    def take_clock_step(self) -> list[tuple[bytes, ProposalCallback]]:
         """The log entry for a pending clock step, as a proposal; empty if there is none."""
         step, self._step = self._step, None
         if step is None:
@@ -212,7 +212,7 @@ class LogClock:
         finally:
             if self._task is task:
                 self._task = None
-                self.release()
+                self.release_writes()
 
     async def _step_or_follow(self) -> None:
         machine, gap_ms = self._state.machine, self._gap_ms()
@@ -223,7 +223,7 @@ class LogClock:
             self.set(self._wall.wall_ms())
             return
         step = self._step = self._context.loop.create_future()
-        self._context.engine.kick()
+        self._context.engine.notify_proposals()
         # Without a time limit: as long as the step may still be applied, no entry may be stamped with the old time.
         if (to_ms := await step) is not None:
             self.set(to_ms)
@@ -240,7 +240,7 @@ class LogClock:
 
     async def _wait_until(self, condition: Callable[[], bool]) -> bool:
         """Wait for `condition`; False if it does not come true in time."""
-        deadline = self._context.in_s(limits.CLOCK_STEP_WAIT_S_MAX)
+        deadline = self._context.deadline_in(limits.CLOCK_STEP_WAIT_S_MAX)
         while not condition():
             if self._context.loop.time() > deadline:
                 return False

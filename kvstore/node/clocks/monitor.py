@@ -133,12 +133,12 @@ class ClockMonitor:
         finally:
             if self._task is task:
                 self._task = None
-                self._log_clock.release()
+                self._log_clock.release_writes()
 
     def _release_writes_if_clock_confirmed(self) -> None:
         """Release held writes as soon as a majority confirms this leader's clock."""
         if self._log_clock.holding and self._act_on_offsets():
-            self._log_clock.release()
+            self._log_clock.release_writes()
 
     def _act_on_offsets(self) -> bool:
         """Update the drift alarms, then correct log time or hand over. True if a majority confirms this clock."""
@@ -161,7 +161,7 @@ class ClockMonitor:
             else:
                 self._alarms.clear(CLOCK_DRIFT, name)
         if engine.name not in outliers:
-            self._log_clock.correct()
+            self._log_clock.correct_log_time()
             return True
         status = engine.status()
         right = [name for name in self.offsets_ms if name not in outliers and name in status.match]
@@ -179,7 +179,9 @@ class ClockMonitor:
             request += self._expiry_clock.reading_to_share() or ()
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
-            response = await self._context.calls.call(name, CALL_CLOCK, request, self._context.in_s(RESPONSE_S_MAX))
+            response = await self._context.calls.call(
+                name, CALL_CLOCK, request, self._context.deadline_in(RESPONSE_S_MAX)
+            )
         except (Expired, NotSent, PeerGone, KvError):
             return
         match response:

@@ -63,7 +63,7 @@ class Drains:
         try:
             while self._waiting:
                 waiters, self._waiting = self._waiting, []
-                at = self._context.in_s(ROUND_S_MAX)
+                at = self._context.deadline_in(ROUND_S_MAX)
                 voters = self._context.engine.configuration.voters
                 self._outstanding = set(voters)
                 answers = await asyncio.gather(*(self._drain_member(name, at) for name in voters))
@@ -97,7 +97,7 @@ class Drains:
     async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
         self._context.fence.check(read=True)
         try:
-            await self.drain_local(self._context.in_s(ROUND_S_MAX))
+            await self.drain_local(self._context.deadline_in(ROUND_S_MAX))
         except Expired:
             raise MembersUnreachable("this node's writes at level one are not applied yet") from None
         return []

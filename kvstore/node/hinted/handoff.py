@@ -83,7 +83,7 @@ class Forwarder:
         current, _ = self._context.state.machine.mark(self._context.engine.name)
         previous = current if current != epoch else 0
         leader = self._context.engine.leader
-        at = self._context.in_s(RESPONSE_S_MAX)
+        at = self._context.deadline_in(RESPONSE_S_MAX)
         if self._context.engine.leads:
             return await self._propose(ops, Origin(self._context.engine.name, epoch, previous, sequence), at)
         if leader is None or leader == self._context.engine.name:
@@ -101,14 +101,14 @@ class Forwarder:
 
     async def _wait_until_applied(self, index: int) -> None:
         if index > self._context.engine.applied_index:
-            await self._applied.wait(self._context.deadlines, index, self._context.in_s(RESPONSE_S_MAX))
+            await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(RESPONSE_S_MAX))
 
     async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
         ops, origin = parse_hints_call(peer, body)
         if not self._context.engine.leads:
             raise NoLeader("this node does not lead")
         try:
-            return [await self._propose(ops, origin, self._context.in_s(RESPONSE_S_MAX))]
+            return [await self._propose(ops, origin, self._context.deadline_in(RESPONSE_S_MAX))]
         except NotProposed:
             raise NoLeader("this node stopped leading before the batch was appended") from None
         except Expired:

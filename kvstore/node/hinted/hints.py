@@ -381,11 +381,11 @@ class HintLog:
         """The files of the log, oldest first."""
         return self._journal.segments
 
-    def renew(self, key_id: int) -> None:
+    def switch_to_active_key(self, key_id: int) -> None:
         """Continue in a segment encrypted with the active key `key_id`, and drop older segments that are no longer
         needed. Raises StorageFull and JournalFailed.
         """
-        self._journal.renew()
+        self._journal.switch_to_active_key()
         behind = last_index_before_key(self._journal.segments, key_id)
         if behind and not self._unsynced and (self._durable_position >= behind or not self.unsettled):
             self._durable_position = max(self._durable_position, behind)

@@ -146,7 +146,7 @@ class Receipts:
         if wanted.node != self._context.engine.name:
             raise BadRequest("the forwarded receipt belongs to another node", read=True)
         self._context.fence.check(read=True)
-        receipt = await self._receipt_at_origin(wanted, self._context.in_s(timeout_ms / 1000))
+        receipt = await self._receipt_at_origin(wanted, self._context.deadline_in(timeout_ms / 1000))
         return [receipt.state, receipt.revision, receipt.reason]
 
 

@@ -37,7 +37,7 @@ class Retirement:
         self._context = context
         self._drains = drains
         self._hints = hints
-        self._until = context.in_s(0.0)
+        self._until = context.deadline_in(0.0)
         context.calls.serve(CALL_RETIRE, self._serve)
 
     @property
@@ -63,10 +63,10 @@ class Retirement:
         return None
 
     async def _retire(self) -> int:
-        self._until = self._context.in_s(RETIREMENT_TIMEOUT_S)
+        self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
         self._hints.retire(True)
         try:
-            await self._drains.drain_local(self._context.in_s(DRAIN_S_MAX))
+            await self._drains.drain_local(self._context.deadline_in(DRAIN_S_MAX))
         except Expired:
             log.info("not_drained", pending=len(self._hints))
         return len(self._hints)

@@ -63,7 +63,7 @@ class Membership:
         await self._run_on_leader([TRANSFER, name or "", ""], timeout_s)
 
     async def _run_on_leader(self, request: list[str], timeout_s: float) -> int | None:
-        at = self._context.in_s(timeout_s)
+        at = self._context.deadline_in(timeout_s)
         while True:
             leader = self._engine.leader
             try:
@@ -90,7 +90,7 @@ class Membership:
         done, lost = False, None
         try:
             if self._engine.leads:
-                done, lost = await self._execute(body, self._context.in_s(limits.TIMEOUT_MS_DEFAULT / 1000))
+                done, lost = await self._execute(body, self._context.deadline_in(limits.TIMEOUT_MS_DEFAULT / 1000))
         except Expired:
             raise DeadlineExceeded("the change was begun, but not committed in time") from None
         if not done:
@@ -116,7 +116,7 @@ class Membership:
             return False, None
         lost = await self._unreplicated_writes(name, at, force=detail == FORCE)
         at = min(
-            at, self._context.in_s(RETIREMENT_TIMEOUT_S / 2)
+            at, self._context.deadline_in(RETIREMENT_TIMEOUT_S / 2)
         )  # the removal must be committed before the retirement ends
         since_s = await self._wait_for_remaining_majority(
             name, at
@@ -130,7 +130,7 @@ class Membership:
         """
         member = self._engine.configuration.member(name)
         within_s = min(RETIRE_S_MAX, RETIRE_SHARE_MAX * (at - self._context.loop.time()))
-        left = await self._retirement.retire(name, self._context.in_s(within_s))
+        left = await self._retirement.retire(name, self._context.deadline_in(within_s))
         if left is None and (member is None or not member.voter):
             return 0  # a learner acknowledges nothing; one whose promotion was rolled back would have responded
         if left and not force:
@@ -161,7 +161,7 @@ class Membership:
             self._engine.leads
             and not self._leaves_majority(name, self._not_replicating(since_s))
             and self._leaves_majority(name, self._engine.unreachable())
-            and self._context.in_s(2 * CHECK_MAJORITY_EVERY_S) < at
+            and self._context.deadline_in(2 * CHECK_MAJORITY_EVERY_S) < at
         ):
             await asyncio.sleep(CHECK_MAJORITY_EVERY_S)
         self._check_remaining_majority(name, since_s)

@@ -56,13 +56,13 @@ class Digests:
 
 
 class _StatusPoll(NamedTuple):
-    """Side results of querying the members: the leader's backlogs, and the `busy` members.
+    """Side results of querying the members: the leader's backlogs, and the busy members.
 
     A busy member is sending data but did not respond in time; on a slow link the call waits behind entries.
     """
 
     backlogs: dict[str, Backlog]
-    busy: set[str]
+    busy_members: set[str]
 
 
 class Overview:
@@ -96,19 +96,19 @@ class Overview:
     async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
         return [*self._local_status(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._local_status()
 
-    async def _query(self, name: str, survey: _StatusPoll) -> list[Any] | None:
+    async def _query(self, name: str, poll: _StatusPoll) -> list[Any] | None:
         if name == self._engine.name:
-            survey.backlogs.update(self._engine.backlogs())
+            poll.backlogs.update(self._engine.backlogs())
             return self._local_status()
         try:
-            at = self._context.in_s(STATUS_TIMEOUT_S)
+            at = self._context.deadline_in(STATUS_TIMEOUT_S)
             response = await self._context.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
             if len(response) > _STATUS_FIELDS:
-                survey.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
+                poll.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
             return list(msgspec.convert(response[:_STATUS_FIELDS], _Status))
         except Expired:
             if self._engine.has_contact_within(name, STATUS_TIMEOUT_S):
-                survey.busy.add(name)
+                poll.busy_members.add(name)
             return None
         except (NotSent, PeerGone, KvError, msgspec.ValidationError):
             return None
@@ -117,8 +117,8 @@ class Overview:
         """The current view. Takes at most STATUS_TIMEOUT_S if a member does not respond."""
         status = self._engine.status()
         members = self._engine.configuration.members
-        survey = _StatusPoll({}, set())
-        answers = await asyncio.gather(*(self._query(member.name, survey) for member in members))
+        poll = _StatusPoll({}, set())
+        answers = await asyncio.gather(*(self._query(member.name, poll) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)
@@ -131,7 +131,7 @@ class Overview:
             status.commit_index,
             self._state.machine.revision,
             [
-                self._member_view(member, response, status.match.get(member.name), at, survey)
+                self._member_view(member, response, status.match.get(member.name), at, poll)
                 for member, response in zip(members, answers, strict=True)
             ],
             self._all_alarms(answers),
@@ -163,13 +163,13 @@ class Overview:
         return [alarm._asdict() for _, alarm in sorted(alarms.items())]
 
     def _member_view(
-        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, survey: _StatusPoll
+        self, member: Member, response: list[Any] | None, match: int | None, at: int | None, poll: _StatusPoll
     ) -> MemberView:
         name = member.name
         peer = self._engine.peer(name)
         http = self.http if name == self._engine.name else (peer.http if peer else member.http) or None
         role = "follower" if member.voter else "learner"
-        catch_up = survey.backlogs[name]._asdict() if name in survey.backlogs else None
+        catch_up = poll.backlogs[name]._asdict() if name in poll.backlogs else None
         priority = self._priority if name == self._engine.name else peer.priority if peer else None
         view = MemberView(
             name,
@@ -186,7 +186,7 @@ class Overview:
             priority=priority,
         )
         if response is None:
-            return view._replace(reachable=name in survey.busy, refusal=self._engine.refusal(name))
+            return view._replace(reachable=name in poll.busy_members, refusal=self._engine.refusal(name))
         role, applied, last, _, shown, pending, _ = response
         digest = None if at is None else {"index": at, "value": f"{dict(shown)[at]:016x}"}
         if name == self._engine.name:

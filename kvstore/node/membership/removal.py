@@ -39,7 +39,7 @@ class RemovalCheck:
 
     async def _query(self, peer: str) -> list[Any]:
         try:
-            return await self._context.calls.call(peer, CALL_MEMBERSHIP, [], self._context.in_s(_RESPONSE_S_MAX))
+            return await self._context.calls.call(peer, CALL_MEMBERSHIP, [], self._context.deadline_in(_RESPONSE_S_MAX))
         except (Expired, NotSent, PeerGone, KvError):  # releases before 0.7.0 do not know the call
             return []
 

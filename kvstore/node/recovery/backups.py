@@ -69,7 +69,7 @@ class Backups:
             raise Overloaded(f"{self._open} backups are being read from this node already", read=True)
         self._open += 1
         try:
-            info, file = await self._open_snapshot(level, self._context.in_s(timeout_s))
+            info, file = await self._open_snapshot(level, self._context.deadline_in(timeout_s))
         except BaseException:
             self._release()
             raise

@@ -30,7 +30,7 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
 
 IDENTITY_FILE = "identity.json"
 # A marker file that exists while a restore or recovery is writing the directory (new_cluster).
-UNFINISHED = "unfinished"
+UNFINISHED_MARKER_FILE = "unfinished"
 IDENTITY_BYTES_MAX = 4_096
 FORMAT = 1
 
@@ -77,7 +77,7 @@ class DataDirectory(NamedTuple):
     vault: Vault = NO_KEYS
 
 
-class Unfinished(LocalError):
+class UnfinishedDirectory(LocalError):
     """A directory whose restore or recovery did not finish."""
 
     exit_code = 7
@@ -110,8 +110,8 @@ def open_directory(
     """Recover the directory, or initialize an empty one. New files are encrypted with `vault`. Raises WrongKey, and
     CorruptData with file, offset and remedy.
     """
-    if disk.exists(os.path.join(directory, UNFINISHED)):
-        raise Unfinished(
+    if disk.exists(os.path.join(directory, UNFINISHED_MARKER_FILE)):
+        raise UnfinishedDirectory(
             f"{directory}: a restore or recovery into this directory did not finish. Run the same command again "
             "(kv snapshot restore, kv member recover), then start the node"
         )

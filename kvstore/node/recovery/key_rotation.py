@@ -105,11 +105,11 @@ class KeyRotation:
             log.info("all_files_by_active_key", active=self._vault.active)
 
     async def _replace_old_files(self) -> None:
-        self._journal.renew()
-        self._hints.renew(self._vault.active)
+        self._journal.switch_to_active_key()
+        self._hints.switch_to_active_key(self._vault.active)
         machine, old_key_index = self._state.machine, last_index_before_key(self._journal.segments, self._vault.active)
         newest = self._snapshots.latest()
-        needs_snapshot = not self._snapshots.current or (
+        needs_snapshot = not self._snapshots.uses_active_key or (
             old_key_index and (newest is None or newest.index < old_key_index)
         )
         if needs_snapshot and machine.applied_index >= old_key_index:

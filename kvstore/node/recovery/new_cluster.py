@@ -31,7 +31,7 @@ from kvstore.node.hinted.hints import unapplied
 from kvstore.node.recovery.directory import (
     IDENTITY_FILE,
     LOCK_FILE,
-    UNFINISHED,
+    UNFINISHED_MARKER_FILE,
     Bootstrap,
     DataDirectory,
     Identity,
@@ -52,10 +52,12 @@ from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapsho
 _ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
 _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
 # Entries that an empty directory may contain: those of a new volume, and those of a refused start.
-_IGNORED_ENTRIES: Final = frozenset({"lost+found", LOCK_FILE, f"{UNFINISHED}.tmp"})
+_IGNORED_ENTRIES: Final = frozenset({"lost+found", LOCK_FILE, f"{UNFINISHED_MARKER_FILE}.tmp"})
 _SNAPSHOTS: Final = "snapshots"
 # Entries that an interrupted attempt may leave.
-_UNFINISHED_ENTRIES: Final = frozenset({UNFINISHED, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, HINTS_DIRECTORY})
+_UNFINISHED_ENTRIES: Final = frozenset(
+    {UNFINISHED_MARKER_FILE, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, HINTS_DIRECTORY}
+)
 
 
 class NotEmpty(LocalError):
@@ -251,12 +253,12 @@ def _write_directory(
 ) -> None:
     """Write the new directory, marked as unfinished until it is durable. `hints`: a hint log to copy into it."""
     entries = set(disk.list(directory)) - _IGNORED_ENTRIES if disk.exists(directory) else set()
-    if entries and not (UNFINISHED in entries and entries <= _UNFINISHED_ENTRIES):
+    if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _UNFINISHED_ENTRIES):
         raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
     disk.mkdir(directory)
     disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
     with lock_directory(directory):
-        write_file_atomically(disk, directory, UNFINISHED, [b"A new cluster is being made here.\n"])
+        write_file_atomically(disk, directory, UNFINISHED_MARKER_FILE, [b"A new cluster is being made here.\n"])
         _remove_unfinished_files(disk, directory)
         if hints is not None:
             _copy_files(disk, hints, os.path.join(directory, HINTS_DIRECTORY))
@@ -267,7 +269,7 @@ def _write_directory(
             writer.add(frame)
         writer.commit()
         write_identity(disk, directory, identity, configuration, journal_exists=False)
-        disk.remove(os.path.join(directory, UNFINISHED))
+        disk.remove(os.path.join(directory, UNFINISHED_MARKER_FILE))
         disk.sync_dir(directory)
 
 

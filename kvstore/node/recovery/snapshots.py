@@ -90,7 +90,7 @@ class Compaction:
         while True:
             newest = self._snapshots.open_stored()
             if newest is not None:
-                if newest[0].index >= wanted and self._snapshots.current:
+                if newest[0].index >= wanted and self._snapshots.uses_active_key:
                     return newest
                 newest[1].close()
             if self._task is None:

@@ -357,7 +357,7 @@ async def test_creating_a_watch_needs_no_majority(etcd: EtcdFixture) -> None:
     await put(etcd, "a")
     conn = await open_watch(etcd, key=b64("a"))
     calls = [call[0] for call in etcd.store.calls]
-    assert "freshen" not in calls
+    assert "ensure_fresh" not in calls
     assert ("watch", b"a", False, 2) in [call[:4] for call in etcd.store.calls]
     await put(etcd, "a", "2")
     assert (await next_response(conn))["events"][0]["kv"]["value"] == b64("2")

@@ -129,11 +129,11 @@ async def test_readonly_reads_at_level_one_and_writes_as_before(node: RedisFixtu
     await conn.call("SET", "k", 1)
     node.store.calls.clear()
     assert await conn.call("GET", "k") == b"1"
-    assert node.store.calls == [("freshen", Level.ONE)]
+    assert node.store.calls == [("ensure_fresh", Level.ONE)]
     await conn.call("READWRITE")
     node.store.calls.clear()
     assert await conn.call("GET", "k") == b"1"
-    assert node.store.calls == [("freshen", Level.QUORUM)]
+    assert node.store.calls == [("ensure_fresh", Level.QUORUM)]
 
 
 async def test_level_all_is_passed_to_the_store(node: RedisFixture) -> None:

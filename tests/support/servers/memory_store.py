@@ -175,8 +175,8 @@ class MemoryStore:
         pending.owner, pending.key, pending.level = self, key, level
         self._start(self._when_fresh(pending, "get", key, level, None, None, at - asyncio.get_running_loop().time()))
 
-    def freshen(self, pending: Pending, level: Level, at: float) -> None:
-        self._start(self._when_fresh(pending, "freshen", level))
+    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
+        self._start(self._when_fresh(pending, "ensure_fresh", level))
 
     async def _when_fresh(self, pending: Pending, *call: object) -> None:
         try:

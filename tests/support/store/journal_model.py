@@ -107,7 +107,7 @@ class JournalModel:
         self._mark_durable(commits=True)
 
     def renew(self) -> None:
-        self.journal.renew()
+        self.journal.switch_to_active_key()
 
     def reopen(self, disk: Disk) -> None:
         """Open the journal after a crash, check it against the guarantee, and continue from there."""

@@ -11,7 +11,7 @@ from typing import Any
 from kvstore.model.membership import Configuration, Member
 from kvstore.raft import membership
 from kvstore.raft.context import RaftSettings
-from kvstore.raft.interfaces import ProposalDone
+from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.node import RaftNode
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotStore
@@ -37,7 +37,7 @@ class LabNode:
         self.lab, self.name, self.disk = lab, name, disk
         self.soon: deque[Callable[[], None]] = deque()
         self.timers: list[_Timer] = []
-        self.queue: list[tuple[bytes, ProposalDone]] = []
+        self.queue: list[tuple[bytes, ProposalCallback]] = []
         self.log: list[bytes] = []
         self.error: Exception | None = None
         self.slow_disk = False  # if set, background disk work completes only on `finish`
@@ -126,12 +126,12 @@ class LabNode:
     def on_applied(self, index: int) -> None:
         pass
 
-    def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalDone]]:
+    def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
         """Take the queued proposals: only deletes while storage is full, and at most half a segment per step, as in
         production.
         """
-        taken: list[tuple[bytes, ProposalDone]] = []
-        left: list[tuple[bytes, ProposalDone]] = []
+        taken: list[tuple[bytes, ProposalCallback]] = []
+        left: list[tuple[bytes, ProposalCallback]] = []
         size = 0
         for command, done in self.queue:
             refused = full and not command.startswith(b"delete")
@@ -139,7 +139,7 @@ class LabNode:
             (left if refused or size > self.lab.segment_bytes // 2 else taken).append((command, done))
         self.queue = left
         if size > self.lab.segment_bytes // 2:
-            self.member.kick()
+            self.member.notify_proposals()
         return taken
 
     def load_snapshot(self, frames: Iterator[bytes]) -> Any:
@@ -164,7 +164,7 @@ class LabNode:
         """Propose `command`, and return a list to which its outcome will be appended."""
         outcome: list[Any] = []
         self.queue.append((command, lambda result, _index, error: outcome.append(error or result)))
-        self.member.kick()
+        self.member.notify_proposals()
         self.run()
         return outcome
 

@@ -109,7 +109,7 @@ async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
         engine=engine,
         calls=calls,
         deadlines=SimpleNamespace(wait=wait),
-        in_s=lambda seconds: seconds,
+        deadline_in=lambda seconds: seconds,
         state=SimpleNamespace(machine=machine),
     )
     proposal: asyncio.Future[Any] = loop.create_future()

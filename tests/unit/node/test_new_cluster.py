@@ -34,7 +34,7 @@ from kvstore.model.streams import (
     pack_fields,
     unpack_delivered,
 )
-from kvstore.node.recovery.directory import Bootstrap, DataDirectory, Unfinished, open_directory
+from kvstore.node.recovery.directory import Bootstrap, DataDirectory, UnfinishedDirectory, open_directory
 from kvstore.node.recovery.new_cluster import (
     NotEmpty,
     examine,
@@ -219,7 +219,7 @@ def test_incomplete_restore_blocks_startup_and_can_be_resumed(tmp_path: Path) ->
         except (OSError, StorageFull):
             attempts += 1
         if attempts > 1:
-            with pytest.raises(Unfinished, match="same command again"):
+            with pytest.raises(UnfinishedDirectory, match="same command again"):
                 open_restored(new, "n1")
     assert attempts == 3, "the mark, the state and the identity are written"
     assert open_restored(new, "n1").machine.digest == machine.digest

@@ -52,7 +52,7 @@ def machine():
 )
 async def test_three_operations_share_an_entry_only_if_they_change_little(machine, monkeypatch, op, entries):
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 50)
-    engine, loop = SimpleNamespace(kick=lambda: None), asyncio.get_running_loop()
+    engine, loop = SimpleNamespace(notify_proposals=lambda: None), asyncio.get_running_loop()
     proposals = Proposals(
         loop, engine, lambda: ZERO_STAMP, lambda: 0, estimate_changes=lambda op: estimate_changes(op, machine)
     )

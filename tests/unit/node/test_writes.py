@@ -46,7 +46,7 @@ class _StalledEngine:
     leader = "n1"
     configuration = Configuration(1, (Member("n1", "", "", True, ""),))
 
-    def kick(self) -> None:
+    def notify_proposals(self) -> None:
         """Does nothing."""
 
     def storage_full(self) -> bool:
@@ -212,10 +212,10 @@ class _KickCountingEngine(_StalledEngine):
     def __init__(self) -> None:
         self.kicks = 0
 
-    def kick(self) -> None:
+    def notify_proposals(self) -> None:
         self.kicks += 1
 
-    def holders(self, _index: int) -> int:
+    def count_voters_holding(self, _index: int) -> int:
         return 1
 
 

@@ -29,9 +29,9 @@ def test_two_followers_commit_before_the_leaders_fsync(lab: Lab) -> None:
     lab.deliver((leader.name, second.name))
     lab.deliver((second.name, leader.name))
     assert (outcome, leader.log) == ([b"x"], [b"x"])
-    assert leader.member.holders(index) == 2
+    assert leader.member.count_voters_holding(index) == 2
     leader.finish()
-    assert leader.member.holders(index) == 3
+    assert leader.member.count_voters_holding(index) == 3
 
 
 def test_a_leader_counts_its_own_copy_when_its_fsync_has_ended(lab: Lab) -> None:

@@ -13,13 +13,13 @@ def test_recent_slow_syncs_count_despite_many_fast_ones():
     disk = DiskSpeed(0.05, 0.3)
     observe(disk, 5_000, 0.0)
     observe(disk, 2, 1.0)
-    assert disk.latest_max_s(10.0) == 1.0
-    assert disk.latest_max_s(11.0 + limits.LATEST_SYNCS_S_MAX) == 0.0
+    assert disk.longest_recent_sync_s(10.0) == 1.0
+    assert disk.longest_recent_sync_s(11.0 + limits.LATEST_SYNCS_S_MAX) == 0.0
     observe(disk, limits.LATEST_SYNCS_MAX, 0.0)
-    assert disk.latest_max_s(10.0) == 0.0
+    assert disk.longest_recent_sync_s(10.0) == 0.0
 
 
 def test_a_sync_that_has_not_ended_counts():
     disk = DiskSpeed(0.05, 0.3)
     disk.syncing_since_s = 10.0
-    assert disk.latest_max_s(1_000.0) == 990.0
+    assert disk.longest_recent_sync_s(1_000.0) == 990.0

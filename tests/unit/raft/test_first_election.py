@@ -26,15 +26,15 @@ def test_empty_node_waits_until_all_peers_report_no_log() -> None:
     assert election.waits_for == ("n2", "n3")
     assert not election.on_handshake(handshake("n2", has_log=False))
     assert not election.on_handshake(handshake("n3", has_log=True))
-    assert election.waits
+    assert election.must_wait
     assert election.waits_for == ("n3",)
     assert election.on_handshake(handshake("n3", has_log=False)), "n3 has lost its log since, so no node has one"
-    assert not election.waits
+    assert not election.must_wait
 
 
 def test_incomplete_start_skips_missing_peers_but_not_those_with_logs() -> None:
     _, election = empty_node(incomplete=True)
-    assert not election.waits
+    assert not election.must_wait
     _, election = empty_node(incomplete=True)
     election._have_logs.add("n2")
     assert election.waits_for == ("n2",)
@@ -44,14 +44,14 @@ def test_entries_of_a_leader_end_the_waiting() -> None:
     node, election = empty_node()
     node.journal.set_term(1, None)
     node.journal.append(b"\x01", 2, 1)
-    assert not election.waits
+    assert not election.must_wait
 
 
 def test_node_that_has_voted_does_not_wait() -> None:
     lab = Lab("n1", "n2", "n3")
     node = LabNode(lab, "n1", type(lab.nodes["n1"].disk)())
     node.journal.set_term(1, "n2")
-    assert not FirstElection(node.member._context, incomplete=False).waits
+    assert not FirstElection(node.member._context, incomplete=False).must_wait
 
 
 def test_waiting_node_neither_votes_nor_adopts_terms() -> None:

@@ -27,7 +27,7 @@ class FakeNode:
         self.requests: list[Any] = []
         self.fails: Exception | None = None
 
-    def freshen(self, pending: Pending, level: Level, at: float) -> None:
+    def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
         self.requests.append(level)
         if self.fails is not None:
             raise self.fails

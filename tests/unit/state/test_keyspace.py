@@ -37,11 +37,11 @@ def test_packed_record_round_trips(key, value, revisions, stamp) -> None:
 
 
 def test_nodes_beyond_the_number_table_are_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(records, "_NODES_MAX", len(records._NAMES) + 1)
+    monkeypatch.setattr(records, "_NODES_MAX", len(records._NODE_NAMES) + 1)
     for name in ("the last with a number", "one too many", "another"):
         assert_round_trips(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))
         assert_round_trips(b"k", b"v", (5, 6, 2, 7), (1, 0, name, 3))
-    assert "another" not in records._NUMBERS
+    assert "another" not in records._NODE_NUMBERS
 
 
 @pytest.mark.parametrize("restored", [False, True])

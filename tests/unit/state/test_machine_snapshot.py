@@ -140,16 +140,16 @@ def test_a_walk_keeps_old_values_only_until_it_has_passed_them() -> None:
     for number in range(0, 100, 2):
         keyspace.put(b"%02d" % number, b"new")
         keyspace.remove(b"%02d" % (number + 1))
-    assert walk.held == 150
+    assert walk.saved_count == 150
     assert walk.chunk(60, 1 << 20, size) == [(b"%02d" % number, b"old") for number in range(60)]
-    assert walk.held == 60
+    assert walk.saved_count == 60
     keyspace.put(b"00", b"newer")
     keyspace.remove(b"02")
-    assert walk.held == 60
+    assert walk.saved_count == 60
     walk.close()
-    assert walk.held == 0
+    assert walk.saved_count == 0
     keyspace.put(b"98", b"newer")
-    assert walk.held == 0
+    assert walk.saved_count == 0
     assert not keyspace.has_open_iteration
 
 
@@ -160,9 +160,9 @@ def test_a_key_that_changes_often_during_a_walk_is_kept_once() -> None:
     for _ in range(9):
         keyspace.remove(b"k")
         keyspace.put(b"k", b"new")
-    assert walk.held == 2
+    assert walk.saved_count == 2
     assert walk.chunk(10, 100, size) == [(b"k", b"old")]
-    assert walk.held == 0
+    assert walk.saved_count == 0
 
 
 def test_a_walk_resumes_at_the_very_next_key() -> None:
@@ -184,7 +184,7 @@ def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
     for number in range(50):
         keyspace.put(b"%02d" % number, b"")
         keyspace.remove(b"%02d" % number)
-    assert walk.held == 0
+    assert walk.saved_count == 0
     assert walk.chunk(10, 100, size) == []
     assert walk.done
 

@@ -189,7 +189,7 @@ def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
     keys = vault(1, 2)
     disk, journal = write_journal(keys)
     keys.replace(ring(2, 1))
-    journal.renew()
+    journal.switch_to_active_key()
     append_group(journal)
     assert [segment.key_id for segment in journal.segments] == [1, 2]
     behind = last_index_before_key(journal.segments, 2)
@@ -240,7 +240,7 @@ def test_snapshot_opens_only_with_its_own_key() -> None:
     assert found.latest() == info
     assert info.key_id == 5
     assert list(found.frames(info)) == FRAMES
-    assert not found.current
+    assert not found.uses_active_key
     for keys in (NO_KEYS, vault(6), Vault(KeyRing(5, {5: key(6)}))):
         with pytest.raises(WrongKey, match="key 5"):
             SnapshotStore(disk.after_crash(LOST), "data/snapshots", keys).latest()
