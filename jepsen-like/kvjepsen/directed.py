@@ -40,8 +40,8 @@ from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
 _STEP_S_MAX: Final = 20.0
-_OBSERVE_S: Final = 1.5  # thirty heartbeats: a leader that commits by counting does so at the first
-_POLL_S: Final = 0.02
+_OBSERVATION_TIME_S: Final = 1.5  # thirty heartbeats: a leader that commits by counting does so at the first
+_POLL_INTERVAL_S: Final = 0.02
 _READY_POLL_S: Final = 1.0
 _KEY: Final = b"figure8"
 _FIRST_NODE: Final = "n1"
@@ -148,7 +148,7 @@ class _Schedule:
                     await in_thread(self._cluster.kill, name)
                     self._progress(f"(b) {name} was elected, notified no peer, and is dead")
                     return name
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         raise NoNewLeader(f"none of {', '.join(self._others)} leads after {_STEP_S_MAX:g} s")
 
     async def _replicate_to_majority(self, index: int, third: str) -> None:
@@ -164,7 +164,7 @@ class _Schedule:
         self._progress(
             f"(c) {_SECOND_NODE}, {', '.join(left)} hold entry {index}, of an older term than {_SECOND_NODE} leads in"
         )
-        deadline = time.monotonic() + _OBSERVE_S
+        deadline = time.monotonic() + _OBSERVATION_TIME_S
         async with AsyncClient([self._url(_SECOND_NODE)], sessions=False) as client:
             while time.monotonic() < deadline:
                 with suppress(KvError, LocalError):
@@ -172,7 +172,7 @@ class _Schedule:
                         self._shown = True
                         self._outcome.shown += 1
                         return
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _overwrite(self, third: str) -> None:
         """Step (d): let `third` overwrite the write, then check every node's final value."""
@@ -231,7 +231,7 @@ class _Schedule:
                 return view
             if time.monotonic() >= deadline:
                 raise NoNewLeader(f"{name} {failure} after {_STEP_S_MAX:g} s; it says {view}")
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 def _has_replicated(view: dict[str, Any], name: str, index: int) -> bool:

@@ -33,8 +33,8 @@ RETRY_S: Final = 0.005
 
 _GAP_S_MAX: Final = 30.0
 _CAUGHT_UP_S_MAX: Final = 30.0
-_SETTLE_S: Final = (0.5, 1.0)
-_POLL_S: Final = 0.02
+_SETTLING_TIME_RANGE_S: Final = (0.5, 1.0)
+_POLL_INTERVAL_S: Final = 0.02
 _VALUE: Final = b"failover"
 
 
@@ -85,7 +85,7 @@ class Failover:
                 plan: tuple[tuple[Fault, int], ...] = (("kill", kills), ("pause", pauses))
                 for fault, rounds in plan:
                     for number in range(rounds):
-                        await self._round(fault, admin_client)
+                        await self._run_round(fault, admin_client)
                         self._progress(f"{fault} {number + 1} of {rounds}: {self.gaps_s[fault][-1] * 1000:.0f} ms")
                 await self._wait_caught_up(admin_client)
             finally:
@@ -111,10 +111,10 @@ class Failover:
             },
         }
 
-    async def _round(self, fault: Fault, client: AsyncClient) -> None:
+    async def _run_round(self, fault: Fault, client: AsyncClient) -> None:
         await self._wait_caught_up(client)
         # Inject the fault at a random point between heartbeats, after connections are established.
-        await asyncio.sleep(random.uniform(*_SETTLE_S))
+        await asyncio.sleep(random.uniform(*_SETTLING_TIME_RANGE_S))
         leader = await in_thread(self._cluster.wait_leader)
         self._client.start_measurement()
         since = time.monotonic()
@@ -169,7 +169,7 @@ class Failover:
                     return
             if time.monotonic() >= deadline:
                 raise NotReady(f"not every node has caught up after {_CAUGHT_UP_S_MAX:g} s")
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 class _OrdinaryClient:

@@ -245,15 +245,15 @@ class Recorder:
 
     def ok(self, invoked: Line, **shown: Any) -> Line:
         """Record that the operation took effect. `shown` may set value, revision, version and node."""
-        return self._end("ok", invoked, **shown)
+        return self._record_completion("ok", invoked, **shown)
 
     def fail(self, invoked: Line, error: str, **shown: Any) -> Line:
         """Record that the operation did not take effect."""
-        return self._end("fail", invoked, error=error, **shown)
+        return self._record_completion("fail", invoked, error=error, **shown)
 
     def info(self, invoked: Line, error: str | None = None, **shown: Any) -> Line:
         """Record that the outcome is unknown. The client must continue as a new process."""
-        return self._end("info", invoked, error=error, **shown)
+        return self._record_completion("info", invoked, error=error, **shown)
 
     def fault(self, f: str, value: Any = None, node: str | None = None) -> Line:
         """Record an action of the nemesis."""
@@ -263,7 +263,7 @@ class Recorder:
         """Record a node's self-reported state."""
         return self._write("info", OBSERVER, "view", value=view, node=node)
 
-    def _end(self, event: Event, invoked: Line, **shown: Any) -> Line:
+    def _record_completion(self, event: Event, invoked: Line, **shown: Any) -> Line:
         same = {"key": invoked.key, "client": invoked.client, "level": invoked.level}
         if invoked.f != "read":
             same["value"] = invoked.value

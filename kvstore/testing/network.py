@@ -97,7 +97,7 @@ class SimStream(asyncio.Transport):
             self.network.reset_later(self)  # the process at the other end is not there any more
             return
         if (rate := self.network.bytes_per_s.get(self.host)) is None:
-            self._put(bytes(data))
+            self._schedule_delivery(bytes(data))
             return
         now, size = self.loop.now, max(1, int(rate * PACKET_S))
         rate /= 1 + sum(
@@ -106,9 +106,9 @@ class SimStream(asyncio.Transport):
         for start in range(0, len(data), size):
             packet = bytes(data[start : start + size])
             self.sending_until = max(self.sending_until, now) + len(packet) / rate
-            self._put(packet, self.sending_until - now)
+            self._schedule_delivery(packet, self.sending_until - now)
 
-    def _put(self, data: bytes | None, queued_s: float = 0.0) -> None:
+    def _schedule_delivery(self, data: bytes | None, queued_s: float = 0.0) -> None:
         network = self.network
         due = self.loop.now + queued_s + network.delay() + network.extra_s.get((self.host, self.other.host), 0.0)
         if self.in_flight and self.in_flight[-1][0] > due:
@@ -130,7 +130,7 @@ class SimStream(asyncio.Transport):
     def close(self) -> None:
         """Close after delivering the data already written."""
         if not self.closed:
-            self._put(None)
+            self._schedule_delivery(None)
             self.close_with(None)
 
     def abort(self) -> None:
@@ -328,7 +328,7 @@ class SimNetwork:
             self.lost_total += len(stream.in_flight)
             stream.in_flight.clear()
             stream.in_flight_bytes = 0
-        stream._put(None)
+        stream._schedule_delivery(None)
 
     def reset_later(self, stream: SimStream) -> None:
         """Reset `stream` after a round trip, because it wrote to a host that no longer knows the connection."""

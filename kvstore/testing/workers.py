@@ -51,9 +51,9 @@ class Pipe(asyncio.Transport):
         cut = self._rng.randrange(4 * len(data))
         for piece in (data[:cut], data[cut:]):
             if piece:
-                self._put(bytes(piece))
+                self._schedule_delivery(bytes(piece))
 
-    def _put(self, piece: bytes | None) -> None:
+    def _schedule_delivery(self, piece: bytes | None) -> None:
         self._pieces.append(piece)
         self._receiver_loop.call_later(self._rng.uniform(*_DELAY_S), self._deliver)
 
@@ -83,7 +83,7 @@ class Pipe(asyncio.Transport):
             self._closed = True
             if self._rng.random() < 0.5:
                 self._pieces.clear()
-            self._put(None)
+            self._schedule_delivery(None)
 
 
 @dataclass(slots=True)

@@ -74,7 +74,7 @@ def check(history: History) -> Leases:
         faultless = not any(since_ns <= fault_ns <= read_ns for fault_ns in faults)
         return faultless and served.between(since_ns, read_ns) >= _LEASE_GRACE_NS - _GAP_NS_MAX
 
-    return _check(history, is_late)
+    return _check_expiry_times(history, is_late)
 
 
 def check_deadlines(history: History) -> Leases:
@@ -88,10 +88,10 @@ def check_deadlines(history: History) -> Leases:
         ttl_ns: int = put.value - put.t_ns
         return put.ended_ns is not None and served.between(put.ended_ns, read_ns) > ttl_ns + _GRACE_NS
 
-    return _check(history, is_late)
+    return _check_expiry_times(history, is_late)
 
 
-def _check(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
+def _check_expiry_times(history: History, is_late: Callable[[Sequence[Operation], int], bool]) -> Leases:
     """Check that no key expired early, and that `is_late` holds for none.
 
     `is_late` receives all attempts to put or renew a key, and the invocation time of the last read that still found the

@@ -57,8 +57,10 @@ def find_witness(
     if fails(uncounted):
         known = uncounted
         mutations = {call.i for call in known if call.required and not call.is_read_only}
-        needed = _grow(known, reached, set(), trial) or _grow(known, reached, mutations, trial) or needed
-    kept = _shrink(known, needed, fails)
+        needed = (
+            _grow_witness(known, reached, set(), trial) or _grow_witness(known, reached, mutations, trial) or needed
+        )
+    kept = _shrink_witness(known, needed, fails)
     return sorted((call for call in known if call.i in kept), key=lambda call: call.invoked)
 
 
@@ -78,7 +80,7 @@ def _is_kept(call: Call, needed: set[int]) -> bool:
     return call.i in needed or not call.is_read_only
 
 
-def _grow(
+def _grow_witness(
     calls: Sequence[Call], reached: int, initial: set[int], trial: Callable[[Sequence[Call]], SearchResult]
 ) -> set[int] | None:
     """Add calls to the set `initial` until it has no linearization, and return it. Return None on a timeout.
@@ -167,7 +169,7 @@ def _states_after_insert(
     return new_states
 
 
-def _shrink(calls: Sequence[Call], needed: set[int], fails: Callable[[Sequence[Call]], bool]) -> set[int]:
+def _shrink_witness(calls: Sequence[Call], needed: set[int], fails: Callable[[Sequence[Call]], bool]) -> set[int]:
     """Shrink a set of calls that has no linearization, keeping that property.
 
     Tries to remove halves of the set, then quarters, and finally single calls.

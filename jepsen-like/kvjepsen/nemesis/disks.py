@@ -166,7 +166,7 @@ def flip_random_bit(data: Path, rng: random.Random, vault: Vault = NO_KEYS) -> t
 
 # A slow disk: `kvjepsen.programs.fault_agent` adds 20 to 150 ms to every fsync on some nodes.
 
-_SLOW_MS: Final = (20, 150)
+_SYNC_DELAY_RANGE_MS: Final = (20, 150)
 _SYNC_SECONDS_METRIC: Final = "kv_journal_sync_seconds_sum"
 
 
@@ -178,7 +178,7 @@ class SlowSync(Fault):
     needs = frozenset({Requirement.PROCESSES, Requirement.FAULT_AGENT})
     effect_scope = EffectScope.NODES
     nodes_min = 1
-    slow_ms: tuple[float, float] = _SLOW_MS
+    slow_ms: tuple[float, float] = _SYNC_DELAY_RANGE_MS
 
     async def choose_targets(self, context: FaultContext) -> list[str]:
         """The nodes whose disks are slow."""

@@ -35,7 +35,7 @@ class _LinkFault(ToggleFault):
 
 # Delay: everything between the nodes takes longer, up to about half of an election timeout.
 
-_DELAY_MS: Final = (5, 120)
+_DELAY_RANGE_MS: Final = (5, 120)
 
 
 class Delay(_LinkFault):
@@ -48,7 +48,7 @@ class Delay(_LinkFault):
         return context.names if context.rng.random() < 0.5 else [context.random_node()]
 
     async def start(self, context: FaultContext, injection: Injection) -> None:
-        milliseconds = context.rng.randint(*_DELAY_MS)
+        milliseconds = context.rng.randint(*_DELAY_RANGE_MS)
         injection.detail = f"{milliseconds} ms"
         pairs = [pair for pair in context.links if {*pair} & {*injection.nodes}]
         await context.in_thread(faults.delay, context.cluster.topology, pairs, milliseconds)

@@ -42,7 +42,7 @@ class Overload(Fault):
 
     @asynccontextmanager
     async def prepare(self, context: FaultContext) -> AsyncIterator[None]:
-        context.overloads = _schedule(context)
+        context.overloads = _operation_schedule(context)
         yield
 
     @asynccontextmanager
@@ -70,7 +70,7 @@ class Overload(Fault):
                 await context.in_thread(context.cluster.start, name)
 
 
-def _schedule(context: FaultContext) -> Iterator[tuple[Operation, int]]:
+def _operation_schedule(context: FaultContext) -> Iterator[tuple[Operation, int]]:
     node = context.cluster.topology.nodes[0]
     served = {"http": node.http, "redis": node.redis, "etcd": node.etcd}
     others = [name for name in OPERATIONS if name not in _FIRST_OPERATIONS]

@@ -70,9 +70,9 @@ class RealCluster:
         return self.cluster.topology.names
 
     async def health(self) -> Health:
-        return assess_health(await asyncio.gather(*(self._view(name) for name in self.names)))
+        return assess_health(await asyncio.gather(*(self._cluster_view(name) for name in self.names)))
 
-    async def _view(self, name: str) -> ClusterView | None:
+    async def _cluster_view(self, name: str) -> ClusterView | None:
         try:
             response = await self._request(name, "GET", "/v1/cluster", _REQUEST_TIMEOUT_S)
         except NoResponse:

@@ -21,7 +21,7 @@ WIDTH: Final = 300.0
 HEIGHT: Final = 220.0
 _MARGIN_LEFT, _MARGIN_TOP, _MARGIN_RIGHT, _MARGIN_BOTTOM = 34.0, 10.0, 8.0, 36.0
 _CURVE_STEPS: Final = [step / 80 for step in range(81)]
-_TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
+_AXIS_TICKS: Final = (0.0, 0.25, 0.5, 0.75, 1.0)
 _ERROR_BAR_CAP: Final = 3.0
 _COLUMNS: Final = 3
 
@@ -104,11 +104,20 @@ def draw_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
     documented_curve = [(p, documented_survival(n, p)) for p in _CURVE_STEPS] if level == "quorum" else []
     if n % 2 == 0 and documented_curve:
         parts.append(tag("polygon", points=Html(_points([*documented_curve, *reversed(exact)])), class_="gap"))
-    for tick in _TICKS:
-        parts.append(tag("line", x1=_x(0), x2=_x(1), y1=_y(tick), y2=_y(tick), class_="grid"))
-        parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=_y(tick) + 3, class_="end"))
-        parts.append(tag("text", f"{tick:g}", x=_x(tick), y=HEIGHT - 22, class_="middle"))
-    parts.append(tag("text", "chance that a node is down", x=_x(0.5), y=HEIGHT - 8, class_="middle"))
+    for tick in _AXIS_TICKS:
+        parts.append(
+            tag(
+                "line",
+                x1=_x_coordinate(0),
+                x2=_x_coordinate(1),
+                y1=_y_coordinate(tick),
+                y2=_y_coordinate(tick),
+                class_="grid",
+            )
+        )
+        parts.append(tag("text", f"{tick:g}", x=_MARGIN_LEFT - 5, y=_y_coordinate(tick) + 3, class_="end"))
+        parts.append(tag("text", f"{tick:g}", x=_x_coordinate(tick), y=HEIGHT - 22, class_="middle"))
+    parts.append(tag("text", "chance that a node is down", x=_x_coordinate(0.5), y=HEIGHT - 8, class_="middle"))
     parts.append(tag("polyline", points=Html(_points(exact)), class_="exact"))
     if documented_curve:
         parts.append(tag("polyline", points=Html(_points(documented_curve)), class_="documented"))
@@ -117,27 +126,27 @@ def draw_panel(n: int, level: str, cells: Iterable[dict[str, Any]]) -> Html:
 
 
 def _draw_observation(cell: dict[str, Any]) -> Html:
-    x, y = _x(cell["p"]), _y(cell["observed"])
+    x, y = _x_coordinate(cell["p"]), _y_coordinate(cell["observed"])
     tooltip = (
         f"p = {cell['p']:g}: observed {cell['observed']:.4f}, exact {cell['exact']:.4f}, {cell['trials']:,} trials"
     )
     interval = None
     if cell["from"] == "drawn":
-        low, high = map(_y, cell["ci95"])
+        low, high = map(_y_coordinate, cell["ci95"])
         caps = "".join(f"M{x - _ERROR_BAR_CAP:.1f} {end:.1f}H{x + _ERROR_BAR_CAP:.1f}" for end in (low, high))
         interval = tag("path", d=Html(f"M{x:.1f} {low:.1f}V{high:.1f}{caps}"), class_="interval")
     return tag("g", tag("title", tooltip), interval, tag("circle", cx=x, cy=y, r=2.5, class_="point"))
 
 
 def _points(curve: Sequence[tuple[float, float]]) -> str:
-    return " ".join(f"{_x(p):.1f},{_y(value):.1f}" for p, value in curve)
+    return " ".join(f"{_x_coordinate(p):.1f},{_y_coordinate(value):.1f}" for p, value in curve)
 
 
-def _x(p: float) -> float:
+def _x_coordinate(p: float) -> float:
     return _MARGIN_LEFT + p * (WIDTH - _MARGIN_LEFT - _MARGIN_RIGHT)
 
 
-def _y(value: float) -> float:
+def _y_coordinate(value: float) -> float:
     return _MARGIN_TOP + (1 - value) * (HEIGHT - _MARGIN_TOP - _MARGIN_BOTTOM)
 
 

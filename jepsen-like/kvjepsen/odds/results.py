@@ -23,7 +23,7 @@ from kvstore.errors import LocalError
 Outcome = Literal["acknowledged", "refused", "unknown"]
 
 TRIALS_FILE: Final = "trials.jsonl"
-_VERSION: Final = 1
+_FILE_FORMAT_VERSION: Final = 1
 _NON_TRIAL_KEYS: Final = frozenset({"problem", "failover_s", "over_time", "run_s"})
 
 
@@ -100,7 +100,7 @@ class Results:
         self.failovers_s: list[float] = []
         self.over_time: list[dict[str, Any]] = []
         self.runs_s: list[float] = []
-        self._header = {"odds": _VERSION, "seed": seed, "fault": fault, "simulated": simulated}
+        self._header = {"odds": _FILE_FORMAT_VERSION, "seed": seed, "fault": fault, "simulated": simulated}
         self._path = None if folder is None else folder / TRIALS_FILE
         if self._path is not None:
             self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -28,8 +28,8 @@ from kvstore.testing import InvariantBroken, NodeFailed, NothingLeft, OutOfTime,
 from kvstore.testing.cluster import SimNode, silence_logs
 
 BATCH_TRIALS: Final = 20
-_REQUEST_S: Final = 1.0
-_READ_S: Final = 5.0
+_REQUEST_TIMEOUT_S: Final = 1.0
+_READ_TIMEOUT_S: Final = 5.0
 _TRIAL_S_MAX: Final = 300.0
 _NO_RESPONSE_ERRORS: Final = (KvError, CannotConnect, ConnectionLost, TimeoutError, Expired)
 _SIMULATION_ERRORS: Final = (InvariantBroken, NodeFailed, NothingLeft, OutOfTime)
@@ -55,14 +55,16 @@ class SimulatedCluster:
         if others or leader is None:
             return Health(None, f"the nodes name {sorted(str(name) for name, _ in leaders)} as leaders")
         try:
-            return assess_health([await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _REQUEST_S)])
+            return assess_health(
+                [await asyncio.wait_for(self._cluster.call(leader, SimNode.cluster), _REQUEST_TIMEOUT_S)]
+            )
         except _NO_RESPONSE_ERRORS:
             return assess_health([None])
 
     async def transfer(self, leader: str, to: str) -> None:
         try:
-            request = partial(SimNode.transfer_leader, name=to, timeout_s=_REQUEST_S)
-            await asyncio.wait_for(self._cluster.call(leader, request), _REQUEST_S)
+            request = partial(SimNode.transfer_leader, name=to, timeout_s=_REQUEST_TIMEOUT_S)
+            await asyncio.wait_for(self._cluster.call(leader, request), _REQUEST_TIMEOUT_S)
         except _NO_RESPONSE_ERRORS:
             return  # the leader is queried next anyway
 
@@ -117,10 +119,10 @@ class SimulatedCluster:
 
     async def read(self, name: str, key: str) -> bytes | None:
         async def get(node: SimNode) -> ReadAnswer:
-            return await node.get(key.encode(), level=Level.QUORUM, timeout_s=_READ_S)
+            return await node.get(key.encode(), level=Level.QUORUM, timeout_s=_READ_TIMEOUT_S)
 
         try:
-            result = await asyncio.wait_for(self._cluster.call(name, get), _READ_S)
+            result = await asyncio.wait_for(self._cluster.call(name, get), _READ_TIMEOUT_S)
         except NotFound:
             return None
         except _NO_RESPONSE_ERRORS as error:
@@ -128,9 +130,9 @@ class SimulatedCluster:
         return None if result.record is None else result.record.value
 
     async def receipt(self, name: str, receipt: str) -> str:
-        request = partial(SimNode.receipt, text=receipt, timeout_s=_READ_S)
+        request = partial(SimNode.receipt, text=receipt, timeout_s=_READ_TIMEOUT_S)
         try:
-            return (await asyncio.wait_for(self._cluster.call(name, request), _READ_S)).state
+            return (await asyncio.wait_for(self._cluster.call(name, request), _READ_TIMEOUT_S)).state
         except _NO_RESPONSE_ERRORS as error:
             raise NoResponse(repr(error)) from error
 

@@ -53,7 +53,7 @@ async def run_trials(
     """Run the trials of `plan` that `results` lacks, `jobs` at a time."""
     queue = _TrialQueue(plan, results, each)
     until = asyncio.get_running_loop().time() + budget_s
-    await asyncio.gather(*(_worker(queue, open_runner, results, until) for _ in range(jobs)))
+    await asyncio.gather(*(_run_trial_worker(queue, open_runner, results, until) for _ in range(jobs)))
 
 
 def remaining_trials(plan: Sequence[Trial], results: Results) -> list[Trial]:
@@ -99,7 +99,7 @@ class _TrialQueue:
         self._on_result(observation)
 
 
-async def _worker(queue: _TrialQueue, open_runner: RunnerFactory, results: Results, until: float) -> None:
+async def _run_trial_worker(queue: _TrialQueue, open_runner: RunnerFactory, results: Results, until: float) -> None:
     loop = asyncio.get_running_loop()
     problems_before = len(results.problems)
     while loop.time() < until and (n := queue.assign_size()) is not None:

@@ -38,7 +38,7 @@ _CHANGES_PER_WATCH: Final = 50_000 / 6_000
 
 
 @asynccontextmanager
-async def _clients(target: Target) -> AsyncIterator[list["EtcdClient"]]:
+async def _open_clients(target: Target) -> AsyncIterator[list["EtcdClient"]]:
     assert target.etcd is not None
     async with AsyncExitStack() as stack:
         yield [await stack.enter_async_context(target.access.etcd(target.etcd)) for _ in range(CLIENTS)]
@@ -72,7 +72,7 @@ async def _read_watch_responses(stream: AsyncGenerator[Any, None], *, created: i
 @asynccontextmanager
 async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
     """One write of 100 kB to a key with many watches."""
-    async with client_with_keys(target) as writer, _clients(target) as clients, AsyncExitStack() as stack:
+    async with client_with_keys(target) as writer, _open_clients(target) as clients, AsyncExitStack() as stack:
         each = watches // CLIENTS
         streams = [await stack.enter_async_context(aclosing(_open_watches(client, [0] * each))) for client in clients]
         await run_concurrently(_read_watch_responses(stream, created=each) for stream in streams)
@@ -87,7 +87,7 @@ async def _watch_fanout(target: Target, watches: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
     """Many watches, each of one key, resume at once from an old revision. 6,000 watches replay 50,000 changes."""
-    async with client_with_keys(target) as writer, _clients(target) as clients:
+    async with client_with_keys(target) as writer, _open_clients(target) as clients:
         start = await current_revision(writer) + 2  # etcd counts from 1
         changed = [number % watches for number in range(round(watches * _CHANGES_PER_WATCH))]
         await put_keys(writer, changed)
@@ -106,9 +106,9 @@ async def _watch_resume(target: Target, watches: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _range(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
     """Several clients read a whole key range. The range is then read sorted, without and with a limit."""
-    async with client_with_keys(target, count), _clients(target) as clients:
+    async with client_with_keys(target, count), _open_clients(target) as clients:
 
         async def run() -> None:
             expect_equal(
@@ -126,7 +126,7 @@ async def _range(target: Target, count: int) -> AsyncIterator[Run]:
 @asynccontextmanager
 async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
     """Read key ranges at old revisions, after many keys have changed."""
-    async with client_with_keys(target, CLIENTS) as writer, _clients(target) as clients:
+    async with client_with_keys(target, CLIENTS) as writer, _open_clients(target) as clients:
         then = await current_revision(writer) + 1
         await put_keys(writer, range(count))
 
@@ -139,9 +139,9 @@ async def _range_past(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Several clients send transactions that read a key range. Then one delete returns all the removed keys."""
-    async with client_with_keys(target, count), _clients(target) as clients:
+    async with client_with_keys(target, count), _open_clients(target) as clients:
 
         async def run() -> None:
             read = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(**_WHOLE_RANGE))])
@@ -157,9 +157,9 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _leases(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_leases(target: Target, count: int) -> AsyncIterator[Run]:
     """List many leases. Then read and revoke one lease that has many keys."""
-    async with client_with_keys(target), _clients(target) as clients:
+    async with client_with_keys(target), _open_clients(target) as clients:
         client = clients[0]
         leases = await run_in_batches(count, lambda _: _call(client, "LeaseGrant", rpc_pb2.LeaseGrantRequest(TTL=600)))
         large = leases[0].ID
@@ -183,9 +183,9 @@ async def _leases(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _compact(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_compaction(target: Target, count: int) -> AsyncIterator[Run]:
     """A compaction of a long history."""
-    async with client_with_keys(target) as writer, _clients(target) as clients:
+    async with client_with_keys(target) as writer, _open_clients(target) as clients:
         await put_keys(writer, (number % 1_000 for number in range(count)))
 
         async def run() -> None:
@@ -199,9 +199,11 @@ _WATCHES_MAX: Final = limits.WATCHES_MAX - 192  # the workloads of a run need so
 OPERATIONS: Final = (
     Operation("etcd-watch-fanout", "etcd", ("Watch",), 3_000, _WATCHES_MAX, _watch_fanout),
     Operation("etcd-watch-resume", "etcd", ("Watch",), 6_000, _WATCHES_MAX, _watch_resume),
-    Operation("etcd-range", "etcd", ("Range",), 20_000, 200_000, _range),
+    Operation("etcd-range", "etcd", ("Range",), 20_000, 200_000, _prepare_range),
     Operation("etcd-range-past", "etcd", ("Range",), 40_000, 400_000, _range_past),
-    Operation("etcd-transaction", "etcd", ("Txn", "DeleteRange"), 1_000, CHANGES_MAX, _transaction),
-    Operation("etcd-leases", "etcd", ("LeaseLeases", "LeaseTimeToLive", "LeaseRevoke"), 1_000, CHANGES_MAX, _leases),
-    Operation("etcd-compact", "etcd", ("Compact",), 50_000, 500_000, _compact),
+    Operation("etcd-transaction", "etcd", ("Txn", "DeleteRange"), 1_000, CHANGES_MAX, _prepare_transaction),
+    Operation(
+        "etcd-leases", "etcd", ("LeaseLeases", "LeaseTimeToLive", "LeaseRevoke"), 1_000, CHANGES_MAX, _prepare_leases
+    ),
+    Operation("etcd-compact", "etcd", ("Compact",), 50_000, 500_000, _prepare_compaction),
 )

@@ -29,7 +29,7 @@ from kvstore import limits
 from kvstore.http.answer import JSON, MSGPACK, NDJSON
 
 _STREAM_KEY: Final = "overload-stream"
-_LEASE_S: Final = 600
+_LEASE_TTL_S: Final = 600
 
 
 class _Api:
@@ -149,7 +149,7 @@ async def _large_values(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _range(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_range(target: Target, count: int) -> AsyncIterator[Run]:
     """Several clients read the largest allowed page of keys in each format, and the whole range as a stream."""
     async with client_with_keys(target, count), _open_api(target) as api:
 
@@ -167,7 +167,7 @@ async def _range(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _batch(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_batch(target: Target, count: int) -> AsyncIterator[Run]:
     """A batch of puts, and then batches of gets from several clients."""
     async with client_with_keys(target), _open_api(target) as api:
 
@@ -182,7 +182,7 @@ async def _batch(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Several clients send transactions that read a key range. Then one transaction deletes the range."""
     async with client_with_keys(target, count), _open_api(target) as api:
 
@@ -196,7 +196,7 @@ async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _keyspace(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_keyspace_requests(target: Target, count: int) -> AsyncIterator[Run]:
     """Keys of all types are listed, measured, dumped, restored and deleted, with the largest pages."""
     async with client_with_keys(target, count), _open_api(target) as api:
 
@@ -217,7 +217,7 @@ async def _append_events(api: _Api, streams: list[str]) -> None:
 
 
 @asynccontextmanager
-async def _stream(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_stream(target: Target, count: int) -> AsyncIterator[Run]:
     """Read, consume and acknowledge as many events as one request allows. Then trim and remove the stream."""
     async with _open_api(target) as api:
         path, limit = f"/v1/streams/{_STREAM_KEY}", min(count, limits.EVENTS_AT_ONCE_MAX)
@@ -257,7 +257,7 @@ async def _many_streams(target: Target, count: int) -> AsyncIterator[Run]:
 async def _many_leases(target: Target, count: int) -> AsyncIterator[Run]:
     """Many leases are listed, and renewed in one request."""
     async with target.client() as client, _open_api(target) as api:
-        leases = await run_in_batches(count, lambda _: client.grant(_LEASE_S))
+        leases = await run_in_batches(count, lambda _: client.grant(_LEASE_TTL_S))
 
         async def run() -> None:
             listed = await api.from_all_clients("GET", "/v1/leases")
@@ -273,7 +273,7 @@ async def _many_leases(target: Target, count: int) -> AsyncIterator[Run]:
 async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
     """A lease with many keys is read and revoked."""
     async with client_with_keys(target) as client, _open_api(target) as api:
-        lease = await client.grant(_LEASE_S)
+        lease = await client.grant(_LEASE_TTL_S)
         puts = [{"op": "put", "key": key(number), "value": "v", "lease": lease} for number in range(count)]
         await api.read("POST", "/v1/batch", {"ops": puts})
 
@@ -287,7 +287,7 @@ async def _large_lease(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _maintenance(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_maintenance_requests(target: Target, count: int) -> AsyncIterator[Run]:
     """Take a backup, compact the whole history, and request the largest diagnostic reports."""
     async with client_with_keys(target, count) as client, _open_api(target) as api:
 
@@ -323,15 +323,15 @@ OPERATIONS: Final = (
     Operation("http-watch-resume", "http", (_WATCH_ROUTE,), 600, 6_000, _watch_resume),
     Operation("http-watched-delete", "http", (_WATCH_ROUTE, "DELETE /v1/kv"), 1_000, CHANGES_MAX, _watched_delete),
     Operation("http-large-values", "http", ("PUT /v1/kv/{key}",), 80, 800, _large_values, link_mbit=100),
-    Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _range),
-    Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _batch),
-    Operation("http-transaction", "http", ("POST /v1/txn",), 1_000, CHANGES_MAX, _transaction),
-    Operation("http-keyspace", "http", _KEYSPACE_ROUTES, 10_000, 100_000, _keyspace),
-    Operation("http-stream", "http", _STREAM_ROUTES, 10_000, 100_000, _stream),
+    Operation("http-range", "http", ("GET /v1/kv",), 10_000, 100_000, _prepare_range),
+    Operation("http-batch", "http", ("POST /v1/batch",), 1_000, limits.BATCH_OPS_MAX, _prepare_batch),
+    Operation("http-transaction", "http", ("POST /v1/txn",), 1_000, CHANGES_MAX, _prepare_transaction),
+    Operation("http-keyspace", "http", _KEYSPACE_ROUTES, 10_000, 100_000, _prepare_keyspace_requests),
+    Operation("http-stream", "http", _STREAM_ROUTES, 10_000, 100_000, _prepare_stream),
     Operation("http-many-streams", "http", ("GET /v1/streams", "GET /v1/jobs"), 900, 9_000, _many_streams),
     Operation("http-many-leases", "http", ("GET /v1/leases", "POST /v1/leases/keepalive"), 1_000, 10_000, _many_leases),
     Operation(
         "http-large-lease", "http", ("GET /v1/leases/{id}", "DELETE /v1/leases/{id}"), 1_000, CHANGES_MAX, _large_lease
     ),
-    Operation("http-maintenance", "http", _MAINTENANCE_ROUTES, 20_000, 200_000, _maintenance),
+    Operation("http-maintenance", "http", _MAINTENANCE_ROUTES, 20_000, 200_000, _prepare_maintenance_requests),
 )

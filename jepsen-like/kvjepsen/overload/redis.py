@@ -25,7 +25,7 @@ from kvstore.errors import KvError, LocalError, TooLarge
 from kvstore.redis.client import Command, RedisClient, parsed
 
 _DATABASE: Final = b"9"
-_READERS: Final = 4
+_READER_COUNT: Final = 4
 _FILL_BATCH_ELEMENTS: Final = 2_000
 _TRANSACTION_COMMANDS: Final = 100
 _ARGUMENTS_MAX: Final = 10_000
@@ -117,7 +117,7 @@ def _collection_operation(
 
             async def run() -> None:
                 with ExitStack() as stack:
-                    readers = [stack.enter_context(_connect(target)) for _ in range(_READERS)]
+                    readers = [stack.enter_context(_connect(target)) for _ in range(_READER_COUNT)]
                     for template in reads:
                         await run_concurrently(send(reader, template, size) for reader in readers)
                 for template in writes:
@@ -227,7 +227,7 @@ async def _scan_pages(target: Target, fields: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _transaction(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_transaction(target: Target, count: int) -> AsyncIterator[Run]:
     """Send a transaction with many commands, and a script that runs the same number of commands."""
     async with _empty_database(target) as client:
 
@@ -311,7 +311,7 @@ async def _large_values(target: Target, clients: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _expiry(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_expiry(target: Target, count: int) -> AsyncIterator[Run]:
     """Many keys get the same deadline, and expire together."""
     async with _empty_database(target) as client:
         began_s = time.time()
@@ -367,7 +367,7 @@ class _Subscriber:
 
 
 @asynccontextmanager
-async def _publish(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_publish(target: Target, count: int) -> AsyncIterator[Run]:
     """One message of 100 kB for many subscribers."""
     with _connect(target) as publisher, ExitStack() as stack:
         subscribers = await run_in_batches(count, lambda _: _Subscriber.open(target, stack))
@@ -381,7 +381,7 @@ async def _publish(target: Target, count: int) -> AsyncIterator[Run]:
 
 
 @asynccontextmanager
-async def _subscriptions(target: Target, count: int) -> AsyncIterator[Run]:
+async def _prepare_subscriptions(target: Target, count: int) -> AsyncIterator[Run]:
     """One client subscribes to many channels, and gets a keyspace notification for each key of one large write."""
     async with client_with_keys(target):
 
@@ -414,12 +414,12 @@ OPERATIONS: Final = (
     _LARGE_REMOVAL,
     _STRING_OPERATION,
     _STREAM_OPERATION,
-    Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _transaction),
+    Operation("redis-transaction", "redis", ("MULTI", "EXEC", "EVAL", "EVALSHA"), 1_000, 10_000, _prepare_transaction),
     Operation("redis-script-replies", "redis", ("EVAL",), 10_000, 100_000, _script_replies),
     Operation("redis-blocked-workers", "redis", ("BLPOP",), 1_500, 3_000, _blocked_workers),
     Operation("redis-concurrent-writes", "redis", ("HSET",), 10, 100, _concurrent_writes),
     Operation("redis-large-values", "redis", ("GET",), 30, 300, _large_values),
-    Operation("redis-expiry", "redis", ("PEXPIREAT",), 20_000, 200_000, _expiry),
-    Operation("redis-publish", "redis", ("PUBLISH",), 300, 3_000, _publish),
-    Operation("redis-subscriptions", "redis", _SUBSCRIPTION_COMMANDS, 1_500, 10_000, _subscriptions),
+    Operation("redis-expiry", "redis", ("PEXPIREAT",), 20_000, 200_000, _prepare_expiry),
+    Operation("redis-publish", "redis", ("PUBLISH",), 300, 3_000, _prepare_publish),
+    Operation("redis-subscriptions", "redis", _SUBSCRIPTION_COMMANDS, 1_500, 10_000, _prepare_subscriptions),
 )

@@ -421,7 +421,7 @@ def _replay_section(run: Run) -> list[Html]:
             "The seed decides the faults and the clients' operations. Real processes and disks decide "
             "the rest, so a second run is similar but not identical."
         ),
-        tag("pre", tag("code", _untruncated(command)), class_="command"),
+        tag("pre", tag("code", _untruncated_command(command)), class_="command"),
         markup.paragraph(
             "Everything on this page comes from ", tag("code", "results.json"), " and ", tag("code", "history.jsonl"),
             " in its directory. ", tag("code", "kv chaos report DIR"), " rebuilds it; ",
@@ -430,7 +430,7 @@ def _replay_section(run: Run) -> list[Html]:
     ]  # fmt: skip
 
 
-def _untruncated(command: str) -> Html:
+def _untruncated_command(command: str) -> Html:
     """Render a command in full. Long text is normally truncated, so it is passed in short pieces."""
     size = limits.REPORT_TEXT_CHARS_MAX
     return join(*(command[at : at + size] for at in range(0, len(command), size)))

@@ -16,7 +16,27 @@ WIDTH: Final = 1080.0
 PLOT_LEFT_X: Final = 64.0
 PLOT_RIGHT_X: Final = 1068.0
 _TICKS_MAX: Final = 12
-_STEPS_S: Final = (0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 14_400, 28_800)
+_TIME_AXIS_STEPS_S: Final = (
+    0.1,
+    0.2,
+    0.5,
+    1,
+    2,
+    5,
+    10,
+    20,
+    30,
+    60,
+    120,
+    300,
+    600,
+    1_200,
+    1_800,
+    3_600,
+    7_200,
+    14_400,
+    28_800,
+)
 
 
 class TimeAxis(NamedTuple):
@@ -38,7 +58,7 @@ class TimeAxis(NamedTuple):
     def draw(self, top: float, bottom: float) -> Html:
         """Draw grid lines from `top` to `bottom`, with time labels below."""
         whole_s = (self.end_ns - self.start_ns) / 1e9
-        step = next((step for step in _STEPS_S if whole_s / step <= _TICKS_MAX), whole_s / _TICKS_MAX)
+        step = next((step for step in _TIME_AXIS_STEPS_S if whole_s / step <= _TICKS_MAX), whole_s / _TICKS_MAX)
         drawn = []
         for count in range(int(whole_s / step) + 1):
             x = self.x(self.start_ns + round(count * step * 1e9))
@@ -114,7 +134,7 @@ _BAR_WIDTH_MIN: Final = 2.0
 def shade_faults(run: Run, x: Callable[[int], float], top: float, bottom: float) -> Html:
     """Shade the times when a fault was active. Overlapping faults are merged, so the shade is uniform."""
     path = []
-    for left, right in _merge_extents(_extent(run, fault, x) for fault in run.results.faults):
+    for left, right in _merge_extents(_fault_x_range(run, fault, x) for fault in run.results.faults):
         path.append(f"M{left:.1f} {top:.1f}H{right:.1f}V{bottom:.1f}H{left:.1f}Z")
     return tag("path", d=Html("".join(path)), class_="shade")
 
@@ -127,8 +147,8 @@ def draw_fault_strip(
     drawn: list[Html] = []
     hidden = 0
     for fault in sorted(faults, key=lambda fault: fault.from_ns):
-        left, right = _extent(run, fault, x)
-        label = _label(fault)
+        left, right = _fault_x_range(run, fault, x)
+        label = _fault_label(fault)
         length = _CHAR_WIDTH * len(label) + 8
         if right - left >= length:
             placement, begins, ends = "inside", left, right
@@ -141,7 +161,7 @@ def draw_fault_strip(
             hidden += 1
             continue
         lanes[lane : lane + 1] = [ends]
-        drawn.append(_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
+        drawn.append(_fault_bar(fault, label, (left, right), top + lane * LANE_HEIGHT, placement))
     bottom = top + LANE_HEIGHT * len(lanes)
     if hidden:
         text = f"and {markup.plural(hidden, 'fault')} more; see the table of faults"
@@ -162,7 +182,7 @@ def draw_phases(run: Run, x: Callable[[int], float], top: float) -> Html:
     return join(*drawn)
 
 
-def _extent(run: Run, fault: FaultRecord, x: Callable[[int], float]) -> tuple[float, float]:
+def _fault_x_range(run: Run, fault: FaultRecord, x: Callable[[int], float]) -> tuple[float, float]:
     left = x(fault.from_ns)
     return left, max(left + _BAR_WIDTH_MIN, x(run.end_of(fault)))
 
@@ -177,11 +197,11 @@ def _merge_extents(extents: Iterable[tuple[float, float]]) -> list[tuple[float, 
     return merged
 
 
-def _label(fault: FaultRecord) -> str:
+def _fault_label(fault: FaultRecord) -> str:
     return f"{markup.short_value(fault.fault)} {markup.short_value(', '.join(fault.nodes))}".strip()
 
 
-def _bar(fault: FaultRecord, label: str, extent: tuple[float, float], y: float, placement: str) -> Html:
+def _fault_bar(fault: FaultRecord, label: str, extent: tuple[float, float], y: float, placement: str) -> Html:
     left, right = extent
     seen = "; ".join(fault.effects) or "no observed effect"
     at = {"inside": (left + right) / 2, "behind": right + 4, "before": left - 4}[placement]
@@ -203,8 +223,8 @@ OUTCOMES: Final[dict[Outcome, str]] = {
 
 _LATENCY_TOP: Final = 8.0
 _PLOT_HEIGHT: Final = 250.0
-_DECADES_MS: Final = (0.01, 0.1, 1.0, 10.0, 100.0, 1_000.0, 10_000.0, 100_000.0)
-_SHAPES: Final[dict[Outcome, str]] = {"ok": "h0", "fail": "m-3 -3l6 6m-6 0l6 -6", "info": "m0 -4l4 7h-8z"}
+_LATENCY_AXIS_TICKS_MS: Final = (0.01, 0.1, 1.0, 10.0, 100.0, 1_000.0, 10_000.0, 100_000.0)
+_OUTCOME_MARK_PATHS: Final[dict[Outcome, str]] = {"ok": "h0", "fail": "m-3 -3l6 6m-6 0l6 -6", "info": "m0 -4l4 7h-8z"}
 # Marks nearer to each other than this look like one.
 _MERGE_DISTANCE: Final = 1.5
 
@@ -235,9 +255,11 @@ def draw_latency(run: Run) -> Html:
         scale.bottom + 44,
         shade_faults(run, axis.x, _LATENCY_TOP, scale.bottom),
         faults,
-        scale.draw([(ms, markup.format_milliseconds(ms)) for ms in _DECADES_MS if scale.low <= ms <= scale.high]),
+        scale.draw(
+            [(ms, markup.format_milliseconds(ms)) for ms in _LATENCY_AXIS_TICKS_MS if scale.low <= ms <= scale.high]
+        ),
         axis.draw(top, scale.bottom),
-        *(_marks(outcome, points) for outcome, points in drawn.items()),
+        *(_outcome_marks(outcome, points) for outcome, points in drawn.items()),
         draw_phases(run, axis.x, scale.bottom + 22),
         timed=axis,
     )
@@ -259,13 +281,16 @@ def legend() -> Html:
 
 
 def _legend_entry(outcome: Outcome, meaning: str) -> Html:
-    mark = tag("path", d=Html(f"M8 8{_SHAPES[outcome]}"), class_=f"mark {outcome}")
+    mark = tag("path", d=Html(f"M8 8{_OUTCOME_MARK_PATHS[outcome]}"), class_=f"mark {outcome}")
     return tag("span", tag("svg", mark, viewBox="0 0 16 16", class_="key", aria_hidden="true"), meaning)
 
 
 def _latency_axis(latencies: Sequence[float], top: float) -> ValueAxis:
-    low = max((ms for ms in _DECADES_MS if ms <= max(min(latencies), _DECADES_MS[0])), default=_DECADES_MS[0])
-    high = min((ms for ms in _DECADES_MS if ms >= max(latencies)), default=_DECADES_MS[-1])
+    low = max(
+        (ms for ms in _LATENCY_AXIS_TICKS_MS if ms <= max(min(latencies), _LATENCY_AXIS_TICKS_MS[0])),
+        default=_LATENCY_AXIS_TICKS_MS[0],
+    )
+    high = min((ms for ms in _LATENCY_AXIS_TICKS_MS if ms >= max(latencies)), default=_LATENCY_AXIS_TICKS_MS[-1])
     return ValueAxis(low, max(high, 10 * low), top, top + _PLOT_HEIGHT, logarithmic=True)
 
 
@@ -291,8 +316,8 @@ def _merge_overlapping(points: Iterable[Point]) -> list[Point]:
     return list(cells.values())
 
 
-def _marks(outcome: Outcome, points: Sequence[Point]) -> Html:
-    shape = _SHAPES[outcome]
+def _outcome_marks(outcome: Outcome, points: Sequence[Point]) -> Html:
+    shape = _OUTCOME_MARK_PATHS[outcome]
     return tag("path", d=Html("".join(f"M{x:.1f} {y:.1f}{shape}" for x, y in points)), class_=f"mark {outcome}")
 
 

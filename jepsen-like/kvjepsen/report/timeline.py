@@ -48,7 +48,7 @@ def select_window(run: Run, finding: FindingRecord) -> Window:
     if not witness:
         return Window([], [], observations[: limits.REPORT_WINDOW_OPS_MAX], 0)
     keys = {op.key for op in witness}
-    low, high = _span(witness)
+    low, high = _time_span(witness)
     near = [op for op in run.history.operations if op.key in keys and op.i not in numbers and _overlaps(op, low, high)]
     room = limits.REPORT_WINDOW_OPS_MAX - len(kept)
     anchors = sorted(i for op in kept for i in (op.i, op.answered))
@@ -94,7 +94,7 @@ def operation_times(operations: Iterable[Operation]) -> list[int]:
     return [ns for op in operations for ns in (op.t_ns, op.answered_ns) if ns is not None]
 
 
-def _span(operations: Iterable[Operation]) -> tuple[int, int]:
+def _time_span(operations: Iterable[Operation]) -> tuple[int, int]:
     all_moments = operation_times(operations) or [0]
     low, high = min(all_moments), max(all_moments)
     around = max(_MARGIN_NS_MIN, int(_MARGIN_SHARE * (high - low)))
@@ -152,7 +152,7 @@ def draw_timeline(run: Run, check: Check, finding: FindingRecord, number: int) -
         markup.paragraph(f"{check.name}: {finding.kind}", f", {markup.key_name(finding.key)}" if finding.key else None),
     ]
     if seen.operations:
-        parts += [_draw_window(run, seen), _caption(seen), _table(run, seen.witness)]
+        parts += [_draw_window(run, seen), _caption(seen), _witness_table(run, seen.witness)]
     if seen.observations:
         parts.append(_observations(run, seen))
     if not seen.operations and not seen.observations:
@@ -174,13 +174,13 @@ def _draw_window(run: Run, window: Window) -> Html:
         drawn.append(tag("text", markup.key_name(key), x=4.0, y=y - 4, class_="label strong"))
         of_key = [op for op in window.operations if op.key == key]
         for client in _clients(of_key, witness):
-            lane, y = _lane(client, [op for op in of_key if op.session == client], scale, y + 3, witness)
+            lane, y = _client_lane(client, [op for op in of_key if op.session == client], scale, y + 3, witness)
             drawn.append(lane)
     return svg_figure(
         f"Operations on {', '.join(markup.key_name(op.key) for op in window.witness[:1])} by client over time",
         y + 30,
         plots.shade_faults(run, scale.x, _LANES_TOP, y) if faults else None,
-        _ticks(run, scale, y),
+        _time_axis_ticks(run, scale, y),
         strip,
         *drawn,
     )
@@ -192,7 +192,7 @@ def _clients(operations: Iterable[Operation], witness: set[int]) -> list[int | s
     return list(dict.fromkeys(op.session for op in ordered))
 
 
-def _lane(
+def _client_lane(
     client: int | str, operations: Sequence[Operation], scale: CompressedTimeAxis, top: float, witness: set[int]
 ) -> tuple[Html, float]:
     """Draw one client's operations, using extra rows where labels would overlap."""
@@ -203,7 +203,7 @@ def _lane(
         layout = _lay_out_bar(op, scale)
         row = next((row for row, until in enumerate(rows) if until + 6 <= layout.begins), len(rows))
         rows[row : row + 1] = [layout.ends]
-        drawn.append(_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
+        drawn.append(_operation_bar(layout, top + 2 + row * _ROW_HEIGHT, in_witness=op.i in witness))
     return join(*drawn), top + 4 + _ROW_HEIGHT * len(rows)
 
 
@@ -220,7 +220,7 @@ def _lay_out_bar(op: Operation, scale: CompressedTimeAxis) -> BarLayout:
     return BarLayout(op, left, right, label, before, left - length if before else left, right if before else ends)
 
 
-def _bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
+def _operation_bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
     op, middle = layout.op, y + _ROW_HEIGHT / 2
     tail = None
     if op.outcome == "info":
@@ -246,7 +246,7 @@ def _bar(layout: BarLayout, y: float, *, in_witness: bool) -> Html:
     )
 
 
-def _ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html:
+def _time_axis_ticks(run: Run, scale: CompressedTimeAxis, bottom: float) -> Html:
     drawn = []
     for moment in scale.ticks(apart=78):
         x = scale.x(moment)
@@ -267,7 +267,7 @@ def _caption(window: Window) -> Html:
     )  # fmt: skip
 
 
-def _table(run: Run, witness: Sequence[Operation]) -> Html:
+def _witness_table(run: Run, witness: Sequence[Operation]) -> Html:
     head = ["operation", "client", "node", "level", "sent at", "answered at", "request", "response"]
     rows = [
         [
@@ -330,8 +330,8 @@ def draw_tracks(run: Run) -> Html:
     axis = TimeAxis.for_run(run)
     by_node = _segments_by_node(run, observations)
     drawn = [
-        _labelled_lane("leader", _leaders(run, observations), axis, _MARGIN_TOP, "leading"),
-        _labelled_lane("term", _terms(run, observations), axis, _MARGIN_TOP + _LANE_HEIGHT, "term"),
+        _labelled_lane("leader", _leader_segments(run, observations), axis, _MARGIN_TOP, "leading"),
+        _labelled_lane("term", _term_segments(run, observations), axis, _MARGIN_TOP + _LANE_HEIGHT, "term"),
     ]
     top = _MARGIN_TOP + 2 * _LANE_HEIGHT + 6
     for node, segments in by_node.items():
@@ -346,8 +346,8 @@ def draw_tracks(run: Run) -> Html:
         plots.draw_phases(run, axis.x, top + 22),
         timed=axis,
     )
-    meaning = [tag("span", _swatch(state), text) for state, text in STATES.items()]
-    aimed = tag("span", _swatch("aimed"), "a fault aimed at this node")
+    meaning = [tag("span", _legend_swatch(state), text) for state, text in STATES.items()]
+    aimed = tag("span", _legend_swatch("aimed"), "a fault aimed at this node")
     return join(svg, tag("p", *meaning, aimed, class_="legend"))
 
 
@@ -358,20 +358,22 @@ def _segments_by_node(run: Run, observations: Iterable[Observation]) -> dict[str
         if "role" in observation.view and observation.t_ns is not None:
             observed.setdefault(observation.node, []).append(observation)
     kept = list(observed)[: limits.REPORT_NODES_MAX]
-    return {node: _states(observed[node], run.end_ns) for node in kept}
+    return {node: _state_segments(observed[node], run.end_ns) for node in kept}
 
 
-def _states(observed: Sequence[Observation], end_ns: int) -> list[Segment]:
-    return _to_segments([(observation.t_ns or 0, _state(observation.view["role"])) for observation in observed], end_ns)
+def _state_segments(observed: Sequence[Observation], end_ns: int) -> list[Segment]:
+    return _to_segments(
+        [(observation.t_ns or 0, _state_of_role(observation.view["role"])) for observation in observed], end_ns
+    )
 
 
-def _state(role: object) -> str:
+def _state_of_role(role: object) -> str:
     if role is None:
         return "down"
     return str(role) if role in ("leader", "follower") else "candidate"
 
 
-def _leaders(run: Run, observations: Iterable[Observation]) -> list[Segment]:
+def _leader_segments(run: Run, observations: Iterable[Observation]) -> list[Segment]:
     """Return the leader over time: the node with the highest term among those that report being leader."""
     leading: dict[str, int] = {}
     changes: list[tuple[int, str]] = []
@@ -385,7 +387,7 @@ def _leaders(run: Run, observations: Iterable[Observation]) -> list[Segment]:
     return _to_segments(changes, run.end_ns)
 
 
-def _terms(run: Run, observations: Iterable[Observation]) -> list[Segment]:
+def _term_segments(run: Run, observations: Iterable[Observation]) -> list[Segment]:
     """The highest term that any node has reported."""
     highest = 0
     changes = []
@@ -468,6 +470,6 @@ def _lane_name(name: str, top: float) -> Html:
     return tag("text", markup.short_value(name)[:10], x=PLOT_LEFT_X - 8, y=top + 11, class_="label end")
 
 
-def _swatch(state: str) -> Html:
+def _legend_swatch(state: str) -> Html:
     line = tag("path", d=Html("M1 8H15"), class_=f"state {state}")
     return tag("svg", line, viewBox="0 0 16 16", class_="key", aria_hidden="true")

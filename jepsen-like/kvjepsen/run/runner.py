@@ -379,11 +379,11 @@ class _PhaseRunner:
                 asyncio.create_task(self._observer.run(self._finished)),
                 asyncio.create_task(self._report_status()),
             ]
-            stack.push_async_callback(self._finish, tasks)
+            stack.push_async_callback(self._stop_tasks, tasks)
             load = [asyncio.create_task(workload.run()) for workload in self._workloads]
-            stack.push_async_callback(self._finish, load)
+            stack.push_async_callback(self._stop_tasks, load)
             try:
-                await self._phases(faults, load)
+                await self._run_phases(faults, load)
                 self._status.phase = "final"
                 from_ns = time.monotonic_ns()
                 await self._final_phase()
@@ -402,20 +402,20 @@ class _PhaseRunner:
         )
         return context
 
-    async def _finish(self, tasks: list["asyncio.Task[None]"]) -> None:
+    async def _stop_tasks(self, tasks: list["asyncio.Task[None]"]) -> None:
         self._stop.set()
         self._finished.set()
         for end in await asyncio.gather(*tasks, return_exceptions=True):
             if isinstance(end, BaseException) and self._record.problem is None:
                 self._record.problem = f"the harness itself failed: {end!r}"
 
-    async def _phases(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
+    async def _run_phases(self, faults: list[str], load: list["asyncio.Task[None]"]) -> None:
         quiet_s = self._quiet_s
-        await self._phase("before", quiet_s, load)
+        await self._run_phase("before", quiet_s, load)
         if self._nemesis is not None:
             stop_nemesis = asyncio.Event()
             nemesis_task = asyncio.create_task(self._nemesis.run(faults, _BETWEEN_FAULTS_S, stop_nemesis))
-            await self._phase("faults", self._plan.seconds - 2 * quiet_s, [*load, nemesis_task])
+            await self._run_phase("faults", self._plan.seconds - 2 * quiet_s, [*load, nemesis_task])
             while self._nemesis.counts.total() < self._faults_min and not any(
                 task.done() for task in [*load, nemesis_task]
             ):
@@ -425,12 +425,12 @@ class _PhaseRunner:
             last = self._record.phases.pop()
             self._record.phases.append(last._replace(to_ns=time.monotonic_ns()))
         else:
-            await self._phase("faults", self._plan.seconds - 2 * quiet_s, load)
-        await self._phase("after", quiet_s, load)
+            await self._run_phase("faults", self._plan.seconds - 2 * quiet_s, load)
+        await self._run_phase("after", quiet_s, load)
         self._stop.set()
         await asyncio.gather(*load)
 
-    async def _phase(
+    async def _run_phase(
         self, name: Literal["before", "faults", "after"], seconds: float, tasks: list["asyncio.Task[None]"]
     ) -> None:
         """Run a phase for `seconds`, or until one of `tasks` ends, which is an error.

@@ -69,9 +69,9 @@ class Clients:
 
     async def run(self) -> None:
         """Run all clients' planned operations."""
-        await asyncio.gather(*(self._client(number, plan) for number, plan in enumerate(self._schedule.clients)))
+        await asyncio.gather(*(self._run_client(number, plan) for number, plan in enumerate(self._schedule.clients)))
 
-    async def _client(self, number: int, plan: tuple[Operation, ...]) -> None:
+    async def _run_client(self, number: int, plan: tuple[Operation, ...]) -> None:
         session: _Session | None = None
         for position, operation in enumerate(plan):
             await asyncio.sleep(operation.pause_s)

@@ -155,21 +155,21 @@ class _Run:
         self._deploy(SINGLETON, "good")
         hosts.cluster.run_for(60)
         self._ready_min = 3
-        self._check()
+        self._check_invariants()
         for name in (SHOP, SINGLETON):
             self._restart_without_store(name)
         releases = (self._deploy_random_release,) * 4
-        events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove, self._break_host)
+        events = (self._kill_agent, self._cut_off, self._kill_nodes, *releases, self._remove_service, self._break_host)
         ends_s = hosts.now_s + _FAULT_PHASE_S
         more = True
         while hosts.now_s < ends_s or more:
             more = hosts.run_second()
             if hosts.now_s < ends_s and rng.random() < 0.1:
                 rng.choice(events)()
-            self._check()
+            self._check_invariants()
         for _ in range(_FAULT_FREE_PHASE_S):
             hosts.cluster.run_for(1.0)
-            self._check()
+            self._check_invariants()
         self._check_final_state()
         self._deploy_bad_releases()
         self._ready_min = 0
@@ -209,7 +209,7 @@ class _Run:
         hosts.schedule(20.0, partial(hosts.connect, host))
         for _ in range(30):
             hosts.run_second()
-            self._check()
+            self._check_invariants()
 
     def _deploy_random_release(self) -> None:
         self._deploy(self._rng.choice((SHOP, SHOP, SINGLETON)), self._rng.choice(_RELEASE_KINDS))
@@ -229,14 +229,14 @@ class _Run:
         """Runs until the newest deployment of the service `shop` has `status`, and returns the reported reason."""
         for second in range(2 * _FAULT_FREE_PHASE_S):
             self.hosts.cluster.run_for(1.0)
-            self._check()
+            self._check_invariants()
             if second % 5 == 4:
                 service, state = self._request(lambda deployments: deployments.services())[SHOP]
                 if (state.latest.release, state.latest.status) == (service.release, status):
                     return str(state.latest.reason)
         raise Violation(f"a release that is {kind!r} is {state.latest.status}, not {status}")
 
-    def _remove(self) -> None:
+    def _remove_service(self) -> None:
         name = self._rng.choice((SHOP, SINGLETON))
         if name == SHOP:
             self._ready_min = 0
@@ -295,7 +295,7 @@ class _Run:
         services = self._request(lambda deployments: deployments.services()) or {}
         return SHOP in services and services[SHOP][1].good > 0
 
-    def _check(self) -> None:
+    def _check_invariants(self) -> None:
         machines = self.hosts.machines
         for machine in machines.values():
             machine.reap()

@@ -54,7 +54,7 @@ REQUESTS_PER_S: Final = 100
 
 _ADDRESSES: Final = {host: f"10.0.0.{number}" for number, host in enumerate((*WORKERS, *PROXIES), 1)}
 _WARM_UP_S: Final = 15.0
-_DRAIN_S: Final = 1.5
+_DRAIN_DURATION_S: Final = 1.5
 _STOP_DURATION_S: Final = 0.5
 _FIREWALL_LOAD_DURATION_S: Final = 0.02
 _CPU_NOISE: Final = 0.1
@@ -251,7 +251,7 @@ class _Runner(Runner):
         await super()._stop_task(task_id, status, instance)
 
     async def _drain(self, _port: int, _longest_s: float) -> None:
-        await asyncio.sleep(_DRAIN_S)
+        await asyncio.sleep(_DRAIN_DURATION_S)
 
 
 class LoadedHosts(DeployingHosts):

@@ -29,7 +29,7 @@ from kvstore.testing.cluster import SimNode
 
 _QUEUES: Final = {"list": (LIST, (b"jobs", b"moved")), "ranked": (SORTED_SET, (b"ranked",))}
 _HOLD_MS: Final = 1_000
-_WAIT_S: Final = 0.3
+_POP_BLOCK_TIMEOUT_S: Final = 0.3
 _GRACE_S: Final = 0.5
 
 
@@ -87,7 +87,7 @@ class QueueWorkload:
     ) -> tuple[str, Any]:
         try:
             call = self._cluster.request(operation.node, request)
-            return "ok", await asyncio.wait_for(call, operation.timeout_s + _WAIT_S + _GRACE_S)
+            return "ok", await asyncio.wait_for(call, operation.timeout_s + _POP_BLOCK_TIMEOUT_S + _GRACE_S)
         except KvError as error:
             return error.outcome or "not_applied", None
         except CannotConnect:
@@ -130,7 +130,9 @@ class QueueWorkload:
             return None if popped is None else (popped[1][0], popped[2])
 
         alone, queued = not services.waiters.blocked, any(map(node.machine.collections.get, names))
-        result = await services.waiters.block(names, kind, pop, wait_s=_WAIT_S, timeout_s=operation.timeout_s)
+        result = await services.waiters.block(
+            names, kind, pop, wait_s=_POP_BLOCK_TIMEOUT_S, timeout_s=operation.timeout_s
+        )
         if alone and queued and not attempts:
             raise Violation(f"a worker at {operation.node} was not woken although a job was waiting")
         if result is not None and operation.condition != "dies":

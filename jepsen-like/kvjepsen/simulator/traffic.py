@@ -70,7 +70,7 @@ from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
 _SCALING_POLICY: Final = ScalingPolicy(2, 10, response_time_threshold_ms=1000)
-_REPLICAS: Final = 4
+_REPLICA_COUNT: Final = 4
 _RELEASE_WATCH_S: Final = 40
 _FAULT_S_MAX: Final = 60
 _FAULT_DURATIONS_S: Final = (2, 20, _FAULT_S_MAX)
@@ -108,33 +108,33 @@ class _Run:
         hosts, spec = self.hosts, _spec("good", replicas=2, scaling=_SCALING_POLICY)
         hosts.cpus = 0.4
         self.start(spec)
-        self._run(60)
+        self._run_seconds(60)
         self._expect_scaling("with little load", 2, 2)
         hosts.cpus = 7.0
-        self._run(20)
+        self._run_seconds(20)
         hosts.cpus = 0.4
-        self._run(30)
+        self._run_seconds(30)
         self._expect_scaling("after a spike of 20 s", 2, 2)
         hosts.cpus, hosts.hangs = 7.0, True
-        self._run(120, faults=True)
-        self._run(330)
+        self._run_seconds(120, faults=True)
+        self._run_seconds(330)
         self._expect_scaling("when the load rises", 2, 10)
         self._await_deployment(self._deploy(spec), DeploymentStatus.SUCCESS)
         self._expect_scaling("during a deployment", 10, 10)
         hosts.unmeasured_hosts = {*WORKERS[1:]}
-        self._run(360)
+        self._run_seconds(360)
         self._expect_scaling("while most instances cannot be measured", 10, 10)
         hosts.cpus, hosts.unmeasured_hosts = 0.4, set()
-        self._run(60, faults=True)
-        self._run(520)
+        self._run_seconds(60, faults=True)
+        self._run_seconds(520)
         self._expect_scaling("when the load falls", 10, 2)
-        self._run(60)
+        self._run_seconds(60)
         before = hosts.last_index
-        self._run(quiet_s)
+        self._run_seconds(quiet_s)
         if entries := hosts.last_index - before:
             raise Violation(f"a quiet fleet has added {entries} entries to the log in {quiet_s} s")
         hosts.response_ms = 3000
-        self._run(150)
+        self._run_seconds(150)
         self._expect_scaling("with a slow database", 2, 3)
 
     def _expect_scaling(self, when: str, first: int, last: int) -> None:
@@ -156,18 +156,18 @@ class _Run:
             self._check_observation_period(superseded, share)
             self.hosts.stalled_until_s = self.hosts.now_s + 10  # so only the shares keep requests from it
             number = self._deploy(_spec("good", strategy))
-            self._run(_SETTLING_TIME_S)
+            self._run_seconds(_SETTLING_TIME_S)
             self._check_observation_period(number, share, without=superseded)
             self._await_deployment(number, DeploymentStatus.SUCCESS)
             self._failed = 0
             self._await_deployment(self._deploy(_spec("faulty", strategy)), DeploymentStatus.FAILED)
-            self._run(10)
+            self._run_seconds(10)
             if self._failed > 20 + share * len(PROXIES) * REQUESTS_PER_S / 5 * 2:  # two seconds of its share
                 raise Violation(f"a faulty {strategy} release has failed {self._failed} requests")
         for _ in range(3):
             kind = self._rng.choice(("good", "faulty", "faulty"))
             number = self._deploy(_spec(kind, self._rng.choice((StrategyType.CANARY, StrategyType.BLUE_GREEN))))
-            self._run(_RELEASE_WATCH_S, faults=True)
+            self._run_seconds(_RELEASE_WATCH_S, faults=True)
             self._await_deployment(number, DeploymentStatus.SUCCESS if kind == "good" else DeploymentStatus.FAILED)
 
     def _check_observation_period(self, number: int, share: float, without: int = 0) -> None:
@@ -180,15 +180,15 @@ class _Run:
             number,
             True,
         ):
-            if self._run(1)[without]:
+            if self._run_seconds(1)[without]:
                 raise Violation(f"release {without} gets requests after it was superseded")
             if self._rollout().latest.status in deployments.DONE and self._rollout().latest.release == number:
                 raise Violation(f"release {number} was never watched")
-        self._run(_SETTLING_TIME_S)
-        requests = self._run(_RELEASE_WATCH_S // 2)
+        self._run_seconds(_SETTLING_TIME_S)
+        requests = self._run_seconds(_RELEASE_WATCH_S // 2)
         if abs(requests[number] / requests.total() - share) > 0.01 or requests[without]:
             raise Violation(f"release {number} should get {share:.0%} of the requests: {dict(requests)}")
-        if sum(each.release == good and not each.ending for each in self.hosts.instances.values()) != _REPLICAS:
+        if sum(each.release == good and not each.ending for each in self.hosts.instances.values()) != _REPLICA_COUNT:
             raise Violation(f"release {good} is not whole while release {number} is watched")
 
     # -- callers
@@ -204,16 +204,16 @@ class _Run:
                 self._deploy(_spec("good", route="", replicas=2), name), DeploymentStatus.SUCCESS, name
             )
         self._flush_firewall(self._rng.choice(WORKERS))
-        self._run(2 * _FIREWALL_RESTORE_S_MAX)
+        self._run_seconds(2 * _FIREWALL_RESTORE_S_MAX)
         self.hosts.stalled_until_s = self.hosts.now_s + 30  # so that old instances outlast their deployment
         for faults in (False, True, True):
             self._new_token(_ALLOWED_CALLER)
-            self._run(self._rng.randrange(8))  # the next token supersedes this one at any stage
+            self._run_seconds(self._rng.randrange(8))  # the next token supersedes this one at any stage
             numbers = {SHOP: self._deploy(spec), _ALLOWED_CALLER: self._new_token(_ALLOWED_CALLER)}
-            self._run(60 if faults else 30, faults=faults)
+            self._run_seconds(60 if faults else 30, faults=faults)
             for name, number in numbers.items():
                 self._await_deployment(number, DeploymentStatus.SUCCESS, name)
-            self._run(_RECOVERY_TIME_S)
+            self._run_seconds(_RECOVERY_TIME_S)
             for host, haproxy in self.hosts.haproxies.items():
                 if ended := [each for each in self._tokens[:-1] if haproxy.admits(each)]:
                     raise Violation(f"HAProxy on {host} admits {ended[0]!r}, which no instance of the caller has")
@@ -282,14 +282,14 @@ class _Run:
 
     def _await_deployment(self, number: int, status: DeploymentStatus, name: str = SHOP) -> None:
         for _ in range(100):
-            self._run(4)
+            self._run_seconds(4)
             latest = self._rollout(name).deployments[-1:]
             if latest and latest[0].release == number and latest[0].status in deployments.DONE:
                 break
         if not latest or (latest[0].release, latest[0].status) != (number, status):
             raise Violation(f"release {number} of {name} should end as {status}: {latest}")
 
-    def _run(self, seconds: int, *, faults: bool = False) -> Counter[int]:
+    def _run_seconds(self, seconds: int, *, faults: bool = False) -> Counter[int]:
         """Runs for `seconds` and returns the requests per release. With `faults`, runs until all have healed."""
         requests = Counter[int]()
         for second in range(seconds + (_FAULT_S_MAX + _RECOVERY_TIME_S) * faults):
@@ -338,7 +338,7 @@ class _Run:
 
 def _spec(kind: str, strategy: StrategyType = StrategyType.ROLLING_UPDATE, **more: Any) -> ServiceSpec:
     chosen = DeploymentStrategy(strategy, min_ready_s=2.0, watch_s=_RELEASE_WATCH_S)
-    return replace(ServiceSpec(command=kind, route="/", replicas=_REPLICAS, strategy=chosen), **more)
+    return replace(ServiceSpec(command=kind, route="/", replicas=_REPLICA_COUNT, strategy=chosen), **more)
 
 
 def _no_clamp() -> Any:
@@ -403,7 +403,7 @@ def _firewall_closes_after_start() -> Any:
 
 def _flushed_table_not_restored() -> Any:
     """Flushed firewall rules are not restored until the next instance starts."""
-    return mock.patch.object(Firewall, "_run", mock.AsyncMock())
+    return mock.patch.object(Firewall, "_run_seconds", mock.AsyncMock())
 
 
 def _token_expires_early() -> Any:

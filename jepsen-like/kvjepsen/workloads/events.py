@@ -149,7 +149,7 @@ class Streams(Workload):
             async def drain_streams() -> None:
                 worker = Worker(self.context, FINAL, node, client, random.Random(0))
                 for key in left:
-                    await self._drain(worker, key, until)
+                    await self._consume_remaining_events(worker, key, until)
 
             await asyncio.gather(*(drain_streams() for _ in range(_CONCURRENT_DRAINS)))
             worker = Worker(self.context, FINAL, node, client, random.Random(0))
@@ -159,7 +159,7 @@ class Streams(Workload):
                     await asyncio.sleep(_IDLE_S / 4)
                 await worker.mutate("receive", key, None, partial(self._delivered, key), list)
 
-    async def _drain(self, worker: Worker, key: str, until: float) -> None:
+    async def _consume_remaining_events(self, worker: Worker, key: str, until: float) -> None:
         taken = None
         while taken != [] and time.monotonic() < until:
             if not await self._ensure_group(worker.client, key):

@@ -11,7 +11,7 @@ from kvjepsen.workloads.workload import REDIS, Check, Worker, Workload, Workload
 from kvstore import limits
 
 _QUEUE: Final = "jobs/queue"
-_BLOCK_S: Final = 0.1
+_POP_BLOCK_TIMEOUT_S: Final = 0.1
 # Longer than the server takes to give up: a client that hangs up while its reply arrives has received the job.
 _TIMEOUT_S: Final = 2 * limits.REDIS_COMMAND_S_MAX + 2
 # A job that a dead node had handed out returns when its lease ends, and each election restarts that.
@@ -51,7 +51,9 @@ class Jobs(Workload):
             popped.append(None if reply is None else int(reply[1]))
             return popped[0]
 
-        await worker.mutate("take", _QUEUE, None, lambda: _send(worker, "BLPOP", _QUEUE, _BLOCK_S), to_value)
+        await worker.mutate(
+            "take", _QUEUE, None, lambda: _send(worker, "BLPOP", _QUEUE, _POP_BLOCK_TIMEOUT_S), to_value
+        )
         self._taken.update(job for job in popped if job is not None)
         return popped == [None]
 

@@ -23,7 +23,7 @@ from kvjepsen.workloads.workload import (
 from kvstore.errors import KvError, LocalError
 
 _PREFIX: Final = b"lease/"
-_TTL_S: Final = (1.0, 3.0)
+_TTL_CHOICES_S: Final = (1.0, 3.0)
 _ABANDONED_SHARE: Final = 0.03
 _KEEPALIVE_SHARE: Final = 0.15
 _ABANDONED_READ_SHARE: Final = 0.2
@@ -79,7 +79,7 @@ class LeasedKeys(Workload):
         return worker.succeeded and record is None
 
     async def _create_leased_key(self, worker: Worker) -> None:
-        ttl_s = worker.rng.choice(_TTL_S)
+        ttl_s = worker.rng.choice(_TTL_CHOICES_S)
         granted_ns = time.monotonic_ns()
         try:
             lease = await worker.client.grant(ttl_s, timeout_s=WRITE_S_MAX)

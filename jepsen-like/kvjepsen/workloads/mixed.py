@@ -16,8 +16,8 @@ from kvjepsen.workloads.workload import (
     check_linearizability,
 )
 
-_KEYS: Final = 60
-_SHARDS: Final = 12
+_KEY_COUNT: Final = 60
+_SHARD_COUNT: Final = 12
 
 
 class Mixed(Workload):
@@ -38,31 +38,31 @@ class Mixed(Workload):
         return [key for generation in range(self._generation + 1) for key in self._generation_keys(generation)]
 
     def _generation_keys(self, generation: int) -> list[str]:
-        return [key for shard in range(_SHARDS) for key in self._shard(generation, shard)]
+        return [key for shard in range(_SHARD_COUNT) for key in self._shard_keys(generation, shard)]
 
-    def _shard(self, generation: int, shard: int) -> list[str]:
-        return [f"{self.name}/{generation}/{shard:02d}/{n}" for n in range(_KEYS // _SHARDS)]
+    def _shard_keys(self, generation: int, shard: int) -> list[str]:
+        return [f"{self.name}/{generation}/{shard:02d}/{n}" for n in range(_KEY_COUNT // _SHARD_COUNT)]
 
     async def run_operation(self, worker: Worker) -> None:
         rng = worker.rng
         self._operations += 1
         self._generation = self._operations // 600
-        generation, shard = self._generation, rng.randrange(_SHARDS)
+        generation, shard = self._generation, rng.randrange(_SHARD_COUNT)
         draw = rng.random()
         if draw < 0.35:
-            await self._import(worker, generation, shard)
+            await self._import_shard(worker, generation, shard)
         elif draw < 0.55:
-            key = rng.choice(self._shard(generation, shard))
+            key = rng.choice(self._shard_keys(generation, shard))
             raw = key.encode()
             await worker.write(
                 "delete", key, None, lambda: worker.client.delete(raw, timeout_s=WRITE_S_MAX), level="quorum"
             )
         else:
-            await self._range(worker, generation, shard)
+            await self._read_shard(worker, generation, shard)
 
-    async def _import(self, worker: Worker, generation: int, shard: int) -> None:
+    async def _import_shard(self, worker: Worker, generation: int, shard: int) -> None:
         """Write all keys of a shard concurrently, each as a separate process in the history."""
-        keys = self._shard(generation, shard)
+        keys = self._shard_keys(generation, shard)
 
         async def write_key(key: str) -> None:
             self._values += 1
@@ -75,12 +75,12 @@ class Mixed(Workload):
 
         await asyncio.gather(*(write_key(key) for key in keys))
 
-    async def _range(self, worker: Worker, generation: int, shard: int) -> None:
+    async def _read_shard(self, worker: Worker, generation: int, shard: int) -> None:
         """Read a shard with one range request, and record it as a read of each key."""
         prefix = f"{self.name}/{generation}/{shard:02d}/".encode()
         readers = [
             (Worker(self.context, worker.name, worker.node, worker.client, worker.rng), key)
-            for key in self._shard(generation, shard)
+            for key in self._shard_keys(generation, shard)
         ]
         pending = asyncio.ensure_future(worker.client.range(prefix=prefix, timeout_s=READ_S_MAX))
 

@@ -52,11 +52,11 @@ class Roles(Workload):
                 await worker.mutate(f, key, None, partial(change, name, name, timeout_s=WRITE_S_MAX))
                 if not worker.succeeded or self.context.stop.is_set():
                     return
-                await self._use(worker, user, key)
+                await self._request_as_user(worker, user, key)
                 await asyncio.sleep(_PAUSE_S)
 
     @staticmethod
-    async def _use(worker: Worker, user: AsyncClient, key: str) -> None:
+    async def _request_as_user(worker: Worker, user: AsyncClient, key: str) -> None:
         requests: dict[str, Callable[[], Awaitable[object]]] = {
             "get": partial(user.get, key, timeout_s=READ_S_MAX),
             "put": partial(user.put, key, b"1", timeout_s=WRITE_S_MAX),

@@ -130,11 +130,11 @@ class Worker:
         record: Record | None = await self._send(invocation, send)
         if self.succeeded:
             if record is None:
-                self._count(self.context.recorder.ok(invocation))
+                self._count_outcome(self.context.recorder.ok(invocation))
             else:
                 mod_revision = record.mod_revision or None
                 version = None if mod_revision is None else record.version
-                self._count(
+                self._count_outcome(
                     self.context.recorder.ok(invocation, value=to_value(record), revision=mod_revision, version=version)
                 )
         return record
@@ -146,7 +146,7 @@ class Worker:
         invocation = self._invoke("read", key, **more)
         found = await self._send(invocation, send)
         if self.succeeded:
-            self._count(self.context.recorder.ok(invocation, value=to_value(found)))
+            self._count_outcome(self.context.recorder.ok(invocation, value=to_value(found)))
         return found
 
     async def write(
@@ -166,7 +166,9 @@ class Worker:
                 self._process = self.context.new_process()
             else:
                 self.context.last_revision = max(self.context.last_revision, result.revision)
-                self._count(self.context.recorder.ok(invocation, revision=result.revision, version=result.version))
+                self._count_outcome(
+                    self.context.recorder.ok(invocation, revision=result.revision, version=result.version)
+                )
         return result
 
     async def mutate(
@@ -186,7 +188,7 @@ class Worker:
         response = await self._send(invocation, send)
         if self.succeeded:
             shown = {} if to_value is None else {"value": to_value(response)}
-            self._count(self.context.recorder.ok(invocation, **shown))
+            self._count_outcome(self.context.recorder.ok(invocation, **shown))
 
     async def transact(
         self, f: str, key: str, value: Any, send: Callable[[], Awaitable[TxnResult]], **more: Any
@@ -197,10 +199,10 @@ class Worker:
         if done is None:
             return None
         if not done.succeeded:
-            self._count(self.context.recorder.fail(invocation, UNMET))
+            self._count_outcome(self.context.recorder.fail(invocation, UNMET))
             return done
         self.context.last_revision = max(self.context.last_revision, done.revision)
-        self._count(self.context.recorder.ok(invocation, revision=done.revision))
+        self._count_outcome(self.context.recorder.ok(invocation, revision=done.revision))
         return done
 
     async def keep_alive(self, key: str, lease: int, until_ns: int, timeout_s: float) -> bool | None:
@@ -210,7 +212,7 @@ class Worker:
         if kept is None:
             return None
         recorder, alive = self.context.recorder, lease in kept.leases
-        self._count(recorder.ok(invocation) if alive else recorder.fail(invocation, GONE))
+        self._count_outcome(recorder.ok(invocation) if alive else recorder.fail(invocation, GONE))
         return alive
 
     def _invoke(self, f: str, key: str, value: Any = None, **more: Any) -> Line:
@@ -224,9 +226,9 @@ class Worker:
         try:
             response = await send()
         except PreconditionFailed:
-            self._count(recorder.fail(invocation, UNMET))
+            self._count_outcome(recorder.fail(invocation, UNMET))
         except NotFound:
-            self._count(recorder.fail(invocation, ABSENT))
+            self._count_outcome(recorder.fail(invocation, ABSENT))
         except (KvError, LocalError) as error:
             await self._record_error(invocation, error)
         else:
@@ -242,17 +244,17 @@ class Worker:
         recorder = self.context.recorder
         if isinstance(error, KvError) and error.outcome == "committed":
             # A write at ALL that timed out after committing: it has only the guarantees of a write at QUORUM.
-            self._count(recorder.ok(invocation, error=code))
+            self._count_outcome(recorder.ok(invocation, error=code))
         elif invocation.f == "read" or not_applied:
             recorder.fail(invocation, code)
             self._count_as("refused")
         else:
-            self._count(recorder.info(invocation, code))
+            self._count_outcome(recorder.info(invocation, code))
             self._process = self.context.new_process()
         await asyncio.sleep(self.rng.uniform(0, 2 * _REFUSED_PAUSE_S))
 
-    def _count(self, invocation: Line) -> None:
-        self._count_as(invocation.type)
+    def _count_outcome(self, completion: Line) -> None:
+        self._count_as(completion.type)
 
     def _count_as(self, what: str) -> None:
         self.context.counts[what] += 1

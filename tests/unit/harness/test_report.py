@@ -15,7 +15,7 @@ from kvjepsen.records import FINAL, Observation, Recorder
 from kvjepsen.report.markup import Html, printable, tag
 from kvjepsen.report.plots import Point, _downsample
 from kvjepsen.report.results import BadResults, FindingRecord, read_run
-from kvjepsen.report.timeline import CompressedTimeAxis, _states, select_window
+from kvjepsen.report.timeline import CompressedTimeAxis, _state_segments, select_window
 from tests.support.commands import kv
 from tests.support.harness.chaos_runs import FAULTS, START_NS, write_run
 
@@ -297,7 +297,9 @@ def test_node_state_holds_until_its_next_observation() -> None:
     """The observer writes a line only when something has changed."""
     observed = [Observation(at, at * 10**9, "n1", {"role": role}) for at, role in enumerate(("follower", None, None))]
     observed.append(Observation(60, 60 * 10**9, "n1", {"role": "leader"}))
-    segments = [(each.from_ns // 10**9, each.to_ns // 10**9, each.state) for each in _states(observed, 90 * 10**9)]
+    segments = [
+        (each.from_ns // 10**9, each.to_ns // 10**9, each.state) for each in _state_segments(observed, 90 * 10**9)
+    ]
     assert segments == [(0, 1, "follower"), (1, 60, "down"), (60, 90, "leader")]
 
 
