@@ -40,7 +40,7 @@ from kvstore.client import AsyncClient
 from kvstore.errors import KvError, LocalError
 
 _STEP_S_MAX: Final = 20.0
-_OBSERVATION_TIME_S: Final = 1.5  # thirty heartbeats: a leader that commits by counting does so at the first
+_OBSERVATION_TIME_S: Final = 1.5  # thirty heartbeats; a faulty leader commits at the first of them
 _POLL_INTERVAL_S: Final = 0.02
 _READY_POLL_S: Final = 1.0
 _KEY: Final = b"figure8"

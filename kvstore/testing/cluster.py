@@ -50,7 +50,7 @@ DATA_DIR: Final = "data"
 JOIN_RETRY_S: Final = 0.5
 HAND_OVER_S_MAX: Final = 1.0
 
-# Times as in production; sizes so small that segments roll and snapshots are taken and sent all the time.
+# Production timeouts, but sizes so small that segments roll and snapshots are taken and sent all the time.
 SIM_SETTINGS: Final = RaftSettings(snapshot_log_bytes=6_000, log_keep_bytes=2_000)
 SIM_SEGMENT_BYTES: Final = 12 << 10
 
@@ -285,7 +285,7 @@ class SimCluster:
         settings = self.settings._replace(priority=self.priorities.get(name, self.settings.priority))
         node = SimNode(
             opened=opened,
-            # Some nodes run without lean steps, which must not change their behaviour.
+            # Some nodes run without Raft's fast path (lean steps); this must not change their behaviour.
             settings=settings._replace(lean_steps=settings.lean_steps and self._steps_rng.random() < 0.7),
             clock=process.clock,
             rng=rng,

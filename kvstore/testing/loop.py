@@ -158,7 +158,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.blocked_until = 0.0  # in virtual time
         self.after: Callable[[], None] | None = None
         self.on_error: Callable[[BaseException], None] | None = None
-        self.network: Any = None  # of kvstore.testing.network, for create_connection and create_server
+        self.network: Any = None  # the `SimNetwork` behind create_connection and create_server
         self._time = time
         self._offset_s = offset_s
         self._rate = rate

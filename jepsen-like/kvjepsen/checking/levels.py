@@ -47,7 +47,7 @@ def _check_pair(
     revision_index: RevisionIndex,
     findings: Findings,
 ) -> int:
-    # A write at ALL is answered when it is in effect; one at ONE when it is accepted.
+    # A write at ALL is acknowledged once it has taken effect; a write at ONE as soon as a node has accepted it.
     answered = sorted(
         (op for op in operations if op.level == write_level and op.f in MUTATIONS and _took_effect(op)),
         key=lambda op: op.answered,

@@ -29,7 +29,7 @@ from kvjepsen.checking.models import (
 from kvjepsen.checking.search import SearchResult, search
 from kvjepsen.checking.verdict import Verdict
 
-# A smaller witness is not worth a long search: if a trial times out, its calls stay in the witness.
+# A smaller witness is not worth a long search: if a search times out, the calls it tested stay in the witness.
 _TRIAL_S_MAX: Final = 1.0
 
 

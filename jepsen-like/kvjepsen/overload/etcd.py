@@ -194,7 +194,7 @@ async def _prepare_compaction(target: Target, count: int) -> AsyncIterator[Run]:
         yield run
 
 
-_WATCHES_MAX: Final = limits.WATCHES_MAX - 192  # the workloads of a run need some
+_WATCHES_MAX: Final = limits.WATCHES_MAX - 192  # leave some watches for the run's workloads
 
 OPERATIONS: Final = (
     Operation("etcd-watch-fanout", "etcd", ("Watch",), 3_000, _WATCHES_MAX, _watch_fanout),

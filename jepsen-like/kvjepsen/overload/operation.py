@@ -118,7 +118,7 @@ async def current_revision(client: AsyncClient) -> int:
 async def client_with_keys(target: Target, count: int = 0) -> AsyncIterator[AsyncClient]:
     """Yield a client after writing the first `count` test keys. All test keys are deleted on exit."""
     async with target.client() as client:
-        await _delete_keys(client)  # of an operation that failed
+        await _delete_keys(client)  # a failed operation may have left keys behind
         await put_keys(client, range(count))
         yield client
         await _delete_keys(client)

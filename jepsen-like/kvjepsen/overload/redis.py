@@ -59,8 +59,8 @@ async def _pipeline(client: RedisClient, commands: Sequence[Command]) -> list[An
     return replies
 
 
-# Rows that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{half}` for half
-# and `{part}` for a tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it
+# Operations that fill the database and send a list of commands. In a command, `{all}` stands for the size, `{half}` for
+# half and `{part}` for a tenth of it, and a word with `#` for as many numbered words as one command takes; `,` in it
 # separates arguments.
 
 
@@ -112,7 +112,7 @@ def _collection_operation(
         async with _empty_database(target) as writer:
             for template in fill:
                 for commands in _fill_pipelines(template, size):
-                    for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # or each would wait for its own commit
+                    for at in range(0, len(commands), _TRANSACTION_COMMANDS):  # batched, to share commits
                         await _pipeline(writer, [(b"MULTI",), *commands[at : at + _TRANSACTION_COMMANDS], (b"EXEC",)])
 
             async def run() -> None:

@@ -192,7 +192,7 @@ class HttpApi:
         """Handle a PUT or DELETE request by proposing the write to the replicated log."""
         key, name = _key(request), request.headers.get("KV-Session", request.headers.get("Idempotency-Key"))
         if name is not None and "KV-Session" in request.headers:
-            name = name.rpartition("/")[0]  # without the floor
+            name = name.rpartition("/")[0]  # strip the header's last field, which may change between retries
         if request.query.get("level") == "one":
             raise BadRequest("the published engine has no level ONE")
         condition = 0 if "If-None-Match" in request.headers else None

@@ -188,7 +188,7 @@ class Run:
         for fault in self.results.faults:
             timestamps += [fault.from_ns] if fault.to_ns is None else [fault.from_ns, fault.to_ns]
         for op in self.history.operations:
-            # A receipt is read later than its write is answered.
+            # A write's receipt is read after the write's response, so it can be the last event.
             timestamps += [ns for ns in (op.t_ns, op.answered_ns, op.ended_ns) if ns is not None]
         return timestamps + [
             observation.t_ns for observation in self.history.observations if observation.t_ns is not None

@@ -146,7 +146,7 @@ class History:
         _check_writes(ended, written)
         common = self._replay(committed[: start - 2], [])[0]
         attempts, self.level_one = self.level_one.attempts, LevelOneWrites()
-        self.level_one.attempts = attempts  # they may still be pending, and shown
+        self.level_one.attempts = attempts  # they may still be pending, and visible to reads
         self._archived += self.operations
         for operation in self.operations:
             operation.before_log_loss = True

@@ -260,7 +260,7 @@ class _Run:
         if any(machine.crashing_since_s is not None for machine in machines.values()):
             return
         host = self._rng.choice(HOSTS)
-        self._ready_min = max(0, self._ready_min - machines[host].serving(SHOP))  # no more than that is lost
+        self._ready_min = max(0, self._ready_min - machines[host].serving(SHOP))  # only this host's instances
         machines[host].start_crashing()
         self._heal_later((10.0, 40.0, 90.0), machines[host].heal)
 

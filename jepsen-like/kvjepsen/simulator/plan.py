@@ -119,10 +119,10 @@ MEMBERSHIP_FAULTS: Final[dict[str, tuple[int, float, float]]] = {
 # In other runs, a data directory is restored from an older copy, or runs twice. At most once per run: if two of three
 # disks lose writes, any entry could be lost.
 DISK_COPY_FAULTS: Final[dict[str, tuple[int, float, float]]] = {
-    "old-copy": (2, 0.2, 2.5),  # put back at the end from a copy that was made at the beginning or soon after
+    "old-copy": (2, 0.2, 2.5),  # copy the data directory early in the fault, and restore that copy at its end
     "twin": (1, 0.2, 2.0),  # a copy runs alongside the original; at the end the fenced one is discarded
 }
-# In others again, wall clocks are set far ahead or back, and disks are slow: on one node, on several, or on all.
+# In yet other runs, wall clocks are set far ahead or back, and disks are slow: on one node, on several, or on all.
 SET_CLOCK: Final = "set-clock"
 SLOW_SYNC: Final = "slow-sync"
 # Limits bandwidth so that one append takes about as long as an election timeout.

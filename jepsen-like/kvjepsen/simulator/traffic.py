@@ -154,7 +154,7 @@ class _Run:
         for strategy, share in ((StrategyType.CANARY, 0.1), (StrategyType.BLUE_GREEN, 1.0)):
             superseded = self._deploy(_spec("good", strategy))
             self._check_observation_period(superseded, share)
-            self.hosts.stalled_until_s = self.hosts.now_s + 10  # so only the shares keep requests from it
+            self.hosts.stalled_until_s = self.hosts.now_s + 10  # so only traffic shares exclude `superseded`
             number = self._deploy(_spec("good", strategy))
             self._run_seconds(_SETTLING_TIME_S)
             self._check_observation_period(number, share, without=superseded)

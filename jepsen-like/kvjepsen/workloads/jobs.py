@@ -14,7 +14,7 @@ _QUEUE: Final = "jobs/queue"
 _POP_BLOCK_TIMEOUT_S: Final = 0.1
 # Longer than the server takes to give up: a client that hangs up while its reply arrives has received the job.
 _TIMEOUT_S: Final = 2 * limits.REDIS_COMMAND_S_MAX + 2
-# A job that a dead node had handed out returns when its lease ends, and each election restarts that.
+# A job popped through a dead node is requeued when its lease expires, and each election restarts the lease's timer.
 _RETURN_S_MAX: Final = 3 * limits.HANDOUT_HOLD_MS / 1_000
 
 
