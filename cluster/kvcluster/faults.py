@@ -47,7 +47,9 @@ def parse_groups(text: str, resolve: Callable[[str], str] = lambda name: name) -
 
 
 def cut_pairs(groups: Sequence[Sequence[str]], *, one_way: bool = False) -> list[Pair]:
-    """All pairs of nodes in different groups. `one_way`: only links from a group to a later one."""
+    """All (source, target) pairs of nodes that are in different groups. With `one_way`, only the pairs whose source is
+    in an earlier group than their target.
+    """
     return [
         (source, target)
         for i, left in enumerate(groups)
@@ -87,12 +89,12 @@ def partition(
 
 
 def delay(topology: Topology, pairs: Sequence[Pair] | None, milliseconds: float) -> None:
-    """Delay these links, or all, in both directions. Raises NoProxies."""
+    """Delay the data on the links `pairs` (None: on all links), in both directions. Raises NoProxies."""
     _send_command(topology, "delay", pairs, ms=milliseconds)
 
 
 def throttle(topology: Topology, pairs: Sequence[Pair] | None, mbit_per_s: float) -> None:
-    """Limit the bandwidth of each of these links, or of all. Raises NoProxies."""
+    """Limit the bandwidth of each link in `pairs` (None: of every link). Raises NoProxies."""
     _send_command(topology, "throttle", pairs, mbit=mbit_per_s)
 
 
@@ -118,12 +120,12 @@ def link_counts(topology: Topology) -> dict[str, int]:
 
 
 def stall(topology: Topology, pairs: Sequence[Pair] | None) -> None:
-    """Stall these links, or all; their data is delivered after healing. Raises NoProxies."""
+    """Stall the links `pairs` (None: all links). Their data is held back until they are healed. Raises NoProxies."""
     _send_command(topology, "stall", pairs)
 
 
 def reset(topology: Topology, pairs: Sequence[Pair] | None) -> None:
-    """Reset the connections of these links, or of all, and refuse new ones. Raises NoProxies."""
+    """Reset the connections of the links `pairs` (None: of all links), and refuse new connections. Raises NoProxies."""
     _send_command(topology, "reset", pairs)
 
 

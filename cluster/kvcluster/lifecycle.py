@@ -62,7 +62,9 @@ def bring_up(
 
 
 def purge(cluster: Cluster) -> bool:
-    """Stop the cluster and delete its files, and the directory if it is then empty. False if no node was running."""
+    """Stop the cluster and delete its files. The directory is deleted too if it is then empty. Returns False if no node
+    was running.
+    """
     was_running = _remove(cluster)
     directory = cluster.topology.directory
     if not any(directory.iterdir()):
@@ -71,8 +73,8 @@ def purge(cluster: Cluster) -> bool:
 
 
 def destroy(directory: Path, *, keep: bool = False) -> None:
-    """Kill the processes of the cluster in `directory`, if any. Deletes its files as `purge` does, unless data and logs
-    are to be kept.
+    """Kill the processes of the cluster in `directory`, if there is one. Then delete its files as `purge` does, unless
+    `keep` is set.
     """
     if (directory / FILE_NAME).exists():
         cluster = Cluster.open(directory)
@@ -136,7 +138,7 @@ def _make_certificates(tls: Certificates, names: list[str]) -> None:
 
 
 def _port_taken_by_other(cluster: Cluster, name: str) -> int | None:
-    """A port of the dead process `name` that another program holds, or None."""
+    """A port of the dead process `name` that another program has taken; None if there is no such port."""
     return next((port for port in cluster.topology.ports(name) if not port_is_free(port)), None)
 
 

@@ -38,8 +38,10 @@ class Link:
     """The proxy of one link, on the running event loop."""
 
     def __init__(self, listen: Address, target: Address, cut_after: Callable[[], float] = lambda: math.inf) -> None:
-        """`cut_after` is called for each direction of a new connection, and returns the bytes that pass before a
-        reset.
+        """Create a link that forwards connections from `listen` to `target`.
+
+        `cut_after` is called for each direction of a new connection. It returns how many bytes to forward before the
+        connection is reset.
         """
         self.state: State = "open"
         self.cut_after = cut_after
@@ -89,7 +91,9 @@ class Link:
         self.delay_s = seconds
 
     def reserve(self, size: int, now: float) -> float:
-        """Take the next turn on a throttled link. Returns the time at which `size` bytes will have passed it."""
+        """Reserve the bandwidth to send `size` bytes on a throttled link, after the data that is already queued.
+        Returns the time at which they will have been sent.
+        """
         self._busy_until = max(self._busy_until, now - limits.LINK_BURST_S_MAX) + size / self.bytes_per_s
         return self._busy_until
 
@@ -101,7 +105,9 @@ class Link:
 
 
 class _ProxiedConnection:
-    """One proxied connection: both sockets (`client` is that of the dialing node), and the data in flight."""
+    """One proxied connection: its two sockets, and the data in flight between them. `client` is the socket to the node
+    that opened the connection.
+    """
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -146,7 +152,7 @@ class _ProxiedConnection:
         self.abort()
 
     def on_endpoint_closed(self) -> None:
-        """Handle one closed side. The connection is released when both are closed."""
+        """Handle the close of one socket. Once both are closed, the link forgets the connection."""
         if self.client.closed and self.upstream.closed:
             self.link.pipes.discard(self)
 
@@ -227,7 +233,7 @@ class _Flow:
         """Whether the first chunk has had its turn on a throttled link."""
 
     def push(self, data: bytes) -> None:
-        """Queue data that was read; empty for the end of the stream."""
+        """Queue data that was read. Empty `data` marks the end of the stream."""
         if self._dropped:
             return
         self._chunks.append((asyncio.get_running_loop().time() + self._link.delay_s, data))
@@ -278,7 +284,7 @@ class _Flow:
         self.pump()
 
     def drop(self) -> None:
-        """Discard the queued data and all that follows."""
+        """Discard the queued data, and any data that is pushed later."""
         self._dropped = True
         self._chunks.clear()
         if self._timer is not None:

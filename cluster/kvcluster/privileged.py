@@ -45,8 +45,8 @@ class DiskImage:
         _run("mount", "-o", _MOUNT_OPTIONS, str(self.path), str(mount_point))
 
     def unmount(self, mount_point: Path) -> None:
-        """Unmount, retrying while busy: a killed process's files are closed shortly after its exit.
-        Raises MountFailed.
+        """Unmount the image. Retries while it is busy, because the files of a killed process are closed shortly after
+        it exits. Raises MountFailed.
         """
         deadline = time.monotonic() + _UNMOUNT_TIMEOUT_S
         while True:

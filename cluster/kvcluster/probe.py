@@ -13,8 +13,10 @@ PROBE_TIMEOUT_S: Final = 1.0
 
 
 def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
-    """None if the node's /readyz returns 200, otherwise the reason. Another cluster's node may have taken the port; it
-    is recognized by a peer address that is not among `addresses`.
+    """Why the node is not ready; None if its /readyz returns 200.
+
+    A node of another cluster may have taken the port. Such a node is recognized because its peer address is not among
+    `addresses`.
     """
     status, body = _get(node, "/readyz")
     if status == 200:
@@ -51,7 +53,7 @@ def metric(node: NodeSpec, name: str) -> float | None:
 
 
 def own_member_entry(view: dict[str, Any] | None) -> dict[str, Any] | None:
-    """The entry of the responding node in its own `view`."""
+    """The member entry that describes the responding node itself in `view`, a result of `cluster_view`."""
     if view is None:
         return None
     members: list[dict[str, Any]] = view["members"]

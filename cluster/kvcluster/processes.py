@@ -20,7 +20,9 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Process(NamedTuple):
-    """A process: its `pid`, when it `started` (clock ticks since boot), and in which `boot`."""
+    """The identity of a process: its `pid`, its start time (`started`, in clock ticks since boot) and the boot id
+    (`boot`).
+    """
 
     pid: int
     started: int
@@ -103,7 +105,9 @@ def _open_pidfd(process: Process) -> int | None:
 
 
 def _read_stat(pid: int) -> tuple[str, int] | None:
-    """The state letter and start time of `pid`. The command name before them may contain parentheses."""
+    """The state letter and start time of `pid`, from /proc/PID/stat. The command name, which precedes them in that
+    file, may contain parentheses.
+    """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):

@@ -59,7 +59,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 @pytest.fixture
 def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
-    """An empty store in this process. KV_ENDPOINTS names it, and the other variables of clients are unset."""
+    """An empty store in this process. KV_ENDPOINTS points to it, and the other environment variables that clients read
+    are unset.
+    """
     from kvstore.testing import InProcessStore
 
     with InProcessStore() as store:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 
 def reserve_ports(ports: Iterable[int], file: Path) -> None:
-    """Reserve the ports for the cluster described by `file`. Best effort: after a failure a port may be chosen
-    twice.
+    """Reserve the ports for the cluster described by `file`. This is best effort: if the reservation cannot be
+    recorded, another cluster may choose the same ports.
     """
     with suppress(OSError):
         folder = _reservations_dir()

@@ -68,10 +68,10 @@ class PortTaken(NodeExited):
 
 
 class Cluster:
-    """The processes of one cluster directory. Calls block: use a thread from asyncio. `progress` receives status lines
-    for the user.
+    """Controls the processes of one cluster directory. `progress` receives status lines for the user.
 
-    Safe to use from several threads, one node each.
+    All methods block, so asyncio code should call them in a thread. Several threads may use the object at once,
+    provided that each works on a different node.
     """
 
     def __init__(
@@ -158,7 +158,7 @@ class Cluster:
         return description
 
     def leader(self) -> str | None:
-        """The leader according to the running node with the highest term."""
+        """The name of the leader, as reported by the running node with the highest term; None if there is no leader."""
         views = [view for view in self.views().values() if view is not None and view["leader"] is not None]
         return max(views, key=lambda view: int(view["term"]))["leader"] if views else None
 
@@ -268,8 +268,8 @@ class Cluster:
             time.sleep(_POLL_S)
 
     def spawn(self, command: Sequence[str], home: Path) -> "subprocess.Popen[bytes]":
-        """Start another command of the nodes' program, such as `agent`, for this cluster. `home` is its working
-        directory, which also holds its log. The caller ends the process.
+        """Run another `kv` command, such as `agent`, against this cluster, using the same program as the nodes. `home`
+        is its working directory, which also holds its log. The caller must stop the process.
         """
         home.mkdir(parents=True, exist_ok=True)
         endpoints = {"KV_ENDPOINTS": ",".join(self.topology.endpoints)}

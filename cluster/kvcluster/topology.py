@@ -262,11 +262,12 @@ class Topology:
 
 
 def free_ports(count: int) -> list[int]:
-    """Choose `count` TCP ports that are unused and not reserved by any cluster. All are held until the last is chosen.
+    """Choose `count` TCP ports that are unused and not reserved by any cluster. Each port stays bound until all have
+    been chosen.
 
-    They lie outside the range from which the kernel takes the source ports of outgoing connections, if there is room:
-    inside it, a peer that keeps dialling a dead node's port would sooner or later be given that very port as its own
-    source, connect to itself, and keep the node from coming back.
+    The ports lie outside the kernel's ephemeral range (the source ports of outgoing connections), if there is room.
+    Inside that range, a peer that keeps dialing a dead node's port would eventually get the same port as its source
+    port. It would then connect to itself, and prevent the node from restarting.
     """
     with ExitStack() as held:
         ports: list[int] = []
@@ -312,9 +313,9 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
 @contextmanager
 def socket_path(home: Path) -> Iterator[str]:
-    """The path of the control socket in `home`, to be bound or connected to inside the `with`.
+    """Yield a path to the control socket in `home`. The path is valid only inside the `with` block.
 
-    It goes through an open directory descriptor, because a socket's path is limited to 107 bytes. Linux only.
+    It refers to the directory by an open file descriptor, because a socket's path is limited to 107 bytes. Linux only.
     """
     fd = os.open(home, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -324,7 +325,9 @@ def socket_path(home: Path) -> Iterator[str]:
 
 
 def _candidate_ports() -> list[int]:
-    """A few random ports outside the ephemeral range. Uses its own generator: seeded tests must not share ports."""
+    """A few random ports outside the ephemeral range. Uses its own random generator, so that tests with the same seed
+    do not get the same ports.
+    """
     try:
         low, high = (int(word) for word in _EPHEMERAL_RANGE_FILE.read_text().split())
     except (OSError, ValueError):

@@ -6,8 +6,8 @@ async with Fleet() as fleet, fleet.register("shop", port=8000, http="/up"):
         print(instance.host, instance.port)
 ```
 
-1. It receives every service once at the start, and each change from then on. Without the agent it answers from what
-   it last received, and `age_s` says how old that is.
+1. A `Fleet` receives every service once at the start, and each change from then on. While the agent is unreachable it
+   answers from its local copy, and `age_s` says how old that copy is.
 2. A registration is repeated until the agent accepts it, and again after each loss of the agent: a service that starts
    before its agent, or outlives the agent's disk, can still be discovered.
 """
@@ -44,8 +44,8 @@ class NoAgent(LocalError):
 
 
 class FoundInstance(ServiceInstance, frozen=True):
-    """An instance, and what the registry knows of it: `connected` is False while its host's agent is silent, `healthy`
-    says whether it should get requests.
+    """An instance that was found in the registry. `connected` is False while the agent of its host is silent (its lease
+    has expired). `healthy` says whether the instance should get requests.
     """
 
     host_name: str = ""
@@ -65,7 +65,9 @@ class AgentClient(Calls):
         super().__init__(address, timeout_s=timeout_s, sessions=False, stamps=False, token=token)
 
     async def request(self, method: str, path: str, body: Any = None, parameters: dict[str, Any] | None = None) -> Any:
-        """Send a request, and return the decoded response. Raises KvError if it is refused, NoAgent."""
+        """Send a request to the agent, and return the decoded response. Raises KvError if the agent refuses the
+        request, and NoAgent if it does not respond.
+        """
         headers = JSON if body is None else {**JSON, "Content-Type": "application/json"}
         content = None if body is None else msgspec.json.encode(body)
         query_string = query((parameters or {}).items())
@@ -89,7 +91,9 @@ class AgentClient(Calls):
         await self.request("DELETE", _instance_path(instance_id))
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
-        """Put an instance in maintenance, where it gets no requests; an empty `reason` ends that. Raises NotFound."""
+        """Put an instance in maintenance, so that it gets no requests. An empty `reason` ends the maintenance. Raises
+        NotFound.
+        """
         path = f"{_instance_path(instance_id)}/maintenance"
         document = await (self.request("PUT", path, {"reason": reason}) if reason else self.request("DELETE", path))
         return msgspec.convert(document, ServiceInstance)
@@ -122,7 +126,10 @@ def _instance_path(instance_id: str) -> str:
 
 
 class Fleet:
-    """An async context manager; `agent` and `timeout_s` as for AgentClient."""
+    """A client for service discovery and registration, which keeps a local copy of the registry up to date.
+
+    Use it as an async context manager. `agent` and `timeout_s` have the same meaning as for AgentClient.
+    """
 
     def __init__(self, agent: str | None = None, *, timeout_s: float = 5.0) -> None:
         self.agent = AgentClient(agent, timeout_s=timeout_s)
@@ -186,8 +193,8 @@ class Fleet:
                 await asyncio.sleep(_RETRY_S)
 
     async def _apply_events(self, stream: Stream) -> None:
-        """Apply a stream's events. It starts with every service, so any not sent before the first progress event is
-        removed.
+        """Apply the events of a watch stream to the local copy of the registry. A stream begins by sending every
+        service, so a service that it has not sent by the first progress event is removed.
         """
         parser, received = Parser(), set[str]()
         while chunk := await stream.read():
@@ -231,8 +238,11 @@ class Fleet:
         weight: int = 1,
         metadata: dict[str, str] | None = None,
     ) -> AsyncIterator[str]:
-        """Register an instance of `service` while the block runs, and yield its id. It is checked by a GET of `http`,
-        by a connection with `tcp`, or by a call of `beat` every `ttl_s`. Raises KvError if it cannot be registered.
+        """Register an instance of `service` while the block runs, and yield its id. Raises KvError if it cannot be
+        registered.
+
+        The health check is a GET of the path `http`, a TCP connection if `tcp` is set, or a TTL check, which requires a
+        call of `beat` every `ttl_s`.
         """
         name = instance_id or f"{service}-{port}"
         registration = {

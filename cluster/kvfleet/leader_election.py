@@ -33,8 +33,8 @@ class ElectedWorker(ABC):
         *caches: Cache[Any],
         retry_range_s: tuple[float, float] = _RETRY_RANGE_S,
     ) -> None:
-        """`host`: this host's name. `caches` are kept current while it leads. `retry_range_s`: the minimum and maximum
-        pause before it retries after a failure.
+        """`host`: this host's name. `caches` are kept up to date while this host leads. `retry_range_s`: the minimum
+        and maximum pause before a retry after a failure.
         """
         self.is_leader = False
         self.problem = ""
@@ -94,7 +94,9 @@ class ElectedWorker(ABC):
         self.problem = ""
 
     def _is_new_problem(self) -> bool:
-        """Whether the problem has not been logged lately. Its wording can differ with each attempt."""
+        """Whether the current problem should be logged, because it has not been logged recently. All recent messages
+        are remembered, since the same problem can be worded differently in each attempt.
+        """
         now = asyncio.get_running_loop().time()
         if now - self._last_failure_s >= _LOG_AGAIN_AFTER_S:
             self._logged_problems.clear()

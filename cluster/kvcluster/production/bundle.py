@@ -36,7 +36,9 @@ sys.exit(installer.main(os.path.dirname(__file__), sys.argv[1:]))
 
 
 def write(path: Path, plan: Plan, name: str, certificates: Path, wheel: Wheel, backup: Path | None) -> None:
-    """Write the bundle of the member `name`. `certificates` is the CA's directory, whose key is left out."""
+    """Write the bundle of the member `name`. `certificates` is the CA's directory; the CA's private key is not included
+    in the bundle.
+    """
     member, settings = plan.members[name], plan.node_settings(name)
     manifest = installer.Manifest(
         name=name,

@@ -95,8 +95,9 @@ class Directory:
         return AsyncClient(self.plan.endpoints(), tls=tls, timeout_s=timeout_s, sessions=False)
 
     def write(self, *, renew_days: int | None = None, backup: Path | None = None) -> None:
-        """Save the plan, and generate everything else. Missing certificates are issued; with `renew_days`, all are.
-        `backup` goes into the bundles. Raises PlanError, CertError, OSError.
+        """Save the plan, and regenerate the other files of the directory. Missing certificates are issued; if
+        `renew_days` is given, all certificates are reissued. `backup` is included in the bundles. Raises PlanError,
+        CertError, OSError.
         """
         self.plan.check()
         software = wheel.pack()
@@ -108,8 +109,8 @@ class Directory:
         self._write_prometheus()
 
     def prepare_restore(self, backup: Path, hosts: Sequence[str]) -> Path:
-        """Write bundles that start a new cluster from `backup`, on `hosts` if any are given. Returns a copy of the
-        former plan.
+        """Write bundles that start a new cluster from `backup`, on `hosts` if any are given. Returns the path of a copy
+        of the previous plan file.
         """
         former = self.plan.members
         self.plan.start_from_backup(hosts)

@@ -84,7 +84,9 @@ class Manifest(NamedTuple):
 
 
 class Options(NamedTuple):
-    """The installer's options. `kv`: the command of an installed kvstore, to be used instead of the bundle's."""
+    """The installer's options. `kv`: the command that runs an already installed kvstore, which is then used instead of
+    the one in the bundle.
+    """
 
     dry_run: bool = False
     replace_data: bool = False
@@ -415,7 +417,9 @@ def _succeeds(*command: str) -> bool:
 
 
 def _run(command: Sequence[str], advice: str = "", owner: tuple[int, int] = (-1, -1)) -> None:
-    """Run `command` as the user and group `owner`, if given. The operator's KV_ variables do not apply to the node."""
+    """Run `command`, as the user and group `owner` if that is given. The operator's KV_ variables are not passed on,
+    because they are not meant for the node.
+    """
     user: dict[str, Any] = {} if owner[0] < 0 else {"user": owner[0], "group": owner[1], "extra_groups": []}
     env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
     result = subprocess.run(

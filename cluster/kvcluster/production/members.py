@@ -23,7 +23,9 @@ async def add(directory: Directory, client: AsyncClient, member_spec: str) -> st
 
 
 async def remove(directory: Directory, client: AsyncClient, name: str, *, force: bool) -> int | None:
-    """Remove a member. Returns the number of writes at level ONE that are lost with it, None if that is unknown."""
+    """Remove a member. Returns the number of writes at level ONE that are lost with the member, or None if that is
+    unknown.
+    """
     directory.plan.member(name)
     lost = await _remove_from_cluster(client, name, force=force)
     del directory.plan.members[name]
@@ -33,7 +35,9 @@ async def remove(directory: Directory, client: AsyncClient, name: str, *, force:
 
 
 async def replace(directory: Directory, client: AsyncClient, old: str, member_spec: str | None) -> str:
-    """Replace the dead member `old` by HOST or NAME=HOST, or by a new one on the same host. Returns the new name."""
+    """Replace the dead member `old` with a new member, and return the new member's name. `member_spec` is HOST or
+    NAME=HOST; if it is None, the new member runs on the same host.
+    """
     plan = directory.plan
     former, address = plan.member(old), plan.address(old, "http")
     del plan.members[old]

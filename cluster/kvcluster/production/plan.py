@@ -31,7 +31,7 @@ _PATH_SETTING_KINDS: Final = ("FILE", "DIR")
 
 
 class PlanError(LocalError):
-    """A cluster that cannot be prepared as requested. Wrong usage: exit 2."""
+    """The cluster cannot be prepared as requested. This is a usage error (exit code 2)."""
 
     exit_code: ClassVar[int] = 2
 
@@ -41,9 +41,12 @@ def _random_id() -> str:
 
 
 class Member(msgspec.Struct, forbid_unknown_fields=True):
-    """A member of the plan. `origin`: whether it founds the cluster, joins it, or is restored from a backup. `data_id`
-    identifies its data directory, so that the installer can tell it from an earlier one of the same name. `settings`
-    override those of the plan.
+    """A member of the plan.
+
+    `origin`: whether it founds the cluster, joins it, or is restored from a backup.
+    `data_id`: identifies its data directory, so that the installer does not confuse it with the directory of an earlier
+        member of the same name.
+    `settings`: override the settings of the plan.
     """
 
     host: str
@@ -64,11 +67,11 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
     format: int = FORMAT
 
     def address(self, name: str, protocol: str) -> Address:
-        """Where other machines reach a member."""
+        """The address at which other machines reach the member `name` with `protocol`."""
         return Address(self.members[name].host, self.ports[protocol])
 
     def endpoints(self, *, without: str = "") -> list[str]:
-        """The URLs of the HTTP API."""
+        """The HTTP API URLs of all members, except the member named by `without`."""
         return [f"https://{self.address(name, 'http')}" for name in self.members if name != without]
 
     def add(self, member_spec: str, origin: Origin) -> str:
@@ -173,7 +176,9 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
 def new_plan(
     members: Sequence[str], protocols: Sequence[str], ports: Mapping[str, int], settings: Sequence[str]
 ) -> Plan:
-    """The plan of a new cluster. `protocols`: redis and etcd, if wanted; `ports` replace defaults. Raises PlanError."""
+    """Create the plan of a new cluster. `protocols` lists the optional protocols to serve (redis, etcd), and `ports`
+    overrides default ports. Raises PlanError.
+    """
     plan = Plan({protocol: DEFAULT_PORTS[protocol] for protocol in ("http", "peer", *protocols)} | dict(ports))
     if len(set(plan.ports.values())) < len(plan.ports):
         raise PlanError("each protocol needs a port of its own")
@@ -192,8 +197,10 @@ def _ip_version(host: str) -> int | None:
 
 
 def _listen_host(host: str) -> str:
-    """The wildcard address to listen on, unless `host` is loopback. Binding `host` itself could fail: a name may
-    resolve to loopback on its own machine, and an address may belong to a NAT.
+    """The address that a node on `host` listens on: the wildcard address, unless `host` is a loopback address.
+
+    Binding `host` itself could fail: a name may resolve to loopback on its own machine, and an address may belong to a
+    NAT.
     """
     if Address(host, 0).is_loopback:
         return host

@@ -1,4 +1,6 @@
-"""A wheel of the installed kvstore, so that hosts get the operator's own version. No package index has this project."""
+"""Builds a wheel from the installed kvstore, so that hosts get the same version as the operator. The project is not
+published in any package index.
+"""
 
 import base64
 import hashlib

@@ -37,8 +37,9 @@ async def has_user(client: AsyncClient, name: str) -> bool:
 
 
 async def admit(client: AsyncClient, host: str, password: str | None, *, controller: bool) -> list[str]:
-    """Allow the agent of `host` to register and run services, and with `controller` to lead deployments and schedules.
-    Returns its roles. `password`: for a new user; None if the user exists.
+    """Grant the agent of `host` the roles to register and run services, and return these roles. With `controller` it
+    may also lead deployments and schedules. `password` is needed to create the agent's user; pass None if the user
+    exists.
     """
     roles = {
         "agents": _READ_PERMISSIONS | {SERVICE_EVENTS: _PUBLISH_ACTIONS},

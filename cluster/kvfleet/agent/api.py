@@ -84,8 +84,8 @@ class Heartbeat(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def guard_middleware(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
-    """Middleware that formats errors as the store does. It refuses requests from web pages, including after DNS
-    rebinding, and writes from other hosts.
+    """Middleware that formats errors as the store does, and refuses two kinds of request: those sent by web pages (even
+    after DNS rebinding), and writes from other hosts.
     """
     allowed_names = {
         name.lower() for name in (*allowed_hosts, agent.name, agent.address, socket.gethostname(), "localhost")
@@ -120,7 +120,9 @@ def guard_middleware(agent: Agent, allowed_hosts: Iterable[str]) -> Middleware:
 
 
 def _is_allowed_host(host: str, allowed_names: set[str]) -> bool:
-    """Any IP address is allowed, a name only if it matches a known one."""
+    """Whether a request's Host header is allowed. Any IP address is allowed, but a name must match one of
+    `allowed_names`.
+    """
     name = host.lower() if host.endswith("]") or ":" not in host else host.lower().rpartition(":")[0]
     try:
         ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
@@ -338,13 +340,17 @@ ROUTES: Final = (
 
 
 def _age_ms(agent: Agent) -> int:
-    """The registry's maximum staleness; -1 if the agent has never reached the store."""
+    """The maximum staleness of the agent's copy of the registry, in milliseconds; -1 if the agent has never reached the
+    store.
+    """
     age_s = agent.age_s()
     return -1 if age_s == float("inf") else int(1000 * age_s)
 
 
 def instance_to_json(registered: RegisteredInstance, service: Service) -> dict[str, Any]:
-    """An instance in the form of a response. `healthy`: whether the registry considers it fit for requests."""
+    """An instance as the API returns it. The field `healthy` says whether the registry considers it fit for
+    requests.
+    """
     return {
         **row_to_dict(registered.instance),
         "host_name": registered.host_name,

@@ -1,7 +1,7 @@
 """Consul's read API, for programs that discover services with it: agent, catalog and health, with blocking queries.
 
-Writes (registrations, checks, keys, sessions) are not served: register with the agent's own API. A parameter that would
-change the result and is not served is an error.
+Writes (registrations, checks, keys, sessions) are not supported: register with the agent's own API. An unsupported
+parameter that would change the result is rejected with an error.
 """
 
 import re
@@ -201,7 +201,9 @@ class ConsulApi:
         return self._registry.service(name)
 
     async def _block_on_index(self, request: web.Request, name: str) -> None:
-        """Checks the parameters that all queries share, and blocks if the client has the current index."""
+        """Validate the parameters that all queries share. If the client already has the current index, block until the
+        index changes or the `wait` time is over.
+        """
         query = request.query
         if (dc := query.get("dc") or self._datacenter) != self._datacenter:
             raise BadRequest(f"there is no datacenter {dc!r} here")
@@ -231,7 +233,9 @@ class ConsulApi:
 
 
 def _consul_index(index: int) -> int:
-    """The registry's index plus 1: it starts at 0, which Consul's clients treat as no index."""
+    """Convert a registry index to a Consul index by adding 1. Registry indexes start at 0, which Consul's clients treat
+    as "no index".
+    """
     return index + 1
 
 

@@ -37,10 +37,10 @@ _WAIT_AFTER_FAULT_S: Final = 3.0
 
 
 class LoadGenerator:
-    """Clients that send requests to one address, each without pause, while the block runs.
+    """Clients that continuously send requests to one address while `running` is active.
 
-    `interrupted` counts responses that broke off when `kill` ended their instance. No proxy can retry a request whose
-    response has begun, so the client does.
+    `interrupted` counts the responses that were cut short because `kill` killed their instance. A proxy cannot retry a
+    request whose response has begun, so the client retries it.
     """
 
     def __init__(self, url: str) -> None:

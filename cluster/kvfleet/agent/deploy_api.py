@@ -49,7 +49,9 @@ class ScaleRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class DeployApi:
-    """Adds its routes to an agent's application, which already has the `guard` middleware."""
+    """The deployment routes of the agent's HTTP API. They are added to an application that already has
+    `guard_middleware`.
+    """
 
     def __init__(
         self,

@@ -13,7 +13,9 @@ from kvstore.net.listener import Listener
 
 
 class HttpServer:
-    """Serves `application` at `listen`, a host and a port (0 for a free one), within a node's limits on connections."""
+    """Serves an aiohttp `application`, with the same connection limits as a store node. `listen` is a host and a port
+    (0 for any free port).
+    """
 
     def __init__(
         self,
@@ -37,8 +39,9 @@ class HttpServer:
         await self.listener.start(lambda: _Connection(self, manager))
 
     async def close(self) -> None:
-        """Stops listening. For `drain_s` every response ends its connection; then idle connections are closed, and
-        requests in progress are cancelled unless they finish within twice `shutdown_s`.
+        """Stop listening and shut down gracefully. For up to `drain_s`, each connection is closed after its next
+        response. Then idle connections are closed, and requests in progress are cancelled unless they finish within
+        twice `shutdown_s`.
         """
         self.closing = True
         await self.listener.stop_accepting()
@@ -47,7 +50,7 @@ class HttpServer:
         await self.listener.close()
 
     def too_many_connections(self, detail: str) -> bytes:
-        """See `kvstore.net.listener.Refusals`."""
+        """The response to a connection that exceeds the connection limit (see `kvstore.net.listener.Refusals`)."""
         body = msgspec.json.encode(Overloaded(detail, retry_after_s=1.0).to_problem())
         return (
             b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: application/problem+json\r\nRetry-After: 1\r\n"
@@ -55,12 +58,14 @@ class HttpServer:
         )
 
     def not_tls(self) -> bytes:
-        """See `kvstore.net.listener.Refusals`. An agent's API has no TLS."""
+        """Required by `kvstore.net.listener.Refusals`, for a client that does not use TLS on a TLS port. An agent's API
+        has no TLS.
+        """
         return b""
 
 
 class _Connection(web.RequestHandler):
-    """aiohttp's connection, counted by the listener."""
+    """An aiohttp connection that counts towards the listener's connection limit."""
 
     __slots__ = ("_admitted", "_server")
 

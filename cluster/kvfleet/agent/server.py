@@ -66,9 +66,11 @@ async def serve(
     ready: Callable[[dict[str, str]], None] = _log_listeners,
     client_for_token: Callable[[str | None], AsyncClient] | None = None,
 ) -> None:
-    """Run until SIGINT or SIGTERM; the host's instances then keep running and stay registered. SIGQUIT first stops
-    everything that was started here. `ready` receives the agent's name, address and listeners. `client_for_token` makes
-    a client of the store from a caller's token, or from None. Raises InvalidSettings.
+    """Run the agent until it receives a signal. After SIGINT or SIGTERM the host's instances keep running and stay
+    registered; SIGQUIT first stops everything that the agent has started.
+
+    `ready` is called with the agent's name, address and listeners. `client_for_token` creates a store client from a
+    caller's token (None if the caller sent none). Raises InvalidSettings.
     """
     stop_requested, stop_tasks_too = asyncio.Event(), asyncio.Event()
 
@@ -122,8 +124,8 @@ async def _start_service_components(
     settings: Settings,
     local: dict[str, Assignment],
 ) -> AssignmentSync:
-    """Start the components that run services, from the agent's configuration file or assigned by the store, and
-    their HAProxy.
+    """Start the components that run services and HAProxy. The services come from the agent's configuration file, or are
+    assigned through the store.
     """
     directory = Path(settings.data_dir)
     proxy, frontend, deployed = None, frontend_settings(settings), DeployedServices(client, agent.registry)
@@ -175,7 +177,9 @@ async def _start_service_components(
 async def _start_event_components(
     stack: AsyncExitStack, client: AsyncClient, agent: Agent, settings: Settings, assignments: AssignmentSync
 ) -> None:
-    """Start this host's candidates for webhooks and schedules, and the runner of its allowed scheduled commands."""
+    """Start the components that the settings enable: the webhook dispatcher, the scheduler, and the runner of scheduled
+    commands.
+    """
     duties: dict[str, WebhookDispatcher | Scheduler | ScheduledRuns] = {}
     if settings.events:
         try:
@@ -243,7 +247,9 @@ def _read_pid_file(directory: Path) -> processes.Process | None:
 
 
 async def _register_configured(agent: Agent, settings: Settings, services: dict[str, LocalService]) -> None:
-    """Register the file's services that have no command, and deregister those that the file no longer lists."""
+    """Register the services in the configuration file that have no command, and deregister those that the file no
+    longer lists.
+    """
     external = {name: service for name, service in services.items() if not service.command}
     wanted = {
         each.id: each for each in (configured_instance(name, service, settings) for name, service in external.items())

@@ -1,4 +1,5 @@
-"""The settings of an agent: its file, a table [agent] and a table [service.NAME] for each service of the host.
+"""The settings of an agent. Its configuration file has an [agent] table, and a [service.NAME] table for each service of
+the host.
 
 [agent]
 name = "web-1"                        # default: this machine's name
@@ -50,20 +51,23 @@ class LocalService(Program, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The [agent] table. Listeners are HOST:PORT, or "" for none; `dns_domain` and `datacenter` are as in Consul.
+    """The [agent] table of the configuration file. Listeners are HOST:PORT, or "" for none.
 
-    `user`: the user of programs that name none. `services`: patterns of the services that the store may assign to this
-    host. `controller`: whether it may be elected controller; by default, if it runs services. `listen_proxy`: where
-    HAProxy accepts requests for services that have a route. `events`: whether it may be elected to send webhooks and
-    start schedules. `webhook_networks`: the networks that it may send webhooks to. `schedules`: name patterns of the
-    schedules whose commands it runs. `allowed_hosts`: patterns of further names by which clients address its HTTP
-    listeners.
-
-    `listen_proxy_tls`: where HAProxy accepts HTTPS, with the files of `proxy_certificate`. `proxy_client_ca`: the CA
-    that signs callers' certificates. `proxy_trusted`: networks of proxies whose X-Forwarded headers are kept.
-    `proxy_acme`: where certbot or lego listens for challenges. `firewall`: the hosts and networks that may connect to
-    the instances of services with `callers`. `proxy_idle_s`: how long HAProxy keeps a client's connection open between
-    requests.
+    `dns_domain`, `datacenter`: as in Consul.
+    `user`: the default user that programs run as.
+    `services`: name patterns of the services that the store may assign to this host.
+    `controller`: whether this agent may be elected controller. By default it may if it runs services.
+    `events`: whether this agent may be elected to send webhooks and start schedules.
+    `webhook_networks`: the networks that it may send webhooks to.
+    `schedules`: name patterns of the schedules whose commands it runs.
+    `allowed_hosts`: patterns of additional host names that clients may use for its HTTP listeners.
+    `listen_proxy`: where HAProxy accepts requests for services that have a route.
+    `listen_proxy_tls`: where HAProxy accepts HTTPS, using the files of `proxy_certificate`.
+    `proxy_client_ca`: the CA that signs the certificates of callers.
+    `proxy_trusted`: the networks of proxies whose X-Forwarded headers are kept.
+    `proxy_acme`: where certbot or lego listens for ACME challenges.
+    `proxy_idle_s`: how long HAProxy keeps a client's connection open between requests.
+    `firewall`: the hosts and networks that may connect to the instances of services with `callers`.
     """
 
     name: str = ""
@@ -113,7 +117,7 @@ def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, L
 
 
 def _with_home_expanded(settings: Settings) -> Settings:
-    """Expand ~ in paths, since no shell does that for a file."""
+    """Expand ~ in the paths of the settings. They come from a file, so no shell has expanded them."""
     expand, certificates = os.path.expanduser, settings.proxy_certificate
     return msgspec.structs.replace(
         settings,
@@ -165,8 +169,8 @@ def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment
 
 
 def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[str, LocalService]:
-    """The services of a Procfile, with the variables of the `.env` in its folder, and of `commands`, each of the form
-    NAME=COMMAND. Raises InvalidSettings.
+    """The services defined by the Procfile at `path` and by `commands`, each of the form NAME=COMMAND. The Procfile's
+    services get the variables of the `.env` file in its folder. Raises InvalidSettings.
     """
     services: dict[str, LocalService] = {}
     try:
@@ -194,7 +198,9 @@ def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[st
 
 
 def local_address_for(endpoint: str) -> str:
-    """The local address that this host uses to reach a store node, as other hosts also do. No packet is sent."""
+    """This host's address on the route to the store node `endpoint`, which is the network that other hosts use too. No
+    packet is sent.
+    """
     parts = urlsplit(endpoint)
     try:
         family, _, _, _, remote = socket.getaddrinfo(parts.hostname, parts.port or 80, type=socket.SOCK_DGRAM)[0]
@@ -206,7 +212,7 @@ def local_address_for(endpoint: str) -> str:
 
 
 def parse_listener(setting: str, text: str) -> Address | None:
-    """The address of a listener, None for none. Raises InvalidSettings."""
+    """Parse the HOST:PORT of a listener; None if `text` is empty. Raises InvalidSettings."""
     if not text:
         return None
     try:

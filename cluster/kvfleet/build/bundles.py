@@ -31,8 +31,8 @@ _PART_BYTES: Final = 512 << 10
 
 
 class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An archive of `size` bytes. `label`: its display name, such as "shop@3f2a1c9". `groups` and `include`: the
-    options that it was built with, which the next build keeps.
+    """Describes a bundle archive of `size` bytes. `label`: its display name, such as "shop@3f2a1c9". `groups` and
+    `include`: the options that it was built with, which the next build reuses.
     """
 
     digest: str

@@ -1,6 +1,7 @@
 """Locks the packages of a release with their hashes, and installs exactly those in a virtual environment on each host.
 
-Both steps use `uv` if it is installed, else pip, with their own configuration of package indexes.
+Both steps use `uv` if it is installed, and otherwise pip. These tools read their own configuration to find the package
+indexes.
 """
 
 import asyncio
@@ -189,7 +190,9 @@ class Environments:
         return directory
 
     async def prune(self, used: Sequence[Path]) -> None:
-        """Remove incomplete environments, and all but the newest few of those whose `bin` is not in `used`."""
+        """Remove incomplete environments and unused ones, but keep the newest few unused ones. `used`: the `bin`
+        directories of the environments in use.
+        """
         async with self._lock:
             await asyncio.to_thread(self._prune, used)
 

@@ -1,4 +1,6 @@
-"""Runs uv, pip and git: without the agent's own secrets, within a time limit, with no credentials in errors."""
+"""Runs uv, pip and git as subprocesses with a time limit. They do not get the agent's own secrets, and credentials are
+removed from their error messages.
+"""
 
 import asyncio
 import os
@@ -35,7 +37,7 @@ def uv() -> str | None:
 
 
 def pip(python: str = sys.executable) -> list[str]:
-    """The command of this installation's pip, for the interpreter `python`."""
+    """The command that runs this installation's pip for the interpreter `python`."""
     return [sys.executable, "-I", "-m", "pip", *(() if python == sys.executable else ("--python", python))]
 
 
@@ -47,12 +49,14 @@ def pythons() -> dict[str, str]:
 
 
 def without_credentials(text: str) -> str:
-    """The text with the user and password of each URL replaced."""
+    """`text` with the user name and password of each URL masked."""
     return _CREDENTIALS.sub("***@", text)
 
 
 def index_variables(settings: Mapping[str, str]) -> dict[str, str]:
-    """Select the variables that configure package indexes. pip's are also copied to the names that uv reads."""
+    """The variables in `settings` that configure package indexes. The values of pip's variables are also set under the
+    names that uv reads.
+    """
     chosen = {name: value for name, value in settings.items() if _INDEX_VARIABLE.fullmatch(name)}
     aliases = {"PIP_INDEX_URL": "UV_DEFAULT_INDEX", "PIP_EXTRA_INDEX_URL": "UV_EXTRA_INDEX_URL"}
     return {alias: chosen[name] for name, alias in aliases.items() if name in chosen} | chosen

@@ -73,8 +73,8 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
 
 
 def _require_lock_file(project: Project) -> None:
-    """Raise CannotInstall if the project needs a lock file: without one it would get no packages, or other ones than
-    its own tool installs.
+    """Raise CannotInstall if the project cannot be built correctly without a lock file: it would get no packages, or
+    different packages than its own package manager installs.
     """
     if project.root != project.folder:
         raise CannotInstall(f"the project is a member of the uv workspace in {project.root}: run 'uv lock' there")
@@ -164,7 +164,9 @@ def _read_pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str
 
 
 def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
-    """Read Pipfile.lock, whose categories are the groups. A package in several has the version of "default"."""
+    """Read Pipfile.lock, whose categories serve as groups. A package that is in several categories gets its version
+    from the category "default".
+    """
     _check_groups(groups, lock.keys() - {"_meta"})
     packages = {name: package for group in (*groups, "default") for name, package in lock.get(group, {}).items()}
     for name, package in packages.items():

@@ -19,7 +19,9 @@ _STALE_BUILD_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|
 
 
 async def shipped_files(folder: Path) -> list[str]:
-    """The files of a project, relative to it: in a repository those that git does not ignore. Raises CannotInstall."""
+    """The files of a project that a release ships, relative to `folder`. In a git repository, these are the files that
+    git does not ignore. Raises CannotInstall.
+    """
     if await git.top_level(folder) is None:
         return _walk(folder, _PRIVATE_PATTERNS + _GENERATED_PATTERNS)
     names = []
@@ -37,7 +39,7 @@ async def shipped_files(folder: Path) -> list[str]:
 
 
 def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
-    """The files that the patterns of `include` name, whether git ignores them or not. Raises CannotInstall."""
+    """The files that match the `patterns` of the option `include`, even if git ignores them. Raises CannotInstall."""
     names = []
     for pattern in patterns:
         parts = Path(pattern).parts
@@ -57,11 +59,11 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
 
 
 async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Path] = ()) -> Path:
-    """Copy a project into the new directory `target` for a build, and return the project's folder there.
+    """Copy a project into the new directory `target` for a build, and return the project's folder in the copy.
 
-    The copy has no ignored files, except `extra`, and no output of earlier builds. It covers the whole repository with
-    its history, from which build backends read versions; outside a repository it covers `root`, which contains
-    `folder`.
+    The copy omits the output of earlier builds, and ignored files other than `extra`. In a repository, the whole
+    repository is copied with its history, because build backends read versions from it. Otherwise `root`, which
+    contains `folder`, is copied.
     """
     top = await git.top_level(folder)
     if top is not None and await git.listed_files(folder):

@@ -28,9 +28,10 @@ async def pinned_version(folder: Path) -> str:
 
 
 def choose(requested: str, constraints: Iterable[str]) -> str:
-    """A version such as "3.12" that satisfies all `constraints`. Raises CannotInstall.
+    """Choose a Python version, such as "3.12", that satisfies all `constraints`. Raises CannotInstall.
 
-    It is `requested`, if that is given. Otherwise it is this Python, another installed one, or the oldest that fits.
+    If `requested` is given, that version is used. Otherwise the running version is preferred, then another installed
+    version, then the oldest version that fits.
     """
     constraints = [*dict.fromkeys(filter(None, constraints))]
     candidates = [PYTHON, *installers.pythons(), *(f"3.{minor}" for minor in _MINOR_VERSIONS)]

@@ -15,7 +15,8 @@ _VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
 
 
 def read(path: Path, including: tuple[Path, ...] = ()) -> list[str]:
-    """The lines of a file and of those that it includes; files of constraints are named by their absolute paths.
+    """The lines of a requirements file and of the files that it includes. Lines that refer to a constraints file get
+    its absolute path.
 
     Variables are left for the caller to expand, since their values may be secret. Raises CannotInstall, OSError.
     """

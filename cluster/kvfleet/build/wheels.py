@@ -37,7 +37,9 @@ _DIRECT_REFERENCE: Final = re.compile(
 
 
 class Wheels:
-    """Builds wheels for the Python version `python` below `scratch`. `included`: ignored files that builds need."""
+    """Builds the wheels of a bundle, for the Python version `python`, in the directory `scratch`. `included`: files
+    that git ignores but the builds need.
+    """
 
     def __init__(self, scratch: Path, python: str, included: Sequence[Path] = ()) -> None:
         self._scratch = scratch
@@ -48,11 +50,12 @@ class Wheels:
         self._built: dict[str, Path] = {}
 
     async def add(self, line: str, base: Path, *, locked: bool = False) -> str:
-        """Process a line of a requirements file in `base`. If hosts cannot fetch the requirement, build its wheel and
-        return a line for that; otherwise return the line itself. Raises CannotInstall.
+        """Process one line of a requirements file that is in the folder `base`. If hosts cannot fetch the requirement,
+        build its wheel and return a line that refers to the wheel. Otherwise return the line unchanged. Raises
+        CannotInstall.
 
-        A URL with a variable is downloaded here, because the variable is usually a token, which a release must not
-        have.
+        A URL that contains a variable is downloaded here, because the variable is usually a token, which must not be
+        stored in a release.
         """
         expanded = expand_variables(line)
         if (match := _DIRECT_REFERENCE.fullmatch(expanded)) is None:
@@ -99,7 +102,7 @@ class Wheels:
         return wheel
 
     async def _fetch_source(self, origin: str) -> Path:
-        """The source to build from: an archive, or a clone or copy of a folder, which the build may write to."""
+        """Fetch the source to build from: an archive, a git clone, or a copy of a folder. The build may write to it."""
         if origin.startswith("git+"):
             return await Repository.parse(origin).clone(self._scratch)
         path = Path(origin)

@@ -31,8 +31,8 @@ class Autoscaler:
         *,
         frozen: bool,
     ) -> Rollout:
-        """Return the rollout with the number of instances that is needed now. `spec`: the serving release's spec.
-        `frozen`: so many hosts are silent that the number must not change.
+        """Return `rollout` with the number of instances that the service needs now. `spec`: the spec of the serving
+        release. `frozen`: keep the current number, because too many hosts are silent.
         """
         if (policy := scaling_policy(service, rollout, spec)) is None:
             self.forget(name)
@@ -79,7 +79,7 @@ def _is_rollout_settled(service: Service, rollout: Rollout) -> bool:
 
 
 def scaling_events(name: str, service: Service, before: Rollout, after: Rollout) -> list[txn.Append]:
-    """The event for a change of the replica count, or for the change that a dry run would make."""
+    """The events to publish if the replica count has changed, or if a dry run would have changed it."""
     if (current := after.scaled) is None:
         return []
     last = before.scaled or Scaled(serving_target(service, before)[1])

@@ -59,10 +59,10 @@ class ReplicaCounts(NamedTuple):
 
 
 class Controller(ElectedWorker):
-    """Drives deployments whenever this host is the leader."""
+    """Drives deployments while this host is the elected leader."""
 
     def __init__(self, client: AsyncClient, name: str, registry: Registry) -> None:
-        """`name`: this host's name. `registry`: shows which hosts are alive."""
+        """Create the controller candidate of the host `name`. `registry` shows which hosts are alive."""
         self._registry = registry
         self._writer = EventWriter(client, DEPLOYMENTS_STREAM)
         self._services: Cache[Service] = services_table(client).cache()
@@ -142,7 +142,7 @@ class Controller(ElectedWorker):
             await self._wait_for_change(limits.FLEET_CONTROLLER_STEP_S)
 
     def _prune_release_cache(self) -> None:
-        """Keeps the releases that `_reconcile_service` needs each time, and no others."""
+        """Drop the cached releases that `_reconcile_service` no longer needs."""
         used = set()
         for name, entry in self._services.items():
             needed = releases_needed(entry.row, self._rollout(name), wall_ms())
@@ -153,8 +153,8 @@ class Controller(ElectedWorker):
         }
 
     def _track_silent_hosts(self) -> None:
-        """Record since when each host has been silent; a new controller starts counting from zero. A removed host
-        counts as silent until it publishes a status again.
+        """Record when each host became silent. A new controller counts from its own start. A removed host counts as
+        silent until it publishes a status again.
         """
         now = asyncio.get_running_loop().time()
         stored = {*self._statuses, *self._runs}
@@ -186,8 +186,8 @@ class Controller(ElectedWorker):
         )
 
     async def _adopt_running_tasks(self, election: AsyncElection) -> None:
-        """Write the tasks that hosts are running back as their assignments, if the store has lost those in a restore
-        from a backup. Otherwise the next change would revert the hosts to the backup's state.
+        """Restore the assignments of the tasks that hosts are running, if the store lost these assignments when it was
+        restored from a backup. Otherwise the next change would revert the hosts to the state in the backup.
         """
         runs = {
             name: HostRun({key: Assigned(task.service_name, task.release) for key, task in entry.row.tasks.items()})
@@ -264,7 +264,9 @@ class Controller(ElectedWorker):
         runs: dict[str, HostRun],
         events: list[txn.Append],
     ) -> bool:
-        """Writes what a step has changed, if the rows that it read are unchanged, and waits for the caches."""
+        """Commit the changes of one step, provided that this host still leads and the rows that the step read are
+        unchanged. Then wait until the caches have the write. Returns whether it was committed.
+        """
         table = assignments_table(self._client)
         compare = [election.guard, *compare]
         for host, run in sorted(runs.items())[:_HOSTS_PER_TXN_MAX]:

@@ -64,9 +64,13 @@ _ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRES
 
 @dataclass(frozen=True, slots=True)
 class HostState:
-    """A host as the controller sees it. `alive`: its agent is alive. `lost`: it has been silent for so long that other
-    hosts take over. `acknowledged`: it has received its current `run`. `draining`: its instances should move away.
-    `returning`: its drain ended recently, so instances should move back.
+    """A host as the controller sees it.
+
+    `alive`: its agent is alive.
+    `lost`: its agent has been silent for so long that other hosts take over its instances.
+    `acknowledged`: it has received its current assignments (`run`).
+    `draining`: its instances should move to other hosts.
+    `returning`: its drain ended recently, so instances should move back to it.
     """
 
     run: HostRun
@@ -94,7 +98,7 @@ class AssignedTask(NamedTuple):
 
     @property
     def silent(self) -> bool:
-        """Whether it was ready in the last report of a host that is silent now."""
+        """Whether the instance was ready in its host's last report, but the host's agent is no longer alive."""
         return self.status.ready and not self.ready
 
     @property
@@ -104,8 +108,8 @@ class AssignedTask(NamedTuple):
 
 
 class ReplicaTarget(NamedTuple):
-    """A target number of instances of one release (0: no release). `serving_replicas`: how many serve until it is
-    reached.
+    """The number of instances (`replicas`) that one release should reach; `release` is 0 for no release.
+    `serving_replicas`: how many instances serve requests until the target is reached.
     """
 
     release: int
@@ -122,7 +126,9 @@ class Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _StepPlan:
-    """The changes of one step to the rows of hosts. `skipped`: hosts that could not prepare the newest release."""
+    """Collects the changes that one rollout step makes to the hosts' assignments. `skipped`: the hosts that could not
+    prepare the newest release.
+    """
 
     name: str
     hosts: Mapping[str, HostState]
@@ -157,8 +163,8 @@ class _StepPlan:
         self.runs[task.host] = msgspec.structs.replace(self.run(task.host), tasks=tasks)
 
     def unassign_lost(self, *, removed: bool = False) -> None:
-        """Unassign the instances of lost hosts, so that a returning host does not keep running what others have taken
-        over. `removed`: only those of removed hosts.
+        """Unassign the instances on lost hosts, so that a host that comes back stops the instances that other hosts
+        have taken over. If `removed` is set, only removed hosts are affected.
         """
         for host_name, host in self.hosts.items():
             if host.lost and (host.removed or not removed):
@@ -182,7 +188,9 @@ class _StepPlan:
                 self.runs[host] = msgspec.structs.replace(run, prepare=prepare)
 
     def assign_job(self, chosen: str, key: str) -> None:
-        """Assign the release command of `key` to the host `chosen` ("": none), and unassign the service's others."""
+        """Assign the release command of the release `key` to the host `chosen` ("" for no host), and unassign all other
+        release commands of the service.
+        """
         for host in self.hosts:
             run = self.run(host)
             others = tuple(each for each in run.jobs if each.rpartition("/")[0] != self.name)
@@ -205,7 +213,9 @@ def step(
     now_ms: int,
     peers: applications.Peers | None = None,
 ) -> tuple[Rollout, dict[str, HostRun]]:
-    """Return the updated rollout, and the new rows of the hosts whose assignments change."""
+    """Take one step of a service's rollout. Returns the updated rollout, and the new assignment rows of the hosts whose
+    assignments change.
+    """
     plan, release = _StepPlan(name, hosts, peers=peers or {}), release_of(service.release)
     routed = {number for number in releases_needed(service, rollout, now_ms) if release_of(number).spec.route}
     tasks = _assigned_tasks(name, hosts, routed)
@@ -243,8 +253,8 @@ def step(
 
 
 def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, HostRun]]:
-    """One step of removing a service. Returns whether all its instances have ended, and the new rows of the hosts that
-    still name it. A lost host stops its instances when it returns.
+    """Take one step in removing a service. Returns whether all its instances have stopped, and the new assignment rows
+    of the hosts that still refer to the service. A lost host stops its instances when it comes back.
     """
     plan = _StepPlan(name, hosts)
     plan.prepare((), "")
@@ -286,7 +296,9 @@ def _update_latest(rollout: Rollout, **fields: Any) -> Rollout:
 
 
 def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _StepPlan, now_ms: int) -> Rollout:
-    """Finish the newest deployment if its goals are `complete`, or its rollback is overdue."""
+    """Finish the newest deployment if its replica targets are reached (`complete`), or if its rollback has missed the
+    deadline.
+    """
     latest = rollout.latest
     if latest.status is DeploymentStatus.IN_PROGRESS:
         # e.g. scaled up while waiting for peers: restart the deadline
@@ -310,14 +322,18 @@ def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _S
 
 
 def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
-    """Whether the newest release was completed so recently that crashes bring back the previous one."""
+    """Whether the newest deployment completed so recently that repeated crashes still cause a rollback to the previous
+    release.
+    """
     if not rollout.previous or rollout.good != service.release:
         return False
     return now_ms - rollout.latest.updated_at_ms < 1000 * limits.FLEET_PROBATION_S
 
 
 def _replica_targets(service: Service, rollout: Rollout, release: Release) -> list[ReplicaTarget]:
-    """The current targets, the newest release first: two during a trial, otherwise one."""
+    """The replica targets of the service, with the newest release first. There are two during a canary or blue-green
+    trial, and otherwise one.
+    """
     serving, serving_replicas = serving_target(service, rollout)
     if rollout.on_trial:
         return [
@@ -340,7 +356,9 @@ def _proxy_reports(plan: _StepPlan) -> trials.ProxyReports:
 def _stop_excluded_releases(
     service: Service, rollout: Rollout, tasks: list[AssignedTask], plan: _StepPlan
 ) -> list[AssignedTask]:
-    """Stop the instances of excluded releases if enough others are ready; return the remaining instances."""
+    """Stop the instances of releases that are excluded from traffic, if enough other instances are ready. Returns the
+    remaining instances.
+    """
     excluded = () if rollout.traffic is None else rollout.traffic.excluded
     kept = [task for task in tasks if task.release not in excluded]
     if sum(task.ready for task in kept) < serving_target(service, rollout)[1]:
@@ -352,7 +370,9 @@ def _stop_excluded_releases(
 
 
 def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int]) -> list[AssignedTask]:
-    """The service's instances, except on lost hosts. Those of `routed` releases are ready only if HAProxy agrees."""
+    """The service's instances, except those on lost hosts. An instance of a release in `routed` counts as ready only if
+    it also passes the check of every HAProxy.
+    """
     proxies = {host_name: host.status.proxy for host_name, host in hosts.items() if host.alive}
     tasks = []
     for host_name, host in sorted(hosts.items()):
@@ -371,7 +391,9 @@ def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int])
 
 
 def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _StepPlan, now_ms: int) -> Rollout:
-    """Record the hosts that cannot prepare the release, or exceed half the deadline while another host is done."""
+    """Mark hosts as skipped if they failed to prepare the release. A host is also skipped if it is still preparing
+    after half the deadline, and another host has finished.
+    """
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     results = {name: host.status.prepared.get(key) for name, host in sorted(plan.hosts.items()) if host.alive}
     skipped = {name: problem.partition("\n")[0] for name, problem in results.items() if problem}
@@ -412,7 +434,7 @@ def _job_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
 
 
 def _prepare(number: int, release: Release, replicas: int, plan: _StepPlan) -> bool:
-    """Make the hosts that will run the release prepare it; True when all of them have."""
+    """Ask the hosts that will run the release to prepare it. Returns True once all of them have prepared it."""
     chosen, key = _choose_hosts(release, replicas, plan, ()), release_key(plan.name, number)
     if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
         host.status.prepared.get(key) == "" for host in plan.hosts.values()
@@ -427,8 +449,8 @@ def _prepare(number: int, release: Release, replicas: int, plan: _StepPlan) -> b
 def _find_failure(
     service: Service, rollout: Rollout, release: Release, tasks: list[AssignedTask], plan: _StepPlan, now_ms: int
 ) -> Failure | None:
-    """Why the newest deployment has failed, if it has: its trial, a peer, its release command, preparation, a failed or
-    crashing instance, or the deadline.
+    """The failure of the newest deployment, or None. The cause can be its canary or blue-green trial, another service
+    of its application, its release command, its preparation, a failed or crashing instance, or the deadline.
     """
     latest = rollout.latest
     new = [task for task in tasks if task.release == service.release and task.task_id not in plan.given_up]
@@ -491,7 +513,9 @@ def _task_failure(task: AssignedTask) -> Failure:
 
 
 def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure | None:
-    """A failure if no host is left to prepare the release, or several have failed to and none has succeeded."""
+    """A failure if no host is left to prepare the release, or if several hosts have failed to prepare it and none has
+    succeeded. Otherwise None.
+    """
     if not plan.skipped:
         return None
     results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible(release)}
@@ -520,7 +544,9 @@ def _crash_loop_failure(tasks: Sequence[AssignedTask]) -> Failure | None:
 
 
 def _host_may_be_at_fault(task: AssignedTask, tasks: Sequence[AssignedTask]) -> bool:
-    """Whether instances on other hosts are still starting, and will show if the release or the host is at fault."""
+    """Whether `task` may have failed because of its host rather than its release: instances on other hosts are still
+    starting, and none of them has crashed or failed.
+    """
     others = [each for each in tasks if each.host != task.host]
     return any(not each.status.ready for each in others) and not any(
         each.status.crashes or each.status.failed for each in others
@@ -530,8 +556,11 @@ def _host_may_be_at_fault(task: AssignedTask, tasks: Sequence[AssignedTask]) -> 
 def _mark_crashing_tasks_to_move(
     rollout: Rollout, target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan
 ) -> Rollout:
-    """Mark crashing instances for replacement on another host, if the release is stable elsewhere and an untried host
-    exists. The only instance of a complete release is moved too: only trying shows whether it is stable elsewhere.
+    """Mark crashing instances for replacement on another host, if the release is stable elsewhere and a host remains
+    that has not been tried.
+
+    If a complete release has only one instance, that instance is moved too, since there is no other way to find out
+    whether its host is at fault.
     """
     given_up = dict(rollout.given_up)
     current = [task for task in tasks if task.release == target and task.task_id not in given_up]
@@ -549,9 +578,9 @@ def _mark_crashing_tasks_to_move(
 
 
 def _choose_hosts(release: Release, count: int, plan: _StepPlan, tasks: Iterable[AssignedTask]) -> list[str]:
-    """Choose hosts for `count` new instances, given the existing `tasks` of that release. Hosts are preferred in this
-    order: not draining, no instance given up there, fewest instances of the release, its fixed port free, fewest
-    instances of other services.
+    """Choose hosts for `count` new instances of a release, given its existing `tasks`. In order of priority, a host is
+    preferred if: it is not draining; no crashing instance was moved away from it; it has the fewest instances of the
+    release; the release's fixed port is free on it; it has the fewest instances of other services.
     """
     eligible = plan.eligible(release)
     release_counts = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
@@ -576,7 +605,9 @@ def _choose_hosts(release: Release, count: int, plan: _StepPlan, tasks: Iterable
 
 
 def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[AssignedTask]) -> list[AssignedTask]:
-    """The order in which to stop `candidates` so that the rest of `tasks` stays evenly spread; unready ones first."""
+    """Sort `candidates` into the order in which to stop them: unready instances first, then those on the hosts with the
+    most `tasks`, so that the rest stay evenly spread.
+    """
     counts, left, ordered = Counter(task.host for task in tasks), [*candidates], []
     while left:
         task = min(left, key=lambda each: (each.ready, each.silent, -counts[each.host], each.host, each.task_id))
@@ -589,8 +620,8 @@ def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[Assi
 def _converge_all(
     goals: list[ReplicaTarget], release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
 ) -> bool:
-    """Take one step towards each goal; return whether all are reached. A goal applies to the instances of its release,
-    and the last goal also to those of all other releases.
+    """Take one step towards each replica target, and return whether all are reached. Each target covers the instances
+    of its own release. The last target also covers the instances of releases that have no target.
     """
     reached = []
     for goal in goals:
@@ -603,7 +634,9 @@ def _converge_all(
 def _converge(
     goal: ReplicaTarget, release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
 ) -> bool:
-    """Take one step in replacing `tasks` by the instances of `goal`, keeping enough ready. True if it is reached."""
+    """Take one step in replacing `tasks` with the instances that `goal` asks for, while keeping enough instances ready.
+    Returns True if the target is reached.
+    """
     target, replicas, serving_replicas = goal
     if not target:  # no release of this service was ever complete
         for task in tasks:
@@ -641,7 +674,9 @@ def _converge(
 
 
 def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan) -> list[str]:
-    """The ids of the instances that should move: off a draining host, or from a crowded host to a returning one."""
+    """The ids of the instances that should move to another host: away from a draining host, or from a crowded host to a
+    host whose drain has just ended.
+    """
     usable = [host for host in plan.eligible(release) if host not in plan.skipped and not plan.hosts[host].draining]
     if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
         return drained
@@ -672,8 +707,8 @@ def _tasks_to_stop(
 
 
 def _tasks_blocking_ports(old: list[AssignedTask], new: list[AssignedTask]) -> list[AssignedTask]:
-    """The old instance to stop because a new one needs its port; at most one, and only when every new instance is
-    either ready or waiting for such a port.
+    """The old instances to stop because a new instance needs their port. Returns at most one, and only when every new
+    instance is either ready or waiting for a port.
     """
     holders = {(task.host, task.task_id): task for task in old}
     waiting = [holders.get((task.host, task.status.blocked_by)) for task in new if not task.ready]
@@ -683,7 +718,9 @@ def _tasks_blocking_ports(old: list[AssignedTask], new: list[AssignedTask]) -> l
 def _tasks_on_unfit_hosts(
     target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan
 ) -> list[AssignedTask]:
-    """The instances that do not run because their host refuses or cannot prepare them, while another host could."""
+    """The instances that are not running because their host refuses the release or cannot prepare it, although another
+    host could run them.
+    """
     refusing = plan.skipped.keys() | {
         name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)
     }

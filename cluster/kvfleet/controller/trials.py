@@ -30,7 +30,9 @@ class ProxyReports(NamedTuple):
 
 
 def begin(service: Service, rollout: Rollout, release: Release, routed: bool, running: Collection[int]) -> Rollout:
-    """Set the traffic shares for a new deployment. `routed`: a complete release with a route exists to compare with."""
+    """Set the traffic shares for a new deployment, which starts its canary or blue-green trial if it has one. `routed`:
+    there is a complete release with a route, to which the new release can be compared.
+    """
     last, strategy = abort(rollout).traffic, release.spec.strategy
     excluded = () if last is None else tuple(each for each in last.excluded if each in running)
     if (
@@ -46,8 +48,8 @@ def begin(service: Service, rollout: Rollout, release: Release, routed: bool, ru
 
 
 def abort(rollout: Rollout) -> Rollout:
-    """Send no more requests to a candidate that is on trial. After its trial a candidate keeps its requests until it is
-    replaced, because the old release no longer has all its instances.
+    """Exclude the new release from traffic if it is still in its canary or blue-green trial. After the trial it keeps
+    getting requests until it is replaced, because the old release no longer has all its instances.
     """
     if (traffic := rollout.traffic) is None:
         return rollout
@@ -56,7 +58,7 @@ def abort(rollout: Rollout) -> Rollout:
 
 
 def trial_replicas(service: Service, rollout: Rollout, release: Release) -> int:
-    """The number of instances on trial."""
+    """The number of instances that the new release runs during its canary or blue-green trial."""
     strategy = release.spec.strategy
     share = strategy.share if strategy.strategy_type is StrategyType.CANARY else 1
     return math.ceil(round(share * desired_replicas(service, rollout), 6))
@@ -65,7 +67,9 @@ def trial_replicas(service: Service, rollout: Rollout, release: Release) -> int:
 def advance(
     service: Service, rollout: Rollout, release: Release, ready: int, proxies: ProxyReports, now_ms: int
 ) -> Rollout:
-    """Move the trial to its next phase, if that is due. `ready`: the number of the candidate's ready instances."""
+    """Move a canary or blue-green trial to its next phase, if that is due. `ready`: the number of ready instances of
+    the new release.
+    """
     if (traffic := rollout.traffic) is None or not traffic.on_trial:
         return rollout
     canary = release.spec.strategy.strategy_type is StrategyType.CANARY
@@ -106,7 +110,9 @@ def failure_reason(rollout: Rollout, release: Release, proxies: ProxyReports, no
 
 
 def watch_elapsed_ms(rollout: Rollout, now_ms: int) -> int:
-    """The time spent in the watch period so far, which does not count towards the deadline."""
+    """How long the new release has been in its watch period. This time does not count towards the deployment's
+    deadline.
+    """
     if (traffic := rollout.traffic) is None or traffic.phase is Phase.STARTING:
         return 0
     return now_ms - traffic.since_ms if traffic.on_trial else traffic.watch_ms

@@ -5,8 +5,8 @@ writes a release for every service in one transaction; each names the applicatio
 
 1. No service starts an instance until all have their release prepared, and the release command has succeeded.
 2. No service's deployment succeeds until all are complete. If one fails, all are rolled back.
-3. A host gives a service the application's settings only if the first service's release names it: otherwise a user who
-   may deploy one service could read the secrets of another.
+3. A host gives a service the application's settings only if the first service's release lists that service as a member.
+   Otherwise a user who may deploy one service could read the secrets of another.
 """
 
 from collections.abc import Mapping
@@ -23,7 +23,9 @@ _PEER_FAILURE_PREFIX: Final = "service "
 
 
 async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
-    """Whether the application's first service lists the release `key`; True for a standalone or first service."""
+    """Whether the release `key` really belongs to its application, which means that the release of the application's
+    first service lists it. Always True for a standalone service, and for the first service itself.
+    """
     name, _, number = key.rpartition("/")
     if release.owner(name) == name:
         return True
@@ -32,7 +34,9 @@ async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
 
 
 def first_peer_failure(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
-    """The reason and last log lines of the peer that failed first, if any. One failure fails the whole application."""
+    """The failure reason and last log lines of the first service in `peers` (the other services of the application)
+    that failed; None if none has. One failure fails the whole application.
+    """
     failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED_STATUSES}
     if not failed:
         return None
@@ -44,7 +48,9 @@ def first_peer_failure(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
 
 
 def may_start(name: str, release: Release, peers: Peers) -> bool:
-    """Whether a prepared service may start: the first waits until all are prepared, the others until it has started."""
+    """Whether a prepared service of an application may start its instances. The first service waits until all the
+    others are prepared, and the others wait until the first has started.
+    """
     if (owner := release.owner(name)) == name:
         return all(each is not None and each.stage is not Stage.WORKING for each in peers.values())
     first = peers.get(owner)
@@ -52,7 +58,9 @@ def may_start(name: str, release: Release, peers: Peers) -> bool:
 
 
 def all_complete(peers: Peers) -> bool:
-    """Whether every peer is complete, which a service's deployment needs in order to succeed."""
+    """Whether all other services of the application have completed their rollout. Until then, no service's deployment
+    succeeds.
+    """
     return all(
         each is not None and (each.stage is Stage.COMPLETE or each.status is DeploymentStatus.SUCCESS)
         for each in peers.values()

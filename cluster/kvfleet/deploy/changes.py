@@ -20,8 +20,9 @@ def same_code(one: Release, other: Release) -> bool:
 
 
 def describe(before: Release, after: Release, old: Configuration | None, new: Configuration | None) -> str:
-    """One line, such as "packages: django 5.1 -> 5.2; command; settings: PASSWORD". `old` and `new` are the settings
-    of the two releases; their values are never shown. Empty if nothing differs.
+    """Describe how two releases differ, in one line such as "packages: django 5.1 -> 5.2; command; settings: PASSWORD".
+    Returns "" if they do not differ. `old` and `new` are the settings of the two releases; their values are never
+    shown.
     """
     pins = before.pinned, after.pinned
     packages = [

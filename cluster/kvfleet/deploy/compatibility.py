@@ -1,5 +1,5 @@
-"""Features that older agents cannot run. Such an agent rejects a whole release if it has one unknown field, so `kv
-deploy` refuses the release up front while one of them is alive.
+"""Release features that older agents cannot run. An older agent rejects a whole release if it has one unknown field, so
+`kv deploy` refuses such a release as long as an older agent is alive.
 """
 
 import re
@@ -40,7 +40,7 @@ def new_features(release: Release) -> dict[str, tuple[int, int]]:
 async def require_current_agents(
     client: AsyncClient, feature: str, since: tuple[int, int] = _DEFAULT_MIN_VERSION
 ) -> None:
-    """Raises BadRequest, which names `feature`, while an agent from before the version `since` is alive."""
+    """Raise BadRequest if any live agent is older than the version `since`. The error message names `feature`."""
     async for entry in hosts_table(client).scan():
         if tuple(int(part) for part in re.findall(r"\d+", entry.row.version)[:2]) < since:
             raise BadRequest(

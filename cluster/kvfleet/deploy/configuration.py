@@ -6,8 +6,8 @@
 
 1. Changing a setting deploys a new release that differs in nothing else. So instances are restarted one by one,
    and a setting that breaks the service is rolled back.
-2. Writing a secret does not require access to the others. A host can read them once a release lists it, with its
-   public key. It receives the service's key from a host that already has it.
+2. A secret can be written without access to the other secrets. A host can read the secrets once a release lists the
+   host and its public key. The host then receives the service's key from a host that already has it.
 3. A host whose public key has changed gets no secrets until the service's deployer confirms that it was reinstalled:
    anyone who has a host's password could claim its name.
 """
@@ -37,8 +37,11 @@ _VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 class Value(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A setting. `encrypted`: `value` is sealed with the service's key. `file`: its variable holds the path of a file.
-    `sha256`: for a token, the hash by which HAProxy recognizes it.
+    """The value of one setting.
+
+    `encrypted`: `value` is encrypted with the service's key.
+    `file`: the value is written to a file, and the environment variable holds the file's path.
+    `sha256`: if the value is a caller token, the hash by which HAProxy recognizes it.
     """
 
     value: str
@@ -48,8 +51,10 @@ class Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """All settings of a service, by name. `fingerprint`: one salted scrypt hash over all secrets of the env file that
-    was loaded last. It lets a deployer, who cannot decrypt the secrets, recognize that file.
+    """One version of all settings of a service, by name.
+
+    `fingerprint` is a salted scrypt hash over all secrets of the env file that was loaded last. A deployer cannot
+    decrypt the secrets, but can use the hash to tell that the same file is being loaded again.
     """
 
     created_at_ms: int
@@ -114,7 +119,9 @@ def apply_changes(
 
 
 def secrets_fingerprint(configuration: Configuration, changes: Mapping[str, Value | None]) -> str:
-    """A salted hash of the secrets in `changes`, after they were applied to give `configuration`. Slow (scrypt)."""
+    """A salted hash of the secrets in `changes`. `configuration` is the result of applying these changes. Slow, because
+    it uses scrypt.
+    """
     return passwords.hash_password(_secrets_digest(configuration, changes)).hex()
 
 
@@ -134,7 +141,9 @@ def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | 
 
 
 def _secrets_digest(configuration: Configuration, changes: Mapping[str, Value | None]) -> str:
-    """Hash the given secrets with their sealed values, so that the hash changes when one of those is replaced."""
+    """Hash the plaintext secrets in `changes` together with their encrypted values in `configuration`, so that the hash
+    changes when an encrypted value is replaced.
+    """
     pairs = {
         name: (value, configuration.values.get(name)) for name, value in changes.items() if value and value.encrypted
     }
@@ -142,7 +151,9 @@ def _secrets_digest(configuration: Configuration, changes: Mapping[str, Value | 
 
 
 def new_token() -> Value:
-    """A new plaintext value for the setting TOKEN_SETTING, which identifies a service as a caller."""
+    """Generate a token that identifies a service as a caller. It is the plaintext value for the setting
+    SERVICE_TOKEN.
+    """
     token = secrets.token_urlsafe(32)
     return Value(token, encrypted=True, sha256=hashlib.sha256(token.encode()).hexdigest())
 

@@ -31,7 +31,9 @@ _FORBIDDEN_RETRY_S: Final = 60.0
 
 
 class DeployedService(NamedTuple):
-    """A deployed service, with its newest, its last complete and its running releases; invalid ones are left out."""
+    """A deployed service with the releases that matter now: the newest one, the last complete one, and those that have
+    running instances. Invalid releases are left out.
+    """
 
     service: Service
     rollout: Rollout
@@ -60,7 +62,9 @@ class DeployedService(NamedTuple):
 
 
 class DeployedServices:
-    """Watches the store between `start` and `stop`. While the store is unreachable, `services` does not change."""
+    """An in-memory view of the deployed services, which watches the store between `start` and `stop`. While the store
+    is unreachable, `services` does not change.
+    """
 
     def __init__(self, client: AsyncClient, registry: Registry) -> None:
         self.services: dict[str, DeployedService] = {}
@@ -134,7 +138,7 @@ class DeployedServices:
             self.changes += 1
 
     async def _fetch_release(self, name: str, number: int) -> Release | None:
-        """Read a release; None if it is missing or invalid, since its writer may not have used `kv deploy`."""
+        """Read a release; None if it is missing or invalid. It can be invalid if it was written without `kv deploy`."""
         if (release := await find_release(self._client, release_key(name, number))) is not None:
             with suppress(BadRequest):
                 validate_spec(name, release.spec)

@@ -77,7 +77,9 @@ DONE: Final = (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
 
 
 class Deployments:
-    """Deploys services through one client, with its permissions. The client's errors are passed on."""
+    """Deploys and manages services through a store client, with that client's permissions. The client's errors are
+    passed on to the caller.
+    """
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -144,9 +146,11 @@ class Deployments:
         return Code(release.requirements, release.python, release.bundle)
 
     async def rollback(self, name: str, number: int | None = None) -> int:
-        """Redeploy an earlier release under a new number. With `number`: that release, with the settings that it had.
-        Without: the last complete release whose code differs from the newest, with the current settings. The release
-        command runs only for a release that was never complete. Raises NotFound.
+        """Redeploy an earlier release under a new number. Raises NotFound.
+
+        If `number` is given, that release is redeployed with the settings that it had. Otherwise the last complete
+        release whose code differs from the newest is redeployed, with the current settings. The release command runs
+        only if the earlier release was never complete.
         """
         await self._store.service(name)
         target = await self._last_release_with_different_code(name) if number is None else number
@@ -185,12 +189,12 @@ class Deployments:
     async def configure(
         self, name: str, given: Mapping[str, Value | None], *, if_changed: bool = False
     ) -> tuple[int, int]:
-        """Change settings of a service: `given` has plaintext values, or None to remove a setting. Returns the new
-        version of the settings, and the release that deploys it (0 if nothing is deployed yet). Raises BadRequest,
-        CannotDecrypt.
+        """Change settings of a service. `given` maps names to plaintext values, or to None to remove a setting. Returns
+        the new version of the settings, and the number of the release that deploys it (0 if the service is not deployed
+        yet). Raises BadRequest, CannotDecrypt.
 
-        With `if_changed`, repeating the last such call changes nothing and returns (0, 0). To recognize a repetition,
-        one password hash of all its secrets is stored.
+        With `if_changed`, a call that repeats the previous `if_changed` call changes nothing and returns (0, 0). To
+        detect the repetition, one password hash over all secrets of the call is stored.
         """
         store, owner = self._store, await self._store.owner(validate_service_name(name))
         group = {} if await store.services.get(name) is None else await store.current_group(name)
@@ -226,7 +230,9 @@ class Deployments:
     async def _public_key(
         self, owner: str, group: ReleaseGroup, old_values: Mapping[str, Value], changes: Mapping[str, Value | None]
     ) -> tuple[str | None, list[txn.Step]]:
-        """The key that the secrets among `changes` are sealed with, and the step that writes it if it is new."""
+        """The public key with which to encrypt the secrets in `changes` (None if there are no secrets), and the
+        transaction steps that store the key if it is new.
+        """
         if not any(value is not None and value.encrypted for value in changes.values()):
             return None, []
         key = await self._store.keys.get(owner)
@@ -245,7 +251,9 @@ class Deployments:
         return row.public, [self._store.keys.step(owner, row)]
 
     async def _is_key_lost(self, owner: str, key: ServiceKey, group: ReleaseGroup) -> bool:
-        """Whether the key is lost: some hosts that may run the group are alive, but no live host has the key."""
+        """Whether the service's private key is lost: some hosts that may run the services of `group` are alive, but no
+        live host has the key.
+        """
         alive = {each.key async for each in hosts_table(self._client).scan()}
         if any(
             host in alive and (key.public in each.service_keys or key.readers.get(host) == each.public_key)
@@ -259,7 +267,9 @@ class Deployments:
         return await self._store.settings_versions(await self._store.owner(name))
 
     async def configured(self, name: str) -> int:
-        """The version of the settings that runs or is being deployed; the newest if nothing is deployed, 0 for none."""
+        """The version number of the settings that are running or being deployed. If the service is not deployed, the
+        newest version; 0 if it has no settings.
+        """
         for release in (await self._store.current_group_or_empty(name)).values():
             return release.config
         return max(await self.configurations(name), default=0)
@@ -303,8 +313,11 @@ class Deployments:
         await self._store.services.update(name, lambda row: msgspec.structs.replace(row, **fixed))
 
     async def restart(self, name: str) -> int:
-        """Redeploy the current release, so that every instance is replaced; return the new release's number. A release
-        that is still being deployed keeps its trial, and its release command if that has yet to run. Raises NotFound.
+        """Redeploy the current release, so that every instance is replaced. Returns the new release's number. Raises
+        NotFound.
+
+        If the current release is still being deployed, the new one also goes through the canary or blue-green trial,
+        and runs the release command if that has not run yet.
         """
         store = self._store
         group, service, rollout = (
@@ -369,7 +382,8 @@ class Deployments:
 
     async def remove(self, name: str) -> None:
         """Permanently remove a service, with its releases, bundles, settings and secrets. Its instances are stopped
-        like those of an old release; see `ended`. Raises NotFound, and BadRequest for an application's first service.
+        like those of an old release; use `ended` to wait for that. Raises NotFound, and BadRequest if the service is
+        the first service of an application.
         """
         store, key = self._store, self._store.services.key(validate_service_name(name))
         first, *others = await store.current_group_or_empty(name) or [name]
@@ -457,8 +471,11 @@ class Deployments:
                     return
 
     async def successor(self, name: str, number: int, settings: Collection[str] = ()) -> int:
-        """The newest release, if it is later than `number` and includes that release's change: its values of
-        `settings`, or its code if `settings` is empty. Otherwise 0. Raises NotFound.
+        """The number of the newest release, if it is newer than the release `number` and includes that release's
+        change; otherwise 0. Raises NotFound.
+
+        The change is included if both releases have the same values for the `settings` named or, if `settings` is
+        empty, the same code.
         """
         newest = (await self._store.service(name)).row.release
         own, other = await self._store.release(name, number), await self._store.release(name, newest)
@@ -474,8 +491,8 @@ class Deployments:
         return newest if kept and newest > number else 0
 
     async def waits_for(self, name: str, number: int) -> list[str]:
-        """What a deployment is waiting for: its watch period, and each unready instance (with host and reason) of this
-        release and of those deployed with it.
+        """Describe what a deployment is waiting for: the end of its watch period, and each instance that is not ready,
+        with its host and the reason. Covers this release and the releases that were deployed together with it.
         """
         traffic = (await self._store.rollout(name)).traffic
         watch = "" if traffic is None or traffic.candidate != number else traffic.describe_watch()
@@ -504,7 +521,9 @@ async def lock_package_code(spec: ServiceSpec, requirements: str | None = None) 
 
 
 def _was_complete(rollout: Rollout, number: int) -> bool:
-    """Whether a release was ever complete. One older than the retained history counts: later migrations have run."""
+    """Whether a release was ever deployed completely. A release older than the retained history counts as complete,
+    because the migrations of later releases have run since.
+    """
     if number < rollout.good and all(number < each.release for each in rollout.deployments):
         return True
     complete = (each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS)

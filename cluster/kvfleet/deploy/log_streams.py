@@ -1,8 +1,10 @@
 """Streams new log lines from other hosts, for `kv logs -f`. They go through the store, as in `remote_logs`.
 
-1. The caller repeats its request; a host stops following when it has not been repeated for a while.
-2. A host has the newest batch of lines in its status, sealed for the caller, who receives every change of that row.
-3. Batches are bounded. Lines that do not fit are counted, and a batch that is missed is noticed by its number.
+1. The caller repeats its request periodically. A host stops sending lines if the request has not been repeated for a
+   while.
+2. A host publishes the newest batch of lines in its status row, encrypted for the caller. The caller watches that row.
+3. Batches have a maximum size, and lines that do not fit are counted as dropped. Batches are numbered, so the caller
+   notices when it has missed one.
 """
 
 import asyncio
@@ -29,7 +31,9 @@ _FOLLOWERS_MAX: Final = 4
 
 
 class LogBatch(msgspec.Struct, frozen=True):
-    """Lines by instance, read at `at_ms` (0 for the first batch, which has older lines). `dropped`: lines left out."""
+    """A batch of log lines, by instance. `at_ms`: when the lines were read; 0 for the first batch, which holds the
+    lines from before the request. `dropped`: how many lines did not fit.
+    """
 
     number: int
     at_ms: int
@@ -56,7 +60,7 @@ class _Follower:
 
 
 class LogFollowers:
-    """The callers that follow logs of one host, by their public keys."""
+    """The clients that are following logs on this host (`kv logs -f`), identified by their public keys."""
 
     def __init__(self) -> None:
         self._followers: dict[str, _Follower] = {}
@@ -71,8 +75,8 @@ class LogFollowers:
             self._followers[request.public_key] = _Follower(service, lines, expires_at)
 
     def batches(self, tasks: Mapping[str, Assigned], task_dir: Callable[[str], Path]) -> dict[str, str]:
-        """The newest batch for each follower, sealed for it, to be published in `HostStatus.said`. `tasks`: the
-        deployed instances; `task_dir`: the directory of each.
+        """The newest batch for each follower, encrypted for that follower, to be published in `HostStatus.said`.
+        `tasks`: the deployed instances. `task_dir` returns the directory of an instance.
         """
         now = asyncio.get_running_loop().time()
         for public_key, follower in [*self._followers.items()]:
@@ -115,7 +119,9 @@ def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch 
 
 
 def _follower_key(public_key: str) -> str:
-    """A follower's key in `HostStatus.said`. Agents before 0.7 respond once under the plain public key."""
+    """The key under which a follower's batches appear in `HostStatus.said`. It differs from the plain public key, under
+    which agents before 0.7 publish a single response.
+    """
     return f"{public_key} follow"
 
 

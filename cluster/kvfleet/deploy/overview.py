@@ -29,7 +29,7 @@ from kvstore.client import AsyncClient
 
 
 class Problem(NamedTuple):
-    """A problem with a service, or with a host if `service` is "", and its remedy."""
+    """A problem and its remedy. It concerns the service `service`, or a host if `service` is ""."""
 
     service: str
     detail: str
@@ -46,9 +46,13 @@ class Instance(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ServiceOverview:
-    """The state of one service. `good`: the last complete release, 0 for none. `serving`: that release's version.
-    `instances`: those on live hosts. `scaling`: the range and the load of an autoscaled service, as "(2-10) cpu 0.91 of
-    0.8". `watch`: the state of a release on trial.
+    """The state of one service.
+
+    `good`: the number of the last complete release, 0 for none.
+    `serving`: the version of that release.
+    `instances`: the instances on live hosts.
+    `scaling`: the replica range and load of an autoscaled service, such as "(2-10) cpu 0.91 of 0.8".
+    `watch`: the state of a canary or blue-green trial.
     """
 
     replicas: int
@@ -71,7 +75,7 @@ class ServiceOverview:
 
 
 class Overview(NamedTuple):
-    """Every service whose first deployment has begun, and all problems."""
+    """An overview of all services whose first deployment has begun, and of all current problems."""
 
     services: dict[str, ServiceOverview]
     problems: list[Problem]

@@ -21,8 +21,8 @@ from kvfleet.deploy.releases import package_name
 
 
 class Code(NamedTuple):
-    """The code of a release: locked packages for a Python version, and optionally a bundle with its `archive`, which is
-    empty if the store already has it. `lock_file`: the file that the versions come from, "" for none.
+    """The code of a release: its locked packages for a Python version, and optionally a bundle. `archive`: the bundle's
+    content; empty if the store already has it. `lock_file`: the file that the package versions come from, "" for none.
     """
 
     requirements: str = ""

@@ -59,8 +59,8 @@ _FAILED_STATUSES: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
 
 
 class SecretReader(NamedTuple):
-    """A host that may read a service's secrets. `key`: its current public key. `known`: its key when it was last
-    granted access.
+    """A host that may read a service's secrets. `key`: the host's current public key. `known`: the public key that the
+    host had when it was last granted access.
     """
 
     key: str
@@ -128,7 +128,9 @@ class ReleaseStore:
         return with_replicas(await self.release(name, number), service, rollout)
 
     async def _base_release_rows(self, name: str) -> tuple[int, Service, Rollout]:
-        """The number of the `base_release` release, and the rows that give its size. Raises NotFound, NotARow."""
+        """The release number that `base_release` returns, and the service and rollout rows that determine its number of
+        instances. Raises NotFound, NotARow.
+        """
         service, rollout = (await self.service(name)).row, await self.rollout(name)
         failed = any(
             each.release == service.release and each.status in _FAILED_STATUSES for each in rollout.deployments
@@ -203,11 +205,14 @@ class ReleaseStore:
         repeated: bool = False,
         promoted: bool = False,
     ) -> dict[str, int]:
-        """Write the releases under their next numbers, make them the desired ones, and return the numbers.
+        """Store the releases of `group` under their next numbers, make them the desired releases, and return the
+        numbers. Raises BadRequest, PreconditionFailed.
 
-        `archive`: the content of a new bundle. `trusted`: a host whose new key is accepted. `cause`: why earlier
-        releases are being redeployed. `repeated`: skip the release command. `promoted`: skip the trial. Raises
-        BadRequest, PreconditionFailed.
+        `archive`: the content of a new bundle.
+        `trusted`: a host whose new public key is accepted.
+        `cause`: why earlier releases are being redeployed.
+        `repeated`: skip the release command.
+        `promoted`: skip the canary or blue-green trial.
         """
         owner, first = next(iter(group.items()))
         before, replaced = (
@@ -276,7 +281,9 @@ class ReleaseStore:
                 _check_route(name, group[name].spec.route, routes)
 
     async def _routes(self) -> list[tuple[str, str]]:
-        """All (service, route) pairs: of registered instances, serving releases and releases being deployed."""
+        """All (service, route) pairs in use, taken from registered instances, serving releases and releases that are
+        being deployed.
+        """
         routes = [
             (each.service_name, each.metadata.get("route", ""))
             async for entry in instances_table(self._client).scan()
@@ -314,8 +321,8 @@ class ReleaseStore:
         return ""
 
     async def _next_numbers(self, services: Mapping[str, Entry[Service] | None]) -> dict[str, int]:
-        """The next release numbers, above every running one: after a restore, hosts may run releases the store has
-        lost.
+        """The next release number of each service. It is also higher than any release that a host is running, because
+        after a restore hosts may run releases that the store has lost.
         """
         alive = {entry.key async for entry in hosts_table(self._client).scan()}
         statuses = [status for host, status in (await find_statuses(self._client)).items() if host in alive]
@@ -347,10 +354,10 @@ class ReleaseStore:
     async def _cleanup_steps(
         self, numbers: Mapping[str, int], first: Release, *, with_settings: bool
     ) -> list[txn.Step]:
-        """Transaction steps that delete old releases, and the bundles that only they used.
+        """Transaction steps that delete old releases, and the bundles that only those releases used.
 
-        `with_settings`: also delete the settings versions that no remaining release uses, which needs that permission.
-        The newest version is kept, so that no number is reused.
+        With `with_settings`, versions of the settings that no remaining release uses are deleted too; this needs
+        permission to delete settings. The newest version is always kept, so that no version number is reused.
         """
         owner, keys = next(iter(numbers)), list[bytes]()
         kept: list[Release] = []
@@ -395,8 +402,8 @@ def _release_number(key: str) -> int:
 
 
 def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
-    """The releases to delete: older than the newest hundred, or using a bundle older than the newest few. The `good`
-    release is always kept.
+    """The numbers of the releases to delete: those older than the newest FLEET_RELEASES_KEPT, and those whose bundle is
+    not among the newest FLEET_BUNDLES_KEPT. The last complete release (`good`) is always kept.
     """
     numbers = sorted(releases, reverse=True)
     recent = [*dict.fromkeys(releases[number].bundle for number in numbers if releases[number].bundle is not None)]
@@ -409,7 +416,9 @@ def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
 
 
 def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:
-    """Raises BadRequest if another service has the same route: HAProxy would send every request to one of them."""
+    """Raise BadRequest if another service has the same route, because HAProxy would send all its requests to only one
+    of the services.
+    """
     for other, taken in routes:
         for each in route.split(" "):
             if other != name and taken and _normalize_routes(taken) & _normalize_routes(each):

@@ -81,10 +81,14 @@ class StrategyType(StrEnum):
 
 
 class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """How a deployment proceeds. It may run up to `max_surge` instances more than desired, and `max_unavailable` fewer.
-    A new instance counts once it has been healthy for `min_ready_s`. After `deadline_s`, not counting these waits, an
-    incomplete deployment fails. A canary gets `share` of the requests for `watch_s`; with blue-green the new release
-    gets all of them for that time.
+    """How a deployment proceeds.
+
+    `max_surge`, `max_unavailable`: how many instances more, and how many fewer, than desired may run during the
+        deployment.
+    `min_ready_s`: how long a new instance must be healthy before it counts as ready.
+    `share`, `watch_s`: a canary gets this share of the requests for this time. With blue-green, the new release gets
+        all requests for `watch_s`.
+    `deadline_s`: the deployment fails if it is not complete after this time, not counting the waits above.
     """
 
     strategy_type: StrategyType = StrategyType.ROLLING_UPDATE
@@ -97,27 +101,36 @@ class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid
 
     @property
     def has_trial(self) -> bool:
-        """Whether the old release keeps all its instances while the new one is watched."""
+        """Whether this is a canary or blue-green strategy, in which the old release keeps all its instances while the
+        new one is evaluated.
+        """
         return self.strategy_type in (StrategyType.CANARY, StrategyType.BLUE_GREEN)
 
 
 class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
-    """The [service.NAME] table of a deployed service. The program runs on hosts whose name matches one of `hosts` and
-    that have all `labels`; if `package` is given, in an environment of its own with that package.
+    """The [service.NAME] table of a deployed service.
 
-    `health`: shorthand for an HTTP GET check. `route`: HOST/PATH of the requests that it gets, or either part alone, or
-    several routes separated by spaces. `balance`: how requests are spread over instances. An instance that returns
-    `errors_max` errors in a row gets no requests for a while, unless it is the last; 0: no limit. `drain_s`: how long a
-    stopping instance may take to finish its requests. `single`: never run two instances at once, even if that means
-    running none.
+    `hosts`, `labels`: the program runs on hosts whose name matches one of `hosts` and that have all `labels`.
+    `package`: if given, the program runs in its own virtual environment with this package.
+    `python`: the Python version, such as "3.12".
+    `build`: a command that each host runs in the files of a release before it starts an instance.
+    `release`: a command that a single host runs before any instance starts.
+    `ports`: names of additional free ports. An instance finds each in the variable PORT_NAME.
+    `health`: shorthand for an HTTP GET check.
+    `drain_s`: how long a stopping instance may take to finish its requests.
+    `single`: never run two instances at once, even if that means running none.
 
-    Route options: `timeout_s`, how long an instance may send nothing (0: a minute); `body_mib`, the largest request
-    body (0: any); `sticky`, a cookie keeps a client on its instance; `encrypted`, HTTPS only; `callers`, the only
-    services allowed to call it (None: anyone); `callers_dry_run`, other callers are counted but not refused.
-
-    `python`: its version, such as "3.12". `build`: a command that each host runs in the files of a release before it
-    starts an instance. `release`: a command that a single host runs before any instance starts. `ports`: names of
-    further free ports, which an instance finds in PORT_NAME.
+    `route`: the HOST/PATH of the requests that the service gets. Either part may be omitted, and several routes are
+        separated by spaces.
+    `balance`: how requests are spread over the instances.
+    `errors_max`: an instance that returns this many errors in a row gets no requests for a while, unless it is the last
+        one. 0 means no limit.
+    `timeout_s`: how long an instance may send nothing. 0 means a minute.
+    `body_mib`: the largest request body. 0 means no limit.
+    `sticky`: a cookie keeps a client on the same instance.
+    `encrypted`: accept only HTTPS.
+    `callers`: the only services that may call this one. None allows anyone.
+    `callers_dry_run`: other callers are counted, but not refused.
     """
 
     package: str = ""
@@ -160,8 +173,9 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
     @property
     def exact_port(self) -> bool:
-        """Whether an instance needs exactly `port`: clients connect to it directly, or the command names it. Behind
-        HAProxy an instance takes the first free port from `port` upwards, so that it can start while the old one runs.
+        """Whether an instance must listen on exactly `port`, because clients connect to it directly or the command
+        contains the number. Otherwise, behind HAProxy, an instance takes the first free port from `port` upwards, so
+        that it can start while the old instance still runs.
         """
         command = self.command if isinstance(self.command, str) else " ".join(self.command)
         port_in_command = re.search(rf"(?<![\w.]){self.port}(?![\w.])", " ".join((command, *self.env.values())))
@@ -179,14 +193,17 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
 
 class Release(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A release: its spec, and its `requirements`, locked with hashes for this `python` version. `config`: the version
-    of its settings, 0 for none. `readers`: the public keys of the hosts that may read its secrets, if it has any.
-    `change`: how it differs from the release that it replaces. `token_sha256`: the hash of the token that identifies
-    its instances as callers.
+    """One immutable version of a service.
 
-    `bundle`: its files, if it was built from a project. `app`: its application. `members`: the release numbers of all
-    the application's services in this deployment. `repeated`: it has run before, as in a rollback, and skips the
-    release command.
+    `requirements`: its packages, locked with hashes for the Python version `python`.
+    `config`: the version of its settings, 0 for none.
+    `readers`: the public keys of the hosts that may read its secrets, if it has any.
+    `change`: how it differs from the release that it replaces.
+    `token_sha256`: the hash of the token that identifies its instances as callers.
+    `bundle`: its files, if it was built from a project.
+    `app`: the application that it belongs to.
+    `members`: the release numbers of all the application's services in this deployment.
+    `repeated`: it has run before, as in a rollback, so the release command is skipped.
     """
 
     spec: ServiceSpec
@@ -235,10 +252,13 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
 class Service(msgspec.Struct, frozen=True, omit_defaults=True):
     """The desired state of a service.
 
-    `release`: the newest release. `replicas`: the number of instances; with `max_replicas` the controller chooses it,
-    starting from `replicas`. `held`, `held_range`: the number and range from before the newest release, which are kept
-    if it fails; `held` is 0 after `kv scale`. `promoted`: a release whose trial should end. `stopped`: no instance
-    runs, and the numbers apply to the next start.
+    `release`: the number of the newest release.
+    `replicas`: the number of instances. If `max_replicas` is set, the autoscaler chooses the number, starting from
+        `replicas`.
+    `held`, `held_range`: the number of instances and the scaling range from before the newest release. They still apply
+        if that release fails. `held` is 0 after `kv scale`.
+    `promoted`: a release whose canary or blue-green trial should end now.
+    `stopped`: no instance runs, and the numbers apply to the next start.
     """
 
     release: int
@@ -278,10 +298,15 @@ class HostRun(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TaskStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The state of an instance. `ready`: healthy for long enough. `problem`: why it is not ready. `failed`: it never
-    will be; `log` then has its last lines. `crashes`: how often it has exited on its own since it last ran steadily.
-    `restarts`: how often in total. `last_exit`: how it last exited. `blocked_by`: the instance that still holds its
-    port.
+    """The state of an instance, as its host reports it.
+
+    `ready`: it has been healthy for long enough.
+    `problem`: why it is not ready.
+    `failed`: it will never become ready. `log` then has its last lines of output.
+    `crashes`: how often it has exited on its own since it last ran steadily.
+    `restarts`: how often it has exited on its own in total.
+    `last_exit`: how it last exited.
+    `blocked_by`: the instance that still holds its port.
     """
 
     service_name: str
@@ -297,13 +322,15 @@ class TaskStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def crashing(self) -> bool:
-        """Whether it has failed so often that another host may do better."""
+        """Whether the instance is not ready, and has failed or has crashed so often that another host should try."""
         return not self.ready and (self.failed or self.crashes >= limits.FLEET_CRASHES_MAX)
 
 
 class JobStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A command that runs once. It has ended if it has an exit `code` or a `problem`. `log`: the last lines of a
-    release command that has failed. `output`: for `kv run`, a sealed part that begins at `offset`.
+    """The status of a command that runs once. The command has ended if it has an exit `code` or a `problem`.
+
+    `log`: the last lines of a release command that has failed.
+    `output`: for `kv run`, an encrypted part of the output, which begins at the byte `offset`.
     """
 
     code: int | None = None
@@ -321,14 +348,20 @@ class JobStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """A host's report of what it runs and can run.
 
-    `services`: patterns of the service names that it may run. `python`: its Python version. `pythons`: all versions on
-    its PATH; with `uv` it may get others. `prepared`: by release, "" if it could start at once, or else why not.
-    `service_keys`: the public parts of the service keys that it has. `handed`: these keys, sealed for other hosts.
-    `taken`: ids of its own instances that could collide with those of a release. `said`: responses to log requests
-    (`kvfleet.deploy.remote_logs`). `heard`: the revision of the `HostRun` that it has seen. `proxy`: the report of its
-    HAProxy, if it runs one. `load`: the load of each autoscaled service. `no_firewall`: why it cannot close the ports
-    of services with `callers`. `jobs`: see `kvfleet.host.one_offs`. `problems`: why it fails at a duty, such as
-    "starting schedules".
+    `services`: name patterns of the services that it may run.
+    `python`: the agent's Python version.
+    `pythons`: all Python versions on its PATH. If it has `uv`, it can also install others.
+    `prepared`: for each release, "" if the host could start it at once, or else the reason why not.
+    `service_keys`: the public parts of the service keys that it has.
+    `handed`: these service keys, encrypted for other hosts.
+    `taken`: the ids of its own instances that could collide with the ids of deployed instances.
+    `said`: its responses to log requests (`kvfleet.deploy.remote_logs`).
+    `heard`: the revision of the last `HostRun` that it has received.
+    `proxy`: the report of its HAProxy, if it runs one.
+    `load`: the load of each autoscaled service.
+    `no_firewall`: why it cannot close the ports of services with `callers`.
+    `jobs`: the status of its one-off commands (`kvfleet.host.one_offs`).
+    `problems`: for each failing activity, such as "starting schedules", the reason.
     """
 
     services: tuple[str, ...] = ()
@@ -413,20 +446,25 @@ class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def superseded(self) -> bool:
-        """Whether it has failed only because a newer release came first."""
+        """Whether the deployment failed only because a newer release was deployed before it could finish."""
         return self.status is DeploymentStatus.FAILED and _SUPERSEDED_REASON.match(self.reason) is not None
 
     @classmethod
     def of(cls, number: int, release: Release, status: DeploymentStatus, at_ms: int, reason: str = "") -> "Deployment":
-        """The deployment of a release that begins at `at_ms`."""
+        """Create the deployment record of a release, with `at_ms` as its creation time."""
         return cls(number, release.version, status, at_ms, at_ms, reason, (), release.deployed_by, release.change)
 
 
 class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The deployments of a service, the newest last. `good`: the last complete release. `given_up`: the instances that
-    were replaced since then because they kept crashing, with their hosts. `previous`: the release that was complete
-    before `good`, until the next deployment. `scaled`: the number of instances of an autoscaled service. `traffic`: the
-    shares of requests, if they are not even.
+    """The deployment state of a service.
+
+    `deployments`: its deployments, the newest last.
+    `good`: the number of the last complete release.
+    `given_up`: the instances that have been moved to another host since then because they kept crashing, each with the
+        host that it left.
+    `previous`: the release that was complete before `good`. It is cleared by the next deployment.
+    `scaled`: the autoscaler's last decision.
+    `traffic`: each release's share of the requests, if they are not spread evenly.
     """
 
     good: int = 0
@@ -438,7 +476,9 @@ class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def on_trial(self) -> bool:
-        """Whether the newest release runs alongside the last complete one, and does not replace it yet."""
+        """Whether the newest release is in a canary or blue-green trial: it runs alongside the last complete release,
+        and does not replace it yet.
+        """
         return self.traffic is not None and self.traffic.on_trial
 
     @property
@@ -458,8 +498,8 @@ def desired_replicas(service: Service, rollout: Rollout) -> int:
 
 
 def with_serving_replicas(service: Service, rollout: Rollout) -> Service:
-    """`service` with the replica count and range of the serving release. Those of a new release apply once it is
-    complete.
+    """A copy of `service` with the replica count and scaling range of the serving release. The count and range of a new
+    release apply only once it is complete.
     """
     if not service.held or rollout.good in (0, service.release):
         return service
@@ -482,7 +522,9 @@ def with_scaling_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
 
 
 def service_row_for(number: int, spec: ServiceSpec, running: int) -> Service:
-    """The row for a new release. `running`: the previous instance count, which an autoscaled service keeps."""
+    """The service row that makes the release `number` the desired one. `running`: the current number of instances,
+    which an autoscaled service keeps.
+    """
     if spec.scaling is None or not spec.scaling.max_replicas:
         return Service(number, spec.replicas, running)
     return Service(number, running or spec.replicas, running, spec.scaling.min_replicas, spec.scaling.max_replicas)
@@ -525,8 +567,8 @@ async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
 
 async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, ...]:
     """Forget a host that is permanently gone, and return the instances that ran there. Its deployed instances are
-    started elsewhere, and are stopped on the host if it does return. Raises MembershipRefused while its agent is alive,
-    NotFound.
+    started on other hosts; if the host does come back, it stops its own. Raises MembershipRefused if the host's agent
+    is alive, and NotFound if the host is unknown.
     """
     validate_host_name(host)
     alive, writer = hosts_table(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
@@ -552,7 +594,7 @@ async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, 
 
 
 async def find_release(client: AsyncClient, key: str) -> Release | None:
-    """The release NAME/N, None if there is none, or none that can be read."""
+    """Read the release whose key is NAME/N. Returns None if it is missing or cannot be decoded."""
     with suppress(NotARow):
         entry = await releases_table(client).get(key)
         return None if entry is None else entry.row
@@ -570,7 +612,9 @@ def release_key(name: str, number: int) -> str:
 
 
 def package_name(requirement: str) -> str:
-    """The normalized name in a requirement: "my-shop" for "My_Shop[fast]==1.4"; "" if it begins with none."""
+    """The normalized package name in a requirement, such as "my-shop" for "My_Shop[fast]==1.4". Returns "" if the
+    requirement does not begin with a name.
+    """
     match = _PACKAGE_NAME.match(requirement)
     return "" if match is None else re.sub(r"[._-]+", "-", match[1]).lower()
 

@@ -32,7 +32,9 @@ _ESCAPED_CHAR_BYTES_MAX: Final = 6  # of one character, in JSON
 
 
 class LogRequest(msgspec.Struct, frozen=True):
-    """A request for `lines` of each instance, sealed for `public_key`. `follow`: see `kvfleet.deploy.log_streams`."""
+    """A request for the last `lines` log lines of each instance. The response is encrypted for `public_key`. `follow`:
+    also stream new lines (see `kvfleet.deploy.log_streams`).
+    """
 
     public_key: str
     lines: int
@@ -50,7 +52,9 @@ class LogResponder:
     def __init__(
         self, client: AsyncClient, wake: Callable[[], None], on_follow: Callable[[str, LogRequest], None]
     ) -> None:
-        """`wake` is called when a request arrives. A request to follow is passed to `on_follow`, with its service."""
+        """Create a responder that calls `wake` when a request arrives. A request to follow the logs is passed to
+        `on_follow`, together with the service's name.
+        """
         self._requests: Cache[LogRequest] = log_requests_table(client).cache()
         self._wake = wake
         self._on_follow = on_follow
@@ -70,8 +74,8 @@ class LogResponder:
         await self._requests.end()
 
     def responses(self, tasks: Mapping[str, Assigned], task_dir: Callable[[str], Path]) -> dict[str, str]:
-        """The responses to publish in the host's row now, by the public key that each is sealed for. `tasks`: this
-        host's deployed instances; `task_dir`: the directory of each.
+        """The responses to publish in the host's status now, by the public key that each is encrypted for. `tasks`:
+        this host's deployed instances. `task_dir` returns the directory of an instance.
         """
         now = asyncio.get_running_loop().time()
         self._responses = {
@@ -103,7 +107,9 @@ class LogResponder:
 
 
 def seal_response(public_key: str, text: bytes, service: str) -> dict[str, str]:
-    """Return {public: `text` sealed for that key}, or {} if it cannot be sealed."""
+    """Encrypt `text` for `public_key`, and return {public_key: ciphertext}. Returns {} if encryption is not
+    possible.
+    """
     try:
         return seal_for({public_key: public_key}, text, SEAL_CONTEXT.format(service))
     except CannotDecrypt:
@@ -126,8 +132,9 @@ def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
 async def read_logs(
     client: AsyncClient, name: str, lines: int, *, exclude_host: str = "", within_s: float = 5.0
 ) -> dict[str, dict[str, list[str]] | None]:
-    """The last lines of each instance of a service on every host except `exclude_host`, by host and id. None for a host
-    that has not responded in time. Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
+    """Fetch the last log lines of each instance of a service, by host and instance id, from every host except
+    `exclude_host`. A host that does not respond within `within_s` maps to None. Raises Forbidden, and CannotDecrypt if
+    `cryptography` is not installed.
     """
     key = PrivateKey()
     alive = {each.key async for each in hosts_table(client).scan()}

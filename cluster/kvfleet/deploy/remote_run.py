@@ -1,4 +1,5 @@
-"""`kv run`: one command in the release that serves, on one of its hosts, with its output sent back through the store.
+"""`kv run`: runs one command in a service's serving release, on one of its hosts. The output is sent back through the
+store.
 
     fleet/job/NAME/ID    a request, under the caller's lease; write access allows any command as that service
 
@@ -52,7 +53,7 @@ def job_requests_table(client: AsyncClient) -> Table[JobRequest]:
 
 
 def output_context(key: str, offset: int) -> str:
-    """The context string that a part of the output is sealed with."""
+    """The `context` argument of `seal` for the part of a job's output that begins at `offset`."""
     return f"output of {key} at {offset}"
 
 

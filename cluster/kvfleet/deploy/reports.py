@@ -6,15 +6,18 @@ import msgspec
 
 
 class TrialReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A release on trial that has had requests from one HAProxy. `verdict`: why it is rejected, "" if it is not."""
+    """One HAProxy's report on a canary or blue-green release to which it has sent requests. `verdict`: why it rejects
+    the release; "" if it does not.
+    """
 
     release: int
     verdict: str = ""
 
 
 class ProxyStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The results of one HAProxy's own checks: `up` has the ids of the instances that pass, `down` the reason for each
-    that fails. An instance that has not been checked yet is in neither. `trials`: by service.
+    """The results of one HAProxy's own health checks. `up`: the ids of the instances that pass. `down`: the reason for
+    each instance that fails. An instance that has not been checked yet is in neither. `trials`: the canary or
+    blue-green report for each service.
     """
 
     up: tuple[str, ...] = ()

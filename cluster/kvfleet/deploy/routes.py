@@ -32,7 +32,7 @@ class Route(NamedTuple):
 
     @property
     def label(self) -> str:
-        """The first pattern, as metrics name it."""
+        """The route's first pattern, in the form used as a label in metrics."""
         return "".join(self.patterns[0]) or "/"
 
 
@@ -57,8 +57,8 @@ def route_from_spec(spec: ServiceSpec) -> Route:
 
 
 def route_from_metadata(metadata: Mapping[str, str]) -> Route:
-    """Parse the route in an instance's metadata. Other hosts write it, so an invalid option falls back to its default.
-    Raises BadRequest if the route itself is invalid.
+    """Parse the route in an instance's metadata. The metadata comes from other hosts and may be invalid: an invalid
+    option falls back to its default, and an invalid route raises BadRequest.
     """
 
     def number(name: str, most: int) -> int:

@@ -30,9 +30,13 @@ _SAMPLE_GAP_S_MAX: Final = 10.0
 
 
 class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A [service.NAME.scaling] table. If both bounds are 0, the number is fixed for now. `cpus`: how many CPUs one
-    instance can keep busy; `cpu_threshold` is a share of them, `memory_threshold` a share of `memory_mib`.
-    `response_time_threshold_ms`: 0 ignores response times. `dry_run`: only publish events.
+    """A [service.NAME.scaling] table. If `min_replicas` and `max_replicas` are both 0, autoscaling is off for now.
+
+    `cpus`: how many CPUs one instance can keep busy.
+    `cpu_threshold`: a fraction of `cpus`.
+    `memory_threshold`: a fraction of the service's `memory_mib`.
+    `response_time_threshold_ms`: 0 ignores response times.
+    `dry_run`: publish events about the decisions, but do not scale.
     """
 
     min_replicas: int
@@ -49,8 +53,9 @@ class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkn
 class Scaled(msgspec.Struct, frozen=True, omit_defaults=True):
     """The autoscaler's last decision: the number of instances, when it was chosen, and why.
 
-    `would`: the number that a dry run would choose. `tried`: for each metric that caused a step up, its value and the
-    requests per second at that time, to tell whether the step helped.
+    `would`: in a dry run, the number that the autoscaler would have chosen.
+    `tried`: for each metric that caused a scale-up, its value and the requests per second at that time. They show later
+        whether the scale-up helped.
     """
 
     replicas: int
@@ -78,9 +83,13 @@ class LoadMetric(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """A service at one moment. `serving`: the number of instances that get requests. `figures`: means over the
-    `measured` ones among them. `may_shrink`: False during a deployment, and while a response time that the policy needs
-    is unknown.
+    """The load of a service at one moment.
+
+    `serving`: the number of instances that get requests.
+    `measured`: how many of these have load metrics.
+    `figures`: the mean of each metric over the measured instances.
+    `may_shrink`: whether scaling down is allowed. False during a deployment, and while a response time that the policy
+        needs is unknown.
     """
 
     figures: Mapping[str, LoadMetric]
@@ -91,8 +100,8 @@ class Observation:
 
 
 class DemandHistory:
-    """The number of instances that the load needed, over the last minutes. It is in the controller's memory only, so a
-    new controller waits before it scales down.
+    """The recent history of a service's demand, which is the number of instances that its load needs. The history
+    exists only in the controller's memory, so a new controller waits before it scales down.
     """
 
     def __init__(self) -> None:
@@ -100,7 +109,9 @@ class DemandHistory:
         self._since_s = self._last_s = -math.inf
 
     def peak(self, demand: float, now_s: float) -> float:
-        """Record the current demand; return the window's peak, or infinity until a full window has no gap."""
+        """Record the current demand, and return the highest demand of the last FLEET_SCALE_DOWN_S. Returns infinity
+        until samples cover that whole time without a gap.
+        """
         if not 0 <= now_s - self._last_s <= _SAMPLE_GAP_S_MAX:
             self._since_s = now_s
             self._peaks.clear()
@@ -133,7 +144,7 @@ def check_policy(policy: ScalingPolicy) -> None:
 
 
 def aggregate_metrics(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Load]) -> dict[str, LoadMetric]:
-    """The known metrics that `policy` uses, aggregated from the reports of all hosts."""
+    """Aggregate the load reports of all hosts into the metrics that `policy` uses. Metrics without data are omitted."""
     loads, figures = [*loads], []
     if measured := sum(each.instances for each in loads):
         cpus = sum(each.instances * each.cpus for each in loads) / measured
@@ -197,8 +208,8 @@ def _demand(observation: Observation, replicas: int) -> float:
 
 
 def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, float]]) -> LoadMetric | None:
-    """The metric that calls for scaling up, if any. Unmeasured instances count as idle, and a metric is ignored if its
-    last step did not help.
+    """The metric that calls for scaling up, if any. Instances without metrics count as idle. A metric is ignored if the
+    last scale-up that it caused did not help.
     """
     known = observation.measured / max(observation.measured, observation.serving, 1)
     causes = [

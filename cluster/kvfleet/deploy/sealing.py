@@ -19,7 +19,7 @@ LIBRARY_MISSING: Final = "secrets need the package cryptography: pip install cry
 
 
 class CannotDecrypt(LocalError):
-    """A secret cannot be decrypted: this host lacks the key, or the library `cryptography`."""
+    """A secret cannot be decrypted, because this host lacks the key or the library `cryptography` is not installed."""
 
     exit_code = 6
 

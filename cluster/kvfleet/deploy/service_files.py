@@ -18,8 +18,8 @@ _MERGED_TABLES: Final = ("env", "strategy", "metadata", "labels")
 
 
 class ServiceFile(NamedTuple):
-    """A parsed file. `tables`: the fields of each service, including those inherited from [app]; `from` is an absolute
-    path or a URL. `is_application`: the file has [app].
+    """A parsed service file. `tables`: the fields of each service, including those inherited from [app]; the field
+    `from` is an absolute path or a URL. `is_application`: whether the file has an [app] table.
     """
 
     tables: dict[str, dict[str, Any]]

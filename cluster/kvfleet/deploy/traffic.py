@@ -1,4 +1,4 @@
-"""How requests are split between releases, and whether a release on trial is rejected. No I/O.
+"""How requests are split between releases, and whether a canary or blue-green release is rejected. No I/O.
 
 The shares of a service are one value in its rollout, which every HAProxy follows: one write switches all of them.
 """
@@ -22,7 +22,9 @@ _BASELINE_BUCKETS_MAX: Final = 360
 
 
 class Phase(StrEnum):
-    """The phase of a candidate release: its first instances start, it is watched, it replaces the old release."""
+    """The phase of a canary or blue-green release: starting its first instances, being watched for errors, or replacing
+    the old release.
+    """
 
     STARTING = "starting"
     WATCHING = "watching"
@@ -30,9 +32,15 @@ class Phase(StrEnum):
 
 
 class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The release `candidate` gets `share` of the requests (None: like any other release), those in `excluded` get
-    none, and the others get the rest. The watch period lasts `watch_ms` from `since_ms`, plus `paused_ms`; it has been
-    paused since `silent_since_ms`, if that is set. `unobserved`: it ended without any request to the candidate.
+    """How a service's requests are split between its releases.
+
+    `candidate`: the new release.
+    `share`: the candidate's share of the requests; other releases get the rest. None treats it like any other release.
+    `excluded`: the releases that get no requests.
+    `since_ms`, `watch_ms`: the start and length of the period in which the candidate is watched for errors.
+    `paused_ms`: how long that period has been paused, which extends it.
+    `silent_since_ms`: when the current pause began, 0 if there is none.
+    `unobserved`: the period ended without any request to the candidate.
     """
 
     candidate: int
@@ -47,7 +55,9 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def on_trial(self) -> bool:
-        """Whether the old release still keeps all its instances."""
+        """Whether the candidate is still in its canary or blue-green trial, in which the old release keeps all its
+        instances.
+        """
         return self.phase is not Phase.REPLACING
 
     def is_idle(self, release: int) -> bool:
@@ -59,7 +69,9 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
         return max(0, self.since_ms + self.watch_ms + self.paused_ms - (self.silent_since_ms or now_ms))
 
     def describe_watch(self, now_ms: int | None = None) -> str:
-        """Describe the watch period, as "10 % for 180 s more", or its full length without `now_ms`; "" outside it."""
+        """Describe the watch period, such as "10 % for 180 s more". Without `now_ms`, its full length is given instead
+        of the time left. Returns "" outside the watch period.
+        """
         if self.phase is not Phase.WATCHING:
             return ""
         length = f"{self.watch_ms / 1000:g} s" if now_ms is None else f"{self.watch_left_ms(now_ms) / 1000:.0f} s more"
@@ -93,24 +105,24 @@ def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]
 
 
 class RequestTally(NamedTuple):
-    """Requests, and how many of them failed: with 5xx, or without a response."""
+    """A count of requests, and of those that failed (with status 5xx, or without a response)."""
 
     requests: int = 0
     failures: int = 0
 
     def plus(self, other: "RequestTally") -> "RequestTally":
-        """The sum of both."""
+        """The sum of this tally and `other`."""
         return RequestTally(self.requests + other.requests, self.failures + other.failures)
 
     @property
     def error_rate(self) -> float:
-        """The share of failures."""
+        """The fraction of the requests that failed."""
         return self.failures / self.requests if self.requests else 0.0
 
 
 def rejection_reason(new: RequestTally, old: RequestTally) -> str:
-    """Why a candidate is rejected, or "" if it is not: it has at least five failures, and an error rate above twice the
-    old release's plus 1 %.
+    """Why the new release is rejected, or "" if it is not. It is rejected if it has at least five failures, and its
+    error rate exceeds twice the old release's rate plus 1 %.
     """
     if new.failures < _FAILURES_TO_REJECT_MIN or new.error_rate <= _ERROR_RATE_TOLERANCE + 2 * old.error_rate:
         return ""
@@ -128,7 +140,9 @@ class _Analysis:
 
 
 class CanaryAnalyzer:
-    """Compares each candidate with the old release, by the requests of one HAProxy."""
+    """Compares the error rate of each canary or blue-green release with that of the old release, using the requests
+    that one HAProxy has handled.
+    """
 
     def __init__(self) -> None:
         self._traffic: Mapping[str, Traffic] = {}
@@ -147,7 +161,9 @@ class CanaryAnalyzer:
                 self._analyses[name] = _Analysis(each, self._baseline(name, each, now_s))
 
     def observe(self, tallies: Iterable[tuple[str, int, RequestTally]], now_s: float) -> bool:
-        """Adds new requests, by service and release. True if a candidate is rejected now."""
+        """Add new request counts, given as (service, release, tally). Returns True if they cause a new release to be
+        rejected.
+        """
         for name, release, tally in tallies:
             analysis = self._analyses.get(name)
             if analysis is not None and analysis.traffic.on_trial and release == analysis.traffic.candidate:
@@ -162,7 +178,9 @@ class CanaryAnalyzer:
         return any(each.verdict for each in pending)
 
     def traffic(self, name: str) -> Traffic:
-        """The shares of a service at this HAProxy: those in the store, but excluding a rejected candidate."""
+        """The traffic shares that this HAProxy applies to a service. They are the shares in the store, except that a
+        release rejected by this HAProxy gets no requests.
+        """
         traffic, analysis = self._traffic.get(name, Traffic(0)), self._analyses.get(name)
         if analysis is not None and analysis.verdict and traffic.on_trial:
             return Traffic(traffic.candidate, excluded=(*traffic.excluded, traffic.candidate))
@@ -181,7 +199,9 @@ class CanaryAnalyzer:
             buckets.append((now_s, tally))
 
     def _baseline(self, name: str, traffic: Traffic, now_s: float) -> RequestTally:
-        """The old release's requests from before the trial. With blue-green it gets none during the watch period."""
+        """The old release's requests from just before the trial. A blue-green trial needs them for comparison, because
+        the old release gets no requests during the watch period.
+        """
         recent = self._recent.get(name, ()) if traffic.share in (0, 1) else ()
         tallies = [tally for at_s, tally in recent if now_s - at_s <= traffic.watch_ms / 1000 + _BASELINE_BUCKET_S]
         return RequestTally(sum(each.requests for each in tallies), sum(each.failures for each in tallies))

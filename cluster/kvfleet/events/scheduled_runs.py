@@ -1,4 +1,5 @@
-"""Claims and runs the commands of schedules on this host, each due run at most once (`kvfleet.events.schedules`).
+"""Claims the due runs of schedules (`kvfleet.events.schedules`) and executes their commands on this host. Each run is
+started at most once.
 
 A command outlives the agent (`kvfleet.process.job`). The next agent adopts it: it waits for the command to exit and
 reports the outcome, and starts no other run of that schedule meanwhile.
@@ -48,7 +49,7 @@ _open_private: Final = partial(os.open, mode=0o600)
 
 
 class RunFiles:
-    """The files of the last run of one schedule on this host."""
+    """The files that record the last run of one schedule on this host."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._record = directory.absolute() / f"{quote(name, safe='')}.run"
@@ -115,8 +116,9 @@ class ScheduledRuns:
         user: str,
         task_in_release: Callable[[str, str | Sequence[str]], Task | None] = lambda *_: None,
     ) -> None:
-        """`agent_id` returns the id of this host's agent. `user`: the user of commands that name none.
-        `task_in_release` builds the task for a command in a service's release; None if this host has no such release.
+        """`agent_id` returns the id of this host's agent. `user` is the default user that commands run as.
+        `task_in_release` builds the task for a command in a service's release; it returns None if this host has no such
+        release.
         """
         self.problem = ""
         """Why this host runs no schedules; "" if it does."""
@@ -212,7 +214,7 @@ class ScheduledRuns:
             self._changed.set()
 
     async def _report(self, name: str, entry: Entry[Run], run: Run) -> None:
-        """Writes the end of a run, unless it has been declared lost meanwhile."""
+        """Write the final state of a run to the store, unless the run has been declared lost in the meantime."""
         log.info("scheduled command has ended", schedule=name, state=run.state, reason=run.reason)
         table = last_runs_table(self._client)
         while True:

@@ -61,8 +61,11 @@ _LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
 class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """A cron expression in `timezone`, and its action: an event with `fields` in `stream`, or a program. `retry`: how
-    often a lost or failed run is retried. `service`: the program runs in this service's release.
+    """A cron expression in `timezone`, and the action to take at each due time: publish an event with `fields` to
+    `stream`, or run `program`.
+
+    `retry`: how many times a lost or failed run is retried.
+    `service`: if set, the program runs in this service's release.
     """
 
     cron: str
@@ -113,8 +116,8 @@ def last_runs_table(client: AsyncClient) -> Table[Run]:
 
 
 def validate_schedule(schedule: Schedule) -> Schedule:
-    """Validate a schedule, and expand a macro such as @daily to five fields. Raises BadRequest if it can never be due,
-    or has nothing to do.
+    """Validate a schedule, and expand a macro such as @daily to five fields. Raises BadRequest if the schedule can
+    never be due, or has no action.
     """
     schedule = msgspec.structs.replace(schedule, cron=_CRON_MACROS.get(schedule.cron.strip().lower(), schedule.cron))
     if (schedule.program is None) == (not schedule.stream):
@@ -134,7 +137,9 @@ def validate_schedule(schedule: Schedule) -> Schedule:
 
 
 def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
-    """Why no live agent runs a schedule; "" if one does, or is too old to publish its roles."""
+    """Why no live agent can run a schedule. Returns "" if an agent can, or if an agent is too old to
+    publish its roles.
+    """
     roles = [host.roles for host in hosts]
     if None in roles:
         return ""
@@ -179,7 +184,7 @@ def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
 
 
 class Scheduler(ElectedWorker):
-    """Starts the runs that are due, whenever this host is the leader."""
+    """Starts the runs that are due, while this host is the elected leader."""
 
     def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
         self._writer = EventWriter(client, SCHEDULES_STREAM)
@@ -224,7 +229,9 @@ class Scheduler(ElectedWorker):
             await self._wait_for_change(max(next_ms - self._now_ms(), 1) / 1_000)
 
     async def _try_step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
-        """Step one schedule, recording any problem of its own; return the time of its next step."""
+        """Call `_step` for one schedule, and record any error that concerns only this schedule. Returns the time of the
+        schedule's next step.
+        """
         try:
             next_ms = await self._step(name, schedule, election, now_ms)
             self._set_problem(name, "")
@@ -310,8 +317,8 @@ class Scheduler(ElectedWorker):
         *steps: txn.Step,
         lost: Run | None = None,
     ) -> None:
-        """Write a run if this host still leads and the row is unchanged, and wait until the cache has it. `lost`: the
-        run that this one replaces.
+        """Write a run to the store, provided that this host still leads and the row is unchanged. Then wait until the
+        cache has the write. `lost`: a lost run that `run` replaces, for which an event is published.
         """
         table = last_runs_table(self._client)
         unchanged = txn.mod_revision(table.key(name)) == (0 if known is None else known.revision)

@@ -66,9 +66,12 @@ _RETRY_S: Final = 2.0
 
 
 class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A URL that receives the events of `stream`. `structured`: send the whole event as one JSON object, instead of its
-    attributes in headers. `secret`: signs each request, as in Standard Webhooks (https://www.standardwebhooks.com). It
-    is stored as "whsec_" followed by base64, or else as text; `set_webhook` adds the prefix to bare base64.
+    """A URL that receives the events of `stream`.
+
+    `structured`: send the whole event as one JSON object, instead of sending its attributes as headers.
+    `secret`: the key that signs each request, as in Standard Webhooks (https://www.standardwebhooks.com). It is stored
+        either as "whsec_" followed by base64, or as plain text. `set_webhook` adds the prefix to a secret that is bare
+        base64.
     """
 
     stream: str
@@ -80,9 +83,7 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_plain_text_secret(self) -> bool:
-        """Whether the secret is used as plain text instead of base64, which Standard Webhooks libraries do not
-        expect.
-        """
+        """Whether the secret is plain text rather than base64. Standard Webhooks libraries expect base64."""
         return bool(self.secret) and not self.secret.startswith(_BASE64_PREFIX)
 
     def __repr__(self) -> str:
@@ -123,8 +124,10 @@ def validate_webhook(webhook: Webhook) -> Webhook:
 
 
 async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: str | datetime | None = None) -> Webhook:
-    """Add or change a webhook, and return the stored row. Delivery starts after `after`; without that, a new webhook
-    starts with the next event and an existing one keeps its position. An empty or unchanged secret keeps the old one.
+    """Add or change a webhook, and return the stored row.
+
+    Delivery starts after the position `after`. If that is None, a new webhook starts with the next event, and an
+    existing webhook keeps its position. If the secret is empty or unchanged, the stored secret is kept.
     """
     webhooks, before = webhooks_table(client), await webhooks_table(client).get(name)
     try:
@@ -164,8 +167,9 @@ class DeliveryFailed(Exception):
 
 
 class AllowedNetworks:
-    """The networks that events may be sent to, such as 10.0.0.0/8. Without any, all addresses are allowed except
-    multicast, unspecified and link-local ones; clouds serve a machine's secrets at link-local addresses.
+    """The networks that events may be sent to, such as 10.0.0.0/8. If none are configured, all addresses are allowed
+    except multicast, unspecified and link-local ones. Link-local addresses are excluded because cloud providers serve a
+    machine's credentials there.
     """
 
     def __init__(self, networks: Sequence[str] = ()) -> None:
@@ -181,7 +185,9 @@ class AllowedNetworks:
         return not (ip.is_link_local or ip.is_multicast or ip.is_unspecified)
 
     def create_socket(self, address: tuple[Any, ...]) -> socket.socket:
-        """A socket for an address as `getaddrinfo` returns it. Raises OSError."""
+        """Create a socket for an address in the form that `getaddrinfo` returns. Raises OSError, also if the address is
+        not allowed.
+        """
         family, kind, protocol, _, sockaddr = address
         if not self.allows(sockaddr[0]):
             raise PermissionError(f"this host may not send events to {sockaddr[0]}")
@@ -189,7 +195,7 @@ class AllowedNetworks:
 
 
 class WebhookDispatcher(ElectedWorker):
-    """Delivers the events of all webhooks, whenever this host is the leader."""
+    """Delivers the events of all webhooks while this host is the elected leader."""
 
     def __init__(self, client: AsyncClient, host: str, networks: AllowedNetworks | None = None) -> None:
         self.problems: dict[str, str] = {}
@@ -282,7 +288,7 @@ class WebhookSender:
         host: str,
         set_problem: Callable[[str, str], None],
     ) -> None:
-        """`set_problem` is called with the webhook's name, and why its events do not arrive."""
+        """`set_problem` is called with the webhook's name and the reason why its events cannot be delivered."""
         self._client = client
         self._session = session
         self._election = election
@@ -315,8 +321,8 @@ class WebhookSender:
                 await asyncio.sleep(backoff_s(faults))
 
     async def _next_batch(self) -> list[Event]:
-        """The next events to send, in order; no pending event is older. Events left pending by a previous leader, or by
-        a lost response to this one, come first.
+        """The next events to send, oldest first. Events that were fetched but never acknowledged come first: a previous
+        leader may have left them, or the store's response to this leader may have been lost.
         """
         stream = self._webhook.stream
         consume = partial(self._client.consume, stream, self._group, self._host, limit=_BATCH_SIZE, idle_s=0.0)

@@ -1,11 +1,12 @@
 """A host's part in deployments: it watches its assignments, passes prepared releases to the runner, and reports.
 
-1. A host runs only services that its own file allows, and only for a store that authenticates writers, unless the whole
-   store is on this machine.
+1. A host runs only the services that its configuration file allows. It runs them only if the store authenticates
+   writers, or if the whole store is on this machine.
 2. Its assignments are saved on disk, so that an agent can start without the store. A row that is missing or older than
    the saved one comes from a restored backup, and stops nothing.
-3. It may run an instance of a `single` service only until another host could take it over, counted from the last
-   keepalive that the store has confirmed. After a pause it must first read its row again.
+3. A host may run an instance of a `single` service only until another host could take it over. That time is counted
+   from the last keepalive that the store has confirmed. After a pause, the host must read its assignments again before
+   it runs the instance.
 """
 
 import asyncio
@@ -67,8 +68,8 @@ _RESTORED_STORE_MESSAGE: Final = (
 
 
 class AssignmentSync:
-    """Keeps the runner in step with this host's assignments in the store, between `start` and `stop`. The host's
-    processes keep running afterwards.
+    """Keeps the runner in sync with this host's assignments in the store, between `start` and `stop`. The host's
+    processes keep running after `stop`.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class AssignmentSync:
         labels: Mapping[str, str],
         user: str,
     ) -> None:
-        """`services`: patterns of the names that this host may run."""
+        """`services`: name patterns of the services that this host may run."""
         self.problem = ""
         """Why this host does not follow the store."""
         self.reporters: list[Callable[[HostStatus], HostStatus]] = []
@@ -161,8 +162,8 @@ class AssignmentSync:
         await check_store(self._client)
 
     def task_in_release(self, service: str, command: str | Sequence[str]) -> Task | None:
-        """A task that runs `command` in this host's serving release of a service; None if it has none. Raises
-        BadRequest, OSError.
+        """Build a task that runs `command` in the serving release of a service. Returns None if this host does not have
+        that release. Raises BadRequest, OSError.
         """
         keys = [
             each.key
@@ -252,8 +253,8 @@ class AssignmentSync:
             await self._file.save()
 
     async def _fetch_releases(self, keys: set[str]) -> None:
-        """Fetch the releases under `keys`, unless they are unchanged: a service that was removed and deployed again has
-        different releases under the same numbers.
+        """Fetch the releases with these `keys`, unless the cached copies are still current. A cached release can be
+        outdated: a service that was removed and deployed again has different releases under the same numbers.
         """
         table, state = releases_table(self._client), self._file.state
         stale, known = sorted(keys - state.releases.keys()), sorted(keys & state.releases.keys())
@@ -294,8 +295,8 @@ class AssignmentSync:
             await self._file.save()
 
     def _singleton_deadline_s(self) -> float:
-        """The time, on CLOCK_BOOTTIME, until which `single` instances may run: just before another host could take
-        over. 0 until the row has been read under the current lease.
+        """The time (on CLOCK_BOOTTIME) until which instances of `single` services may run, which is just before another
+        host could take them over. Returns 0 until the host's assignments have been read under its current lease.
         """
         current = self._lease and self._lease == self._agent.lease
         return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLETON_STOP_MARGIN_S if current else 0.0

@@ -1,8 +1,8 @@
-"""A host's keys: its own, and those of the services that it may run, each sealed for this host.
+"""A host's encryption keys: its own key, and the keys of the services that it may run, each sealed for this host.
 
-A service's key comes from the service's row. A host that joined after the key was created gets it from the row of
-another host that has it, once a release lists the new host as a reader. A key is accepted only if it decrypts, and
-matches the service's current public key.
+A service's key normally comes from the store, where it was sealed for each host when it was created. A host that joined
+later gets the key from the status of another host that has it, once a release lists the new host as a reader. A key is
+accepted only if it can be decrypted, and matches the service's current public key.
 """
 
 from collections.abc import Container, Mapping
@@ -107,7 +107,9 @@ class HostKeys:
         )
 
     async def seal_for_new_readers(self) -> Mapping[str, dict[str, str]]:
-        """Each service key, sealed for the hosts that a release has listed as readers since the key was created."""
+        """Seal each service key for its new readers: the hosts that a release has listed as readers after the key was
+        created.
+        """
         self._import_own_keys()
         for service, key in [*self._keys.items()]:  # `fetch_service_key` may add one meanwhile
             wanted, row = self._services.get(service), self._key_rows.get(service)
@@ -124,7 +126,9 @@ class HostKeys:
         return {service: boxes for service, boxes in self._sealed_for_others.items() if boxes}
 
     def _import_own_keys(self) -> None:
-        """Load the keys that were sealed for this host at their creation: it may have to pass them to others."""
+        """Load the service keys that were sealed for this host when they were created. This host may have to pass them
+        on to other hosts.
+        """
         before = dict(self._sealed_keys)
         for service, entry in self._key_rows.items():
             if service not in self._keys or self._keys[service].public != entry.row.public:

@@ -1,7 +1,7 @@
-"""The load of scaled services on this host: processes from /proc, requests from HAProxy.
+"""Measures the load of autoscaled services on this host: CPU and memory from /proc, and requests from HAProxy.
 
-Means of the last 30 s stay in memory. The host's status changes only when a metric has changed by a tenth of its
-threshold, so a quiet fleet writes nothing to the log.
+The means over the last 30 s are kept in memory. The host's status is updated only when a metric has changed by a tenth
+of its threshold, so a fleet under steady load writes nothing to the store.
 """
 
 import asyncio
@@ -49,7 +49,9 @@ def read_usage(pid: int, with_memory: bool) -> Usage:
 
 
 class _Sample(NamedTuple):
-    """One measurement. `total`: the cumulative CPU seconds of an instance, or requests of a service."""
+    """One measurement. `total` is a cumulative counter: the CPU seconds of an instance, or the requests of
+    a service.
+    """
 
     at_s: float
     total: float

@@ -24,9 +24,10 @@ class StartedJob(msgspec.Struct, frozen=True):
 class LocalState(msgspec.Struct):
     """A host's assignments, and everything that it needs to run them without the store.
 
-    `run`: the host's row, as of `revision`. `releases`: those that the row names, with their `revisions` and
-    `configurations`. `ending`: instances that are no longer assigned, but still stopping. `jobs`: see
-    `kvfleet.host.one_offs`.
+    `run`: the host's assignments, as of the store revision `revision`.
+    `releases`: the releases that the assignments refer to, with their `revisions` and `configurations`.
+    `ending`: the instances that are no longer assigned, but are still stopping.
+    `jobs`: the one-off commands that have been started (`kvfleet.host.one_offs`).
     """
 
     run: HostRun = HostRun()
@@ -60,7 +61,7 @@ class LocalState(msgspec.Struct):
         return self.configurations.get(self.config_key(key))
 
     def prune(self) -> None:
-        """Drop everything that belongs to no running, stopping or preparing release."""
+        """Drop the data of releases that are not running, stopping or being prepared on this host."""
         used = {
             *self.needed,
             *(each.key for each in self.ending.values()),

@@ -31,8 +31,8 @@ _DIRECTORY: Final = "jobs"
 
 
 class OneOffJobs:
-    """Runs and reports the one-off jobs of a host. A release command is named by its release's key, any other job by
-    its request's key.
+    """Runs the one-off jobs of a host, and reports their status. A release command is identified by the key of its
+    release, and any other job by the key of its request.
     """
 
     def __init__(
@@ -85,7 +85,9 @@ class OneOffJobs:
                 await self._start(key, release, requests[key].command)
 
     def _own_requests(self) -> dict[str, JobRequest]:
-        """The requests for this host. Their ids must not be numbers, so that none is mistaken for a release command."""
+        """The job requests addressed to this host. A request whose id is a number is ignored, because its key could be
+        mistaken for that of a release command.
+        """
         return {
             key: entry.row
             for key, entry in self._requests.items()
@@ -140,7 +142,9 @@ class OneOffJobs:
         return statuses | {key: JobStatus(problem=problem) for key, problem in self._start_errors.items()}
 
     def _with_output(self, key: str, request: JobRequest, task_dir: Path, result: JobStatus) -> JobStatus:
-        """The next part of the output; the result comes with the last part."""
+        """The job's status with the next part of its output, encrypted for the caller. `result` is included only with
+        the last part.
+        """
         offset, data = max(0, request.received), b""
         if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:
             problem = f"was stopped: it has printed more than {limits.FLEET_JOB_OUTPUT_BYTES_MAX >> 20} MiB"
@@ -160,7 +164,7 @@ class OneOffJobs:
 
 
 async def stop_all(directory: Path) -> None:
-    """Ends the commands that the agent of a data directory has started."""
+    """Stop the one-off commands that were started by the agent whose data directory is `directory`."""
     supervisor = Supervisor(directory / _DIRECTORY)
     for task_id in supervisor.statuses():
         await supervisor.stop(task_id)

@@ -1,5 +1,5 @@
-"""Prepares releases on one host: checks that it may run them, then fetches settings, secrets and files, and builds the
-environment.
+"""Prepares releases on one host. It checks that the host may run a release, fetches the release's settings, secrets and
+files, and builds its virtual environment.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _REDACTED: Final = "***"
 
 
 class ReleasePreparer:
-    """Prepares the releases of a host's state in the background. Releases are named by their keys, NAME/N."""
+    """Prepares the releases that a host needs, in the background. Releases are identified by their keys, NAME/N."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class ReleasePreparer:
         self._logged_problems: dict[str, str] = {}
 
     def resume(self) -> None:
-        """Finds the assigned releases that are complete on the disk, without the store."""
+        """Mark the assigned releases that are already complete on disk as prepared. Does not need the store."""
         for key in self._file.state.assigned:
             try:
                 if self._is_complete(key):
@@ -113,8 +113,8 @@ class ReleasePreparer:
     # -- what a prepared release provides
 
     def program(self, key: str, task_id: str) -> Program:
-        """The program of a task, with the settings of its release. Settings that are files are written for the task,
-        and their variables have the paths. Raises OSError.
+        """The program that a task runs, with the settings of its release as environment variables. A file setting is
+        written to a file for this task, and its variable holds the file's path. Raises OSError.
         """
         release, variables = self._file.state.releases[key], dict(self._settings.get(key, {}))
         configuration = self._file.state.configuration(key)
@@ -129,7 +129,9 @@ class ReleasePreparer:
         return msgspec.structs.replace(_release_program(release), env=release.spec.env | variables, directory=directory)
 
     def task(self, key: str, command: str | Sequence[str]) -> Task:
-        """A task that runs `command` in a release, in place of the release's own. Raises BadRequest, OSError."""
+        """Build a task that runs `command` in a release, instead of the release's own command. Raises BadRequest,
+        OSError.
+        """
         words = command if isinstance(command, str) else tuple(command)
         program = msgspec.structs.replace(self.program(key, _job_files_id(key)), command=words, memory_mib=0)
         return build_task(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.bin_dir(key))
@@ -154,7 +156,9 @@ class ReleasePreparer:
             self._releases_on_disk = releases
 
     def redact(self, key: str, line: str) -> str:
-        """A line of a release's output without its secrets, short enough for a row of the store."""
+        """Mask the release's secrets in a line of its output, and truncate the line so that it can be stored in the
+        host's status.
+        """
         state = self._file.state
         if not state.releases[key].config:
             return truncate_line(line)
@@ -258,8 +262,8 @@ class ReleasePreparer:
         self._file.state.configurations[config_key] = entry.row
 
     def _is_complete(self, key: str) -> bool:
-        """Whether the disk has everything that a release needs. Raises BadRequest as `_validate_release` does: the
-        release may have been refused before, and the host's file may have changed since.
+        """Whether everything that a release needs is on disk. Also validates the release again (raising BadRequest),
+        because it may have been refused before, and the agent's configuration file may have changed since.
         """
         release, state = self._validate_release(key), self._file.state
         if release.config:
@@ -271,7 +275,7 @@ class ReleasePreparer:
         return unpacked and (environment is None or self._environments.is_complete(environment))
 
     def _paths_in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:
-        """The paths of all releases in the state."""
+        """The paths that `path_of` returns for the releases in the host's state."""
         used = []
         for key in self._file.state.releases:
             with suppress(BadRequest):  # a release for a user that this host does not have has none
@@ -289,7 +293,9 @@ async def _build(task: Task) -> None:
 
 
 def _job_files_id(key: str) -> str:
-    """The name used in place of an instance id for the settings files of a release's one-off commands."""
+    """The id under which the settings files of a release's one-off commands are stored. These commands have no instance
+    id.
+    """
     return f"{key.replace('/', '-')}-job"
 
 
@@ -298,8 +304,8 @@ def _release_program(release: Release) -> Program:
 
 
 def _write_private(path: Path, text: str, user: User | None) -> None:
-    """Writes a file that only `user` can read. Its directory stays the agent's: in one that the user owns, a link could
-    make root write, or give away, any other file.
+    """Write a file that only `user` can read. The directory remains owned by the agent: if the user owned it, a
+    symbolic link could trick root into overwriting any other file, or changing its owner.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(path, text, mode=0o600)

@@ -1,4 +1,4 @@
-"""The unpacked bundles of one host: a folder for each release that has one, in which its processes run."""
+"""The unpacked bundles on one host. Each release with a bundle has a folder, in which its processes run."""
 
 import asyncio
 import hashlib
@@ -15,7 +15,9 @@ _READY_FILE: Final = "ready"
 
 
 class ReleaseDirs:
-    """The folders below one directory. The services of an application share theirs, if they run as the same user."""
+    """The release folders below one directory. The services of an application share a folder if they run as the same
+    user.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.lock = asyncio.Lock()
@@ -33,8 +35,8 @@ class ReleaseDirs:
         return (release_dir / _READY_FILE).exists()
 
     def unpack(self, release_dir: Path, archive: bytes, user: User | None) -> None:
-        """Unpack `archive` into `path`, replacing the leftovers of any earlier attempt. Raises
-        CannotInstall, OSError.
+        """Unpack `archive` into `release_dir`, replacing the leftovers of any earlier attempt. Raises CannotInstall,
+        OSError.
         """
         shutil.rmtree(release_dir, ignore_errors=True)
         self._directory.mkdir(parents=True, exist_ok=True)

@@ -78,8 +78,8 @@ class TaskReports:
         )
 
     def _last_lines(self, task_id: str, key: str, exits: int) -> tuple[str, ...]:
-        """An instance's last log lines. Each change is a write to the store, so they are reread only after an exit, and
-        periodically until the instance is first ready.
+        """An instance's last log lines. Every change of these lines causes a write to the store, so they are reread
+        only after the process exits, and periodically until the instance is first ready.
         """
         now = asyncio.get_running_loop().time()
         read_at, read_after, lines = self._logs.get(task_id, (-_LOG_REFRESH_S, 0, ()))

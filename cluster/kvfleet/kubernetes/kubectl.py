@@ -17,7 +17,7 @@ class KubectlFailed(LocalError):
 
 
 def as_list(objects: Sequence[Object]) -> Object:
-    """Several objects as one document."""
+    """Wrap several Kubernetes objects in one List object."""
     return {"apiVersion": "v1", "kind": "List", "items": list(objects)}
 
 
@@ -30,7 +30,9 @@ class Kubectl(NamedTuple):
     def run(
         self, *arguments: str, objects: Sequence[Object] = (), timeout_s: float = limits.FLEET_KUBECTL_S_MAX
     ) -> str:
-        """The output of a command. `objects` go to its standard input: arguments are visible to other users."""
+        """Run kubectl, and return its output. `objects` are passed on standard input, because other users can see a
+        process's arguments.
+        """
         options = [f"--{name}={value}" for name, value in self._asdict().items() if value is not None]
         command = ["kubectl", *options, *arguments, *(("--filename=-",) if objects else ())]
         document = json.dumps(as_list(objects)) if objects else ""

@@ -1,7 +1,8 @@
 """The Kubernetes objects for a table [service.NAME]. Pure: nothing here talks to a cluster.
 
-Settings and secrets are immutable objects whose names end in a hash of their content. So a change of either is a
-change of the pod template, which Kubernetes rolls out, and an earlier release still finds its own.
+Settings and secrets are immutable objects whose names end in a hash of their content. Changing either therefore changes
+the pod template, which makes Kubernetes roll out new pods. An earlier release still refers to its own settings and
+secrets.
 """
 
 import base64
@@ -58,8 +59,9 @@ _SUPPORTED_STRATEGY_FIELDS: Final = frozenset(
 
 
 class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The content of a Kubernetes release. `requirements`: the package's locked versions, for the version `python`;
-    neither is used with an image. `secret`: the name of the Secret with further variables.
+    """The content of a Kubernetes release. `requirements`: the locked versions of the package, for the Python version
+    `python`; both are unused if the spec has an image. `secret`: the name of the Secret that holds additional
+    environment variables.
     """
 
     spec: ServiceSpec
@@ -85,7 +87,9 @@ def render_secret(name: str, variables: Mapping[str, str]) -> Object:
 
 
 def render_objects(name: str, workload: Workload) -> list[Object]:
-    """All objects but the Secret, in the order in which to apply them. Raises BadRequest."""
+    """Render all Kubernetes objects of a service except its Secret, in the order in which to apply them. Raises
+    BadRequest.
+    """
     spec = workload.spec
     _validate_workload(name, workload)
     settings = _immutable_object("ConfigMap", name, "settings", spec.env) if spec.env else None
@@ -107,7 +111,7 @@ def render_objects(name: str, workload: Workload) -> list[Object]:
 
 
 def unmapped_fields(spec: ServiceSpec) -> list[str]:
-    """The fields that are set and have no counterpart in the objects."""
+    """The fields that are set in `spec`, but have no equivalent in the Kubernetes objects."""
     restricted = _enforced_callers(spec) is not None
     conditional = {
         "directory": spec.image,

@@ -54,7 +54,7 @@ class Releases:
         return sorted(map(_parse_release, records), key=lambda release: release.number)
 
     def deploy(self, workload: Workload, secrets: Mapping[str, str] | None) -> Release:
-        """Applies `workload` as a new release; with the secrets of the last one if `secrets` is None. Raises
+        """Apply `workload` as a new release. If `secrets` is None, the secrets of the previous release are kept. Raises
         BadRequest.
         """
         history = self._updated_history()
@@ -68,7 +68,9 @@ class Releases:
         return self._apply_new_release(history, workload, secret)
 
     def rollback(self, number: int | None) -> Release:
-        """Applies release `number` again, or the last complete one that differs from the newest. Raises NotFound."""
+        """Apply the release `number` again. If `number` is None, apply the last complete release that differs from the
+        newest. Raises NotFound.
+        """
         history = self._updated_history()
         if number is None:
             earlier = _last_successful([each for each in history if each.workload != history[-1].workload])
@@ -109,7 +111,9 @@ class Releases:
         )
 
     def _updated_history(self) -> list[Release]:
-        """The history, after marking the newest release complete if it has rolled out without being waited for."""
+        """The release history. If the newest release has finished rolling out while no command was waiting for it, it
+        is first marked as complete.
+        """
         history = self.history()
         if history and history[-1].status is DeploymentStatus.IN_PROGRESS and self._is_rolled_out(history[-1].workload):
             history[-1] = self._record_outcome(history[-1], "")
@@ -139,7 +143,9 @@ class Releases:
         self._prune(objects)
 
     def _prune(self, objects: Sequence[Object]) -> None:
-        """Deletes everything but `objects` and what recent releases need for a rollback."""
+        """Delete the service's Kubernetes objects, except `objects` and those that are needed to roll back to a recent
+        release.
+        """
         existing = self._kubectl.get(_MANAGED_KINDS, self._selector)
         history = self.history()  # read second: a concurrent deployment writes its record before its objects
         needed = set(map(_kind_and_name, objects))
@@ -153,8 +159,8 @@ class Releases:
             self._kubectl.run("delete", "--ignore-not-found", "--wait=false", objects=unused)
 
     def _await_rollout(self, workload: Workload) -> str:
-        """Returns "" once the rollout is complete, or why it has failed. The deadline limits the time in which no
-        further pod becomes ready, not counting the wait for `min_ready_s`.
+        """Wait for the rollout. Returns "" once it is complete, or the reason why it failed. It fails if no additional
+        pod becomes ready within the deadline, not counting the wait for `min_ready_s`.
         """
         strategy = workload.spec.strategy
         deadline_s, most_ready = strategy.deadline_s, 0
@@ -245,7 +251,7 @@ def _is_ready(pod: Object) -> bool:
 
 
 def _pod_problems(pod: Object) -> Iterator[tuple[int, str]]:
-    """For a pod that is not ready: how often it has restarted, and what Kubernetes reports."""
+    """The restart counts and problems that Kubernetes reports for a pod that is not ready."""
     status, name = pod.get("status", {}), pod["metadata"]["name"]
     for container in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
         waiting = container.get("state", {}).get("waiting")

@@ -2,9 +2,9 @@
 
     python -I -S job.py RECORD LOCK_FD < TASK > LOG
 
-The first line of RECORD names the run; this process appends the second, "" for success or else the reason. It and the
-command hold a lock on RECORD through LOCK_FD: while the lock is held and the second line is missing, the run is still
-in progress. Only the standard library is imported.
+The first line of RECORD identifies the run. This process appends a second line: empty on success, otherwise the reason
+for the failure. This process and the command both hold a lock on RECORD through LOCK_FD. The run is still in progress
+as long as the lock is held and the second line is missing. Only the standard library is imported.
 """
 
 import json

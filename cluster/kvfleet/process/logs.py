@@ -56,7 +56,7 @@ class LogReader:
         return (text + end).splitlines()
 
     def _open_next_file(self) -> BinaryIO | None:
-        """The file after the one that is open, None if that is the newest."""
+        """Open the log file that follows the current one; None if the current file is the newest."""
         while (path := self._next_path()) is not None:
             file = _open_if_exists(path)
             if file is None:

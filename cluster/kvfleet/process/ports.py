@@ -22,9 +22,11 @@ class PortInUse(LocalError):
 
 
 def choose(wanted: int, exact: bool, previous: int, is_usable: Callable[[int], bool]) -> int:
-    """Choose the port for a new process: `wanted` if `exact`; otherwise the instance's `previous` port, or the first
-    usable one from `wanted` upwards, or, if `wanted` is 0, a random one outside the kernel's ephemeral range. Raises
-    PortInUse.
+    """Choose the port for a new process. Raises PortInUse.
+
+    With `exact`, the port must be `wanted`. Otherwise the instance's `previous` port is preferred, and then the first
+    usable port from `wanted` upwards. If `wanted` is 0, a random port outside the kernel's ephemeral range is used
+    instead.
     """
     if wanted and exact:
         if not is_usable(wanted):

@@ -1,4 +1,6 @@
-"""The `release` line of a Procfile: it runs once, to completion, before the agent starts the other lines."""
+"""The `release` process type of a Procfile. Its command runs once, to completion, before the agent starts the other
+process types.
+"""
 
 import asyncio
 from collections.abc import Iterable
@@ -26,8 +28,9 @@ class ReleaseFailed(LocalError):
 
 
 async def run_release(program: Program, others: Iterable[str], directory: Path, user: str) -> None:
-    """Run `program`, unless one of the tasks `others` is running, which means that only the agent has restarted.
-    `directory` is the agent's directory. Raises ReleaseFailed, BadRequest.
+    """Run the Procfile's release command, `program`, and wait for it to exit. It is skipped if one of the tasks
+    `others` is already running, because then only the agent has restarted. `directory` is the agent's directory. Raises
+    ReleaseFailed, BadRequest.
     """
     if any(Supervisor(directory / TASKS_DIR).status(task_id).state != "ended" for task_id in others):
         return

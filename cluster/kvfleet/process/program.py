@@ -27,11 +27,14 @@ _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
 class Program(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """A service's command and limits. A string is run by the shell, a list directly. The port is passed in PORT.
+    """A service's command and limits. If `command` is a string it is run by the shell, and if it is a list it is run
+    directly. The port is passed in the variable PORT.
 
-    `user`: the user to run as. `memory_mib`: a service that uses more is restarted. `open_files`: its limit of open
-    files. 0 means no limit. `stop_s`: how long it may take to exit after its main process has received `stop_signal`.
-    Its output is kept in `log_files` files of `log_mib` each.
+    `user`: the user to run as.
+    `memory_mib`: the service is restarted if it uses more memory. 0 means no limit.
+    `open_files`: the limit on open files. 0 means no limit.
+    `stop_s`: how long the service may take to exit after its main process has received `stop_signal`.
+    `log_files`, `log_mib`: the number and size of the files in which its output is kept.
     """
 
     command: str | tuple[str, ...] = ""
@@ -99,8 +102,10 @@ def validate_program(program: Program) -> None:
 def build_task(
     program: Program, variables: Mapping[str, str], *, user: str, path: Path | None = None, version: object = None
 ) -> Task:
-    """Build the task that runs `program` on this host with `variables`, as `user` unless the program names one, and
-    with `path` first in PATH. `version` is included in the task's digest. Raises BadRequest.
+    """Build the task that runs `program` on this host with the environment `variables`. Raises BadRequest.
+
+    `user` applies unless the program names its own user. `path` is put first in PATH. `version` is included in the
+    task's digest.
     """
     validate_program(program)
     account = _account(program.user or user)
@@ -140,7 +145,9 @@ def resolve_user(program: Program, user: str) -> User | None:
 
 
 def _account(name: str) -> pwd.struct_passwd:
-    """The account called `name`. The default is the agent's own account, unless that is root."""
+    """The system account called `name`. An empty name means the agent's own account, which is refused if that is root.
+    Raises BadRequest.
+    """
     if not name and os.geteuid() == 0:
         raise BadRequest('this agent runs as root, so programs need an explicit user: set user = "NAME"')
     try:

@@ -41,10 +41,14 @@ _PORT_RELEASE_WAIT_S: Final = 0.2
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """One instance that this host should run. `port`: 0 means any free port; without `exact_port`, the first free one
-    from `port` upwards. `drain_s`: how long it may take to finish its requests in flight. `path`: the directory of its
-    release's executables. `version`: identifies the release. `lease`: it runs only until the time set by
-    `Supervisor.set_lease_deadline`. `extra_ports`: names of further free ports, listed in its metadata as port_NAME.
+    """One instance that this host should run.
+
+    `port`: 0 means any free port. Without `exact_port`, the first free port from `port` upwards is used.
+    `drain_s`: how long the instance may take to finish its requests when it is stopped.
+    `path`: the directory of its release's executables.
+    `version`: identifies the release.
+    `lease`: it runs only until the time set by `Supervisor.set_lease_deadline`.
+    `extra_ports`: names of additional free ports, which are listed in its metadata as port_NAME.
     """
 
     service_name: str
@@ -69,7 +73,7 @@ class Runner:
     """
 
     def __init__(self, agent: Agent, directory: Path, *, user: str = "") -> None:
-        """`user`: the user of programs that name none."""
+        """`user`: the default user for programs that do not name one."""
         self.supervisor = Supervisor(directory / TASKS_DIR)
         self.problems: dict[str, str] = {}
         """By task id, why a task that should be running is not."""
@@ -104,7 +108,7 @@ class Runner:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def stop_all_tasks(self) -> None:
-        """Stop all processes, and return when the store has been updated, if it is reachable."""
+        """Stop all processes. If the store is reachable, also wait until it has been updated."""
         self.set_desired({})
         while self._actions or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
@@ -263,7 +267,7 @@ class Runner:
         return extra
 
     def _has_lost_port(self, instance: ServiceInstance, status: Status) -> bool:
-        """Whether another program listens at the port of an instance that is waiting for its next start."""
+        """Whether another program has taken the port of an instance that is waiting to be restarted."""
         waiting = status.state == "waiting" and wall_ms() - status.since_ms >= 1000 * _PORT_RELEASE_WAIT_S
         if not waiting or not ports.is_listening(instance.port) or ports.is_free(instance.port, instance.host):
             return False
@@ -277,8 +281,8 @@ class Runner:
         return msgspec.structs.replace(task, lease=assignment.lease)
 
     def _update_health(self, instance: ServiceInstance, status: Status) -> None:
-        """An instance whose process has ended is not healthy until a check passes again. One without a check is
-        healthy while its process runs.
+        """Update an instance's health from the status of its process. After the process exits, the instance is
+        unhealthy until a check passes again. An instance without a check is healthy while its process runs.
         """
         if (new_exits := status.exits - self._exits.setdefault(instance.id, status.exits)) > 0:
             self.restarts[instance.service_name] += new_exits
@@ -309,7 +313,9 @@ class Runner:
             await self._agent.deregister(task_id)
 
     async def _drain(self, port: int, timeout_s: float) -> None:
-        """Waits until no client is connected, after proxies have had time to learn of the maintenance."""
+        """Give proxies time to learn that the instance is in maintenance, then wait until no client is connected to
+        `port`. Waits at most `timeout_s`.
+        """
         deadline = asyncio.get_running_loop().time() + timeout_s
         await asyncio.sleep(min(limits.FLEET_DRAIN_S_MIN, timeout_s))
         while ports.connection_count(port) and asyncio.get_running_loop().time() < deadline:

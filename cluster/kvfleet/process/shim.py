@@ -71,7 +71,7 @@ class RotatingLog:
             self._append(data)
 
     def note(self, text: str) -> None:
-        """Write a line from the shim itself."""
+        """Write a message from the shim itself to the log."""
         self.write(b"\n" * (not self._at_line_end) + f"[agent] {text}\n".encode())
 
     def _open(self) -> None:
@@ -252,7 +252,7 @@ class Shim:
         os.close(set_go)
 
     def _reap(self) -> None:
-        """Reap the processes that have exited; the service has ended once the last one has."""
+        """Reap the child processes that have exited. The service counts as ended once its last process has exited."""
         with suppress(ChildProcessError):
             while (ended := os.waitpid(-1, os.WNOHANG))[0]:
                 if ended[0] == self._pid:
@@ -361,7 +361,9 @@ def signal_name(number: int) -> str:
 
 
 def adopt_orphans() -> None:
-    """Become the parent of the service's orphans. Without ctypes, only those in the service's session are found."""
+    """Make this process a child subreaper, so that it becomes the parent of the service's orphaned processes. If ctypes
+    is unavailable, only the orphans in the service's session can be found.
+    """
     with suppress(ImportError, OSError, AttributeError):
         import ctypes
 

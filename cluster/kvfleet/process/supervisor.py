@@ -61,14 +61,14 @@ class _StatusFile(msgspec.Struct):
 
 
 class Supervisor:
-    """The tasks below one directory."""
+    """Starts, stops and inspects the tasks whose directories are below one directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.absolute()
         self._children: dict[str, subprocess.Popen[bytes]] = {}
 
     def statuses(self) -> dict[str, Status]:
-        """Every task that has a directory, also those that have ended."""
+        """The status of every task that has a directory, including tasks that have ended."""
         return {task_id: self.status(task_id) for task_id in self._task_ids()}
 
     def status(self, task_id: str) -> Status:
@@ -98,7 +98,9 @@ class Supervisor:
         return Status("running", status_file.task, process.pid, *history)
 
     def start(self, task_id: str, task: Task) -> None:
-        """Starts the shim of a task, which starts the task unless another shim has it already. Raises OSError."""
+        """Start a shim for a task. The shim starts the task, unless another shim is already supervising it. Raises
+        OSError.
+        """
         task_dir = self.task_dir(task_id)
         task_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         with open(task_dir / LOG_FILE, "ab", opener=partial(os.open, mode=0o600)) as log_file:
@@ -120,7 +122,7 @@ class Supervisor:
             pass  # it has ended already; `status` will show that
 
     def request_stop(self, task_id: str) -> bool:
-        """Signals the shim of a task to end it; False if there is none."""
+        """Signal the task's shim to stop the task, without waiting. Returns False if the task has no shim."""
         status_file = self._read_status_file(task_id)
         return status_file is not None and processes.send(status_file.shim, signal.SIGTERM)
 

@@ -22,8 +22,8 @@ async def check_store(client: AsyncClient) -> None:
 
 
 def check_user(program: Program, user: str) -> None:
-    """Raises BadRequest if `program` asks for root and `user`, the default in the agent's configuration file,
-    is not root.
+    """Raise BadRequest if `program` asks to run as root, unless `user` (the default user in the agent's configuration
+    file) is root too.
     """
     if _is_root(program.user) and not _is_root(user):
         raise BadRequest(f"this host runs nothing as {program.user} unless the agent's configuration file allows it")

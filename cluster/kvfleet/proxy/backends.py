@@ -1,8 +1,9 @@
 """Turns a service of the registry into a backend of HAProxy.
 
-1. The last instances of a service are never removed because all of its checks fail: then HAProxy's own checks decide.
-2. HAProxy has one check for a whole backend. While instances differ in theirs, as in a deployment that changes the
-   path, HAProxy only connects: each instance is still checked in its own way by its agent.
+1. If all instances of a service fail their agents' checks, they stay in the backend, and HAProxy's own checks decide
+   which of them get requests.
+2. HAProxy has one check for a whole backend. While the instances have different checks, as in a deployment that changes
+   the check's path, HAProxy only tests that it can connect. Each instance's agent still runs the instance's own check.
 """
 
 import asyncio
@@ -43,7 +44,9 @@ def _is_valid(instance: ServiceInstance) -> bool:
 
 
 def _belongs_in_backend(instance: ServiceInstance) -> bool:
-    """Whether an instance belongs in the backend. While a deployment adds or removes the route, some have no route."""
+    """Whether an instance belongs in its service's backend: it must be valid and, if it is deployed, have a route.
+    While a deployment adds or removes the route, only some instances have one.
+    """
     deployed = {"release", "version"} <= instance.metadata.keys() and instance.id.startswith(
         f"{instance.service_name}-"
     )
@@ -62,8 +65,8 @@ def registered_route(service: Service) -> Route | None:
 def current_route(service: Service, deployed: DeployedService | None) -> Route | None:
     """A service's current route, if any. For a deployed service it comes from the release.
 
-    The route stays while the service has no instance; otherwise a service with a wider route would get its requests. A
-    first release claims its route only with its first instance.
+    The route is kept while the service has no instances, because otherwise its requests would go to a service with a
+    broader route. The route of a service's first release takes effect only when its first instance appears.
     """
     if deployed is None or not deployed.releases:
         return registered_route(service)
@@ -77,7 +80,9 @@ def current_route(service: Service, deployed: DeployedService | None) -> Route |
 
 
 def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[str], Collection[int]]) -> dict[str, str]:
-    """The service of each valid token, by its SHA-256. `running`: the releases of a service that have instances."""
+    """Map the SHA-256 hash of each valid caller token to the service that it identifies. `running` returns the releases
+    of a service that have instances.
+    """
     tokens = {}
     for name, each in sorted(services.items()):
         latest = each.rollout.deployments[-1:]
@@ -90,8 +95,9 @@ def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[st
 
 
 def backend_members(service: Service, route: Route, resolve: Callable[[str], str | None]) -> BackendMembers:
-    """The instances that get requests, and those that are draining. If none is healthy, all that have been checked are
-    kept, and HAProxy's own checks decide. `resolve`: returns the IP address of a host.
+    """The servers of a service's backend: the instances that get requests, and those that are draining. If no instance
+    is healthy, all instances that have been checked are included, and HAProxy's own checks decide. `resolve` returns
+    the IP address of a host.
     """
     valid = [each.instance for each in service.instances if _belongs_in_backend(each.instance)]
     ready = [each.instance for each in service.healthy if _belongs_in_backend(each.instance)]
@@ -132,8 +138,8 @@ def common_probe(instances: Iterable[ServiceInstance]) -> Probe:
 
 
 class Resolver:
-    """The IP addresses of instances that are registered by name: HAProxy's runtime API takes no names. A name that
-    stops resolving keeps its last address.
+    """Resolves the host names of instances to IP addresses, because HAProxy's runtime API does not accept names. A name
+    that stops resolving keeps its last address.
     """
 
     def __init__(self) -> None:

@@ -1,5 +1,5 @@
-"""The certificates of HAProxy. It reads copies that have been verified, so that a renewal that is half written, or a
-key that does not match, never replaces a certificate that works.
+"""The TLS certificates of HAProxy. HAProxy reads verified copies of the files, so that a working certificate is never
+replaced by a half-written renewal, or by one whose key does not match.
 """
 
 import glob
@@ -28,7 +28,9 @@ class Certificates:
     """Keeps verified copies of HAProxy's certificates in `directory`/haproxy-tls."""
 
     def __init__(self, directory: Path, patterns: str | Sequence[str], client_ca: str) -> None:
-        """`patterns`: paths of certificate chains, with wildcards. The first one is for clients that name no host."""
+        """`patterns`: the paths of certificate chains, which may contain wildcards. The first certificate is served to
+        clients that send no server name (SNI).
+        """
         self.problem = ""
         self._directory = directory
         self._patterns = [patterns] if isinstance(patterns, str) else patterns
@@ -71,7 +73,9 @@ class Certificates:
 
 
 def _read_chain_and_key(certificate: Path) -> str:
-    """The chain and its key, which is in the same file or in a sibling named as by lego, `kv cert` or certbot."""
+    """Read a certificate chain and its private key. The key is either in the same file, or in a file of the same folder
+    that follows the naming of lego, `kv cert` or certbot.
+    """
     chain = certificate.read_text()
     if "PRIVATE KEY-----" in chain:
         return chain

@@ -37,7 +37,7 @@ _NFT_S_MAX: Final = 30.0
 
 
 class FirewallUnavailable(LocalError):
-    """Ports cannot be closed on this host."""
+    """The firewall does not work on this host, so ports cannot be closed."""
 
 
 class _State(msgspec.Struct, frozen=True):
@@ -94,8 +94,9 @@ class Firewall:
     def __init__(
         self, agent: Agent, directory: Path, allowed: Sequence[str], is_running: Callable[[str], bool]
     ) -> None:
-        """`allowed`: hosts of the fleet, other names, addresses and networks that may connect; ["*"] if the network
-        does the filtering. `is_running`: whether an instance has a process. Raises BadRequest.
+        """`allowed` lists who may connect: hosts of the fleet, other host names, addresses and networks. ["*"] means
+        that an external firewall does the filtering. `is_running` returns whether an instance has a process. Raises
+        BadRequest.
         """
         self.problem = ""
         self._agent = agent
@@ -117,7 +118,7 @@ class Firewall:
         self._task: asyncio.Task[None] | None = None
 
     def report(self, status: HostStatus) -> HostStatus:
-        """Add to the host's status why it cannot run services with `callers`, if it cannot."""
+        """Return the host's status with the reason, if any, why the host cannot run services with `callers`."""
         return msgspec.structs.replace(status, no_firewall=self.problem if self._configured else NO_FIREWALL)
 
     async def start(self) -> None:
@@ -138,8 +139,8 @@ class Firewall:
             await self._resolver.close()
 
     async def before_start(self, instance: ServiceInstance, ports: Sequence[int]) -> None:
-        """Close the ports of a registered instance with `callers` before its process starts, and reopen ports that
-        other instances reuse. Raises FirewallUnavailable, OSError.
+        """Update the firewall before an instance's process starts. If its service has `callers`, its ports are closed.
+        Otherwise they are reopened, in case an earlier instance had them closed. Raises FirewallUnavailable, OSError.
         """
         restricted = is_restricted(instance.metadata)
         if restricted:

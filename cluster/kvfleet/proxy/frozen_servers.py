@@ -1,7 +1,7 @@
-"""Servers whose requests will never be answered, because their host has frozen or is cut off.
+"""Detects backend servers that will never answer their pending requests, because their host has frozen or is cut off.
 
-A failed check alone does not show that. An instance that is stopping refuses connections while it finishes its
-requests, and one that is busy with a slow request lets its checks time out.
+A failed check alone does not prove this. An instance that is stopping refuses connections while it finishes its
+requests, and the checks of an instance that is busy with a slow request time out.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -10,15 +10,15 @@ from kvfleet.proxy.haproxy import Slot, Stats
 
 
 class FrozenServers:
-    """Finds the slots whose checks time out while the agent of their host is silent too."""
+    """Finds the HAProxy server slots whose health checks time out, and whose host's agent is not alive either."""
 
     def __init__(self) -> None:
         self._hosts: Mapping[Slot, str] = {}
         self._suspects: dict[Slot, str] = {}
 
     def set_hosts(self, hosts: Mapping[Slot, str]) -> None:
-        """Set the host of each slot that gets requests. A suspected slot stays suspected until it goes to
-        another host.
+        """Record the host of each server slot that gets requests. A slot that is suspected of being frozen remains
+        suspected until it is assigned to another host.
         """
         self._hosts = hosts
         self._suspects = {slot: host for slot, host in self._suspects.items() if hosts.get(slot, host) == host}

@@ -41,10 +41,15 @@ class ProxyUnavailable(LocalError):
 
 
 class Stats(NamedTuple):
-    """One line of `show stat`: a server, or with `server` "BACKEND" a whole backend. Counters start at 0 with each
-    reload. `check`: "" if the last check passed, its reason if it failed, None during a check and before the first.
-    `responses`: by `STATUS_CLASSES`. `response_ms`: the mean of the last 1,024. `active`: requests in progress.
-    `errors`: attempts that got no response. `timed_out`: the server is down because its checks time out.
+    """One line of HAProxy's `show stat`. It describes a server, or a whole backend if `server` is "BACKEND". Counters
+    restart at 0 with each reload.
+
+    `check`: "" if the last check passed, or the reason if it failed. None during a check, and before the first.
+    `responses`: the number of responses in each of `STATUS_CLASSES`.
+    `response_ms`: the mean response time of the last 1,024 requests.
+    `active`: the requests in progress.
+    `errors`: the attempts that got no response.
+    `timed_out`: the server is down because its checks time out.
     """
 
     backend: str
@@ -66,7 +71,7 @@ def find_executable() -> str:
 
 
 def worker_user() -> str:
-    """The user that handles requests if root starts HAProxy."""
+    """The user that HAProxy's workers run as if HAProxy is started by root."""
     for name in ("haproxy", "nobody"):
         try:
             return pwd.getpwnam(name).pw_name
@@ -76,7 +81,9 @@ def worker_user() -> str:
 
 
 def command_lines(commands: Iterable[str]) -> Iterator[str]:
-    """The commands in as few lines as possible. Since HAProxy 3.2 a line must fit into `tune.bufsize`."""
+    """Join runtime API commands into as few lines as possible. Since HAProxy 3.2, a line must fit into
+    `tune.bufsize`.
+    """
     line = ""
     for command in commands:
         if line and len(line) + len(command) + 2 > limits.FLEET_PROXY_LINE_BYTES_MAX:
@@ -94,7 +101,7 @@ def parse_stats(text: str) -> list[Stats]:
 
 
 def parse_refusals(text: str) -> dict[tuple[str, str], int]:
-    """Parse the response to `show table` into counts by service and caller."""
+    """Parse the response to `show table` into the number of refused requests, by service and caller."""
     return {(service, caller or "anonymous"): int(count) for service, caller, count in _REFUSAL_LINE.findall(text)}
 
 
@@ -119,7 +126,9 @@ def _check_result(row: dict[str, str]) -> str | None:
 
 @contextmanager
 def socket_path(directory: Path, name: str) -> Iterator[str]:
-    """Yield a short path to a socket: the limit is 107 bytes, which `directory` may exceed. Raises OSError."""
+    """Yield a short path to the socket `name` in `directory`. The full path could exceed the limit of 107 bytes for
+    socket paths. Raises OSError.
+    """
     descriptor = os.open(directory, os.O_PATH)
     try:
         yield f"/proc/self/fd/{descriptor}/{name}"
@@ -128,7 +137,9 @@ def socket_path(directory: Path, name: str) -> Iterator[str]:
 
 
 class RuntimeApi:
-    """The socket of the HAProxy that runs in a directory. Every method raises ProxyUnavailable or OSError."""
+    """A client for the runtime API of the HAProxy that runs in a directory. Every method may raise ProxyUnavailable or
+    OSError.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -141,14 +152,16 @@ class RuntimeApi:
                 raise ProxyUnavailable(f"HAProxy: {errors[0]}")
 
     async def stats(self) -> tuple[str, list[Stats], dict[tuple[str, str], int]]:
-        """The pid of the worker, which a reload replaces; every backend and server; and the refused requests."""
+        """Return the pid of the current worker process, the statistics of every backend and server, and the counts of
+        refused requests. The pid changes with each reload.
+        """
         response = await self.query(f"show info; show table {REFUSALS_TABLE}; show stat -1 6 -1")
         head, header, rows = response.partition("\n# pxname")
         worker = head.partition("\nPid: ")[2].partition("\n")[0]
         return worker, parse_stats(header.lstrip() + rows), parse_refusals(head)
 
     async def query(self, line: str) -> str:
-        """The response to one line."""
+        """Send one line of commands, and return HAProxy's response."""
         with socket_path(self._directory, "haproxy.sock") as path:
             try:
                 reader, writer = await asyncio.open_unix_connection(path)

@@ -6,12 +6,12 @@
    the connection ended without a response.
 3. Headers that describe the client are set here. A client's own are dropped, unless it is a trusted proxy.
 4. A caller is identified by its certificate, or else by its token. The token never reaches a service.
-5. The circuit breaker (`errors_max`) never takes a service down. Each slot sN has a twin bN, a backup server at the
-   same address without a breaker, and the twins get the requests while all slots are ejected.
+5. The circuit breaker (`errors_max`) never takes a whole service down. Each slot sN has a backup server bN at the same
+   address, without a breaker. The backup servers get the requests while the breaker has ejected all slots.
 6. A worker that a reload has replaced cannot learn of new instances. So it closes its connections within five seconds:
    after their next response, or else while they are idle. Requests in progress and WebSockets continue.
 
-The names of internal sections contain a dot, which those of services cannot.
+The names of internal sections contain a dot. Service names cannot contain one, so the two never collide.
 """
 
 import hashlib
@@ -74,7 +74,7 @@ _SERVER_LINE: Final = re.compile(r"    server s\d+ (\S+):(\d+) weight (\d+)( dis
 
 
 class Server(NamedTuple):
-    """A slot of a backend: its address, and whether new requests go there."""
+    """The server in one slot of a HAProxy backend: its address, its weight, and whether it gets new requests."""
 
     host: str = _EMPTY_SLOT_ADDRESS[0]
     port: int = _EMPTY_SLOT_ADDRESS[1]
@@ -105,14 +105,14 @@ class Frontend(NamedTuple):
 
 
 class Backend(NamedTuple):
-    """A service that has a route."""
+    """The HAProxy backend of a service that has a route."""
 
     name: str
     route: Route
     probe: Probe
 
     def server_names(self, number: int) -> list[str]:
-        """The server names of slot `number` (from 1): sN, plus its backup twin bN if the route has a
+        """The server names of slot `number` (counted from 1): sN, and also the backup server bN if the route has a
         circuit breaker.
         """
         return [f"s{number}", f"b{number}"] if self.route.errors_max else [f"s{number}"]
@@ -173,7 +173,7 @@ def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mappin
 
 
 def read_slots(text: str) -> dict[str, list[Server]]:
-    """The slots of each backend in a file."""
+    """Parse the server slots of each backend from the text of a configuration file."""
     slots: dict[str, list[Server]] = {}
     servers: list[Server] = []
     for line in text.splitlines():
@@ -186,7 +186,7 @@ def read_slots(text: str) -> dict[str, list[Server]]:
 
 
 def structure_digest(text: str) -> str:
-    """A digest of everything in a file that only a reload changes."""
+    """A digest of the parts of a configuration file that can only be changed by a reload."""
     return hashlib.sha256(re.sub(r"(?m)^(    server [sb]\d+|    description) .*", r"\1", text).encode()).hexdigest()[
         :16
     ]
@@ -240,8 +240,8 @@ def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str
 
 
 def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
-    """Set the X-Forwarded headers, dropping a client's own unless it is a trusted proxy. Names with underscores are
-    dropped too: WSGI maps both spellings to one variable.
+    """Rules that set the X-Forwarded headers. Headers that the client sent are dropped, unless it is a trusted proxy.
+    Their spellings with underscores are dropped too, because WSGI maps both spellings to the same variable.
     """
     yield from (f"acl trusted src {each}" for each in trusted)
     unless_trusted = " unless trusted" if trusted else ""
@@ -319,8 +319,8 @@ def _deny(status: int, reason: str, condition: str) -> str:
 
 
 def _https_only_rules(listen_tls: Address | None) -> Iterator[str]:
-    """Rules that redirect plain GET and HEAD requests to HTTPS, and deny the others: a client that has sent a body
-    unencrypted should notice.
+    """Rules that redirect unencrypted GET and HEAD requests to HTTPS, and deny all other unencrypted requests. A
+    redirect would hide from a client that it has sent its body unencrypted.
     """
     port = "" if listen_tls is None or listen_tls.port == _HTTPS_PORT else f":{listen_tls.port}"
     plain = "!{ req.hdr(X-Forwarded-Proto) -m str -i https }"
@@ -329,8 +329,8 @@ def _https_only_rules(listen_tls: Address | None) -> Iterator[str]:
 
 
 def _body_limit(mib: int) -> Iterator[str]:
-    """Rules that limit the size of a request body. HAProxy cannot stop a streaming body, so its length must be
-    declared.
+    """Rules that limit the size of a request body. HAProxy cannot cut off a streamed body, so the request must declare
+    its length.
     """
     yield _deny(413, f"the request body is larger than {mib} MiB", f"{{ req.hdr_val(content-length) gt {mib << 20} }}")
     streamed = "{ fc_http_major 2 } { method POST PUT PATCH } !{ req.hdr(content-length) -m found }"

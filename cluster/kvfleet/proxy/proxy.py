@@ -4,7 +4,8 @@
 2. The file on disk is always current, so that HAProxy can restart from it, even without an agent or a
    store.
 3. The results of HAProxy's own checks are reported (`report`): a deployment waits for them.
-4. A release on trial that fails too many requests is cut off at once, even without the store.
+4. A canary or blue-green release that fails too many requests loses its traffic at once, even if the store is
+   unreachable.
 5. Requests that wait for a frozen host are ended (`kvfleet.proxy.frozen_servers`).
 """
 
@@ -75,8 +76,8 @@ class _SlotState(NamedTuple):
 
 
 class CheckResults:
-    """The results of HAProxy's checks for the instance in each slot. A slot keeps the result of its previous instance
-    until the next check, so a result counts only once that check is due.
+    """The results of HAProxy's health checks for the instance in each server slot. When a slot gets a new instance,
+    HAProxy reports the previous instance's result until its next check. So results are ignored until that check is due.
     """
 
     def __init__(self) -> None:
@@ -90,7 +91,7 @@ class CheckResults:
             self._slots[slot] = before[slot] if stays else _SlotState(instance.id, now_s)
 
     def observe(self, stats: Iterable[Stats], now_s: float) -> None:
-        """Takes the results from statistics that were requested at `now_s`."""
+        """Record the check results in `stats`, which were requested from HAProxy at `now_s`."""
         for each in stats:
             state = self._slots.get((each.backend, each.server))
             if state is not None and each.check is not None and now_s - state.since_s > 1.2 * CHECK_INTERVAL_S:
@@ -103,7 +104,9 @@ class CheckResults:
 
 
 class Proxy:
-    """Keeps this host's HAProxy, which is a task of the runner, up to date between `start` and `stop`."""
+    """Keeps the configuration of this host's HAProxy up to date between `start` and `stop`. HAProxy itself runs as a
+    task of the runner.
+    """
 
     def __init__(
         self,
@@ -155,8 +158,8 @@ class Proxy:
         return Assignment("haproxy", wanted, listen.port, Check(tcp=True), host=host)
 
     def report(self, status: HostStatus) -> HostStatus:
-        """Add HAProxy's check results and trials to the host's status. If HAProxy is not running they are omitted: it
-        has no requests to lose, and must not hold up deployments.
+        """Return the host's status with HAProxy's check results and canary reports. They are omitted if HAProxy is not
+        running: it then handles no requests, and must not delay deployments.
         """
         runs = self._runner.supervisor.status(HAPROXY_TASK_ID).state == "running"
         own = msgspec.structs.replace(self._check_results.status(), trials=self._analyzer.trials())
@@ -264,8 +267,8 @@ class Proxy:
         return render_config(self._frontend._replace(tls=self._certificates.refresh(), tokens=tokens), backends, slots)
 
     def _assign_slots(self, name: str, members: BackendMembers) -> list[Server]:
-        """The new slots of a backend. A server that disappears without being drained is kept for a moment, because
-        after a restore of the store it soon reappears.
+        """Assign a backend's servers to its slots. A server that disappears from the registry without being drained
+        keeps its slot for a moment, because after a restore of the store it soon reappears.
         """
         now = asyncio.get_running_loop().time()
         before = self._slots.get(name) or [Server()] * SLOTS_MIN

@@ -22,14 +22,14 @@ class RequestCounts:
         self._last: dict[tuple[str, str], Stats] = {}
 
     def total(self, service: str) -> int:
-        """All responses of a service."""
+        """The total number of responses that a service has sent."""
         return sum(self.responses[service, each] for each in STATUS_CLASSES)
 
     def observe(
         self, worker: str, stats: Iterable[Stats], refusals: Mapping[tuple[str, str], int]
     ) -> dict[tuple[str, str], RequestTally]:
-        """Adds what has happened since the last call, and returns it for each backend and server. A new `worker`
-        process has started counting at 0.
+        """Add the requests since the last call to the counters, and return these new requests by backend and server. If
+        `worker` is a new process, its counters have restarted at 0.
         """
         last, first = self._last if worker == self._worker else {}, self._worker is None
         self.refusals += Counter(refusals) - Counter(self._last_refusals if worker == self._worker else {})

@@ -38,7 +38,9 @@ class RequestDurations:
         self._socket: socket.socket | None = None
 
     def listen(self, directory: Path, user: str) -> None:
-        """Receive the lines of the HAProxy whose workers run as `user` ("": as the agent). Raises OSError."""
+        """Start receiving log lines from HAProxy. `user` is the user that its workers run as; "" means the agent's own
+        user. Raises OSError.
+        """
         (directory / LOG_SOCKET).unlink(missing_ok=True)
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         with socket_path(directory, LOG_SOCKET) as path:

@@ -55,7 +55,9 @@ _RETRY_S: Final = 1.0
 
 
 class LastWrite(msgspec.Struct, frozen=True):
-    """This agent's last write: the row's revision, and each instance's creation time and maintenance reason."""
+    """A summary of this agent's last write of its host's row: the row's revision, and each instance's creation time and
+    maintenance reason.
+    """
 
     revision: int = 0
     instances: dict[str, tuple[int, str]] = {}
@@ -253,7 +255,9 @@ class Agent:
         self._changed.set()
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
-        """Put an instance in maintenance, where it gets no requests; an empty `reason` ends that. Raises NotFound."""
+        """Put an instance in maintenance, so that it gets no requests. An empty `reason` ends the maintenance. Raises
+        NotFound.
+        """
         instance = self._state.instances.get(instance_id)
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
@@ -273,7 +277,9 @@ class Agent:
         self._heartbeats[instance_id].set()
 
     def record_exit(self, instance_id: str, problem: str, restarts: int = 0) -> None:
-        """Record that an instance's process has exited. Like a new instance, it is healthy once a check passes."""
+        """Record that an instance's process has exited. As with a new instance, one successful check then makes it
+        healthy again.
+        """
         self._stop_check(instance_id)
         health = HealthStatus(HealthState.UNKNOWN, wall_ms(), truncate_line(problem))
         instance = msgspec.structs.replace(self._state.instances[instance_id], health_status=health, restarts=restarts)
@@ -282,7 +288,9 @@ class Agent:
         self._changed.set()
 
     def _start_check(self, instance: ServiceInstance, *, replaced: bool = False) -> None:
-        """`replaced`: this check is new for the instance, so the first success makes it healthy."""
+        """Start checking an instance's health. `replaced`: the instance had a different check before, so the first
+        success of this one makes it healthy.
+        """
         health = self._health[instance.id] = HealthTracker(
             instance.check, instance.health_status, wall_ms, replaced=replaced
         )
@@ -357,7 +365,9 @@ class Agent:
             self._changed.set()
 
     def _is_current(self, entry: Entry[Host] | None) -> bool:
-        """Whether the store's row describes this agent. After a restart it may have another version or other roles."""
+        """Whether the host's row in the store matches this agent. It may not after a restart, if the agent's version or
+        roles have changed.
+        """
         if entry is None or entry.lease != self._state.lease:
             return False
         return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host_row()
@@ -422,14 +432,14 @@ class Agent:
 
     @property
     def up_to_date(self) -> bool:
-        """Whether `registry` may be acted on. False after a restart until the agent has reached the store: the saved
-        registry may lack the last changes.
+        """Whether `registry` is current enough to act on. After a restart this is False until the agent has reached the
+        store, because the saved registry may lack the latest changes.
         """
         return self._watching or not self._state.lease
 
     @property
     def has_registry(self) -> bool:
-        """Whether `registry` has ever come from the store. Until then it has only this host's instances."""
+        """Whether `registry` has ever been loaded from the store. Until then it has only this host's instances."""
         return self._watching or bool(self._saved_at_ms)
 
     def age_s(self) -> float:
@@ -497,7 +507,9 @@ class Agent:
 
 
 def _default_redaction(instance: ServiceInstance, problem: str) -> str:
-    """The default redaction: hide a deployed instance's problem, as checks resume before its secrets are loaded."""
+    """Replace the check failure message of a deployed instance with a generic one. After a restart, checks resume
+    before the instance's secrets are loaded, so the secrets could not be masked in the message.
+    """
     return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
 
 

@@ -25,8 +25,9 @@ _LOOPBACK_CONNECT_TIMEOUT_S: Final = 1.0
 
 
 class Probe(NamedTuple):
-    """The request of a check, the same from the agent and from HAProxy: an HTTP/1.1 GET of `path` with `headers`, which
-    passes with a status from 200 to 399 within `timeout_s`. Without a path, a TCP connect.
+    """The request that a health check sends; the agent and HAProxy send the same one. It is an HTTP/1.1 GET of `path`
+    with `headers`, and passes if the status is 200 to 399 and arrives within `timeout_s`. If `path` is empty, the check
+    only opens a TCP connection.
     """
 
     path: str
@@ -35,14 +36,18 @@ class Probe(NamedTuple):
 
     @property
     def headers(self) -> dict[str, str]:
-        """The headers of an HTTPS request through the proxy, so that the application does not redirect it to HTTPS."""
+        """Headers that make the probe look like an HTTPS request that came through the proxy, so that the application
+        does not redirect it to HTTPS.
+        """
         return {"Host": self.host, "X-Forwarded-Proto": "https"} if self.host else {}
 
 
 def probe_for(instance: ServiceInstance) -> Probe:
-    """The probe for an instance. Its Host header comes from the first route, because applications refuse other hosts
-    (Django's ALLOWED_HOSTS): "www.example" for "*.example", "localhost" for a route that is only a path, and "" (the
-    instance's address) without a route.
+    """The health check probe for an instance.
+
+    Its Host header is taken from the first route, because applications refuse unknown hosts (Django's ALLOWED_HOSTS).
+    The route "*.example" gives "www.example", and a route that is only a path gives "localhost". Without a route the
+    host is "", which stands for the instance's address.
     """
     host = ""
     if route := instance.metadata.get("route"):
@@ -96,7 +101,7 @@ class HealthTracker:
 
 
 class HealthChecker:
-    """Runs checks: a bounded number at once, and only against the instance's own address."""
+    """Runs health checks. It limits how many run at once, and connects only to the instance's own address."""
 
     def __init__(self) -> None:
         self._semaphore = asyncio.Semaphore(limits.FLEET_CHECKS_AT_ONCE_MAX)
@@ -193,7 +198,7 @@ async def _run_command_check(instance: ServiceInstance) -> str | None:
 
 
 def truncate_line(text: str) -> str:
-    """`text` as one printable line, truncated to fit into a row."""
+    """`text` as one printable line, truncated to the length allowed for text in the store's rows."""
     line = "".join(each if each.isprintable() else " " for each in text.strip())
     return line if len(line) <= limits.FLEET_TEXT_CHARS_MAX else line[: limits.FLEET_TEXT_CHARS_MAX - 1] + "…"
 

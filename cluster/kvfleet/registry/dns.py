@@ -4,8 +4,8 @@
     _NAME._tcp.service.DOMAIN, _NAME._TAG...         the same, as in RFC 2782
     HOST.node.DOMAIN                                 the address of a host
 
-Responses have TTL 0 and a random order. One that is too large has the records that fit, always the same ones, and the
-flag TC. Queries for other domains are refused, so that a resolver tries its next server.
+Responses have TTL 0, and their records are in random order. A response that is too large is truncated, always to the
+same records, and has the TC flag. Queries for other domains are refused, so that a resolver tries its next server.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _PKTINFO_BYTES_MAX: Final = 64
 
 
 class Target(NamedTuple):
-    """An instance, or a host if `port` is 0. `host` is an IP address or a name."""
+    """The target of a DNS record: an instance, or a host if `port` is 0. `host` is an IP address or a name."""
 
     host: str
     port: int = 0
@@ -60,7 +60,7 @@ class DnsResponder:
     def __init__(
         self, registry: Registry, domain: str, datacenter: str = "dc1", has_registry: Callable[[], bool] = lambda: True
     ) -> None:
-        """`has_registry`: whether the registry has ever come from the store."""
+        """`has_registry` returns whether the registry has ever been loaded from the store."""
         self._registry = registry
         self._zone = domain.lower().strip(".")
         self._domain = tuple(self._zone.split("."))
@@ -70,8 +70,8 @@ class DnsResponder:
         self._cache: dict[bytes, list[bytes]] = {}
 
     def answer(self, packet: bytes, *, udp: bool) -> bytes | None:
-        """The response to `packet`; None if it is not a query. A few shuffled encodings of each response are cached
-        until the registry changes.
+        """The response to `packet`; None if the packet is not a query. Each response is cached in a few random record
+        orders until the registry changes.
         """
         state = self._registry.index, self._has_registry()
         if self._state != state or len(self._cache) > _CACHE_ENTRIES_MAX:
@@ -230,7 +230,9 @@ class DnsServer:
             self._tcp.close()
 
     def _on_datagram(self, udp: socket.socket) -> None:
-        """Responds from the address that the query was sent to: resolvers drop others (RFC 2181, section 4.1)."""
+        """Answer a UDP query. The response is sent from the address that the query was sent to, because resolvers drop
+        responses from other addresses (RFC 2181, section 4.1).
+        """
         with suppress(OSError):  # the client sends its query again
             packet, destination, _, client = udp.recvmsg(_UDP_BYTES_MAX, _PKTINFO_BYTES_MAX)
             if udp.family == socket.AF_INET:  # without the interface, which the routing table chooses

@@ -27,7 +27,9 @@ log = structlog.get_logger("kvfleet")
 
 
 async def ensure_bounded_stream(client: AsyncClient, stream: str) -> None:
-    """Creates a missing stream so that it keeps only its last events: without a bound it would fill the memory."""
+    """Create `stream` if it does not exist, with a limit on the number of events that it keeps. An unbounded stream
+    would eventually fill the store's memory.
+    """
     try:
         await client.stream(stream)
     except StreamNotFound:
@@ -35,12 +37,12 @@ async def ensure_bounded_stream(client: AsyncClient, stream: str) -> None:
 
 
 class EventWriter:
-    """Commits transactions together with events for one stream. After the store refuses the events, they are left out
-    for a minute.
+    """Commits transactions together with events for one stream. If the store refuses the events, transactions are
+    committed without events for the next minute.
     """
 
     def __init__(self, client: AsyncClient, stream: str, *, quiet: bool = False) -> None:
-        """`quiet`: do not log refusals, for callers that have no log."""
+        """`quiet`: do not log it when the store refuses events. This is for callers that have no log."""
         self._client = client
         self._stream = stream
         self._quiet = quiet

@@ -42,8 +42,8 @@ class RegisteredInstance(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A service: all its instances, in the order of their ids, and those that should get requests. `index` grows
-    whenever either changes.
+    """A service in the registry. `instances`: all its instances, ordered by id. `healthy`: the instances that should
+    get requests. `index` increases whenever either list changes.
     """
 
     index: int
@@ -105,7 +105,9 @@ class Registry:
         return self._services.get(name, _EMPTY_SERVICE)
 
     async def wait(self, name: str, index: int, timeout_s: float) -> None:
-        """Wait until the index of `service(name)` (for "", of the registry) differs from `index`, or the timeout."""
+        """Wait until the index of the service `name` differs from `index`, or until the timeout. If `name` is "", the
+        index of the whole registry is used.
+        """
         if (self.service(name).index if name else self.index) != index:
             return
         changed = asyncio.get_running_loop().create_future()
@@ -194,7 +196,9 @@ class Registry:
                     future.set_result(None)
 
     def _routable_instances(self, instances: Sequence[RegisteredInstance]) -> tuple[RegisteredInstance, ...]:
-        """The healthy instances on live hosts; all healthy ones if that is under half, or the outage is widespread."""
+        """The instances that should get requests: normally the healthy instances on live hosts. All healthy instances
+        are returned if fewer than half of them are on live hosts, or during a widespread outage.
+        """
         healthy = [each for each in instances if each.instance.healthy]
         connected = [each for each in healthy if each.connected]
         if self._widespread_outage or 2 * len(connected) < len(healthy):

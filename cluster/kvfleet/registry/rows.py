@@ -3,8 +3,8 @@
     fleet/up/HOST    a host whose agent is alive: the key ends with the agent's lease
     fleet/at/HOST    every instance of that host, in one value: watchers receive a host's changes as a whole
 
-Times that would change without anything happening (a last check, a last heartbeat) are in no row: a quiet fleet writes
-nothing to the log.
+Timestamps that change all the time, such as that of the last check or heartbeat, are not stored. So a fleet in which
+nothing changes writes nothing to the store.
 """
 
 import re
@@ -79,10 +79,13 @@ class Check(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
 
 class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One running instance of a service: its address and its health. `created_at_ms` distinguishes it from an earlier
-    instance with the same id. `maintenance`: why it gets no requests although it may be healthy. `configured`: it is
-    defined in the agent's configuration file, and is removed when it no longer is. `restarts`: how often its process
-    has exited on its own.
+    """One running instance of a service, with its address and its health.
+
+    `created_at_ms`: distinguishes it from an earlier instance with the same id.
+    `maintenance`: if set, the reason why it gets no requests although it may be healthy.
+    `configured`: it is defined in the agent's configuration file, and is deregistered when it is removed from that
+        file.
+    `restarts`: how often its process has exited on its own.
     """
 
     id: str
@@ -101,7 +104,7 @@ class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def healthy(self) -> bool:
-        """Whether it should get requests, by the last report of its host."""
+        """Whether the instance should get requests, according to the last report of its host."""
         return self.health_status.status is HealthState.HEALTHY and not self.maintenance
 
 
@@ -175,7 +178,9 @@ async def edit_instance(
 
 
 def change_events(host: str, before: HostInstances | None, after: HostInstances) -> list[txn.Append]:
-    """The events for a change of a host's row, as many as fit into its transaction."""
+    """The events to publish for a change of a host's instances. Their number is limited, so that they fit into the
+    transaction that writes the change.
+    """
     previous = {} if before is None else {each.id: each for each in before.instances}
     changes: list[tuple[str, ServiceInstance, str]] = []
     for instance in after.instances:
@@ -193,7 +198,9 @@ def change_events(host: str, before: HostInstances | None, after: HostInstances)
 
 
 def _health_event_kind(instance: ServiceInstance) -> str:
-    """The health as events name it: "" before the first check, and "unhealthy" also if its process has exited."""
+    """An instance's health as it appears in events: "healthy", "unhealthy", or "" before the first check. An instance
+    whose process has exited counts as "unhealthy".
+    """
     status = instance.health_status
     if status.status is HealthState.HEALTHY:
         return "healthy"
