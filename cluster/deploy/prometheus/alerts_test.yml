@@ -23,7 +23,7 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'n1 does not answer'
+              summary: 'n1 does not respond'
               description: >-
                 The node's process has ended, hangs, or cannot be reached. Check its log and its machine, and start
                 it again with the same settings. If its disk is lost, replace the member instead.
@@ -56,10 +56,10 @@ tests:
               severity: critical
               job: kvstore
             exp_annotations:
-              summary: 'No node knows of a leader: writes and quorum reads are refused'
+              summary: 'No node has a leader: writes and quorum reads are refused'
               description: >-
-                A majority of the voters is down or cannot reach each other. Bring members back
-                until a majority runs; what was acknowledged at quorum is there then.
+                A majority of the voters is down, or the voters cannot reach each other. Bring members back until a
+                majority runs. Writes that were acknowledged at level quorum are then available again.
               runbook: docs/runbooks/majority-lost.md
   - name: KvNoLeader does not fire
     interval: 1m
@@ -89,7 +89,7 @@ tests:
               job: kvstore
               member: n3
             exp_annotations:
-              summary: 'The leader does not reach n3'
+              summary: 'The leader cannot reach n3'
               description: >-
                 The member is down, hangs, or is cut off from the leader, though Prometheus may
                 still reach it. Writes at level all are refused meanwhile. Look at the member, then
@@ -125,8 +125,8 @@ tests:
             exp_annotations:
               summary: 'One more failure stops the cluster'
               description: >-
-                So many voters are away that a majority remains with none to spare. Bring one back,
-                or replace one that is dead for good, before anything else.
+                The voters that remain are exactly a majority. Before anything else, bring a voter back, or replace
+                one that is permanently lost.
               runbook: docs/runbooks/node-down.md
   - name: KvQuorumMarginZero does not fire
     interval: 1m
@@ -154,9 +154,9 @@ tests:
             exp_annotations:
               summary: 'The leader has changed 10 times in ten minutes'
               description: >-
-                Each change costs about an election timeout. kv_raft_step_downs_total says why
-                leaderships end, GET /debug/trace in which order: slow disks, overloaded machines
-                and a lossy network are the usual reasons; election_ms_min can be raised.
+                Each change costs about an election timeout. kv_raft_step_downs_total shows why leaders step down, and
+                GET /debug/trace shows the order of events. The usual causes are slow disks, overloaded machines and a
+                lossy network. Consider raising election_ms_min.
               runbook: docs/runbooks/alerts.md#kvleaderchangesoften
   - name: KvLeaderChangesOften does not fire
     interval: 1m
@@ -181,11 +181,11 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'The leader n1 commits nothing'
+              summary: 'The leader n1 has stopped committing entries'
               description: >-
-                Entries have been waiting for more than ten seconds although the leader hears from
-                its followers. Followers without room on disk, with a disk that stands still, or to
-                which entries do not get through; kv_raft_member_lag_entries says which.
+                Entries have been uncommitted for more than ten seconds although the followers respond to the leader.
+                Their disks are full or stalled, or the entries do not reach them. kv_raft_member_lag_entries shows
+                which followers lag.
               runbook: docs/runbooks/alerts.md#kvcommitstalled
   - name: KvCommitStalled does not fire
     interval: 1m
@@ -214,10 +214,11 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'One in a hundred syncs of n1 takes longer than 100 ms'
+              summary: 'The 99th percentile of fsync time on n1 is above 100 ms'
               description: >-
-                Quorum writes wait for the fastest majority, so one slow disk delays only the levels all and one; do
-                not transfer leadership. Check for other users of the disk, a throttled volume, or a failing disk.
+                Quorum writes wait for the fastest majority, so one slow disk delays only writes at the levels all and
+                one. Do not transfer leadership. Check for other users of the disk, a throttled volume, or a failing
+                disk.
               runbook: docs/runbooks/alerts.md#kvfsyncslow
   - name: KvFsyncSlow does not fire
     interval: 1m
@@ -250,8 +251,8 @@ tests:
             exp_annotations:
               summary: 'n1 stalls repeatedly for more than 250 ms'
               description: >-
-                Heartbeats and requests wait as long, so elections may follow. Look for CPU throttling, other busy
-                processes, swap and pauses of the virtual machine.
+                Heartbeats and requests are delayed by each stall, so elections may follow. Look for CPU throttling,
+                other busy processes, swap and pauses of the virtual machine.
               runbook: docs/runbooks/alerts.md#kveventlooplags
   - name: KvEventLoopLags does not fire
     interval: 1m
@@ -282,8 +283,8 @@ tests:
             exp_annotations:
               summary: 'n1 has 5% of its disk left'
               description: >-
-                Make room before the node refuses entries: remove old backups and foreign files,
-                delete keys, enlarge the volume. Two snapshots need room while one is written.
+                Free space before the node refuses entries: remove old backups and unrelated files, delete keys, or
+                enlarge the volume. While a snapshot is written, the disk must hold both it and the previous one.
               runbook: docs/runbooks/disk-full.md
   - name: KvDiskNearlyFull does not fire
     interval: 1m
@@ -312,9 +313,8 @@ tests:
             exp_annotations:
               summary: 'n1 has no room for new entries'
               description: >-
-                The node takes no entries but deletes. Once a majority is in this state writes are
-                refused with 507; reads go on. Make room, on the disk or by deleting keys; it goes
-                on by itself.
+                The node accepts only deletes. Once a majority is in this state, writes are refused with 507; reads
+                still work. Free disk space or delete keys. The node then recovers by itself.
               runbook: docs/runbooks/disk-full.md
   - name: KvStorageFull does not fire
     interval: 1m
@@ -341,10 +341,10 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'Stored data on n1 is at 90% of its bound'
+              summary: 'Stored data on n1 is at 90% of its limit'
               description: >-
-                At data_bytes_max puts are refused. Find the client that writes so much and delete keys, or add
-                memory and raise the setting on every node.
+                Puts are refused once data_bytes_max is reached. Find the client that writes the most and delete keys,
+                or add memory and raise the setting on every node.
               runbook: docs/runbooks/store-full.md
   - name: KvDataNearlyFull does not fire
     interval: 1m
@@ -375,8 +375,8 @@ tests:
             exp_annotations:
               summary: 'Stored data on n1 has reached data_bytes_max'
               description: >-
-                Puts are refused with 507; reads and deletes go on. Stop the client that writes too much and delete
-                its keys. Writes resume as soon as the data is below the bound.
+                Puts are refused with 507; reads and deletes still work. Stop the client that writes too much and
+                delete its keys. Writes resume as soon as the data is below the limit.
               runbook: docs/runbooks/store-full.md
   - name: KvDataFull does not fire
     interval: 1m
@@ -403,10 +403,10 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'Writes at level one wait on n1 for 1m 0s'
+              summary: 'Writes at level one on n1 have been unreplicated for 1m 0s'
               description: >-
-                They are on one disk only until a leader has taken them. The node has no leader, or
-                is cut off from it. Do not remove the member or its disk: they would be lost.
+                These writes exist only on this node's disk until a leader replicates them. The node has no leader, or
+                is cut off from it. Do not remove the member or its disk, or the writes will be lost.
               runbook: docs/runbooks/alerts.md#kvintentsstuck
   - name: KvIntentsStuck does not fire
     interval: 1m
@@ -433,11 +433,10 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'What n1 has applied is 30s old'
+              summary: 'The applied state of n1 is 30s old'
               description: >-
-                There is a leader, but this node does not keep up with it, or does not reach it.
-                Reads at level one from it are as old. Look at its CPU, its disk, and the network to
-                the leader.
+                There is a leader, but this node cannot keep up with it or cannot reach it. Reads at level one from
+                this node return data that old. Check its CPU, its disk, and the network to the leader.
               runbook: docs/runbooks/alerts.md#kvmemberstale
   - name: KvMemberStale does not fire
     interval: 1m
@@ -464,11 +463,11 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'Two members hold different content at one log index, says n1'
+              summary: 'n1 reports that two members hold different data at the same log index'
               description: >-
-                A fault of memory or disk, or a bug. GET /v1/cluster names the members. Reads at
-                level all of what differs are refused. Find out which member is wrong, by majority,
-                and replace it with an empty directory under a new name; keep the old directory.
+                The cause is a memory fault, a disk fault or a bug. GET /v1/cluster names the members. Reads at level
+                all are refused for the keys that differ. Find the member that disagrees with the majority, and
+                replace it with an empty directory under a new name. Keep the old directory.
               runbook: docs/runbooks/diverged-member.md
   - name: KvDivergence does not fire
     interval: 1m
@@ -494,9 +493,9 @@ tests:
             exp_annotations:
               summary: 'The data directory of a member is in use by two processes'
               description: >-
-                A copy of it was started, for example a clone of a virtual machine. GET /v1/cluster
-                names the member and both addresses. The one that was started later has its place;
-                stop the other one, which answers nothing.
+                A copy of the directory was started, for example in a cloned virtual machine. GET /v1/cluster names
+                the member and both addresses. The process that started later now acts as the member. Stop the earlier
+                one, which serves no requests.
               runbook: docs/runbooks/diverged-member.md
   - name: KvRunsTwice does not fire
     interval: 1m
@@ -522,9 +521,9 @@ tests:
             exp_annotations:
               summary: 'The clock of a member is wrong'
               description: >-
-                GET /v1/cluster names it and says by how much. Leases and level ONE writes go by
-                clocks. Repair time synchronisation on its machine; a leader with a wrong clock
-                hands over by itself.
+                GET /v1/cluster names the member and its clock offset. Leases and writes at level one depend on
+                clocks. Repair time synchronisation on its machine. A leader with a wrong clock transfers leadership
+                by itself.
               runbook: docs/runbooks/alerts.md#kvclockdrift
   - name: KvClockDrift does not fire
     interval: 1m
@@ -616,8 +615,8 @@ tests:
             exp_annotations:
               summary: 'Watches on n1 were closed because their readers are slow'
               description: >-
-                A reader stopped reading, or fell behind the history and has missed changes. Find the reader: it is
-                overloaded, or its network is. Narrower prefixes or a longer history help.
+                A client stopped reading its watch, or fell behind the retained history and missed changes. Find the
+                client: it or its network is overloaded. Narrower prefixes or a longer history help.
               runbook: docs/runbooks/alerts.md#kvwatcheslag
   - name: KvWatchesLag does not fire
     interval: 1m
@@ -642,11 +641,11 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'n1 refuses 2 requests a second: too much waits, or is remembered'
+              summary: 'n1 refuses 2 requests a second because a limit is reached'
               description: >-
-                Admission control protects the node. The problem in the answers says which bound it
-                is: writes that wait (kv_writes_pending), leases, sessions, watches, connections.
-                Slow down the clients, or raise the replicated bound.
+                Admission control is protecting the node. The error responses name the limit: pending writes
+                (kv_writes_pending), leases, sessions, watches or connections. Slow down the clients, or raise the
+                replicated setting for that limit.
               runbook: docs/runbooks/alerts.md#kvrequestsrefused
   - name: KvRequestsRefused does not fire
     interval: 1m
@@ -677,9 +676,9 @@ tests:
             exp_annotations:
               summary: '50% of the redis requests fail'
               description: >-
-                There is no leader or quorum, no time, no room, or a fault of the server.
-                kv_http_requests_total by status, kv_redis_commands_total by outcome and
-                kv_etcd_requests_total by code say which.
+                The usual causes are a missing leader or quorum, timeouts, full storage and server errors. To find out
+                which, see kv_http_requests_total by status, kv_redis_commands_total by outcome and
+                kv_etcd_requests_total by code.
               runbook: docs/runbooks/alerts.md#kvrequestsfail
   - name: KvRequestsFail does not fire
     interval: 1m
@@ -708,8 +707,8 @@ tests:
             exp_annotations:
               summary: 'n1 could not write a snapshot'
               description: >-
-                The log goes on growing until one succeeds, and a restart takes longer.
-                snapshot_failed in the log says why: no room, no file descriptors, a broken disk.
+                The log keeps growing until a snapshot succeeds, and a restart takes longer. The log message
+                snapshot_failed gives the cause, such as a full disk, no free file descriptors or a broken disk.
               runbook: docs/runbooks/alerts.md#kvsnapshotsfail
   - name: KvSnapshotsFail does not fire
     interval: 1m
@@ -738,9 +737,9 @@ tests:
             exp_annotations:
               summary: 'n1 has 4kiB of log that no snapshot covers'
               description: >-
-                Snapshots are due every snapshot_log_bytes and do not come: they fail (see
-                KvSnapshotsFail), or writes come faster than one can be written. The disk fills up,
-                and a restart takes longer.
+                A snapshot is due after every snapshot_log_bytes of log, but none has completed. Either snapshots fail
+                (see KvSnapshotsFail), or the log grows faster than they are written. The disk fills up, and a restart
+                takes longer.
               runbook: docs/runbooks/alerts.md#kvjournalgrows
   - name: KvJournalGrows does not fire
     interval: 1m
@@ -767,10 +766,10 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'n1 refuses 10 requests a second for want of a right'
+              summary: 'n1 refuses 10 requests a second as unauthenticated or unauthorized'
               description: >-
-                Somebody guesses, or a client has a token, password or role that is not good any
-                more. The audit log (kind refused) has addresses, users and reasons.
+                Either an attacker is guessing credentials, or a client's token, password or role is no longer valid.
+                The audit log (kind refused) has addresses, users and reasons.
               runbook: docs/runbooks/alerts.md#kvauthrefused
   - name: KvAuthRefused does not fire
     interval: 1m
@@ -797,9 +796,8 @@ tests:
             exp_annotations:
               summary: 'The last scheduled backup of n1 failed'
               description: >-
-                The alarm in GET /v1/cluster says why: usually no room in backup_dir, or it is not
-                there. The next attempt comes by itself; kv_backup_last_seconds says when the last
-                one was made.
+                The alarm in GET /v1/cluster gives the cause: usually backup_dir is full or missing. The node tries
+                again by itself. kv_backup_last_seconds shows when the last backup was made.
               runbook: docs/runbooks/alerts.md#kvbackupfailed
   - name: KvBackupFailed does not fire
     interval: 1m
@@ -856,11 +854,11 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'n1 would not start with the encryption keys that it is given now'
+              summary: 'n1 would fail to restart with the encryption keys now configured'
               description: >-
-                The node goes on with the keys that it has, but a restart would fail. The alarm in
-                GET /v1/cluster says what is wrong; put the file of keys right, with every number
-                that kv_encryption_files still counts.
+                The node keeps running with the keys that it has loaded, but a restart would fail. The alarm in GET
+                /v1/cluster gives the cause. Repair the key file: it must contain every key number that
+                kv_encryption_files still counts.
               runbook: docs/runbooks/alerts.md#kvencryptionkeys
   - name: KvEncryptionKeys does not fire
     interval: 1m
@@ -885,11 +883,11 @@ tests:
               instance: n1
               job: kvstore
             exp_annotations:
-              summary: 'n1 would not start with the certificate files that it is given now'
+              summary: 'n1 would fail to restart with its current certificate files'
               description: >-
-                The node goes on with the certificate that it has, but a restart would fail. The alarm
-                in GET /v1/cluster says what is wrong: usually a key that is missing, or that of
-                another certificate.
+                The node keeps running with the certificate that it has loaded, but a restart would fail. The alarm in
+                GET /v1/cluster gives the cause: usually the private key is missing, or belongs to another
+                certificate.
               runbook: docs/runbooks/expired-certificates.md
   - name: KvCertificates does not fire
     interval: 1m
