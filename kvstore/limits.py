@@ -134,6 +134,7 @@ GC_INTERVAL_S: Final = 0.2
 GC_NEW_OBJECTS_MIN: Final = 2_000  # fewer are not scanned yet
 GC_GROWTH_MEMORY_SHARE: Final = 0.125
 GC_GROWTH_BYTES_MAX: Final = 512 << 20
+GC_GARBAGE_BLOCKS_MIN: Final = 100_000  # a scan that frees so many allocations is repeated without further growth
 # The lag of the event loop: how often it is sampled, and for how long its maximum is kept.
 LOOP_LAG_SAMPLE_S: Final = 0.05
 LOOP_LAG_RECENT_S: Final = 300.0

@@ -163,12 +163,14 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._lost = self._ending = True
         self._output.on_connection_lost()
-        self._input.close()
+        self._input.on_connection_lost()
         self.stop_waiting()
         self.session.end_subscriptions()
         self._deliveries.on_connection_lost(reset=exc is not None or self._output.aborted)
         self._on_close(self)
-        self.session.buffered_bytes = lambda: (0, 0)  # ends the cycle of references
+        # End the cycles of references: old objects are rarely scanned for them (`kvstore.runtime.garbage`).
+        self.session.buffered_bytes = lambda: (0, 0)
+        self._on_close = lambda _: None
 
     # -- kvstore.redis.command.Client
 

@@ -101,8 +101,13 @@ class Input:
         """Drop everything, and ignore further input."""
         self.queue.clear()
         self.unparsed.clear()
-        self._requests = Requests(self._admit_argument)
+        self._requests = Requests(lambda _: False)
         self._account.close()
+
+    def on_connection_lost(self) -> None:
+        """Close, and release the consumer."""
+        self.close()
+        self._on_commands = lambda: None
 
     def _parse_piece(self) -> None:
         if not self.unparsed:  # closed meanwhile

@@ -141,6 +141,7 @@ class Output:
             self._cut_off.cancel()
         self._drop_backlog()
         self._account.close()
+        self._on_evict = lambda _: None
         self._wake_writers()
 
     def _evict(self, reason: Overloaded) -> None:

@@ -3,6 +3,9 @@
 A full collection visits every element of every container: about 0.1 s for a million keys. So each object is scanned
 while it is young, and then frozen. Reference counting still frees frozen objects; only a cycle that outlives its first
 scan stays. A full collection finds those, and runs only when the process has grown by more than its data explains.
+
+A process reuses what a collection has freed before it grows again. So once a full collection has found much garbage,
+the next one is also due when as many blocks have been allocated again. Otherwise each would start at a higher peak.
 """
 
 import asyncio
@@ -43,6 +46,8 @@ class GarbageCollector:
         self._failed_bytes = failed_bytes
         self._peak_data_bytes = 0
         self._collected_at = (self._overhead_bytes(), failed_bytes())
+        self._freed_blocks_max = 0  # by one full collection
+        self._due_at_blocks: int | None = None
 
     async def run(self) -> None:
         """Collect until cancelled."""
@@ -59,13 +64,23 @@ class GarbageCollector:
         grown, failed = overhead_bytes - self._collected_at[0], failed_bytes - self._collected_at[1]
         # The estimate of the data is less exact the larger it is.
         is_unexplained = grown >= max(self._growth_bytes_max, self._peak_data_bytes)
-        if is_unexplained or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX:
+        is_refilled = self._due_at_blocks is not None and sys.getallocatedblocks() >= self._due_at_blocks
+        if is_unexplained or is_refilled or min(grown, failed) >= limits.FAILED_WRITES_UNCOLLECTED_BYTES_MAX:
             self._collected_at = (overhead_bytes, failed_bytes)
-            gc.unfreeze()
-        elif _new_objects() < limits.GC_NEW_OBJECTS_MIN:
-            return  # a few new objects may be long lists, such as copies for a reply, which will soon be freed
+            self._collect_all()
+        elif _new_objects() >= limits.GC_NEW_OBJECTS_MIN:  # a few may be long lists, which will soon be freed
+            gc.collect()
+            gc.freeze()
+
+    def _collect_all(self) -> None:
+        before = sys.getallocatedblocks()
+        gc.unfreeze()
         gc.collect()
         gc.freeze()
+        after = sys.getallocatedblocks()
+        self._freed_blocks_max = max(self._freed_blocks_max, before - after)
+        if self._freed_blocks_max >= limits.GC_GARBAGE_BLOCKS_MIN:
+            self._due_at_blocks = after + max(self._freed_blocks_max, after // 2)
 
     def _overhead_bytes(self) -> int:
         self._peak_data_bytes = max(self._peak_data_bytes, self._data_bytes())

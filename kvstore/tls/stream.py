@@ -126,6 +126,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 self._aborted = True
                 self._handshakes.failed(self, CLOSED, f"{REASONS[CLOSED]}{f' ({exc})' if exc else ''}")
         finally:
+            self._protocol, self._aborted = None, True  # the protocol refers back to this stream
             self._handshakes.closed(self)
 
     # -- the handshake

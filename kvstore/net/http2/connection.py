@@ -107,7 +107,9 @@ class Connection(asyncio.Protocol):
         self._over = True
         for stream in list(self._streams.values()):
             stream.on_client_gone()
-        self._lost()
+        self.account.evict = None  # with `_lost`, it refers back to this connection
+        lost, self._lost = self._lost, lambda: None
+        lost()
 
     def pause_writing(self) -> None:
         self.writable = False

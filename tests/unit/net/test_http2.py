@@ -1,6 +1,7 @@
 """HTTP/2, frame by frame: requests and responses, flow control in both directions, and connection shutdown."""
 
 import asyncio
+import weakref
 
 import pytest
 
@@ -331,3 +332,15 @@ async def test_bandwidth_probes_are_paced_and_other_pings_are_not(monkeypatch: p
     write(frame)
     await run_until_idle()
     assert client.received_frames() == [(f.PING, f.ACK, 0, probe)]
+
+
+async def test_closed_connection_is_freed_without_the_cycle_collector():
+    http2 = server(echo)
+    client = FrameClient(http2)
+    client.request(1, b"hello")
+    await client.response(1)
+    connection = weakref.ref(client.connection)
+    client.connection.connection_lost(None)
+    del client
+    await run_until_idle()
+    assert connection() is None

@@ -16,6 +16,8 @@ class FakeProcess:
     def __init__(self, monkeypatch):
         self.resident, self.data, self.failed = 60 * MIB, 0, 0
         self.young, self.frozen, self.scanned = 0, 0, 0
+        self.garbage_blocks = 0
+        monkeypatch.setattr(garbage.sys, "getallocatedblocks", lambda: 500_000 + self.garbage_blocks)
         monkeypatch.setattr(garbage, "peak_resident_bytes", lambda: self.resident)
         monkeypatch.setattr(garbage, "_new_objects", lambda: self.young)
         monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 1)
@@ -29,6 +31,7 @@ class FakeProcess:
         self.young, self.frozen = 0, self.frozen + self.young
 
     def thaw(self):
+        self.garbage_blocks = 0
         self.young, self.frozen = self.young + self.frozen, 0
 
     def grow(self, objects, *, resident=0, data=0, failed=0):
@@ -73,6 +76,14 @@ def test_failed_writes_cause_an_earlier_full_collection_after_growth(process):
     assert process.grow(100, failed=64) == 100
     assert process.grow(100, resident=32) == 200
     assert process.grow(100, resident=32) == 100
+
+
+def test_steady_garbage_does_not_raise_the_peak_with_each_full_collection(process):
+    for _ in range(1_000):
+        process.garbage_blocks += 8_192 * 8  # 8 MiB, which first fill what was freed
+        process.resident = max(process.resident, 60 * MIB + 128 * process.garbage_blocks)
+        process.grow(100)
+    assert process.resident == (60 + 256) * MIB
 
 
 def test_peak_memory_is_reported_in_bytes():
