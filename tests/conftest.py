@@ -74,7 +74,10 @@ def _reset_logging() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def kv_forks() -> Iterator[ForkServer]:
-    """Forks `kv`. It preloads only what most commands import, so each command still has to import its own modules."""
+    """A fork server that starts `kv` quickly.
+
+    It preloads only what most commands import, so each command still has to import its own modules.
+    """
     server = ForkServer(["kvcli.main", "kvstore.client.http_transport"])
     yield server
     server.close()

@@ -1,4 +1,4 @@
-"""A kvstore data directory with log entries and a snapshot of some of them, on a disk that can crash."""
+"""Builds a kvstore data directory on a simulated disk that can crash: log entries, and a snapshot of some of them."""
 
 import random
 

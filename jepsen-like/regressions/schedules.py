@@ -1,7 +1,7 @@
 """Helpers for directed schedules on kvstore members that the test steps manually.
 
-As in `regressions.stock.stepped_cluster`, `cut` lists the nodes whose messages are dropped, and `held` the stalled
-links.
+As in `regressions.stock.stepped_cluster`, `cut` lists the nodes whose messages are dropped, and `held` lists the links
+whose messages are delayed.
 """
 
 from collections.abc import Collection

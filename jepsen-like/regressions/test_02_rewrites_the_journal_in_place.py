@@ -26,7 +26,10 @@ def test_the_published_engine_loses_acknowledged_entries(tmp_path: Path) -> None
 
 
 def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
-    """Fill a journal and compact it, losing power after `crash_after` operations. Return whether it did."""
+    """Fill a journal and compact it, losing power after `crash_after` operations.
+
+    Return whether the power loss happened.
+    """
     journal = Journal.open(disk, "/journal", segment_bytes=SEGMENT_BYTES)
     for index in range(2, ENTRIES + 1):
         journal.append(b"\0%d" % index + bytes(500), index, 1)

@@ -31,7 +31,9 @@ SPEEDUP: Final = 60.0
 
 
 class AlertOutcome(NamedTuple):
-    """The result for one alert: seconds from the injection until it fired, and from the healing until it resolved."""
+    """The result for one alert: the seconds from injecting the fault until it fired, and from healing the fault until
+    it resolved.
+    """
 
     alert: str
     fault: str
@@ -108,7 +110,10 @@ def run_scenario(
 
 @contextmanager
 def start_cluster(directory: Path, cluster_kind: str) -> Iterator[AlertCluster]:
-    """Start a cluster: "three" plain nodes, or "one" node with TLS, backups and encryption."""
+    """Start a cluster of the given kind.
+
+    "three" is three plain nodes; "one" is one node with TLS, backups and encryption.
+    """
     directory.mkdir(parents=True)
     env = {"KV_SNAPSHOT_LOG_BYTES": str(256 << 10), "KV_LOG_KEEP_BYTES": str(64 << 10)}
     if cluster_kind == "one":

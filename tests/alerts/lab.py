@@ -44,7 +44,7 @@ class AlertCluster:
         fault_agent.send_command(self.cluster, name, **fault)
 
     def client(self, *names: str) -> Client:
-        """A client of these nodes, or of all."""
+        """A client that is connected to the given nodes, or by default to all nodes."""
         endpoints = [self.cluster.topology.node(name).http for name in names or self.names]
         return Client(endpoints, tls=self.cluster.tls, timeout_s=RESPONSE_S_MAX)
 

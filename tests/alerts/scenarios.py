@@ -25,7 +25,10 @@ _SMALL_VALUE_BYTES: Final = 64 << 10
 
 
 class Scenario(NamedTuple):
-    """`alerts` must fire while `inject` is active. `fault`: its description. `cluster_kind`: "three" or "one"."""
+    """A fault, and the `alerts` that must fire while it is active.
+
+    `inject` is the context manager that injects it, `fault` describes it, and `cluster_kind` is "three" or "one".
+    """
 
     alerts: tuple[str, ...]
     fault: str

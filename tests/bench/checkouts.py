@@ -33,7 +33,7 @@ SECONDS_PER_TURN: Final = 1
 
 
 class Sample(NamedTuple):
-    """One turn: the CPU time of all nodes per request, and the median latency if there is only one client."""
+    """One measurement: the CPU time of all nodes per request, and the median latency if there is only one client."""
 
     cpu_us: float
     p50_us: float | None = None
@@ -49,18 +49,21 @@ class Checkout:
         self._leader = nodes.leader(cluster)
 
     def command(self, template: bytes) -> Sample:
-        """One client sends a Redis command, in which `%d` is a number and `%b` the value."""
+        """Measure one client that repeats a Redis command.
+
+        In `template`, `%d` stands for a counter and `%b` for the value.
+        """
         commands = (tuple((template % (number, VALUE)).split()) for number in range(WRITES_PER_TURN))
         return self._one_client(self._leader.redis_port, list(map(hiredis.pack_command, commands)), (b"+OK", b":"))
 
     def put(self) -> Sample:
-        """One client sends HTTP requests."""
+        """Measure one client that sends HTTP PUT requests, one after the other."""
         request = b"PUT /v1/kv/key%d HTTP/1.1\r\nHost: bench\r\nContent-Length: %d\r\n\r\n%b"
         requests = [request % (number, len(VALUE), VALUE) for number in range(WRITES_PER_TURN)]
         return self._one_client(self._leader.http_port, requests, (b"HTTP/1.1 20",))
 
     def many_clients(self, method: str) -> Sample:
-        """64 clients send HTTP requests."""
+        """Measure 64 concurrent clients that send HTTP requests with `method`."""
         workload, requests = WORKLOADS[f"{method.lower()}-64"], wrk.write_key_requests(self._directory, method)
         meter = Meter(self._pids)
         result = wrk.run(workload, nodes.http_address(self._leader), method, requests, SECONDS_PER_TURN)
@@ -93,7 +96,10 @@ LOADS: Final[dict[str, Callable[[Checkout], Sample]]] = {
 
 
 def _cells(ours: list[float | None], theirs: list[float | None]) -> list[str]:
-    """The medians of both checkouts and their ratio, from the mean of each round's turns."""
+    """Table cells with the median of each checkout and their ratio.
+
+    The measurements within a round are averaged first.
+    """
     if None in ours:
         return [""] * 3
     rounds = [

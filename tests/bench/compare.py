@@ -64,7 +64,7 @@ def _subset_of(known: Collection[str]) -> Callable[[str], list[str]]:
 
 
 def main() -> int:
-    """Measures what is missing from the output directory, and prints the report."""
+    """Takes the measurements that the output directory does not have yet, and prints the report."""
     options = _parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     store = RowStore(options.out)
@@ -191,7 +191,10 @@ def _describe_machine(data: Path) -> dict[str, Any]:
 
 
 def _filesystem_type(path: Path) -> str:
-    """The report names it because an fsync costs nothing on a file system in memory."""
+    """The type of the file system that holds `path`.
+
+    The report names it, because an fsync costs nothing on a file system in memory.
+    """
     mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
     parents = [(mount_point, kind) for mount_point, kind in mounts if path.resolve().is_relative_to(mount_point)]
     return max(parents, key=lambda mount: len(mount[0]))[1]

@@ -1,4 +1,4 @@
-"""What many times to live cost a cluster of three: an election with them, and their expiry in one moment.
+"""Measures how many expiring keys affect a three-node cluster: during an election, and when they expire at once.
 
     python -m tests.bench.expiry [KEYS [DUE]]
 

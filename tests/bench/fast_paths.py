@@ -28,7 +28,7 @@ _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 class FastPath(NamedTuple):
-    """A fast path, what replaces it, and the loads that exercise it."""
+    """A fast path, the general code that replaces it when it is switched off, and the workloads that exercise it."""
 
     title: str
     replacement: str
@@ -58,7 +58,10 @@ class SwitchableCluster:
         nodes.preload(self._cluster)
 
     def disable_only(self, name: str) -> None:
-        """Switches off the fast path `name` on all nodes, and all others on. With "", all are on."""
+        """Switches off the fast path `name` on all nodes, and switches all others on.
+
+        If `name` is empty, all are on.
+        """
         self._switch.write_text(name)
         for pid in nodes.pids(self._cluster):
             confirmation = Path(f"{self._switch}.{pid}")

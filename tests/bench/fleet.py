@@ -41,7 +41,10 @@ def count_healthy(agent: Agent) -> int:
 
 
 async def propagation_times(agents: list[Agent], expected: Callable[[Agent], bool], every_s: float = 0) -> list[float]:
-    """For each agent, the milliseconds until `expected` holds. It is checked at most once in `every_s` seconds."""
+    """For each agent, the milliseconds until `expected` is true.
+
+    The condition is checked at most every `every_s` seconds.
+    """
     started = time.perf_counter()
 
     async def wait_until_expected(agent: Agent) -> float:

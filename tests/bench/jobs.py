@@ -32,7 +32,7 @@ COPIES_PER_PIPELINE = 100
 
 
 class System(NamedTuple):
-    """The servers of one system. The first of `pids` listens at `url`."""
+    """The servers of one system under test. The process whose ID is first in `pids` listens at `url`."""
 
     name: str
     url: str

@@ -23,7 +23,7 @@ SETTLE_S: Final = 6.0
 
 
 def measure(program: str, directory: Path, keys: int, value_bytes: int) -> dict[str, tuple[float, float]]:
-    """MiB of memory and of disk space at each stage."""
+    """The MiB of memory and disk space that a node uses when empty, when full, and after the compaction."""
     topology = Topology.create(directory, 1)
     topology.directory.mkdir()
     topology.save()

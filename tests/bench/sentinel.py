@@ -35,8 +35,10 @@ OPTIONS = {"socket_timeout": 2, "socket_connect_timeout": 2, "retry": None}
 
 
 class System(NamedTuple):
-    """`servers` and `sentinels` have a port for each machine. `faults` maps a name to two functions of a machine's
-    number: one injects the fault, the other heals it.
+    """A system under test.
+
+    `servers` and `sentinels` hold one port for each machine. `faults` maps a fault's name to two functions that take a
+    machine's number: one injects the fault, the other heals it.
     """
 
     name: str

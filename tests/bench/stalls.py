@@ -35,7 +35,10 @@ async def _run(operation: Operation, size: int, target: Target, pid: int, direct
 
 
 def measure(operation: Operation, sizes: list[int]) -> list[Longest]:
-    """The longest turn, entry and silence at each size, on a new node."""
+    """Runs `operation` at each size on a new node.
+
+    Returns the longest loop iteration, log entry and time without a heartbeat for each size.
+    """
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-stalls-")))
         env = {REPORT_VARIABLE: str(directory), "PYTHONPATH": str(_ROOT)}

@@ -40,7 +40,7 @@ COLUMNS: Final[tuple[tuple[str, Callable[[dict[str, Any]], float], int], ...]] =
 
 
 def measure(cluster: Cluster, directory: Path, clients: int, seconds: float) -> list[dict[str, Any]]:
-    """One row for each interval. Raises NotAvailable if wrk or a node fails."""
+    """Runs the load, and returns the measurements of each interval. Raises NotAvailable if wrk or a node fails."""
     requests = wrk.write_key_requests(directory, "PUT")
     address = nodes.http_address(nodes.leader(cluster))
     started = time.monotonic()

@@ -1,4 +1,4 @@
-"""The benchmark of turns runs, and its meter sees a long log entry."""
+"""The stall benchmark runs, and measures a log entry that takes long to apply."""
 
 import pytest
 

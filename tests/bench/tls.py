@@ -38,7 +38,7 @@ Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Target:
-    """A cluster, and the loads that are run against it for `seconds` each. With `auth`, it requires a token."""
+    """A cluster under test. Each method runs one load against it for `seconds`. With `auth`, it requires a token."""
 
     def __init__(self, cluster: Cluster, seconds: float, *, auth: bool) -> None:
         self._cluster = cluster
@@ -54,7 +54,7 @@ class Target:
         return http_load.measure(self._cluster, self._leader, WORKLOADS[workload], self._seconds, self._token)
 
     def redis(self, command: bytes) -> Sample:
-        """Each client sends one pipeline of `command` (SET or GET) after the other."""
+        """Runs a Redis load, in which each client repeatedly sends a pipeline of `command` (SET or GET)."""
         return uvloop.run(self._redis(command))
 
     async def _redis(self, command: bytes) -> Sample:
@@ -116,7 +116,7 @@ async def _send_pipeline(connection: Connection, commands: list[bytes]) -> None:
 
 
 def _enable_auth(cluster: Cluster) -> str:
-    """Returns a token of the user root."""
+    """Enables auth, and returns a token of the user root."""
     with Client(cluster.endpoints, tls=cluster.tls) as client:
         client.enable_auth(PASSWORD)
         return client.get_token("root", PASSWORD)[0]

@@ -24,7 +24,10 @@ from tests.bench.support.workloads import WORKLOADS
 
 
 class Setup(NamedTuple):
-    """`pinned`: all clients are connected to the worker, as most are on a node that has many."""
+    """A cluster configuration to measure.
+
+    With `pinned`, all clients connect to the worker process, as most clients do on a node with many workers.
+    """
 
     title: str
     nodes: int
@@ -87,7 +90,7 @@ def _idle_connections_in_main_process(node: NodeSpec, count: int) -> Iterator[No
 
 
 def measure(cluster: Cluster, setup: Setup, method: str, requests: Path, seconds: int) -> Sample:
-    """One run at the leader. Raises NotAvailable."""
+    """Runs the load once against the leader. Raises NotAvailable."""
     leader, workload = nodes.leader(cluster), WORKLOADS[f"{method.lower()}-64"]
     pid = cluster.process(leader.name).pid
     with ExitStack() as stack:
@@ -105,7 +108,7 @@ def measure(cluster: Cluster, setup: Setup, method: str, requests: Path, seconds
 
 
 def _table(samples: dict[tuple[Setup, str], list[Sample]]) -> str:
-    """A ratio compares a setup with the same number of nodes without workers."""
+    """The table of results. Each ratio compares a setup with the one that has as many nodes but no workers."""
     rows = []
     for (setup, method), runs in samples.items():
         baseline = next(each for each in SETUPS if (each.nodes, each.workers) == (setup.nodes, 0))

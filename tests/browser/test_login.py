@@ -14,7 +14,7 @@ PASSWORD = "long enough"
 
 @pytest.fixture
 def root_client(cluster: Cluster, kv: Client) -> Iterator[Client]:
-    """A root client after enabling auth. The user app may only read and write below app/."""
+    """Enables auth, and provides a client logged in as root. The user app may only read and write below app/."""
     kv.put(b"app/a", b"1")
     kv.add_role("apps")
     kv.grant_permission("apps", ["read", "write"], start=b"app/", end=b"app0")

@@ -29,7 +29,10 @@ CROSS_SITE_SCRIPT = """async (node) => {
 
 
 class ForeignSiteHandler(BaseHTTPRequestHandler):
-    """A hostile site on this machine, because some browsers would not even send the requests from elsewhere."""
+    """Serves a hostile site.
+
+    It runs on this machine, because some browsers would not let a remote site send these requests at all.
+    """
 
     def do_GET(self) -> None:
         self.send_response(200)

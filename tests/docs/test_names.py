@@ -32,7 +32,7 @@ def code_spans(page: str) -> list[str]:
 
 
 def commands(page: str) -> Iterator[str]:
-    """Every `kv ...` of a page."""
+    """Every `kv` command line on a page."""
     lines = [line for block in blocks(page) if block.language in SHELLS for line in block.text.splitlines()]
     for text in [*lines, *code_spans(page)]:
         for part in SEPARATOR.split(re.sub(r"'[^']*'", "QUOTED", text)):
@@ -42,7 +42,7 @@ def commands(page: str) -> Iterator[str]:
 
 
 def find_unknown_argument(command: str) -> str | None:
-    """The first subcommand or option of `command` that does not exist, as a message."""
+    """A message that names the first subcommand or option of `command` that does not exist; None if all exist."""
     found: click.Command = cli
     words = shlex.split(command, comments=True)[1:]
     while words:

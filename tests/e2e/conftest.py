@@ -26,7 +26,10 @@ def _fork_nodes() -> Iterator[None]:
 
 @pytest.fixture
 def steady_cluster(kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch) -> ClusterFactory:
-    """`kv_cluster` for tests that are not about election timeouts: a stall changes no leader and fails no probe."""
+    """Like `kv_cluster`, but a stalled process causes no election and fails no probe.
+
+    It is for tests that are not about election timeouts.
+    """
     monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 10.0)
 
     def start(nodes: int = 3, *, env: Mapping[str, str] = NO_ENV, **options: Any) -> Cluster:

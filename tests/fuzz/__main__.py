@@ -19,7 +19,7 @@ from tests.fuzz.campaign import Campaign, Target
 
 
 def main() -> int:
-    """Run it and print the summary."""
+    """Run the fuzzing campaign and print its summary."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
         "--out", type=Path, required=True, help="the directory for the cluster, the progress and the summary"

@@ -17,7 +17,10 @@ ANOMALIES_KEPT_MAX: Final = 20
 
 @dataclass
 class Stats:
-    """The results of a number of conversations. `anomalies`: the first ones that ended unexpectedly, by number."""
+    """The results of several fuzzed connections.
+
+    `anomalies` has the first few that ended unexpectedly, by their number.
+    """
 
     done: int = 0
     units: int = 0

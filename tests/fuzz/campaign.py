@@ -74,7 +74,7 @@ class ProtocolProgress:
     anomaly_count: int = 0
 
     def add(self, report: dict[str, Any], seconds: float) -> None:
-        """Add the results in a worker's last line."""
+        """Add the results from the last line of a worker's output."""
         self.conversations += report["done"]
         self.units += report["units"]
         self.bytes_sent += report["bytes_sent"]
@@ -335,8 +335,9 @@ def failures(summary: dict[str, Any]) -> list[str]:
 
 
 def _uncounted_errors(summary: dict[str, Any], increases: dict[str, int]) -> list[str]:
-    """Report kinds of bad connections that the nodes' metrics missed. Only presence is compared, because a resumed run
-    has new nodes.
+    """Report the kinds of bad connections that were made, but that the nodes' metrics did not count.
+
+    The counts themselves are not compared, because a resumed run starts new nodes.
     """
     ends = summary["protocols"]["peer"]["ends"]
     problems = []
@@ -378,7 +379,7 @@ async def _enable_auth(cluster: Cluster) -> dict[str, str]:
 
 
 async def _move_leaders(client: AsyncClient, cluster: Cluster) -> None:
-    """Advance a few terms, so that past terms exist."""
+    """Transfer leadership a few times, so that the fuzzer can send messages of past terms."""
     for name in (*cluster.topology.names, cluster.topology.names[0]):
         if (await client.cluster()).leader != name:
             await client.transfer_leader(name)

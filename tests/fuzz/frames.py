@@ -44,7 +44,10 @@ class TargetInfo(NamedTuple):
 
 @dataclass(frozen=True)
 class Conversation:
-    """`data` is sent at once. `hold`: no EOF is sent, so the node must close the connection."""
+    """The input of one connection.
+
+    `data` is sent at once. With `hold`, no EOF follows, so the node must close the connection.
+    """
 
     data: bytes
     mutated: int
@@ -59,7 +62,7 @@ def frame(payload: bytes, flags: int = 0) -> bytes:
 
 
 def hello(facts: TargetInfo, rng: random.Random, **other: Any) -> framing.Hello:
-    """A hello that the node accepts, unless `other` overrides its fields."""
+    """A handshake message (Hello) that the node accepts, unless `other` overrides its fields."""
     greeting = framing.Hello(
         1, facts.cluster_id, facts.stranger, "f" * 16, rng.randrange(1, 1 << 40), "", facts.address
     )
@@ -76,7 +79,10 @@ def can_change_state(message: m.Message, min_term: int) -> bool:
 
 
 def predict_outcome(data: bytes, facts: TargetInfo) -> tuple[str, list[m.Message]]:
-    """How the node must end a conversation of these bytes followed by EOF, and which messages it receives before."""
+    """Predict how the node must end a connection that sends `data` and then EOF.
+
+    Also return the messages that it receives before that.
+    """
     decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
     decoder.feed(data)
     received: list[m.Message] = []
@@ -98,7 +104,7 @@ def predict_outcome(data: bytes, facts: TargetInfo) -> tuple[str, list[m.Message
 
 
 def _is_accepted(greeting: framing.Hello, facts: TargetInfo) -> bool:
-    """Whether a node that already knows the stranger and its address accepts this hello."""
+    """Whether the node accepts this Hello, given that it already knows the fuzzer's peer name and address."""
     if greeting.cluster_id != facts.cluster_id or not framing.supports_protocol(greeting.protocol):
         return False
     if greeting.name in facts.members:
@@ -133,7 +139,7 @@ class ConversationGenerator:
         return Conversation(data, mutated, LATE if hold else ends, hold)
 
     def _impersonates(self, data: bytes) -> bool:
-        """Whether the hello would displace a real member's connection, or introduce another stranger."""
+        """Whether the Hello in `data` would replace a real member's connection, or use a new peer name."""
         decoder = framing.FrameDecoder(limits.HANDSHAKE_BYTES_MAX)
         decoder.feed(data)
         try:

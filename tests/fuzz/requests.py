@@ -62,7 +62,9 @@ def http(rng: random.Random, token: str) -> Script:
 
 
 def _request(rng: random.Random, token: str) -> tuple[bytes, list[bytes], bool]:
-    """Return a valid request, the parts that mutations must leave intact, and whether its response is endless."""
+    """Return a valid request, the parts of it that mutations must leave intact, and whether its response is an endless
+    stream.
+    """
     key = f"{HTTP_KEY}/{rng.randrange(500)}"
     value = rng.randbytes(rng.choice((0, 1, 100, 3_000)))
     text = base64.b64encode(value).decode()

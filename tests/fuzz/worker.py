@@ -47,7 +47,7 @@ class PeerPortFuzzer:
         self._hello = b""
 
     async def start(self) -> None:
-        """Listen at the address that the strangers advertise."""
+        """Listen at the address that the fuzzer's peers advertise."""
         self._server = await asyncio.start_server(self._answer_dial_back, "127.0.0.1", 0)
         port = self._server.sockets[0].getsockname()[1]
         facts = self.facts
@@ -61,8 +61,9 @@ class PeerPortFuzzer:
                 self._hello = framing.encode_greeting(hello(node_facts, self._rng))
 
     async def run_conversation(self, number: int, rng: random.Random, stats: Stats) -> None:
-        """Run conversation `number` as a stranger that is not connected to that node: a second connection would close
-        the first.
+        """Run conversation `number`, under a peer name that is not connected to the target node.
+
+        A second connection under the same name would close the first.
         """
         index = await self._free.get()
         try:
@@ -118,7 +119,7 @@ class ClientPortFuzzer:
         self.dial_backs = 0
 
     async def start(self) -> None:
-        """Nothing to do."""
+        """Do nothing: client ports need no setup."""
 
     async def run_conversation(self, number: int, rng: random.Random, stats: Stats) -> None:
         """Run conversation `number`."""

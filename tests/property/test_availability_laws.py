@@ -93,7 +93,9 @@ class TestSurvival:
 
     @given(st.integers(1, 50), PROBABILITIES)
     def test_next_smaller_odd_cluster_lies_between_both_formulas(self, half: int, p: float) -> None:
-        """For any p, 2k nodes are no more available than 2k - 1 under Raft, and no less by the documented formula."""
+        """For any p, 2k nodes are no more available than 2k - 1 under Raft, but at least as available by the documented
+        formula.
+        """
         below = raft_failure(2 * half - 1, p)
         assert documented_failure(2 * half, p) * (1 - ROUNDING) <= below <= raft_failure(2 * half, p) * (1 + ROUNDING)
 

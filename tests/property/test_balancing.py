@@ -95,10 +95,10 @@ def test_smooth_weighted_is_exact_over_every_period(nodes: list[Node], periods: 
 
 @given(nodes=clusters(weight_min=1))
 def test_smooth_weighted_keeps_nodes_within_one_turn_of_their_share(nodes: list[Node]) -> None:
-    """This holds at every step, so the turns of heavy nodes are spread out.
+    """No node is ever chosen a whole request more often than its weight allows, so heavy nodes are spread out.
 
-    The chosen node has a positive credit and pays the sum of all weights, so no credit falls to minus that sum, which
-    would be a whole turn ahead.
+    The algorithm chooses a node whose current weight is positive, and subtracts the total weight from it. So no current
+    weight falls to minus the total, which would mean being one request ahead.
     """
     nodes = all_alive(nodes)
     total = sum(node.weight for node in nodes)

@@ -1,7 +1,7 @@
 """The expected checker detects each of sixteen bugs in a small store, and no checker reports a correct store.
 
-All bugs use the same seeds, which were not selected. A bug shows only in some runs (two leaders need a partition,
-figure 8 its five steps), so each gets several. The long tests measure the detection rate.
+All bugs use the same seeds, which were not selected. A bug shows only in some runs (two leaders need a partition, and
+figure 8 of the Raft paper needs five steps), so each bug gets several runs. The long tests measure the detection rate.
 """
 
 from collections import Counter

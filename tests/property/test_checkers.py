@@ -32,7 +32,9 @@ def format_operations(operations: list[Operation]) -> str:
 
 
 def compare_with_oracle(seeds: range) -> None:
-    """Assert that search and oracle agree, the revision checker contradicts neither, and all verdicts occur."""
+    """Assert that the search agrees with the oracle, that the revision checker contradicts neither, and that every
+    verdict occurs.
+    """
     seen = {True: 0, False: 0}
     decided = 0
     for seed in seeds:

@@ -348,7 +348,10 @@ class Run:
 
 
 def run(faults: list[str], seed: int, *, keyed: bool = False, batching: bool = False) -> Run:
-    """Two clients with three tasks each. Opaque keys are kept for a window of log time only, so it must not jump."""
+    """Run two clients with three tasks each under `faults`, and check the outcome.
+
+    With `keyed`, log time does not jump, because idempotency keys are remembered only for a limited time.
+    """
     if keyed:
         faults = [fault for fault in faults if fault != "expired"]
     done = Run(FaultyTransport(faults, random.Random(seed)), keyed=keyed, batching=batching)

@@ -35,7 +35,7 @@ UNLIMITED = 1 << 40
 
 
 class ModelHint(NamedTuple):
-    """A queued write: its name, operation and stamp."""
+    """A queued write in the model: its epoch and sequence number, its operation and its stamp."""
 
     epoch: int
     sequence: int
@@ -56,7 +56,10 @@ FAILURES = st.sampled_from([LOST, KEPT, None, None])
 
 
 class HintLogCrashMachine(RuleBasedStateMachine):
-    """`written[dropped:synced]` must be pending. The records after `synced` are waiting for an fsync."""
+    """Runs random operations and crashes against a hint log, and compares it with a list.
+
+    The records `written[dropped:synced]` must be pending. Those after `synced` are waiting for an fsync.
+    """
 
     steps = 0
 
@@ -136,7 +139,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
 
     @rule()
     def settle_again(self) -> None:
-        """Repeat the last settlement, as happens for every applied entry, even one from another node."""
+        """Report the same applied position again, as happens for every applied entry, even one from another node."""
         self._settle(*self.marks[-1])
 
     @rule(ms=st.integers(-500, 900))
@@ -157,7 +160,10 @@ class HintLogCrashMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.disk.capacity_bytes == UNLIMITED)
     @rule(ahead=st.integers(1, 1 << 34), mark=st.integers(0, 3))
     def observe_higher_epoch(self, ahead: int, mark: int) -> None:
-        """Another process has run as this node: own writes are renumbered in order, older ones dropped."""
+        """Simulate that another process has run as this node.
+
+        This process's writes are renumbered in order, and older ones are dropped.
+        """
         self._settle(self.log.epoch + ahead, mark)
 
     # -- ends and starts
@@ -277,7 +283,7 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         self.highest = max([self.highest, *(each.stamp for each in results)])
 
     def _covered_count(self, start: int) -> int:
-        """The end of the records, from `start` on, that the newest mark covers."""
+        """The index of the first record from `start` on that the state machine has not applied yet."""
         epoch, mark = self.marks[-1]
         while start < len(self.written):
             each = self.written[start]
@@ -287,7 +293,10 @@ class HintLogCrashMachine(RuleBasedStateMachine):
         return start
 
     def _renumber_own_writes(self, foreign: int) -> list[ModelHint]:
-        """Update the model for a higher epoch: this process's writes get new names, which are not known yet."""
+        """This process's pending writes, as they are renumbered after the higher epoch `foreign` is seen.
+
+        Their new epoch is not known yet, and is given as 0.
+        """
         if foreign <= self.log.epoch:
             return []
         own = [each for each in self.written[self.dropped :] if each.epoch == self.log.epoch]

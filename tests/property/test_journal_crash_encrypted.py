@@ -55,7 +55,7 @@ def test_power_loss_at_any_disk_operation_loses_nothing_acknowledged(crash_at: i
 
 
 class EncryptedJournalOnABadDisk(JournalCrashMachine):
-    """With another active key now and then, or none."""
+    """The same crash test with encryption. From time to time the active key changes, or encryption is switched off."""
 
     @initialize(segment_bytes=st.sampled_from([8192 + 400, 8192 + 1200, 20_000]))
     def begin(self, segment_bytes: int) -> None:

@@ -1,9 +1,9 @@
 """Exactly-once application against a simple model: sessions, idempotency keys, and level ONE writes of several nodes.
 
 The model below was written from the prose (docs/internals/consistency.md, and the heads of the files in kvstore/state),
-with dicts and lists only. Replicated settings are small, so that every bound is met again and again. Two replicas
-apply the same entries. One of them reads them from their bytes, and is replaced now and then by what a snapshot of the
-other one, drained while entries went on, and the entries behind it make.
+with dicts and lists only. Replicated settings are small, so that every bound is met again and again. Two replicas apply
+the same entries. One of them reads them from their bytes, and is rebuilt from time to time: from a snapshot of the
+other, written while entries are still applied, and the entries after that snapshot.
 """
 
 import copy
@@ -282,7 +282,10 @@ def split_request_and_token(op: Op) -> tuple[Request, Any]:
 
 
 def later_run_counts(results: list[OpResult]) -> list[int]:
-    """For each result, the number of runs after its own; 0 for the last run."""
+    """For each result, the number of later runs.
+
+    A run is a sequence of results with the same status and, if applied, consecutive revisions.
+    """
     behind, runs = [0] * len(results), 0
     for place in range(len(results) - 2, -1, -1):
         this, after = results[place], results[place + 1]
@@ -332,7 +335,9 @@ HINTS = st.lists(
 
 
 class IdempotencyMachine(RuleBasedStateMachine):
-    """`machine` is driven with commands, `replica` with their bytes."""
+    """Applies random commands to the model and to two state machines: `machine` gets them as objects, `replica` as
+    bytes.
+    """
 
     steps = 0
 
@@ -477,7 +482,10 @@ class IdempotencyMachine(RuleBasedStateMachine):
 
     @rule()
     def receipts(self) -> None:
-        """A hint's result is correct or absent, and is not forgotten before its bound is reached."""
+        """The stored result of each hint is correct or absent.
+
+        It is forgotten only when the limit on stored results is reached.
+        """
         for known in self.model.origins:
             epochs = [epoch for epoch, results in known["results"].items() if results or epoch == known["epoch"]]
             for epoch, results in known["results"].items():
@@ -586,7 +594,9 @@ class IdempotencyMachine(RuleBasedStateMachine):
         return commands.encode_hints(list(command.ops), command.stamp, command.origin)
 
     def _check_exactly_once(self, command: Command, results: list[OpResult], revision: int, digest: int) -> None:
-        """Independent of the model: each revision has one request, and each request has at most one."""
+        """Check, without the model, that each revision comes from one request, and that no request creates two
+        revisions.
+        """
         now_ms = self.machine.last_stamp.ms
         last = revision
         for place, (op, result) in enumerate(zip(command.ops, results, strict=True)):

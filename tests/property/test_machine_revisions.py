@@ -189,8 +189,10 @@ class Model:
         return bool([present == to, present != to, present < to, present > to][relation])
 
     def transact(self, parts: Any) -> tuple[OpResult | None, Any]:
-        """Return the result and the responses (see `kvstore.model.transactions`) without stamps; or None and the
-        reasons if the transaction must be refused.
+        """Apply a transaction, and return its result and its responses without stamps (see
+        `kvstore.model.transactions`).
+
+        If it must be refused, return None and the reasons.
         """
         taken: list[Any] = []
         chosen = self.choose_branch(parts, taken)

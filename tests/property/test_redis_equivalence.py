@@ -70,7 +70,7 @@ class StoreFixture:
         self.changes = Changes(self.store, loop, lane)
 
     def content(self) -> dict[bytes, tuple[bytes, int | None]]:
-        """Of each key the value, and how long it lives."""
+        """The value and the time to live of each key."""
         remaining_ms = self.store.machine.remaining_ms
         return {key: (record.value, remaining_ms(key)) for key, record in self.store.records.items()}
 

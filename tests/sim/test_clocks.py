@@ -1,4 +1,7 @@
-"""Wall clock jumps do not move log time. If the clocks settle elsewhere, it follows without ageing anything."""
+"""Jumps of the wall clock do not move log time.
+
+If the clocks stay at the new time, log time follows them without making anything expire.
+"""
 
 import pytest
 
@@ -103,7 +106,10 @@ def test_idempotency_keys_events_and_history_survive_a_jump(cluster, ms, count, 
 
 
 def test_leader_inheriting_a_backward_step_steps_forward_again(cluster):
-    """Its log time predates the step and is near its own clock. Without a second step, six hours would pass."""
+    """The new leader's log time is from before the backward step, and so is close to its own clock.
+
+    Unless it steps log time forward again, six hours would seem to pass.
+    """
     idempotent_write(cluster)
     old, successor, third = leader_and_followers(cluster)
     jump_clocks(cluster, (old, third), -SIX_HOURS_MS)

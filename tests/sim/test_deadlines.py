@@ -1,4 +1,4 @@
-"""Deadlines of keys and checkpoints of long leases keep time through elections, restarts, stalls and clock jumps."""
+"""Key deadlines and long leases keep their remaining time through elections, restarts, stalls and clock jumps."""
 
 import asyncio
 
@@ -123,7 +123,10 @@ def test_wall_clocks_that_are_wrong_at_a_restart_can_be_corrected(cluster):
 
 
 def test_surviving_node_follows_clock_of_restarted_majority(cluster):
-    """The survivor's estimate is ahead by the downtime. Continuing from it would expire new keys early."""
+    """The surviving node's estimate of the expiry clock is ahead by the downtime.
+
+    Continuing from it would expire new keys early.
+    """
     set_keys(cluster, HOUR_MS, b"old")
     cluster.run_for(2.0)
     leader, survivor, other = leader_and_followers(cluster)

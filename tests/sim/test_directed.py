@@ -247,7 +247,7 @@ def test_transfer_to_concurrently_removed_member_is_aborted(cluster):
 
 
 def test_transfer_target_campaigns_despite_a_following_append(cluster):
-    """A busy process reads the request to campaign together with the commit notice that was sent after it."""
+    """A busy target reads the leader's TimeoutNow together with the Append that was sent after it."""
     leader, target, _ = leader_and_followers(cluster)
     engine = cluster.node(target).engine
     term, last = engine.term, engine.status().last_index
@@ -271,7 +271,10 @@ def test_last_voter_commits_a_change_only_once_durable(cluster):
 
 
 def transfer_and_remove(cluster: SimCluster, successor: str, name: str, *, force: bool = False):
-    """The removal of `name`, requested in the first moment of `successor`'s leadership."""
+    """Transfer leadership to `successor`, and request the removal of `name` as soon as it leads.
+
+    Return the pending request.
+    """
     cluster.call(cluster.leader(), lambda node: node.membership.transfer(successor, 2.0))
     run_until(cluster, lambda: cluster.node(successor).engine.leads)
     return cluster.call(successor, lambda node: node.membership.remove(name, 2.0, force=force))
@@ -280,7 +283,7 @@ def transfer_and_remove(cluster: SimCluster, successor: str, name: str, *, force
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize("removed", ["the old leader", "itself"])
 def test_removal_does_not_count_on_a_powered_off_voter(cluster, removed, force):
-    """Its connection to that voter still looks open, and no response is overdue yet."""
+    """The new leader's connection to the powered-off voter still looks open, and no response is overdue yet."""
     old, successor, dead = leader_and_followers(cluster)
     cluster.power_off(dead)
     removal = transfer_and_remove(cluster, successor, successor if removed == "itself" else old, force=force)
@@ -297,7 +300,10 @@ def test_new_leader_awaits_first_responses_before_a_removal(cluster):
 
 
 def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
-    """That voter responds, but has no room for entries. It would not vote for the leader after a restart (M6)."""
+    """The voter responds, but has no space for log entries.
+
+    It would not vote for the leader after a restart (rule M6).
+    """
     silence_logs()
     cluster = SimCluster(NODES, seed=1)
     cluster.start_all()
@@ -337,7 +343,9 @@ def test_unresponsive_learner_is_not_promoted(monkeypatch):
 
 
 def test_re_added_member_is_bound_to_its_new_directory(cluster):
-    """Its host vanishes without closing connections, so the leader still seems connected to the lost directory."""
+    """The member's host vanishes without closing its connections, so the leader still seems connected to the old
+    process.
+    """
     leader, lost = cluster.leader(), follower(cluster)
     cluster.wipe(lost)
     removal = cluster.call(leader, lambda node: node.membership.remove(lost, 2.0, force=True))
@@ -354,7 +362,7 @@ def test_re_added_member_is_bound_to_its_new_directory(cluster):
 
 
 def test_failed_process_does_not_start_buffered_calls(cluster, monkeypatch):
-    """Its disk fails at the first of two messages that came together; the second is a call."""
+    """Two messages arrive together. The node's disk fails while it handles the first, and the second is a call."""
     monkeypatch.setattr(limits, "INBOX_MESSAGES_MAX", 1)  # each message is a step at once
     failing, leader = follower(cluster), cluster.leader()
     process = cluster.processes[failing]
@@ -598,7 +606,7 @@ def test_node_with_lost_commits_reports_divergence_and_refuses_requests(cluster,
 
 
 def test_node_with_lost_commits_is_excluded_from_replica_comparison(cluster):
-    """Otherwise an alarm could name a correct member, which an operator would then replace."""
+    """If that node were compared, an alarm could name a correct member, which an operator would then replace."""
     divergence = LostCommitsScenario(cluster)
     node = cluster.node(divergence.restored)
     cluster.network.block(divergence.restored, divergence.up_to_date)

@@ -90,7 +90,7 @@ def test_simulation_finds_each_mutant(mutant: str) -> None:
 
 
 def test_killed_loop_ends_tasks_in_creation_order() -> None:
-    """Otherwise the same seed would not give the same run."""
+    """With any other order, the same seed would not give the same run."""
     time, begun, ended = VirtualTime(), list[int](), list[int]()
     loop = SimLoop(time)
 

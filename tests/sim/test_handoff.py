@@ -181,7 +181,7 @@ def test_power_loss_during_handoff_neither_loses_nor_repeats_writes(cluster, ope
 
 @pytest.mark.parametrize("starts", [0, 1, 4])
 def test_restored_disk_repeats_nothing_and_applies_new_writes(cluster, starts) -> None:
-    """The copy holds writes that have since been handed off, and start counts that have since been used."""
+    """The restored copy has writes that have since been handed off, and an outdated count of the node's starts."""
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     receipts = [write_one(cluster, away, b"old%d" % number, b"v") for number in range(5)]

@@ -143,7 +143,7 @@ def test_a_new_leader_gives_every_lease_its_whole_time(cluster: SimCluster, how:
 
 
 def test_isolated_leader_does_not_acknowledge_a_keepalive(cluster: SimCluster) -> None:
-    """By then another leader may be timing the lease."""
+    """While the leader is isolated, a new leader may already be counting down the lease."""
     lease = grant(cluster, "n1", b"k")
     old = cluster.leader()
     assert old is not None

@@ -110,7 +110,7 @@ def test_a_node_that_lost_its_disk_acknowledges_nothing() -> None:
 
 
 def test_removed_member_refuses_reads_at_level_one() -> None:
-    """It is not notified, and later writes at ALL do not reach it, so R + W > N would not hold."""
+    """The member does not learn of its removal, and later writes at ALL miss it, so its reads could be stale."""
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     write(cluster, leader, b"k", b"old", ALL)

@@ -126,7 +126,7 @@ def test_one_write_on_sole_survivor_commits_when_others_return(cluster, power_go
 
 
 def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[tuple[bytes | None, bytes]]:
-    """Return the (shown, expected) pairs of ONE reads that missed the preceding write at level ALL.
+    """Return the (shown, expected) pairs of the reads at level ONE that missed the preceding write at level ALL.
 
     Before that write, each follower acknowledges a write at level ONE, stamped by a clock that is ahead.
     """

@@ -1,4 +1,7 @@
-"""Availability trials on simulated clusters: each failure subset matches its prediction, and mutants are refuted."""
+"""Availability trials on simulated clusters.
+
+Each subset of failed nodes gives the predicted result, and faulty stores are detected.
+"""
 
 import json
 from pathlib import Path

@@ -97,7 +97,10 @@ def test_tracing_does_not_change_the_history():
 
 
 def test_lean_step_is_equivalent_to_a_full_step(monkeypatch):
-    """Nodes send the same bytes at the same times, whether some take lean steps or none does."""
+    """A lean step is `RaftNode`'s fast path for client entries and reads.
+
+    Nodes must send the same bytes at the same times with and without it.
+    """
     decide, lean = RaftNode._allows_lean_step, []
 
     def decided(node: RaftNode) -> bool:
@@ -129,7 +132,7 @@ def test_all_checks_pass_under_membership_changes(seeds: range) -> None:
 @pytest.mark.long
 @pytest.mark.both_cores
 def test_all_checks_pass_for_ten_thousand_fresh_seeds(capsys):
-    """A third of them change the membership. `kv chaos simulate --members --seed SEED` replays one."""
+    """A third of the seeds include membership changes. `kv chaos simulate --members --seed SEED` replays one."""
     first = random.SystemRandom().randrange(10**9, 10**12)
     results = []
     with capsys.disabled():

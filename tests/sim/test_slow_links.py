@@ -47,7 +47,10 @@ def slow_down(cluster, names=NODES):
 
 
 def election_counters(cluster):
-    """Changes when any node starts a pre-vote, steps down, or sees another leader."""
+    """Each node's count of role events.
+
+    It rises when the node starts a pre-vote, steps down, or sees another leader.
+    """
     return [running(cluster, name).trace.counts["role"] for name in NODES]
 
 
@@ -129,7 +132,7 @@ def test_member_is_reachable_while_its_response_waits_behind_entries(cluster):
 
 
 def rejoin_lagging_member(cluster):
-    """A follower returns to a store of 600 kB, on a link that takes more than a second for that."""
+    """Let a follower rejoin and catch up on 600 kB of data, over a link that needs more than a second to carry it."""
     leader, member, _ = leader_and_followers(cluster)
     cluster.kill(member)
     for number in range(20):
@@ -141,7 +144,10 @@ def rejoin_lagging_member(cluster):
 
 
 def write_steadily(cluster, leader, seconds):
-    """Overwrites a key at a quarter of the link's speed, which is half of what each of two followers gets."""
+    """Overwrites a key at a quarter of the link's bandwidth.
+
+    That is half of the bandwidth available to each of two followers.
+    """
     for number in range(int(seconds * 10)):
         start_write(cluster, leader, b"hot", incompressible_bytes(number, 10_000), timeout_s=30.0)
         cluster.run_for(0.1)

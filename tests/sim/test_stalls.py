@@ -11,7 +11,10 @@ def role_changes(cluster):
 
 
 def stall(cluster, names, seconds):
-    """One long turn of the event loop. Afterwards its overdue timers run before it reads, as in uvloop."""
+    """Simulate one long iteration of these nodes' event loops.
+
+    Afterwards, overdue timers run before messages are read, as in uvloop.
+    """
     for name in names:
         cluster.pause(name)
     cluster.run_for(seconds)

@@ -1,4 +1,4 @@
-"""Scaling, canaries and blue-green on virtual time, while agents, HAProxy and nodes fail."""
+"""Scaling, and canary and blue-green deployments, on virtual time while agents, HAProxy and nodes fail."""
 
 import pytest
 

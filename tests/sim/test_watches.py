@@ -96,7 +96,7 @@ def test_watch_from_past_revision_has_no_gap(cluster: SimCluster) -> None:
 
 
 def test_watch_starts_with_writes_after_its_creation(cluster: SimCluster) -> None:
-    """This also holds on a lagging node: no earlier change is delivered as new."""
+    """Even on a lagging node, no earlier change is delivered as new."""
     behind = next(name for name in NODES if name != cluster.leader())
     cluster.partition([behind], [name for name in NODES if name != behind])
     before = put(cluster, b"k", b"before")

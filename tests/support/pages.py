@@ -69,7 +69,7 @@ def prose(page: str) -> str:
 def run_commands(
     texts: list[str], directory: Path, patience_s: float = 300.0, *, variables: Mapping[str, str] = MappingProxyType({})
 ) -> list[str]:
-    """Run blocks of commands in one shell in `directory`, where `kv` is this one; return what each printed.
+    """Run blocks of commands in one shell in `directory`, with `kv` from this source tree; return what each printed.
 
     The first command that fails ends it with an error. Ports that the blocks name are replaced by free ones, and
     /etc/kv by a folder in `directory`. Nodes that run in the background are ended with the shell. `variables`: what its

@@ -123,7 +123,7 @@ def python(*, everything: bool = True) -> Table:
 
 
 def _module(name: str) -> ModuleType | None:
-    """None if the module does not exist; its names are then reported as missing one by one."""
+    """Import a module. Returns None if it does not exist; its names are then reported as missing one by one."""
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as missing:
@@ -412,7 +412,7 @@ LEADING_ARGUMENTS = {
 
 
 def redis() -> Table:
-    """Commands, with how many arguments they take, up to six; subcommands and options."""
+    """The Redis commands, with the argument counts that each accepts (up to six), and their subcommands and options."""
     found = {each.name: frozenset(f"takes {n}" for n in range(7) if each.fits(n + 1)) for each in COMMANDS}
     folder = Path(kvstore.redis.__file__).parent
     words = {"ALL", "ONE", "QUORUM", "READ", "WRITE"}

@@ -10,7 +10,10 @@ from kvstore.node.store import NO_ENTRY
 
 @contextmanager
 def memory_grows_by_at_most(size: int):
-    """Measured without the cycle collector, which is triggered by the number of objects and not by their size."""
+    """Assert that the block retains at most `size` bytes.
+
+    The cycle collector is off meanwhile, since it is triggered by the number of objects and not by their size.
+    """
     gc.collect()
     gc.disable()
     tracemalloc.start()

@@ -1,4 +1,6 @@
-"""Real clusters on a busy machine: settings under which a stall deposes no leader, and waits for states."""
+"""Helpers for a busy machine: cluster settings under which a stall causes no election, and functions that wait for a
+condition.
+"""
 
 import asyncio
 import inspect
@@ -41,7 +43,10 @@ async def eventually(condition: Callable[[], object]) -> None:
 
 
 async def put_everywhere(client: AsyncClient, key: bytes, value: bytes) -> None:
-    """Prepare a key on every voter. For clusters with the default timeouts, where a stall fails a write at ALL."""
+    """Put a key at level ALL, retrying on errors.
+
+    With the default timeouts, a stalled node can make such a write fail.
+    """
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:

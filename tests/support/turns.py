@@ -1,4 +1,7 @@
-"""Counts the sliced work in each turn of the event loop, so that tests need no clock to show that turns are short."""
+"""Counts the work that is done in each iteration of the event loop.
+
+Tests can thus show that iterations are short without measuring time.
+"""
 
 from unittest import mock
 
@@ -7,7 +10,10 @@ from kvstore.util.slices import Budget
 
 
 class TurnMeter:
-    """Measures sliced work inside `with`: `total` is all charged items, and `longest` the most in one turn."""
+    """Counts the items of sliced work during a `with` block.
+
+    `total` is the sum, and `longest` is the most in one iteration of the event loop.
+    """
 
     def __init__(self):
         self.longest = 0
@@ -30,5 +36,5 @@ class TurnMeter:
 
     @property
     def within_budget(self):
-        """Whether no turn exceeded its budget by more than its last slice."""
+        """Whether no iteration of the event loop exceeded its budget of work by more than one slice."""
         return self.longest <= limits.TURN_ITEMS_MAX + 2 * limits.SLICE_ITEMS_MAX

@@ -36,7 +36,7 @@ def _classes(module: str) -> dict[str, ast.ClassDef]:
 
 
 def _definition(function: Any) -> Any:
-    """The syntax tree of a function. Its source, unlike its annotations, keeps the names of type aliases."""
+    """The syntax tree of a function. Unlike its evaluated annotations, its source keeps the names of type aliases."""
     return ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
 
 

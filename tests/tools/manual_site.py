@@ -46,7 +46,7 @@ _SETTINGS = {
 
 
 def site_path(file: Path) -> Path:
-    """The path of a file of the repository among the site's sources."""
+    """The path that a repository file has among the site's sources."""
     path = file.relative_to(DOCS) if file.is_relative_to(DOCS) else "repository" / file.relative_to(ROOT)
     return path if path.suffix in _DISPLAYED else path.with_name(f"{path.name}.txt")
 

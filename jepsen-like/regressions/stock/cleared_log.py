@@ -1,4 +1,7 @@
-"""A node acknowledges writes, and is killed after a dump of older writes is renamed but before the log is compacted."""
+"""Scenario: a node is killed between writing a dump and compacting its log.
+
+It has acknowledged writes that are newer than the dump.
+"""
 
 import sys
 from typing import Any

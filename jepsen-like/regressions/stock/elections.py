@@ -23,7 +23,10 @@ def isolated_node_rejoins() -> dict[str, Any]:
 
 
 def leader_isolated_for(seconds: float) -> dict[str, Any]:
-    """The leader a is isolated, and b and c elect b. The engine's only way to read is from a's local state."""
+    """Isolate the leader a while b and c elect b, and then read at a.
+
+    The engine can only read from a node's local state.
+    """
     cluster = SteppedCluster("a", "b", "c")
     old = cluster.elect("a")
     old.write("k", "old")
@@ -36,7 +39,7 @@ def leader_isolated_for(seconds: float) -> dict[str, Any]:
 
 
 def nonmember_votes_twice() -> bool:
-    """a asks four other nodes for their votes; a non-member replies twice."""
+    """Return whether the candidate a, one of five nodes, is elected when a non-member sends it the same vote twice."""
     cluster = SteppedCluster("a", "b", "c", "d", "e")
     cluster.now += ELECTION_S
     cluster.tick("a")

@@ -15,7 +15,10 @@ delete_entries = journal.FileJournal.deleteEntriesTo
 
 
 def run(directory: Path, writes_before_kill: int) -> dict[str, Any]:
-    """Return the acknowledged writes, those present after the restart, and whether the process was killed."""
+    """Run the scenario.
+
+    Return the acknowledged writes, those present after the restart, and whether the kill happened.
+    """
     directory.mkdir()
     left = [writes_before_kill]
 

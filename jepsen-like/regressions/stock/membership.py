@@ -1,4 +1,6 @@
-"""Two changes of membership at once, and a restart after one was appended and before it was applied."""
+"""Two scenarios of membership changes: two changes at once, and a restart after a change was appended but before it was
+applied.
+"""
 
 import sys
 from typing import Any

@@ -1,4 +1,4 @@
-"""An isolated leader in its third leadership counts delayed replies from its first two.
+"""Node a is leader for the third time and is isolated, but counts delayed replies from its two earlier terms.
 
 There are five nodes. The replies of b and c were true when they were sent: each held a long log from a, which later
 leaders overwrote. The links from b, and then from c, to a stall; their messages arrive late, but once and in order.
@@ -20,7 +20,10 @@ def lead_with_one_follower(follower: str, cut: set[str]) -> None:
 
 
 def elect_replacement(leader: str, cut: set[str]) -> None:
-    """The other nodes elect `leader`, whose log then overwrites that of `cut`."""
+    """Isolate the nodes in `cut`, and elect `leader` among the others.
+
+    Its entries then replace those of the old leader.
+    """
     cluster.elect(leader, cut=cut, held=stalled_links)
     cluster.advance(0.5, leader, held=stalled_links)
 

@@ -51,7 +51,10 @@ class Store(SyncObj):
         self.data[key] = value
 
     def write(self, key: str, value: Any = "") -> list[int]:
-        """Propose a put. The returned list receives the engine's fail reason (0 for success) when it completes."""
+        """Propose a put, and return a list.
+
+        When the put completes, the engine's result code (0 for success) is appended to it.
+        """
         results: list[int] = []
         self.put(key, value, callback=lambda _result, reason: results.append(reason))
         return results

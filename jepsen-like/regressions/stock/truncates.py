@@ -11,7 +11,7 @@ INITIAL_ENTRIES = 2  # index of the last entry before the writes: the leader's n
 
 
 def five_writes(cluster: SteppedCluster, cut: set[str]) -> list[list[int]]:
-    """Five writes, a message each, while the acknowledgements of b are in flight."""
+    """Make five writes at node a, each replicated in its own message, while the acknowledgements of b are delayed."""
     results = []
     for number in range(5):
         results.append(cluster.nodes["a"].write(f"k{number}", VALUE))

@@ -62,7 +62,10 @@ class KvCluster:
 
 
 def _commit_suffix() -> str:
-    """The checkout's commit, marked if the store has uncommitted changes. Empty outside a checkout."""
+    """A version suffix with the checkout's commit, marked if the store has uncommitted changes.
+
+    Empty outside a checkout.
+    """
     commit = _git("rev-parse", "--short", "HEAD")
     if commit is None:
         return ""

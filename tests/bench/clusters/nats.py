@@ -18,7 +18,10 @@ BUCKET = "bench"
 
 
 class NatsCluster(Servers):
-    """A `RunningCluster`. Its leader is that of `stream`, or that of the meta group until the stream exists."""
+    """A `RunningCluster` of NATS.
+
+    Its leader is the leader of `stream`, or of JetStream's meta group before the stream exists.
+    """
 
     stream = f"KV_{BUCKET}"
     storage_kind = "key-value bucket"

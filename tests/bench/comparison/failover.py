@@ -95,5 +95,8 @@ def measure_gap(writer_command: list[str], cluster: RunningCluster) -> tuple[flo
 
 
 def _longest_gap(times: Sequence[float], since: float) -> tuple[float, float]:
-    """The length and end of the longest interval between consecutive times that ends after `since`; zeros if none."""
+    """The length and end time of the longest interval between two consecutive times.
+
+    Only intervals that end after `since` count. Returns zeros if there is none.
+    """
     return max(((end - start, end) for start, end in pairwise(times) if end > since), default=(0.0, 0.0))

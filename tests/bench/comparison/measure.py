@@ -1,4 +1,4 @@
-"""Single measurements of a comparison. Each returns a row."""
+"""The individual measurements of a comparison. Each returns its result as a `Row`."""
 
 import time
 from datetime import UTC, datetime
@@ -30,7 +30,10 @@ def run_workload(
 
 
 def _run_load(workload: Workload, driver: Driver, cluster: RunningCluster, seconds: int) -> Row:
-    """CPU time is divided by all operations, including those of the warm-up."""
+    """Runs the workload against the leader, and returns the result.
+
+    The CPU time per operation includes the operations of the warm-up.
+    """
     leader = cluster.leader()
     run = driver.prepare(workload, leader, seconds)
     meter = Meter(cluster.pids)

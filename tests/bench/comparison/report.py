@@ -1,4 +1,4 @@
-"""Turns the rows of a comparison into Markdown."""
+"""Renders the results of a comparison as a Markdown report."""
 
 import statistics
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ _GENERATOR_LIMITED: Final = "\N{DAGGER}"
 
 
 class Metric(NamedTuple):
-    """A line of the table: the value of `field` in the rows of `workload`, times `factor`."""
+    """One line of the report's table. It shows `field` of the results of `workload`, multiplied by `factor`."""
 
     title: str
     workload: str
@@ -62,7 +62,7 @@ RATIO_SYSTEMS: Final = (
 
 
 def progress_line(row: Row) -> str:
-    """A short summary of one row."""
+    """A one-line summary of a measurement, for progress output."""
     if "failed" in row:
         return f"failed: {row['failed']}"
     if "gap_s" in row:

@@ -1,4 +1,7 @@
-"""The output directory of a comparison. Each row is stored as soon as it is measured, so that a run can be resumed."""
+"""The output directory of a comparison.
+
+Each result is stored as soon as it is measured, so that a run can be resumed.
+"""
 
 import json
 from pathlib import Path
@@ -68,7 +71,10 @@ class RowStore:
         )
 
     def start_count(self) -> int:
-        """How often the clusters have been started. Each start adds rows of the idle clusters."""
+        """How often the clusters have been started.
+
+        It is derived from the measurements of idle clusters, which are taken at each start.
+        """
         return max((row["round"] for row in self.rows if row["work"] == IDLE), default=0)
 
     def description(self) -> dict[str, Any] | None:

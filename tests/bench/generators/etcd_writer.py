@@ -1,4 +1,4 @@
-"""The operation `writes` of native.py, for etcd's JSON gateway.
+"""Writes continuously to etcd's JSON gateway, to measure a failover (the operation `writes` of native.py).
 
 An attempt times out after 250 ms. After a failure, the next endpoint is used.
 """

@@ -39,7 +39,10 @@ class _Options:
 
 
 class _FixedValuePlan(Plan):
-    """Writes the same value as the other generators, which share the keys and may check what they read."""
+    """A benchmark plan that always writes one value.
+
+    The other generators write the same value to the same keys, and may check what they read.
+    """
 
     def value(self) -> bytes:
         return VALUE
@@ -113,7 +116,7 @@ async def _write_until_end_of_input(options: _Options) -> None:
 
 
 def main() -> int:
-    """Runs one operation."""
+    """Runs the operation that the command line selects."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--protocol", choices=list(PROTOCOLS), default="batch")
     parser.add_argument("--endpoints", required=True)

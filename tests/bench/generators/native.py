@@ -67,7 +67,7 @@ def _compile(command: Sequence[str], environment: dict[str, str]) -> None:
 def run(
     command: Sequence[str], workload: Workload, endpoints: Sequence[str], seconds: float, keys: int = KEYS
 ) -> Result:
-    """One run, after a short warm-up. Raises NotAvailable if the generator fails."""
+    """Runs the generator once, after a short warm-up. Raises NotAvailable if it fails."""
     arguments = _arguments(workload.operation, endpoints, workload.clients, keys, seconds, _WARMUP_S)
     return _run([*command, *arguments], seconds)
 
@@ -86,7 +86,7 @@ def consume(command: Sequence[str], endpoints: Sequence[str], consumers: int, ev
 
 
 def writer_command(command: Sequence[str], endpoints: Sequence[str]) -> list[str]:
-    """The command line of the operation `writes`."""
+    """The command line that runs a generator as a continuous writer (its operation `writes`)."""
     return [*command, *_arguments("writes", endpoints, 1, KEYS)]
 
 

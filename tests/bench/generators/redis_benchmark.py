@@ -25,7 +25,10 @@ def estimate_operations(workload: Workload, address: str, seconds: float) -> int
 
 
 def run(workload: Workload, address: str, operations: int) -> Result:
-    """One run. Raises NotAvailable if redis-benchmark is missing or fails, and ValueError for unexpected output."""
+    """Runs redis-benchmark once.
+
+    Raises NotAvailable if it is missing or fails, and ValueError for unexpected output.
+    """
     program = find_program(_PROGRAM)
     if program is None:
         raise NotAvailable("redis-benchmark is not installed (Debian: redis-tools)")

@@ -31,7 +31,7 @@ def write_key_requests(directory: Path, method: str) -> Path:
 
 
 def run(workload: Workload, address: str, method: str, requests: Path, seconds: int) -> Result:
-    """One run over plain HTTP. Raises NotAvailable if wrk is missing or fails."""
+    """Runs wrk once, over plain HTTP. Raises NotAvailable if wrk is missing or fails."""
     with _start(workload, f"http://{address}", method, requests, seconds) as process:
         return _result(process, workload)
 
@@ -76,7 +76,8 @@ def _result(process: subprocess.Popen[str], workload: Workload) -> Result:
 
 
 def _parse(output: str, *, reads: bool) -> Result:
-    """Statuses other than 2xx and 3xx count as errors, and so do reads whose responses are shorter than a value.
+    """Parses wrk's output. Statuses other than 2xx and 3xx count as errors, and so do reads whose responses are shorter
+    than a value.
 
     Raises ValueError if `output` is not wrk's.
     """

@@ -58,7 +58,10 @@ class _Stream:
         self._connection.flush_soon()
 
     def answer_by_task(self) -> None:
-        """Resets the stream, so that the load generator reports an error."""
+        """Resets the stream, so that the load generator reports an error.
+
+        This server does not support calls that need a task.
+        """
         self._connection.h2.reset_stream(self._id)
         self._connection.flush_soon()
 
@@ -91,7 +94,10 @@ class Connection(asyncio.Protocol):
         self._lost()
 
     def flush_soon(self) -> None:
-        """All responses of one turn of the event loop share a write, as in kvstore.net.http2."""
+        """Schedules a write to the socket.
+
+        All responses of one event loop iteration share it, as in kvstore.net.http2.
+        """
         if not self._flush_pending:
             self._flush_pending = True
             asyncio.get_running_loop().call_soon(self._flush)

@@ -16,29 +16,35 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]], text_columns: in
 
 
 def median(values: Iterable[float], digits: int = 0) -> str:
-    """For example `1,234`."""
+    """Formats the median of `values`, for example `1,234`."""
     return f"{statistics.median(values):,.{digits}f}"
 
 
 def median_and_range(values: Iterable[float], digits: int = 0) -> str:
-    """For example `1,234 (1,200 to 1,300)`. The range is omitted if both ends look the same."""
+    """Formats the median and range, for example `1,234 (1,200 to 1,300)`.
+
+    The range is omitted if both ends print alike.
+    """
     ordered = sorted(values)
     low, high = f"{ordered[0]:,.{digits}f}", f"{ordered[-1]:,.{digits}f}"
     return low if low == high else f"{median(ordered, digits)} ({low} to {high})"
 
 
 def ratio(numerators: Iterable[float], denominators: Iterable[float]) -> str:
-    """The median and range of the ratios within each round, which cancel changes in the machine's speed."""
+    """Formats the median and range of the per-round ratios.
+
+    Dividing within a round cancels out changes in the machine's speed.
+    """
     return median_and_range((above / below for above, below in zip(numerators, denominators, strict=True)), 2)
 
 
 def caption(rounds: int) -> str:
-    """The sentence that says what a table was measured with."""
+    """The caption of a table, which says how it was measured."""
     return f"kvstore {__version__} on {CORES} cores; medians of {rounds} rounds."
 
 
 def add_page_option(parser: argparse.ArgumentParser) -> None:
-    """Adds `--page`, the second argument of `publish`."""
+    """Adds the option `--page`: the page into which `publish` writes the results."""
     parser.add_argument("--page", type=Path, help="also write the result into this Markdown file")
 
 

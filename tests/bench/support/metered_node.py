@@ -1,8 +1,9 @@
-"""`kv` with a meter for the turns of its event loop, for `tests.bench.stalls`.
+"""A `kv` that measures how long its event loop is blocked, for `tests.bench.stalls`.
 
-A timer fires in every turn, like those of heartbeats and elections. The CPU time of the loop's thread between two
-firings is a turn. A silence ends with a firing too, or with the keepalives that a long turn sends. At SIGUSR1 the
-longest of each since the last signal are written to a file in the directory named by REPORT_VARIABLE.
+A timer fires in every iteration ("turn") of the loop, like those of heartbeats and elections. The length of a turn is
+the CPU time of the loop's thread between two firings. A "silence" is a time without a chance to send a heartbeat. It
+ends when the timer fires, or when a long turn sends keepalives. At SIGUSR1, the longest turn and silence since the last
+signal are written to a file in the directory named by REPORT_VARIABLE.
 """
 
 import asyncio
@@ -33,9 +34,11 @@ _PRODUCT = str(Path(kvstore.__file__).parent) + os.sep
 
 
 class Longest(NamedTuple):
-    """`turn_ms` is without the longest log entry that the turn applied; `entry_ms` is the longest entry of any turn.
-    `silence_ms` is the longest time without a chance to send a heartbeat or a keepalive. `where`: the functions that
-    the longest turn spent most time in.
+    """The longest durations that a node has measured.
+
+    `turn_ms` is an event loop iteration, not counting the slowest log entry that it applied; `entry_ms` is the
+    application of one log entry; `silence_ms` is a time without a chance to send a heartbeat or keepalive. `where`
+    names the functions in which the longest iteration spent most time.
     """
 
     turn_ms: float = 0.0
@@ -45,7 +48,7 @@ class Longest(NamedTuple):
 
 
 def longest(pid: int, directory: Path) -> Longest:
-    """Of the node with this pid, since the last call."""
+    """Returns the longest durations that the node with this pid has measured since the previous call."""
     report = directory / f"{pid}.json"
     report.unlink(missing_ok=True)
     os.kill(pid, signal.SIGUSR1)
@@ -95,7 +98,7 @@ class Meter:
         return timed_apply
 
     def sample(self, _signal, frame):
-        """Attributes the time since the last sample to the innermost function of the product."""
+        """Attributes the CPU time since the last sample to the innermost kvstore function on the stack."""
         while frame is not None and not frame.f_code.co_filename.startswith(_PRODUCT):
             frame = frame.f_back
         now_s = time.thread_time()

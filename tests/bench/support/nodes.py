@@ -1,4 +1,4 @@
-"""Starts kvstore clusters for benchmarks, and looks at their nodes."""
+"""Starts kvstore clusters for benchmarks, and reads their nodes' addresses and resource usage."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -31,8 +31,10 @@ class MachineCpu(NamedTuple):
 
 
 class Usage(NamedTuple):
-    """The CPU time used during `seconds`. `others_share` (unrelated processes) and `stolen_share` are fractions of one
-    core, `busy_share` is a fraction of all cores.
+    """The CPU time used during `seconds`.
+
+    `others_share` (unrelated processes) and `stolen_share` are fractions of one core. `busy_share` is a fraction of all
+    cores.
     """
 
     seconds: float

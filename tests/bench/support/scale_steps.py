@@ -1,4 +1,4 @@
-"""The steps of `tests.bench.scale`. Each measures a running cluster of three nodes, and returns fields of a row."""
+"""The steps of `tests.bench.scale`. Each measures a running three-node cluster, and returns part of the results."""
 
 import asyncio
 import statistics
@@ -118,7 +118,7 @@ async def _request_snapshot(leader: NodeSpec) -> None:
 
 
 async def _probe(connection: Connection, ended: asyncio.Event) -> list[float]:
-    """Reads a key on a schedule until `ended`, at least once. Returns the latencies in milliseconds."""
+    """Reads a key at regular intervals until `ended`, and at least once. Returns the latencies in milliseconds."""
     latencies_ms: list[float] = []
     due = time.monotonic()
     while not latencies_ms or not ended.is_set():

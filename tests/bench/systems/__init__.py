@@ -18,7 +18,11 @@ from tests.bench.systems.driver import Driver
 
 
 class System(NamedTuple):
-    """`cluster` is a key of CLUSTERS. `caveat` is printed with the results. `events`: it stores events, not keys."""
+    """A system to compare.
+
+    `cluster` is a key of CLUSTERS. `caveat` is printed with the results. `events` is true if the system stores events
+    instead of keys.
+    """
 
     title: str
     cluster: str

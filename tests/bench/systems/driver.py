@@ -37,5 +37,8 @@ class Driver(ABC):
         """Prepares one run against the leader. Only the call of the returned function is measured."""
 
     def writer_command(self) -> list[str]:
-        """For FAILOVER: a command that behaves like the operation `writes` of `tests.bench.generators.native`."""
+        """The command line of a continuous writer, which is used to measure a failover.
+
+        It behaves like the operation `writes` of `tests.bench.generators.native`.
+        """
         raise NotAvailable("this driver does not measure failover")

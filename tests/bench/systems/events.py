@@ -25,7 +25,7 @@ class _StreamDriver(NativeDriver):
 
 
 class JetStream(_StreamDriver):
-    """A stream of NATS JetStream."""
+    """The driver for a stream of NATS JetStream."""
 
     generator = "nats.go"
 
@@ -35,7 +35,7 @@ class JetStream(_StreamDriver):
 
 
 class KvstoreStream(_StreamDriver):
-    """A stream of kvstore, over the Redis protocol."""
+    """The driver for a stream of kvstore, over the Redis protocol."""
 
     generator = "redigo"
 

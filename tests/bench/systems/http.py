@@ -23,7 +23,7 @@ class _WrkDriver(Driver):
 
 
 class KvstoreHttp(_WrkDriver):
-    """kvstore's HTTP API. The failover is measured with the Python client."""
+    """The driver for kvstore's HTTP API. The failover is measured with the Python client."""
 
     def preload(self) -> None:
         native.preload(native.KV_CLIENT, self.cluster.addresses)
@@ -40,7 +40,7 @@ class KvstoreHttp(_WrkDriver):
 
 
 class EtcdGateway(_WrkDriver):
-    """etcd's JSON gateway."""
+    """The driver for etcd's JSON gateway."""
 
     def preload(self) -> None:
         for first in range(0, KEYS, _ETCD_TXN_OPERATIONS_MAX):

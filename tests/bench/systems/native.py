@@ -34,7 +34,7 @@ class NativeDriver(Driver):
 
 
 class KvstoreBatches(NativeDriver):
-    """kvstore's Python client, which batches concurrent calls."""
+    """The driver for kvstore's Python client, which batches concurrent calls."""
 
     generator = "the Python client"
 
@@ -43,7 +43,7 @@ class KvstoreBatches(NativeDriver):
 
 
 class EtcdGrpc(NativeDriver):
-    """etcd's gRPC API."""
+    """The driver for etcd's gRPC API."""
 
     generator = "grpc-go"
 
@@ -52,14 +52,14 @@ class EtcdGrpc(NativeDriver):
 
 
 class KvstoreGrpc(EtcdGrpc):
-    """kvstore's implementation of etcd's gRPC API."""
+    """The driver for kvstore's implementation of etcd's gRPC API."""
 
     def address(self, node: Node) -> str:
         return self.cluster.etcd_address(node)
 
 
 class NatsKv(NativeDriver):
-    """A key-value bucket of NATS JetStream."""
+    """The driver for a key-value bucket of NATS JetStream."""
 
     generator = "nats.go"
     workloads = UNPIPELINED_WORKLOADS | {FAILOVER}
@@ -71,7 +71,7 @@ class NatsKv(NativeDriver):
 
 
 class ZooKeeper(NativeDriver):
-    """ZooKeeper's asynchronous C library."""
+    """The driver for ZooKeeper, through its asynchronous C library."""
 
     generator = "ZooKeeper's C library"
     workloads = UNPIPELINED_WORKLOADS | {FAILOVER}

@@ -14,7 +14,7 @@ _KEYS_PER_PIPELINE = 500
 
 
 class Redis(Driver):
-    """One Redis server. redis-benchmark cannot select a read level, so there are no stale reads."""
+    """The driver for one Redis server. There are no stale reads, since redis-benchmark cannot select a read level."""
 
     workloads = frozenset(name for name in KEY_WORKLOADS if WORKLOADS[name].operation != "stale")
 
@@ -36,7 +36,7 @@ class Redis(Driver):
 
 
 class KvstoreRedis(Redis):
-    """kvstore's implementation of the Redis protocol."""
+    """The driver for kvstore's implementation of the Redis protocol."""
 
     def address(self, node: Node) -> str:
         return self.cluster.redis_address(node)

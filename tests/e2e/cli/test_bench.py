@@ -1,4 +1,4 @@
-"""`kv bench` on a real cluster of three: every workload by every protocol, briefly; its keys are gone afterwards."""
+"""`kv bench` runs every workload over every protocol on a three-node cluster, and deletes its keys afterwards."""
 
 import json
 import time

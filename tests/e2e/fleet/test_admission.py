@@ -57,7 +57,7 @@ async def test_memory_does_not_grow_with_the_duration_of_an_overload(
 async def overload(cluster: Cluster, connections: int, value_bytes: int, seconds: int) -> int:
     """Overload `cluster` for at least `seconds`, and check every response. Returns the peak memory of any node.
 
-    Each phase lasts until its event has occurred, however slow the machine is.
+    Each phase lasts until its expected result has been observed, however slow the machine is.
     """
     ledger, responses, nodes = Ledger(), Counter[str](), cluster.topology.nodes
     leader = cluster.leader()
@@ -112,7 +112,7 @@ class Writer:
         self._connection: Connection | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Finishes the write in flight before it stops."""
+        """Writes until it is stopped. The write in flight is completed first."""
         written = 0
         while not stop.is_set():
             written += 1

@@ -1,4 +1,4 @@
-"""Schedules on hosts that have only the permissions of `kv agent admit`."""
+"""Scheduled commands on hosts that have only the permissions that `kv agent admit` grants."""
 
 import pytest
 

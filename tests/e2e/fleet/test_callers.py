@@ -46,8 +46,10 @@ print(time.monotonic() - began)
 
 @contextmanager
 def haproxy_with_callers(directory: Path, pki: Pki, without: str) -> Iterator[ProxiedHost]:
-    """Run a HAProxy on which users.example allows only billing, dry.example only counts other callers, and open.example
-    allows all. Configuration lines that contain `without` are left out.
+    """Run HAProxy with three routes. users.example allows only the caller billing, dry.example counts disallowed
+    callers without refusing them, and open.example allows all.
+
+    Configuration lines that contain `without` are left out.
     """
     host, (port,) = ProxiedHost(directory, "", ""), free_ports(1)
     tls = Certificates(directory, str(pki.node("users.example")[0]), str(pki.ca)).refresh()

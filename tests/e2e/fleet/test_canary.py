@@ -1,4 +1,4 @@
-"""Canary and blue-green through a real HAProxy, under load."""
+"""Canary and blue-green deployments through a real HAProxy, under load."""
 
 import json
 import time
@@ -16,7 +16,7 @@ CANARY, BLUE_GREEN = (f'strategy_type = "{each}", watch_s = 600' for each in ("c
 
 
 def request_shares(host: ProxiedHost, results: list[tuple[float, int, str]]) -> dict[str, float]:
-    """The share of each release in 1,000 requests during the watch period."""
+    """The fraction of 1,000 requests that each release serves while the new release is under observation."""
     wait_for(lambda: json.loads(host.kv("deploy", "status", "-o", "json"))["shop"]["watch"], within_s=120)
     first = len(results) + 200
     wait_for(lambda: len(results) >= first + 1_000, within_s=120)

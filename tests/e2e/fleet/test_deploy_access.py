@@ -163,7 +163,7 @@ async def test_a_deployer_follows_the_events_of_deployments_and_cannot_forge_the
 
 
 async def _assert_all_forbidden(client: AsyncClient, token: str, agent: str, command: str) -> None:
-    """Assert that a user without the role is refused on every path to running a command."""
+    """Assert that every interface that could make a host run a command refuses a user without the role."""
     deployments, spec = Deployments(client), ServiceSpec(command=command)
     for attempt in (
         deployments.deploy("shop", spec),

@@ -1,4 +1,7 @@
-"""Real processes under real load: the number of instances follows it, and no request fails. It prints its times."""
+"""Autoscaling with real processes: the number of instances follows the load, and no request fails.
+
+The test prints how long each step took.
+"""
 
 import json
 import time

@@ -190,7 +190,7 @@ backend shop
 def test_nginx_follows_a_service_that_keeps_its_port(
     extras: Path, agent: AgentProcess, shop: MovingService, tmp_path: Path
 ) -> None:
-    """nginx asks only for addresses, and keeps resolving names that it holds in a variable."""
+    """nginx resolves only addresses, not ports. It resolves a name again only if the name is in a variable."""
     port, fixed = free_ports(2)
     (tmp_path / "nginx.conf").write_text(f"""
 daemon off;

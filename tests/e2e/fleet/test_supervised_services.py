@@ -64,8 +64,9 @@ def host(tmp_path: Path) -> Iterator[AgentHost]:
 
 @pytest.mark.long
 def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost) -> None:
-    """Each new agent has one more instance to start, and is killed at about that moment: before, during or after the
-    fork.
+    """Each new agent has one more instance to start.
+
+    It is killed at about that moment: before, during or after the fork.
     """
     rng, rounds = random.Random(7), 20
     for number in range(1, rounds + 1):
@@ -96,7 +97,7 @@ def test_killed_agent_loses_no_log_line_and_starts_nothing_twice(host: AgentHost
 
 @pytest.mark.long
 def test_documented_commands_work(host: AgentHost) -> None:
-    """The test waits between commands only for what the next one needs."""
+    """Between two commands, the test waits only for the state that the next command needs."""
     pages = (*blocks("docs/services/processes.md"), *blocks("docs/services/deploy.md"))
     table, commands, agent = (block.text for block in pages if block.reason is None)
     (host.directory / "shown.toml").write_text(agent)

@@ -1,4 +1,6 @@
-"""docs/examples/user_service: one call registers, deploys, routes, scales, measures and publishes the event."""
+"""The example in docs/examples/user_service works: one call registers, deploys, routes, scales and measures a service,
+and publishes an event.
+"""
 
 import json
 import subprocess

@@ -17,9 +17,9 @@ from kvjepsen.workloads import WORKLOADS
 
 
 def test_run_with_every_workload_passes_with_a_complete_report(tmp_path: Path) -> None:
-    """A short sample: a power loss, cut client connections, a pair of faults and a partition.
+    """A short run with a power loss, cut client connections, two simultaneous faults and a partition.
 
-    Every second register and counter client uses Redis. The scenarios test each workload under more faults.
+    Half of the register and counter clients use Redis. The scenarios test each workload under more faults.
     """
     faults = ("power", "cut-clients", "kill-leader+delay", "isolate-leader")
     plan = Plan(nodes=3, faults=faults, seconds=12, seed=5, held_disks=True, protocols=("http", "redis"))

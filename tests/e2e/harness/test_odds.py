@@ -1,4 +1,6 @@
-"""`kv chaos odds` on real clusters: node subsets, node lifetimes, and faulty stores that it must detect."""
+"""`kv chaos odds` on real clusters: failing subsets of nodes, random failures over time, and faulty stores that it must
+detect.
+"""
 
 import json
 import os
@@ -49,7 +51,10 @@ def run_odds(*arguments: str) -> Result:
 def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Remaining subsets are listed, no process is left, and the next run completes them without repeating any."""
+    """A run that exhausts its time budget lists the untested subsets of nodes, and leaves no process behind.
+
+    The next run tests the remaining subsets without repeating any.
+    """
     monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
     arguments = ["--nodes", "2", "--fault", "isolate", "--out", str(tmp_path)]
     first = run_odds(*arguments, "--budget", "4", "--jobs", "1")
@@ -69,7 +74,7 @@ def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
     [("1,2", "kill"), *((nodes, fault) for fault in ("kill", "pause", "isolate") for nodes in "34"), ("5", "kill")],
 )
 def test_every_subset_matches_the_prediction_for_its_node_count(nodes: str, fault: str, tmp_path: Path) -> None:
-    """A second run finds nothing left to do."""
+    """A second run finds that every subset of nodes has already been tested."""
     arguments = ["--nodes", nodes, "--fault", fault, "--out", str(tmp_path)]
     assert_confirmed(run_odds(*arguments, "--budget", "600", "-o", "json"), tmp_path, nodes)
     again = run_odds(*arguments, "--budget", "1")
@@ -92,7 +97,7 @@ def assert_confirmed(done: Result, folder: Path, nodes: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("budget_s", [4, 7, 9])
 def test_interrupted_run_leaves_no_process(budget_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The budget may end during a trial, or while nodes restart."""
+    """The time budget may run out during a trial, or while nodes restart."""
     monkeypatch.setenv(MARKER_VARIABLE, str(os.getpid()))
     done = run_odds("--nodes", "3", "--exhaustive", "--budget", str(budget_s), "-o", "json")
     assert (done.exception, done.return_value) == (None, 5)

@@ -1,4 +1,4 @@
-"""The named blocks of the guides for testing, Django and FastAPI are projects whose tests pass."""
+"""The code blocks with file names in the testing, Django and FastAPI guides form projects whose tests pass."""
 
 import subprocess
 import sys

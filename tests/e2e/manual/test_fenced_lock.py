@@ -50,7 +50,10 @@ with Client(endpoints, timeout_s=30) as client:
 
 
 def contend(endpoints: list[str], goal: int, every: int, faults: int, timeout_s: float) -> dict[str, int]:
-    """Let processes count to `goal` under `faults` kills and pauses. Returns the number of each."""
+    """Let competing processes count to `goal`, while they are killed or paused `faults` times.
+
+    Returns the numbers of kills and of pauses.
+    """
     program = [sys.executable, "-c", CONTENDER_PROGRAM, ",".join(endpoints), str(goal), str(every)]
     counts = {"killed": 0, "paused": 0}
     rng = random.Random(11)

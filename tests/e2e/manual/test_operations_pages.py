@@ -1,4 +1,6 @@
-"""The commands for nodes without bundles run on real nodes: start, repairs, and encryption."""
+"""The manual's commands for nodes that are not installed from bundles work on real nodes: start, repairs and
+encryption.
+"""
 
 import re
 from pathlib import Path
@@ -88,7 +90,7 @@ kv() {
 @pytest.mark.long
 @pytest.mark.parametrize("encryption", [False, True])
 def test_each_command_survives_a_kill_a_retry_and_a_repeat(encryption: bool, tmp_path: Path) -> None:
-    """Wherever a command is killed, the final state that the page promises is reached."""
+    """No matter when a command is killed, the cluster reaches the final state that the page promises."""
     (tmp_path / "unlucky.sh").write_text(FAULT_INJECTING_KV_SCRIPT)
     parts = run_commands(
         commands("operations/encryption") if encryption else repair_commands(),

@@ -71,7 +71,7 @@ def wait_until_healthy(hosts: Site) -> None:
 
 
 def run_and_wait_until_healthy(hosts: Site, block: str) -> list[str]:
-    """Run a block that ends with the doctor, which is repeated until the cluster is healthy."""
+    """Run a code block that ends with `kv doctor`, and repeat that command until the cluster is healthy."""
     assert block.endswith(f"{DOCTOR_COMMAND}\n")
     printed = hosts.type(block.removesuffix(f"{DOCTOR_COMMAND}\n"))
     wait_until_healthy(hosts)

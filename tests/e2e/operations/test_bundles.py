@@ -1,4 +1,5 @@
-"""Nodes from bundles, installed below root prefixes and started on loopback addresses: members, applications, restores.
+"""Nodes installed from bundles into temporary root directories, and started on loopback addresses. The tests cover
+membership, access for applications, and restores.
 
 tests/e2e/manual/test_production_pages.py has the same with systemd, on separate hosts.
 """

@@ -1,5 +1,7 @@
-"""Disks of a live cluster that fill up: 507 once a majority has no room, reads and deletes continue, no restart
-needed."""
+"""When the disks of a majority are full, writes get status 507, while reads and deletes continue.
+
+Recovery needs no restart.
+"""
 
 import asyncio
 import resource

@@ -1,5 +1,6 @@
-"""Kubernetes' control plane, unchanged, on a cluster of three with TLS and users: as
-docs/operations/kubernetes.md sets it up.
+"""An unmodified Kubernetes control plane runs on a three-node cluster with TLS and users.
+
+The setup is that of docs/operations/kubernetes.md.
 """
 
 import itertools
@@ -48,7 +49,7 @@ def written_values(objects: list[dict[str, Any]]) -> dict[str, str]:
 
 
 class Workload:
-    """Creates, changes, reads and deletes objects at `path` and watches them, for the time of a `with` block."""
+    """While its `with` block runs, creates, changes, reads, deletes and watches Kubernetes objects at `path`."""
 
     def __init__(self, plane: ControlPlane, path: str) -> None:
         self._plane, self._path = plane, path
@@ -138,7 +139,9 @@ class Workload:
             self._version, self.watched = resource_version(listed), written_values(listed["items"])
 
     def check(self, api: Api) -> None:
-        """Stops writing. No acknowledged write is lost, no read was stale, and the watch has seen each write once."""
+        """Stops writing, and asserts that no acknowledged write was lost, no read was stale, and the watch saw each
+        write once.
+        """
         self._writing = False
         self._writer.join(WAIT_S)
         api.request_ok("POST", self._path, {"metadata": {"name": "last", "annotations": {"value": "last"}}})

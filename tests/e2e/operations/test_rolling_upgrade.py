@@ -1,4 +1,4 @@
-"""A cluster of an older version is upgraded node by node, each version from a wheel of its own, under load."""
+"""A cluster of an older version is upgraded node by node under load. Each version is installed from its own wheel."""
 
 import asyncio
 import contextlib
@@ -42,7 +42,7 @@ BUILD_WHEEL_SCRIPT = "import sys; from hatchling.build import build_wheel; build
 
 
 def build_and_unpack_wheel(tree: Path, target: Path) -> str:
-    """The wheel of the source in `tree`, ready to be imported from the path returned."""
+    """Build a wheel from the source in `tree` and unpack it. Returns the path from which it can be imported."""
     target.mkdir()
     subprocess.run([sys.executable, "-c", BUILD_WHEEL_SCRIPT, str(target)], cwd=tree, check=True, capture_output=True)
     (wheel,) = target.glob("*.whl")
@@ -298,7 +298,9 @@ def test_collections_are_refused_until_every_node_knows_them(tmp_path: Path, whe
 def test_large_writes_snapshots_and_removals_work_between_versions(
     tmp_path: Path, wheels: tuple[str, str], leader: str
 ) -> None:
-    """Keepalives, priorities in the handshake and the longer status call must not disturb a member of 0.10.0."""
+    """A member of version 0.10.0 must tolerate what is new: keepalives, priorities in the handshake, and added status
+    fields.
+    """
     topology = Topology.create(tmp_path / "cluster", 3)
     topology.directory.mkdir()
     topology.save()
@@ -342,7 +344,9 @@ def test_large_writes_snapshots_and_removals_work_between_versions(
 @pytest.mark.parametrize("wheels", [RELEASE_0_10], indirect=True)
 @pytest.mark.parametrize("has_collections", [False, True])
 def test_times_to_live_become_deadlines_in_an_upgrade_under_load(tmp_path, wheels, has_collections):
-    """Without collections, 0.10.0 stays below level 7 and grants each lease before its put."""
+    """A 0.10.0 cluster without collections stays below feature level 7, where a time to live is a lease granted before
+    the put.
+    """
     topology = Topology.create(tmp_path / "cluster", 3, redis=True)
     topology.directory.mkdir()
     topology.save()

@@ -1,4 +1,4 @@
-"""The units that are shipped, run by systemd itself."""
+"""The shipped systemd units work under a real systemd."""
 
 import sys
 from collections.abc import Iterator

@@ -58,7 +58,7 @@ def cluster(tmp_path):
 
 @pytest.fixture
 def apps(libraries_bin, cluster, tmp_path):
-    """Each library has a database of its own, and each node serves two libraries."""
+    """An application for each job library. Each has its own database, and each node serves two of them."""
     addresses = [node.redis for node in cluster.topology.nodes]
     apps = {
         library: Application(library, libraries_bin, f"redis://{addresses[number % 3]}/{number}", tmp_path / library)
@@ -99,7 +99,10 @@ class Nemesis:
         poll_until(lambda: time.monotonic() >= end, self.supervise)
 
     def run(self, seconds):
-        """In each round one node fails, every other time the leader, and two workers are killed in a job."""
+        """Inject faults in rounds.
+
+        In each, one node fails (the leader in every second round), and two workers are killed during a job.
+        """
         end, apps = time.monotonic() + seconds, list(self.apps.values())
         for number in count():
             if number >= len(NODE_FAULTS) and time.monotonic() >= end:
@@ -126,8 +129,9 @@ class Nemesis:
         self.node_faults.append(Fault(kind, started_at, time.monotonic()))
 
     def finish(self):
-        """Kill dramatiq's worker once more, since a job whose fetch got no reply is requeued only when its worker dies.
-        Then wait for all kills.
+        """Kill dramatiq's worker once more, and wait until all requested kills have happened.
+
+        If dramatiq gets no reply when it fetches a job, it requeues that job only when the worker dies.
         """
         self.apps["dramatiq"].hang("in-job")
         poll_until(lambda: not any((app.folder / "in-job").exists() for app in self.apps.values()), self.supervise)
@@ -174,7 +178,7 @@ def test_acknowledged_jobs_run_and_repeat_only_after_faults(cluster, apps, tmp_p
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 @pytest.mark.parametrize(("library", "place"), [("huey", "in-job"), ("celery", "on-receipt")])
 def test_jobs_that_a_library_loses_are_lost_with_redis_too(library, place, libraries_bin, tmp_path):
-    """When the worker stops there, Redis has no copy of its job."""
+    """When the worker is stopped at `place`, a real Redis server has no copy of its job either."""
     socket = tmp_path / "socket"
     command = ["redis-server", "--port", "0", "--unixsocket", socket, "--save", ""]
     scheme = "redis+socket" if library == "celery" else "unix"

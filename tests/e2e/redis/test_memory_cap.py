@@ -1,4 +1,4 @@
-"""A node whose memory is capped by the kernel survives clients that hold far more than the cap in buffers."""
+"""A node with a kernel memory limit survives clients that try to make it buffer far more than that limit."""
 
 import resource
 import socket

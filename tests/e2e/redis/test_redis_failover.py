@@ -67,7 +67,10 @@ class WorkerFleet:
         self.apps = apps
 
     def wait_until_none(self, pending):
-        """Wait until `pending(app)` is false for all, and restart workers that exit, as a supervisor would."""
+        """Wait until `pending(app)` is false for every application.
+
+        Meanwhile restart workers that exit, as a supervisor would.
+        """
         deadline = time.monotonic() + PATIENCE_S
         while left := {library: state for library, app in self.apps.items() if (state := pending(app))}:
             assert time.monotonic() < deadline, left

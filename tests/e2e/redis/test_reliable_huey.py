@@ -1,4 +1,4 @@
-"""`ReliableHuey` on a real node. The tests take the steps of huey's worker and scheduler, and set the clock."""
+"""`ReliableHuey` on a real node. The tests run huey's worker and scheduler step by step, and control the clock."""
 
 import threading
 from datetime import datetime
@@ -38,7 +38,7 @@ class App:
         Worker(self.huey, threading.Event(), 0, 0, 1).loop(timestamp)
 
     def run_scheduler(self, after_s=0):
-        """Run the scheduler once `after_s` have passed, and return the number of waiting jobs."""
+        """Advance the clock by `after_s`, run the scheduler once, and return the number of waiting jobs."""
         self.now += after_s
         self.storage.conn.delete(self.storage.checked_key)
         assert self.huey.read_schedule() == []

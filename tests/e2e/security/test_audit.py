@@ -39,7 +39,7 @@ async def run_both_audits(cluster: Cluster, ledger: Ledger) -> list[Audit]:
 
 
 def finding_kinds(audit: Audit) -> dict[bytes, str]:
-    """The kind of finding for each key. Both read levels must have found it."""
+    """The kind of the audit's finding for each key. The audits at both read levels must agree."""
     assert len(audit.findings) == 2 * len({finding.key for finding in audit.findings})
     return {finding.key: finding.kind for finding in audit.findings}
 

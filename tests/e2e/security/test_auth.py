@@ -130,8 +130,9 @@ def member_digests(client: Client) -> set[str]:
 
 
 def all_get_responses(cluster: Cluster, token: str) -> list[bytes]:
-    """Every node's responses to root: on all GET routes without path parameters except snapshot and watch, and on
-    common debug paths.
+    """The responses that root gets from every node, on common debug paths and on the GET routes.
+
+    Routes with path parameters, snapshot and watch are left out.
     """
     paths = [route.path for route in ROUTES if route.method == "GET" and "{" not in route.path]
     paths = [path for path in paths if path not in ("/v1/snapshot", "/v1/watch")]
@@ -149,8 +150,10 @@ def all_get_responses(cluster: Cluster, token: str) -> list[bytes]:
 
 
 async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: ClusterFactory) -> None:
-    """Writers on every node write at full speed. Once the revocation is acknowledged, none of their writes is applied
-    above the store's revision at that moment."""
+    """Writers on every node write at full speed.
+
+    Once the revocation is acknowledged, none of their writes may be applied at a later revision.
+    """
     cluster = steady_cluster(3)
     async with AsyncClient(cluster.endpoints) as client:
         await client.enable_auth(ROOT_PASSWORD)

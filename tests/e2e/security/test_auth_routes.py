@@ -1,5 +1,6 @@
-"""Every route with every role, at the leader and the followers of a real cluster; and when a revocation takes
-effect.
+"""Every route is tried with every role, at the leader and the followers of a real cluster.
+
+The tests also check when a revocation takes effect.
 """
 
 import asyncio
@@ -40,7 +41,10 @@ class NodeConnection:
 
 
 def create_users(cluster: Cluster) -> dict[str, str]:
-    """Create a user for each verb, granted on the prefix a/, and one without a role. Returns their tokens by name."""
+    """Create one user for each permission (read, write, ...) on the prefix a/, and one user without a role.
+
+    Returns their tokens by name.
+    """
     with Client(cluster.endpoints) as client:
         client.put(b"a/1", b"mine")
         client.enable_auth(PASSWORD)

@@ -53,7 +53,10 @@ open(os.path.join(HERE, f"set-{os.getpid()}"), "w").close()
 
 
 def set_trap(directory: Path) -> dict[str, str]:
-    """Write the trap to `directory`. Returns node settings that load it, and that compact the log early."""
+    """Write the module that makes unpickling fail to `directory`.
+
+    Returns node settings that load this module, and that compact the log early.
+    """
     directory.mkdir()
     (directory / "sitecustomize.py").write_text(PICKLE_TRAP)
     roots = [directory, *(ROOT / folder for folder in (".", "cli", "cluster", "jepsen-like"))]

@@ -1,4 +1,4 @@
-"""Batches against real nodes that are killed: each increment counts once, in every kind of batch, from both clients."""
+"""While real nodes are killed, each increment is applied once, in every kind of batch and with both clients."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""Transactions, history, leases, watches, locks and elections through both clients, with leaders killed under them."""
+"""Transactions, history, leases, watches, locks and elections through both clients, while leaders are killed."""
 
 import asyncio
 import json

@@ -23,7 +23,9 @@ PATIENCE_S = 30.0
 
 
 class LostBatchScenario:
-    """Writers at one follower whose batches to the leader, or the replies to them, are stalled and then dropped."""
+    """Clients write at one follower, while its batches to the leader, or the leader's replies, are delayed and then
+    dropped.
+    """
 
     WRITERS = 6
     KEYS_PER_WRITER = 5
@@ -56,7 +58,10 @@ class LostBatchScenario:
                 )
 
     async def _leader(self, client: AsyncClient, *, another: bool) -> str:
-        """The leader, never the follower. With `another`, a different one than before, if it is elected in time."""
+        """Return the leader, after moving leadership away from the follower under test if necessary.
+
+        With `another`, first try to transfer leadership to a different node.
+        """
         names = [name for name in self._cluster.topology.names if name != self._follower.name]
         leader = await wait_for_leader(client, self._cluster.topology.names)
         async with asyncio.timeout(PATIENCE_S):
@@ -121,7 +126,9 @@ async def wait_for_handoff(cluster: Cluster, key: bytes) -> None:
 async def test_restored_data_directory_duplicates_nothing_and_accepts_new_writes(
     steady_cluster: ClusterFactory, times: int
 ) -> None:
-    """The restored node picks an epoch that is randomly above or below the one it has forgotten."""
+    """The restored node starts a new epoch of hints, whose random number may be above or below that of the epoch it has
+    forgotten.
+    """
     cluster, ledger = steady_cluster(3), HintLedger()
     name = next(each for each in cluster.topology.names if each != cluster.leader())
     directory = cluster.topology.data_dir(name)

@@ -77,8 +77,9 @@ class LastNodeScenario:
             await self._acknowledged.wait()
 
     async def _kill_while_the_others_come_back(self) -> None:
-        """The node is down with pending writes. The others accept newer writes; then it is killed during its
-        handoff."""
+        """Write newer values through the other nodes while this one is down with pending hints; then kill it during its
+        handoff.
+        """
         for name in self._others:
             await asyncio.to_thread(self._cluster.start, name)
         await asyncio.to_thread(self._cluster.wait_ready, self._others, PATIENCE_S)

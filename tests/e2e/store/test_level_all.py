@@ -3,8 +3,8 @@
 While a voter is paused, a write is refused or reported as committed without that voter; it is never acknowledged. In
 half of the rounds the voter, leader or not, is paused before the write is sent: the status must not be 200. In the
 others it is paused at a random moment while the write is in flight over slow links, so the pause falls anywhere between
-the drain and the last confirmation. Then 200 is correct if and only if the voter has the write: it must return it at
-level ONE as soon as it resumes.
+the handoff of pending hints and the last confirmation. Then 200 is correct if and only if the voter has the write: it
+must return it at level ONE as soon as it resumes.
 """
 
 import asyncio

@@ -39,7 +39,7 @@ async def next_leader(others: list[str], former: str) -> tuple[str, float]:
 
 
 async def put_once(endpoint: str, timeout_ms: int) -> tuple[int, str, float]:
-    """Status, code or outcome, and seconds of one PUT through one node."""
+    """Send one PUT through one node. Returns the status, the error code or outcome, and the duration in seconds."""
     started = time.monotonic()
     async with (
         aiohttp.ClientSession() as session,
@@ -133,7 +133,7 @@ async def test_one_way_partitions_converge_on_one_leader(steady_cluster: Cluster
 
 
 def ignored_vote_requests(cluster: Cluster, name: str, candidate: str) -> int:
-    """How many requests of `candidate` for a vote or a pre-vote the node `name` has received and ignored."""
+    """How many vote or pre-vote requests from `candidate` the node `name` has received and ignored."""
     with urlopen(f"{cluster.topology.node(name).http}/debug/trace", timeout=PATIENCE_S) as response:
         events = [json.loads(line) for line in response]
     return sum(event["event"] == "vote_ignored" and event["of"] == candidate for event in events)

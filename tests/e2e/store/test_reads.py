@@ -1,4 +1,4 @@
-"""Linearizable reads of a live cluster: nothing is written to the log for them, and they share rounds."""
+"""Linearizable reads on a live cluster write nothing to the log, and concurrent reads share ReadIndex rounds."""
 
 import asyncio
 
@@ -16,7 +16,7 @@ def metric(cluster: Cluster, node: str, name: str) -> float:
 
 
 async def read_concurrently(cluster: Cluster, name: str, count: int) -> None:
-    """`count` reads over connections of their own. The node is paused while they are sent, so they arrive together."""
+    """Send `count` reads, each over its own connection. The node is paused meanwhile, so they arrive together."""
     connections = [await Connection.open(cluster.topology.node(name).http_port) for _ in range(count)]
     for _ in range(5):
         cluster.pause(name)

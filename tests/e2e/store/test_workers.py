@@ -27,7 +27,7 @@ def log_events(cluster: Cluster, event: str) -> list[dict]:
 
 
 def wait_for_worker(cluster: Cluster, start: int = 1) -> processes.Process:
-    """Wait until the `start`-th worker of n1 accepts connections, and return its process."""
+    """Wait until n1 has started a worker for the `start`-th time and it accepts connections. Return its process."""
     node = cluster.topology.node("n1")
     wait_for(
         lambda: len(log_events(cluster, "worker_serving")) >= start and probe.metric(node, "kv_workers_ready"),

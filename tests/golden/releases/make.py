@@ -108,7 +108,7 @@ class HttpClient:
 
 
 def redis(port: int, commands: list) -> list:
-    """[command, its reply as Latin-1 text] for each of `commands`, whose words are separated by spaces."""
+    """Send each of `commands`, whose words are separated by spaces. Return [command, reply as Latin-1 text] pairs."""
     end = b"$3\r\nend\r\n"
     replies = []
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
@@ -126,7 +126,7 @@ def redis(port: int, commands: list) -> list:
 
 
 def write_collections(port: int, part: str) -> list:
-    """Writes every type of the Redis protocol. Returns the commands that read them."""
+    """Writes a key of every Redis type. Returns the commands that read these keys."""
     writes = [
         f"RPUSH list-{part} a b c a",
         f"LMOVE list-{part} shared-list LEFT RIGHT",
@@ -157,7 +157,7 @@ def write_collections(port: int, part: str) -> list:
 
 
 def write_times_to_live(port: int, part: str) -> list:
-    """Gives every type a time to live. Returns the commands that read them."""
+    """Sets a time to live on a key of every type. Returns the commands that read these times."""
     strings = [f"SET string-{part} v EX {LONG_S}", "SELECT 2", f"SET string-{part} v EX {LONG_S}"]
     others = {"list": "RPUSH {} a", "hash": "HSET {} f v", "set": "SADD {} m", "sorted": "ZADD {} 1 m"}
     others["stream"] = "XADD {} * f v"
@@ -282,7 +282,7 @@ def free_ports(names: list) -> dict:
 
 
 class Writer:
-    """Writes every kind of data, and records the requests whose repetition must get the same response."""
+    """Writes every kind of data. It records the requests that must get the same response when they are repeated."""
 
     def __init__(self, client: HttpClient) -> None:
         self.client = client
@@ -308,7 +308,7 @@ class Writer:
         self.receipts.append(self.client(method, f"{path}?level=one", body, headers)["receipt"])
 
     def wait_for_receipts(self) -> None:
-        """Wait until the cluster has what was written at level ONE."""
+        """Wait until all writes at level ONE have reached the log."""
         for receipt in self.receipts:
             wait_until(lambda at=receipt: self.client("GET", f"/v1/receipts/{at}")["state"] != "pending", receipt)
 
@@ -376,7 +376,9 @@ class Writer:
         wait_until(lambda: client.request("GET", f"/v1/leases/{expiring_lease}")[0] == 404, "a lease does not end")
 
     def expectations(self, compacted: int) -> dict:
-        """What the store holds now, and what has to be answered as before."""
+        """What a later release must reproduce: the store's contents, the receipts, and the responses to repeated
+        requests.
+        """
         revision = self.client("PUT", "/v1/kv/last", b"of all")["revision"]
         return {
             "now_ms": time.time_ns() // 1_000_000,
@@ -390,7 +392,7 @@ class Writer:
 
 
 class DataSetWriter:
-    """Writes FOLDER."""
+    """Writes the data sets of one release into a folder."""
 
     def __init__(self, kv: str, folder: Path, scratch: Path) -> None:
         self.kv, self.folder, self.scratch = kv, folder, scratch
@@ -409,7 +411,7 @@ class DataSetWriter:
         print(f"{name}: {len(nodes)} nodes, revision {expected['revision']}, {archive.stat().st_size:,} bytes")
 
     def write(self, name: str, document) -> None:
-        """Write a JSON object with one line per member."""
+        """Write a JSON object to a file, with each top-level key on its own line."""
         lines = [f"{json.dumps(member)}: {json.dumps(value)}" for member, value in document.items()]
         (self.folder / name).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
@@ -432,7 +434,7 @@ class DataSetWriter:
         return nodes
 
     def start(self, stack: ExitStack, nodes: list) -> None:
-        """Start all, and wait until all are ready."""
+        """Start the nodes, and wait until all are ready."""
         for node in nodes:
             node.start()
             stack.callback(node.stop, signal.SIGKILL)
@@ -440,7 +442,7 @@ class DataSetWriter:
             wait_until(node.client.ready, f"{node.name} is not ready: {node.home}")
 
     def journal(self, prefix: str, settings: list) -> None:
-        """One node whose log begins at the beginning: no snapshot."""
+        """Write the data set of one node that has its whole log and no snapshot."""
         with ExitStack() as stack:
             (node,) = self.nodes(stack, f"{prefix}journal", 1, settings)
             writer = Writer(node.client)
@@ -453,7 +455,10 @@ class DataSetWriter:
             self.archive(f"{prefix}journal", expected)
 
     def snapshot(self, prefix: str, settings: list, keys: Path | None) -> None:
-        """One node with a snapshot, log behind it, and auth enabled; a backup; and with another key, if it has some."""
+        """Write the data set of one node with a snapshot, later log entries and auth enabled, and a backup.
+
+        An encrypted node also changes its key.
+        """
         name = f"{prefix}snapshot"
         with ExitStack() as stack:
             (node,) = self.nodes(stack, name, 1, settings)
@@ -484,8 +489,9 @@ class DataSetWriter:
             write_key_file(keys, 1)
 
     def collections(self) -> None:
-        """One node at feature level 7. Its snapshot and the log after it each have collections, a large transaction and
-        a step of log time.
+        """Write the data set of one node at feature level 7.
+
+        Both its snapshot and its later log entries have collections, a large transaction and a jump of log time.
         """
         redis_port, etcd_port = free_ports(["n1"])["n1"]
         listen = [f"--listen-redis=127.0.0.1:{redis_port}", f"--listen-etcd=127.0.0.1:{etcd_port}"]
@@ -514,7 +520,10 @@ class DataSetWriter:
             self.archive("collections", expected)
 
     def expiring(self) -> None:
-        """One node whose snapshot, and the log after it, have running times to live and a restart; and its backup."""
+        """Write the data set of one node with expiring keys, and its backup.
+
+        Both its snapshot and its later log entries have unexpired times to live and a restart.
+        """
         (redis_port, _) = free_ports(["n1"])["n1"]
         with ExitStack() as stack:
             (node,) = self.nodes(stack, "expiring", 1, [f"--listen-redis=127.0.0.1:{redis_port}"])
@@ -539,7 +548,10 @@ class DataSetWriter:
             self.archive("expiring", expected)
 
     def cluster(self, prefix: str, settings: list) -> None:
-        """Three nodes that were stopped; and the same with writes at level ONE that only one of them has."""
+        """Write two data sets of three stopped nodes.
+
+        In the second, one node has writes at level ONE that the others lack.
+        """
         with ExitStack() as stack:
             nodes = self.nodes(stack, f"{prefix}cluster", 3, settings)
             client = nodes[0].client

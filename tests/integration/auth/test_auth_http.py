@@ -291,7 +291,7 @@ async def test_sessions_belong_to_their_user(node: AuthHttpFixture) -> None:
 async def test_idempotency_keys_are_shared_until_all_members_are_upgraded(
     node: AuthHttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Keys that were used while shared, or before auth was enabled, are still recognized afterwards."""
+    """Idempotency keys are still recognized if they were used before the upgrade, or before auth was enabled."""
     older = {"older": True}
     apply = node.store.apply_submitted
 

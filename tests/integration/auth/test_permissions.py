@@ -1,4 +1,7 @@
-"""Operation x role x protocol: a request is allowed exactly if the caller has the verbs that it needs, on its keys."""
+"""Every operation with every role over every protocol.
+
+A request is allowed exactly if the caller has the required permissions on its keys.
+"""
 
 import asyncio
 import json
@@ -41,7 +44,7 @@ Send = Callable[[Any, str | None], Awaitable[str]]
 
 @asynccontextmanager
 async def running_server(server: Any) -> AsyncIterator[Callable[[], Awaitable[HttpConnection]]]:
-    """Yields a function that opens a connection."""
+    """Runs `server`, and yields a function that opens a connection to it."""
     conns: list[HttpConnection] = []
 
     async def connect() -> HttpConnection:
@@ -60,7 +63,7 @@ async def running_server(server: Any) -> AsyncIterator[Callable[[], Awaitable[Ht
 async def first_response(
     conn: HttpConnection, method: str, target: str, token: str | None, body: bytes
 ) -> tuple[int, str, bytes]:
-    """Status, head and body; of a streamed body, the first chunk."""
+    """The status, headers and body of a response. If the body is streamed, only its first chunk is read."""
     authorization = "" if token is None else f"Authorization: Bearer {token}\r\n"
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\n{authorization}Content-Length: {len(body)}\r\n\r\n"
     await conn.send(head.encode() + body)
@@ -110,7 +113,10 @@ def etcd_server(accounts: Accounts) -> EtcdServer:
 
 
 def etcd_verdict(text: str) -> str:
-    """Classifies the text of an error or of a response, since a watch is refused in a response."""
+    """Classifies an etcd reply as allowed, forbidden or unauthenticated, by its text.
+
+    Responses are examined as well as errors, since a watch is refused in a normal response.
+    """
     return FORBIDDEN if PERMISSION_DENIED[1] in text else UNAUTHENTICATED if USER_EMPTY[1] in text else ALLOWED
 
 

@@ -21,7 +21,10 @@ PATIENCE_S = 30.0
 
 @pytest.fixture(autouse=True)
 def default_signal_handlers() -> Iterator[None]:
-    """A process started in the background by a script ignores these two signals, and the children here would too."""
+    """Restores the default handlers of SIGQUIT, SIGTSTP and SIGINT.
+
+    A test run that was started in the background may ignore these signals, and its children would inherit that.
+    """
     before = {number: signal.signal(number, signal.SIG_DFL) for number in (signal.SIGQUIT, signal.SIGTSTP)}
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         before[signal.SIGINT] = signal.signal(signal.SIGINT, signal.default_int_handler)

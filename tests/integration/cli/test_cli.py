@@ -54,7 +54,7 @@ def kv(kv_forks: ForkServer, endpoint: str, tmp_path: Path) -> Kv:
 
 
 def run_in_process(arguments: list[str]) -> tuple[int, bytes]:
-    """Runs `kv` in this process, which is much quicker than one process each."""
+    """Runs `kv` in this process, which is much faster than starting a process for each command."""
     stdout, sys.stdout = sys.stdout, io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
     try:
         code = main.run(arguments)
@@ -105,7 +105,7 @@ def in_each_mode(commands: list[list[str | bytes]]) -> list[list[str | bytes]]:
 
 
 async def transcript(command: list[str | bytes], code: int = 0) -> str:
-    """The command, and what it wrote to standard output; it has to end with `code`."""
+    """Runs a command, which must exit with `code`. Returns the command line followed by its standard output."""
     exit_code, out = await asyncio.to_thread(run_in_process, [os.fsdecode(word) for word in command])
     assert exit_code == code, command
     words = " ".join(printable(os.fsencode(word)) or "''" for word in command)

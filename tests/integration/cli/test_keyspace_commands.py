@@ -71,7 +71,7 @@ async def kv(store: MemoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 def typed_values(store: MemoryStore, prefix: bytes = b"") -> dict:
-    """The contents of the keys with `prefix`, without it, and their times to live in hours."""
+    """The contents and the time to live in hours of each key under `prefix`. The prefix is removed from the keys."""
     return {
         (name.removeprefix(prefix), kind): (value, ttl and round(ttl / HOUR_MS))
         for (name, kind), (value, ttl) in contents(store.machine).items()

@@ -55,7 +55,7 @@ def test_spans_are_children_of_the_caller_and_reach_the_node(
 
 
 async def test_metrics_can_be_read_while_opentelemetry_is_loaded(kv_store: InProcessStore) -> None:
-    """The metrics path is the only one without /v1."""
+    """The route for metrics is a special case: it is the only one whose path lacks /v1."""
     import opentelemetry.trace  # noqa: F401
 
     async with kv_store.async_client(timeout_s=PATIENCE_S) as client:

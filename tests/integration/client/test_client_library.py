@@ -1,4 +1,6 @@
-"""Text and JSON, counters, locks that run once, messages, and closing: against a server with a store in memory."""
+"""Client helpers against a server with an in-memory store: text and JSON values, counters, run-once locks, messages,
+and closing.
+"""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

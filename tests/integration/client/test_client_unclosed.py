@@ -1,4 +1,7 @@
-"""Clients left open, or used in another loop or process: a one-sentence message, and no harm to other clients."""
+"""Clients that are left open, or used in another event loop or process.
+
+Each mistake gives a one-sentence message, and does not harm other clients.
+"""
 
 import subprocess
 import sys

@@ -84,7 +84,9 @@ def test_it(kv_store, kv_cluster):
 
 
 def run(folder: Path, *command: object, succeeds: bool = True) -> str:
-    """With the installers' settings of this machine, but without this repository on the path."""
+    """Runs a command in `folder`, with this machine's installer settings but without this repository on the import
+    path.
+    """
     variables = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
     done = subprocess.run(
         list(map(str, command)), cwd=folder, env=variables, capture_output=True, text=True, timeout=600, check=False

@@ -65,7 +65,10 @@ async def with_timeout(awaitable: Any) -> Any:
 
 
 async def stays_silent(reader: asyncio.StreamReader) -> bool:
-    """Nothing arrives for a while, not even EOF. There is no event to wait for, so this waits a fixed time."""
+    """Checks that nothing arrives for a while, not even EOF.
+
+    There is no event to wait for, so this waits a fixed time.
+    """
     with suppress(TimeoutError):
         await asyncio.wait_for(reader.read(1), QUIET_S)
         return False

@@ -1,4 +1,4 @@
-"""Packet loss in the kernel. Needs root and nftables, and gives that as the reason where they are unavailable."""
+"""Packet loss injected in the kernel. The tests need root and nftables, and are skipped without them."""
 
 import socket
 

@@ -224,7 +224,7 @@ def test_a_node_with_corrupt_data_gives_exit_code_7(directory: Path, failure_mod
 
 
 def assign_port_once(monkeypatch: pytest.MonkeyPatch, stolen: int) -> None:
-    """The first topology gives n2 the port `stolen`; later ones are chosen normally."""
+    """Makes the next topology give n2 the port `stolen`. Later topologies choose their ports normally."""
     create = Topology.create
 
     def create_once(path: Path, count: int, **options: bool) -> Topology:

@@ -97,7 +97,7 @@ async def test_both_spellings_numeric_enums_and_unknown_fields_are_accepted(
 async def test_every_error_is_an_object(
     etcd: EtcdFixture, method: str, path: str, body: bytes | None, status: int, code: int
 ) -> None:
-    """A client that reads a number in place of an object (Patroni) gives up its leadership."""
+    """Patroni gives up its leadership if it reads a number where it expects an error object."""
     reply = await etcd.request(method, path, body=body)
     assert (reply.status, reply.json["code"]) == (status, code)
     assert reply.json["error"] == reply.json["message"] != ""
@@ -405,7 +405,10 @@ async def test_slow_watcher_misses_no_compacted_delete(etcd: EtcdFixture, monkey
 async def test_watch_from_the_compacted_revision_reports_all_its_changes(
     etcd: EtcdFixture,
 ) -> None:
-    """As in etcd since 3.4.36 and 3.5.18. A client disconnected just before that revision missed the compaction."""
+    """etcd does the same since 3.4.36 and 3.5.18.
+
+    It matters to a client that disconnected just before that revision, and so missed the compaction.
+    """
     for key in "abcd":
         await put(etcd, key)
     requests = [

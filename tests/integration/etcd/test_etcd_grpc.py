@@ -48,7 +48,7 @@ async def test_errors_have_the_code_and_text_that_clients_expect(stub: Stub) -> 
 
 
 async def test_single_key_calls_match_the_gateway(etcd: EtcdFixture, stub: Stub) -> None:
-    """This holds whether the request takes the fast path or the general one."""
+    """The results are the same whether the request takes the fast path or the general one."""
     lease = (await stub.LeaseGrant(rpc_pb2.LeaseGrantRequest(TTL=30))).ID
     for key in (b"a", b"\xff" * 200):
         await stub.put(key, b"1", lease=lease)
@@ -123,7 +123,10 @@ async def test_range_read_and_watch_need_grants_covering_the_whole_range(stub: S
 
 
 async def test_anonymous_read_racing_auth_enable_returns_no_data(etcd: EtcdFixture, stub: Stub) -> None:
-    """This node may have been lagging, and the caller may lack permission to see the result."""
+    """A lagging node may learn during the read that auth is enabled.
+
+    The anonymous caller must then not see the result.
+    """
     await stub.put(b"a")
     etcd.store.gate, before = asyncio.Event(), len(etcd.store.calls)
     pending = asyncio.ensure_future(stub.range(key=b"a"))
@@ -145,7 +148,7 @@ async def test_health_check_reflects_the_node(etcd: EtcdFixture, stub: Stub) -> 
 
 
 async def test_call_waits_for_an_election_and_is_applied_once(etcd: EtcdFixture, stub: Stub) -> None:
-    """etcd waits too: its clients give up after many quick refusals."""
+    """etcd also waits for the election. Its clients would give up after many quick refusals."""
     etcd.store.fail = NoLeader("an election")
     calls = [
         asyncio.ensure_future(call)
@@ -169,7 +172,7 @@ async def test_call_waits_for_an_election_and_is_applied_once(etcd: EtcdFixture,
 async def test_call_requiring_a_leader_waits_for_an_election(
     etcd: EtcdFixture, stub: Stub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Clients that watch this way (etcdctl, Kubernetes) stop at the first "no leader"."""
+    """Clients whose watches require a leader (etcdctl, Kubernetes) stop at the first "no leader" error."""
     require_leader = (("hasleader", "true"),)
     etcd.consensus.leader = None
     watch = stub.Watch(metadata=require_leader)
@@ -213,7 +216,7 @@ async def test_waiting_for_a_leader_does_not_extend_the_deadline(etcd: EtcdFixtu
 
 
 async def test_wait_for_a_leader_ends_when_the_client_disconnects(etcd: EtcdFixture, stub: Stub) -> None:
-    """Otherwise a client that keeps retrying while there is no leader would leak a waiting call each time."""
+    """A client that keeps retrying while there is no leader must not leak a waiting call with each attempt."""
     etcd.store.fail = NoLeader("an election")
     for name, request in (("Put", rpc_pb2.PutRequest(key=b"a")), ("Range", rpc_pb2.RangeRequest(**ALL_KEYS))):
         etcd.store.calls.clear()
@@ -526,7 +529,7 @@ async def test_calls_work_over_tls_with_a_certificate(tmp_path: Path) -> None:
 
 
 async def test_message_flood_on_one_stream_does_not_starve_others(etcd: EtcdFixture) -> None:
-    """An empty message has five bytes and gets no response."""
+    """The flood consists of empty messages, which have five bytes each and get no response."""
     client = FrameClient(server(etcd.server._grpc.serve))
     headers = dict(REQUEST_HEADERS) | {":path": "/etcdserverpb.Watch/Watch", "content-type": "application/grpc"}
     client.send(client.headers(1, pseudo_headers=headers.items()), data(1, bytes(15_000)))

@@ -37,7 +37,7 @@ class Revision(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """One of the granted leases, if there are any."""
+    """Refers to a granted lease by its position in the order of granting, since the two servers use different ids."""
 
     ordinal: int
 
@@ -240,7 +240,10 @@ class ServerUnderTest:
         return response
 
     async def events_until(self, last: dict[int, tuple[str, int]]) -> dict[int, list[Any]]:
-        """The events of each watch, up to its `last` one: a key, and the revision at which it changed."""
+        """Waits until each watch has delivered its event in `last`, given as key and revision.
+
+        Returns the events of each watch.
+        """
         for number, event in last.items():
             while not any("ended" in each or _key_and_revision(each["kv"]) == event for each in self.events[number]):
                 await self._next()

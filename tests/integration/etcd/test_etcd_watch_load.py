@@ -1,4 +1,6 @@
-"""etcd watches under load: many on one key, clients that stop reading, and progress behind sliced events."""
+"""etcd watches under load: many watches on one key, clients that stop reading, and progress notifications that wait for
+earlier events.
+"""
 
 import asyncio
 from unittest import mock
@@ -33,7 +35,10 @@ async def create_watches(stream, count=1, **fields):
 
 
 async def write_while_unread(etcd):
-    """Writes 12 MiB, and returns the revisions once the watch has been stuck for longer than the write timeout."""
+    """Writes 12 MiB that the watcher does not read, and waits for longer than the write timeout.
+
+    Returns the revisions of the writes.
+    """
     for _ in range(48):
         etcd.store.apply(commands.put(b"k", VALUE))
     await eventually(lambda: etcd.store.watches.waiting()[1] > 0)

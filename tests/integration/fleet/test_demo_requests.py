@@ -1,4 +1,4 @@
-"""The clients of `kv demo` retry a response that broke off only if the demo killed its instance."""
+"""The clients of `kv demo` retry after a truncated response only if the demo has killed the instance that sent it."""
 
 import asyncio
 import subprocess

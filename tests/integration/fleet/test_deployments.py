@@ -774,7 +774,7 @@ def test_service_is_named_after_its_package() -> None:
 async def test_nothing_runs_for_a_world_writable_store(
     client: AsyncClient, hosts: Callable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store's members are not all on this machine, and it requires no authentication."""
+    """The store is open to the network: it requires no authentication, and some members are on other machines."""
     members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
     monkeypatch.setattr(AsyncClient, "cluster_document", AsyncMock(return_value=members))
     host = await hosts("one")

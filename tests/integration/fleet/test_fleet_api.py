@@ -1,4 +1,4 @@
-"""The agent's HTTP API, and `Fleet` on it."""
+"""The agent's HTTP API, and the client class `Fleet` that uses it."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""What deployments report, and what they refuse: ports, routes, rollbacks, crashes, a restored store."""
+"""What deployments report and refuse, regarding ports, routes, rollbacks, crashes and a restored store."""
 
 import asyncio
 import errno

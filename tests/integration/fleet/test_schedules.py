@@ -103,7 +103,7 @@ class Clock:
 
 @pytest.fixture
 async def node() -> AsyncIterator[HttpFixture]:
-    """A store whose clock is right."""
+    """An HTTP server whose store's log time starts at START_MS, like the hosts' clock."""
     node = HttpFixture()
     node.store.advance_log_time(START_MS - node.store.machine.last_stamp.ms)
     await node.server.start()
@@ -164,7 +164,7 @@ async def test_command_runs_on_one_host_and_its_result_is_published(client: Asyn
 async def test_no_command_runs_for_a_world_writable_store(
     client: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, already_running: bool
 ) -> None:
-    """This holds whether the store was writable by all when the agent started or became so later."""
+    """No command runs, whether the store was open to everyone when the agent started or became so later."""
     members = {"members": [{"http": "http://127.0.0.1:8480", "peer": "192.0.2.7:8481"}]}
     cluster_mock = AsyncMock(return_value=members)
     program = Program(command=f"touch {tmp_path}/ran")

@@ -1,4 +1,4 @@
-"""Settings, events, limits and permissions of services: what does not work is reported, and what works is not."""
+"""Problems with the settings, events, limits and permissions of services are reported, without false alarms."""
 
 import builtins
 import os

@@ -1,4 +1,7 @@
-"""Webhooks: delivery of a stream's events, whatever the receiver responds; an HTTP server with a store in memory."""
+"""Webhooks deliver a stream's events, whatever the receiver responds.
+
+The tests use an HTTP server with an in-memory store.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The harness records Redis replies in a history: no more and no less than is known."""
+"""The harness records each Redis reply in the history with exactly the outcome that the reply proves."""
 
 import asyncio
 import io

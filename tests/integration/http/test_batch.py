@@ -189,7 +189,7 @@ class TestRoute:
 
 @pytest.fixture
 def batch_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How many operations each batch had that the server received."""
+    """The number of operations in each batch that the server received."""
     seen: list[int] = []
 
     def counting_execute(store: Any, items: Any, **options: Any) -> Any:

@@ -105,7 +105,7 @@ async def test_pagination_stays_at_the_revision_of_the_first_page(node: HttpFixt
 async def test_watch_reports_events_and_ends_when_its_node_has_no_leader(
     node: HttpFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a partitioned node would report forever that nothing changes."""
+    """A partitioned node that kept the watch open would report forever that nothing changes."""
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.05)
     for value in (b"1", b"2"):
         await node.request("PUT", "/v1/kv/k", body=value)

@@ -1,4 +1,4 @@
-"""The routes over keys of all types, through the Python client: bounded pages, large keys, and bad input."""
+"""The HTTP routes for keys of all types, through the Python client: bounded pages, large keys, and bad input."""
 
 import json
 from collections.abc import AsyncIterator

@@ -1,5 +1,5 @@
-"""`kv jobs` and its query, on keys as the libraries write them. tests/e2e/redis/test_job_queues.py has the
-libraries.
+"""`kv jobs` and its query, on keys in the formats of the job libraries. tests/e2e/redis/test_job_queues.py runs the
+libraries themselves.
 """
 
 import json

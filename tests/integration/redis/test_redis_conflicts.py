@@ -1,4 +1,6 @@
-"""Commands that read and write, against other nodes' writes: counters, claims, and scripts on large collections."""
+"""Read-modify-write commands that conflict with other nodes' writes: counters, claims on a contended key, and scripts
+on large collections.
+"""
 
 import asyncio
 
@@ -25,7 +27,10 @@ async def server(monkeypatch):
 
 @pytest.fixture
 async def remote_client(server, redis, monkeypatch):
-    """A client of a second node. Before each of its writes arrives, `redis` sends INCR n, and has 50 ms for it."""
+    """A client of a second node, whose writes are delayed to cause conflicts.
+
+    Before each write, `redis` sends INCR n, which gets up to 50 ms to complete.
+    """
     other = RedisServer(server.store, Metrics(), listen=("127.0.0.1", 0), drain_s=0.0)
     await other.start()
     batches, near = other._services.changes.atomic_batches, []

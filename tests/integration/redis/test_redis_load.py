@@ -47,7 +47,10 @@ async def fill(redis):
 
 
 class EncodedElements:
-    """Counts the strings that are encoded in each turn of the loop, whether or not their work was charged."""
+    """Counts the strings that are encoded in each iteration of the event loop.
+
+    It does not rely on the server's own accounting of work.
+    """
 
     def __init__(self, monkeypatch):
         self.peak = self._count = 0
@@ -269,7 +272,7 @@ async def test_messages_reach_many_subscribers_in_slices_and_in_order(server, re
 
 @pytest.fixture
 def budget(server, monkeypatch):
-    """A budget of 8 MiB with a clock that the test advances. It records the peak usage after any charge."""
+    """A memory budget of 8 MiB for buffers, with a clock that the test advances. It records its peak usage."""
     budget = server.store.budget
     budget.bytes_max, budget.now, budget.peak = 8 * MIB, 0.0, 0
     budget.clock = lambda: budget.now
@@ -285,7 +288,7 @@ def budget(server, monkeypatch):
 
 
 async def connect_without_reading(server):
-    """A client that reads only when asked to, behind small socket buffers."""
+    """A client with small socket buffers that reads only when the test asks it to."""
     client = await server.connect()
     await client("PING")
     port = client.writer.get_extra_info("sockname")[1]

@@ -18,7 +18,7 @@ pytest.importorskip("lupa")
 
 @pytest.fixture(autouse=True)
 def long_command_timeout(monkeypatch):
-    """Only the bound on processor time is under test, and not the speed of this machine."""
+    """Raises the wall-clock timeouts, so that only the limit on CPU time is tested, however slow the machine is."""
     monkeypatch.setattr(limits, "LUA_SCRIPT_S_MAX", 120.0)
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 120.0)
 

@@ -1,4 +1,4 @@
-"""Sentinel's commands and the connections that a node closes, on a cluster view that the tests control."""
+"""Sentinel commands, and which connections a node closes. The tests control the node's view of the cluster."""
 
 import asyncio
 import socket
@@ -16,7 +16,7 @@ from tests.support.steady import eventually
 
 
 class FakeClusterView:
-    """n1 is this node; n3 listens on every interface."""
+    """A cluster view in which n1 is this node, and n3 listens on every interface."""
 
     name, term, leader = "n1", 7, "n2"
 
@@ -124,7 +124,7 @@ async def test_partitioned_node_closes_connections_except_at_level_one(server, c
 
 
 def send_and_close(server, command):
-    """Blocks the event loop, so the server finds the command and the end of the connection together."""
+    """Sends the command and closes the connection while the event loop is blocked, so the server sees both at once."""
     with socket.create_connection(server.server.address) as connection:
         connection.sendall(command)
 

@@ -217,7 +217,7 @@ async def test_each_command_gets_the_reply_of_redis(redis: JsonConnection, tmp_p
 
 
 def random_command(rng: random.Random) -> list[str]:
-    """Uses few ids, so that commands interact. Both servers must give the same reply to each."""
+    """A random stream command. It draws from a few ids, so that commands affect each other."""
     name, group, consumer = rng.choice(["s", "s", "t"]), rng.choice(["g", "g", "h"]), rng.choice(["x", "y"])
     event, other = (f"{rng.randint(0, 30)}-{rng.randint(0, 2)}" for _ in range(2))
     count_option = rng.choice([[], ["COUNT", str(rng.randint(1, 4))]])

@@ -15,7 +15,10 @@ from tests.support.steady import eventually
 
 
 class FakeResolver:
-    """Replaces `getaddrinfo`. Names under `.test` have the `addresses`; those in `hanging` wait for `released`."""
+    """Replaces `getaddrinfo`.
+
+    Names under `.test` resolve to `addresses`. Lookups of the names in `hanging` block until `released` is set.
+    """
 
     def __init__(self):
         self.addresses = ["127.0.0.1"]

@@ -43,7 +43,7 @@ async def test_requests_are_drained_before_the_peers_are_disconnected(
 
 
 async def test_member_with_a_redis_port_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its Sentinel checks readiness before the node has a transport."""
+    """The node's Sentinel emulation checks readiness before the peer transport exists."""
     monkeypatch.setattr(Server, "_set_up_process", lambda _: None)
     peers = {name: f"127.0.0.1:{port}" for name, port in zip(("n1", "n2"), free_ports(2), strict=True)}
     common = {"listen": "127.0.0.1:0", "listen_redis": "127.0.0.1:0", "peers": [*map("=".join, peers.items())]}

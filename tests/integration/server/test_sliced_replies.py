@@ -50,7 +50,10 @@ def fill(store):
 
 
 async def sliced_reply(request, *, atomic=0):
-    """One of the replies to several concurrent requests. `atomic`: the items of the step that copies the records."""
+    """Sends several concurrent requests, asserts that no loop iteration did too much work, and returns one reply.
+
+    `atomic` is an allowance of items for copying the records, which cannot be split into slices.
+    """
     with TurnMeter() as meter:
         replies = await asyncio.gather(*(request() for _ in range(CLIENTS)))
     assert meter.total >= CLIENTS * len(KEYS)

@@ -103,7 +103,11 @@ def assert_subset(found: Any, expected: Any, at: str = "") -> None:
 
 
 def assert_contents(found: dict[str, Any], stored: dict[str, Any]) -> None:
-    """A leader raises the feature level by itself if it finds long leases, and with it the default of `leases_max`."""
+    """Asserts that `found` includes the contents that the release recorded.
+
+    The default of `leases_max` may have risen, because a leader raises the feature level by itself if it finds long
+    leases.
+    """
     settings = dict(stored["settings"])
     if (settings["leases_max"], found["settings"]["leases_max"]) == (100_000, 1_000_000):
         settings["leases_max"] = 1_000_000
@@ -131,7 +135,7 @@ def assert_pending_writes_committed(server: HttpClient, recorded: dict[str, Any]
 
 
 def unpack(stored: Path, tmp_path: Path) -> Path:
-    """A folder with the directories of `stored`."""
+    """Unpacks the archive `stored`, and returns the folder with its data directories."""
     home = tmp_path / "nodes"
     with tarfile.open(f"{stored}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11 has it only from 3.11.4 on
@@ -140,13 +144,15 @@ def unpack(stored: Path, tmp_path: Path) -> Path:
 
 
 def key_settings(stored: Path, tmp_path: Path) -> dict[str, str]:
-    """The setting that opens `stored`."""
+    """The settings that a node needs to open `stored`: its key file, if it is encrypted."""
     return {"encryption_key_file": key_file(stored.parent, tmp_path)} if "encrypted" in stored.name else {}
 
 
 def as_param(stored: Path) -> Any:
-    """The long run opens all. Every change opens the plain single nodes of all releases, and everything of the first
-    and the last one, except `encrypted-cluster`: `encrypted-hinted` is what that one has become.
+    """Wraps a data set as a test parameter, marked `long` unless it is part of the default run.
+
+    The default run opens the unencrypted single nodes of all releases, and every data set of the first and last
+    release. It leaves out `encrypted-cluster`, since `encrypted-hinted` is a later state of the same cluster.
     """
     releases = sorted({path.parent for path in DIRECTORIES}, key=lambda folder: [*map(int, folder.name.split("."))])
     cluster = stored.name.endswith(("cluster", "hinted"))

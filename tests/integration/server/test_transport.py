@@ -29,7 +29,10 @@ pytestmark = pytest.mark.filterwarnings("error::pytest.PytestUnraisableException
 
 
 class ManualHandshakeTimers:
-    """A call_later that never fires handshake deadlines by itself, and passes every other timer on to the loop."""
+    """A replacement for `call_later` that holds handshake deadlines until `fire` is called.
+
+    Other timers run normally.
+    """
 
     def __init__(self) -> None:
         self.handshakes: list[_Timer] = []

@@ -1,4 +1,4 @@
-"""Peers that are not members: accepted if they are of this cluster, and never under the node's own name."""
+"""A peer that is not a member is accepted if it has this cluster's id, unless it uses the node's own name."""
 
 import asyncio
 import json

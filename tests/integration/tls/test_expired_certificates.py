@@ -1,4 +1,6 @@
-"""An expired certificate is named with its date and remedy: to clients, at a start, and by the node's alarm."""
+"""The expiry date and a remedy are reported for an expired certificate: to clients, at start-up, and in the node's
+alarm.
+"""
 
 import asyncio
 import ssl

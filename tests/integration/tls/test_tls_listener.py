@@ -29,7 +29,10 @@ PONG = {"http": b"200 OK", "redis": b"+PONG"}
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Callable[[Any], None]:
-    """Runs a coroutine on either loop. Whatever reaches the loop's exception handler fails the test."""
+    """Runs a coroutine on asyncio's loop or on uvloop.
+
+    An error that reaches the loop's exception handler fails the test.
+    """
 
     def run_on_loop(main: Any) -> None:
         errors: list[dict[str, Any]] = []

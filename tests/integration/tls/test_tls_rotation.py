@@ -25,7 +25,7 @@ from tests.support.steady import eventually
 
 
 class CertificateFiles:
-    """The files that a node or a client is given, whose content a test replaces."""
+    """The certificate files of a node or a client. A test can replace their contents."""
 
     def __init__(self, directory: Path, pki: Pki, name: str) -> None:
         directory.mkdir()

@@ -28,7 +28,10 @@ STARTUP_VARIABLE_PREFIXES = ("PYTHON", "LD_", "MALLOC_", "SSL_")
 
 
 def startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """The variables that cannot be changed after a fork. Of PYTHONPATH, only entries outside this source tree count."""
+    """The environment variables that cannot be changed after a fork.
+
+    Only PYTHONPATH entries outside this source tree count.
+    """
     read = {name: value for name, value in environment.items() if name.startswith(STARTUP_VARIABLE_PREFIXES)}
     paths = set(read.pop("PYTHONPATH", "").split(os.pathsep)) - {"", *SOURCES.split(os.pathsep)}
     return read | {"PYTHONPATH": os.pathsep.join(sorted(paths))}

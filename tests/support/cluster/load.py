@@ -73,7 +73,7 @@ class _Writer:
                 await asyncio.sleep(_REFUSED_PAUSE_S)
 
     async def _write(self, key: bytes, value: bytes | None, level: str) -> bool:
-        """Return False if the write was refused or its outcome is unknown."""
+        """Make one write. Return False if it was refused or its outcome is unknown."""
         try:
             if value is None:
                 await self._client.delete(key, level=level)

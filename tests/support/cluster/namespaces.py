@@ -143,7 +143,7 @@ class Host:
         self._network.switch(self.name, "up")
 
     def command(self, words: Sequence[str]) -> list[str]:
-        """The command line that runs `words` on the host, on its disk."""
+        """The command line that runs `words` on the host, with the host's disk as its working directory."""
         return ["nsenter", f"--target={self.pid}", *_NAMESPACE_FLAGS, "env", f"--chdir={DISK}", *words]
 
     def run(self, *words: str, env: Mapping[str, str] | None = None, stdin: str = "", code: int | None = 0) -> str:
@@ -156,7 +156,7 @@ class Host:
         return done.stdout
 
     def start(self, name: str, *words: str, env: Mapping[str, str] | None = None) -> Process:
-        """Runs a command there, with its output in the file NAME.log."""
+        """Start a command on the host in the background. Its output goes to the file NAME.log."""
         with_pid_file = ["sh", "-c", 'echo $$ > "$0.pid"; exec "$@"', name, *words]
         with (self.directory / f"{name}.log").open("ab") as log:
             child = subprocess.Popen(
@@ -173,7 +173,7 @@ class Host:
 
 
 class Connectable(Protocol):
-    """A machine whose first process, `pid`, has a network namespace of its own."""
+    """A machine that can be connected to the switch. Its first process, `pid`, has its own network namespace."""
 
     name: str
     address: str

@@ -4,8 +4,9 @@ import asyncio
 
 
 class FakeHeldLock:
-    """A held lock with `remaining_seconds` left. With `passing`, each `wait_lost` uses up its timeout at once;
-    otherwise it blocks forever.
+    """A fake lock that is held for another `remaining_seconds`.
+
+    With `passing`, `wait_lost` returns at once and subtracts its timeout from that time. Otherwise it blocks forever.
     """
 
     def __init__(self, remaining_seconds: float = 60.0, *, passing: bool = False) -> None:

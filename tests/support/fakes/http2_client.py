@@ -113,7 +113,7 @@ class FrameClient:
         return dict(self._decoder.decode(frame.payload))
 
     async def response(self, stream: int) -> tuple[dict[str, str], bytes]:
-        """The headers with the trailers, and the body, of a response that needs no further input."""
+        """Return the headers (including trailers) and the body of a response, which must need no further input."""
         await run_until_idle()
         fields, body = {}, b""
         for frame in self.received_frames():

@@ -41,9 +41,10 @@ def problem(error: KvError, retry_after: str | None = None) -> Reply:
 
 
 class ScriptedTransport:
-    """Responds to each attempt with `script(endpoint, number)`. A timeout uses up the attempt's virtual time.
+    """A transport that responds to each attempt with `script(endpoint, number)`.
 
-    Sessions open (numbered from 1) and close without the script. If `opening` is given, it scripts the opening.
+    A scripted timeout advances virtual time. Requests that open and close sessions succeed without the script, and
+    sessions are numbered from 1. If `opening` is given, it is the script for requests that open a session.
     """
 
     def __init__(self, script: Script, opening: Script | None = None) -> None:

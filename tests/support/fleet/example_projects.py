@@ -105,7 +105,7 @@ async def up():
 
 
 def migration(number: int, sql: str) -> dict[str, str]:
-    """The file of a Django migration that follows the one before."""
+    """The file of a Django migration that depends on the previous migration."""
     before = [("shop", f"{number - 1:04}_step")] if number > 1 else []
     body = f"    dependencies = {before}\n    operations = [migrations.RunSQL({sql!r})]\n"
     header = "from django.db import migrations\nclass Migration(migrations.Migration):\n"

@@ -55,7 +55,10 @@ class InProcessHost:
         self.stack.push_async_callback(self.controller.stop)
 
     async def wait_for_output(self, task_id: str, *lines: bytes) -> None:
-        """Waits until these are the last lines of an instance: it may count as ready before they are in its log."""
+        """Waits until an instance's log ends with these lines.
+
+        The instance may count as ready before they are written.
+        """
         await eventually(lambda: last_lines(self.runner.supervisor.task_dir(task_id), len(lines)) == [*lines])
 
     def pids(self) -> dict[str, int | None]:
@@ -63,7 +66,10 @@ class InProcessHost:
 
 
 def stored_values(node: HttpFixture) -> bytes:
-    """All values that were ever put, without `TaskStatus.log`: an instance reports its last lines until it is ready."""
+    """All values that were ever put into the store, joined.
+
+    `TaskStatus.log` is removed, because an instance reports its last lines of output there until it is ready.
+    """
     values = (record_of(after).value for _, _, after, _, _ in node.store.machine.changes(0, 100_000) if after)
     return re.sub(rb'"log":\[.*?\]', b"", b"\n".join(values))
 
@@ -115,7 +121,7 @@ async def wait_until_placeable(*hosts: InProcessHost) -> None:
 
 
 async def wait_until_connected(agent: Agent) -> None:
-    """Waits until an agent has its lease, follows the store, and has received its own row from it."""
+    """Waits until an agent has its lease, watches the store, and has received its own host record."""
     await eventually(lambda: agent.lease and agent._watching and agent.name in agent._hosts)
 
 

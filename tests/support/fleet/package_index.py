@@ -106,7 +106,7 @@ def serve(folder: Path) -> Iterator[Index]:
 
 @pytest.fixture
 def index(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Index]:
-    """The only index that pip and uv know."""
+    """A local package index, configured as the only index of pip and uv."""
     for name in [name for name in os.environ if name.startswith(("UV_", "PIP_", "SSL_CERT_", "VIRTUAL_ENV"))]:
         monkeypatch.delenv(name)
     write(tmp_path, {"config/uv/uv.toml": ""})

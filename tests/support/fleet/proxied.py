@@ -64,7 +64,10 @@ def service_table(name: str, settings: str, strategy: str = "") -> str:
 
 
 class ProxiedHost:
-    """`api` is the agent's port; `port` and `tls_port` are HAProxy's. `settings` may contain {tls_port}."""
+    """A host with an agent and HAProxy.
+
+    `api` is the agent's port; `port` and `tls_port` are HAProxy's. `settings` may contain {tls_port}.
+    """
 
     def __init__(self, directory: Path, endpoints: str, settings: str, name: str = "web") -> None:
         self.agent_pid = 0
@@ -120,7 +123,7 @@ class ProxiedHost:
 
 @contextmanager
 def running_agent(host: ProxiedHost) -> Iterator[None]:
-    """The host's agent runs during the block; what it has started outlives it."""
+    """Runs the host's agent during the block. The processes that the agent starts keep running afterwards."""
     with (host.directory / "log").open("ab") as log:
         agent = subprocess.Popen([sys.executable, "-m", "kvcli", "agent"], cwd=host.directory, env=host.env, stderr=log)
     host.agent_pid = agent.pid

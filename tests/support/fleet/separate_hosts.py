@@ -93,7 +93,7 @@ class MultiHostFleet:
 
     @property
     def user(self) -> str:
-        """The user that services run as: not root, unlike the agent, unless only root can read these sources."""
+        """The user that services run as. It is an unprivileged user, unless only root can read these sources."""
         as_nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups", sys.executable, "-c"]
         return self.operator.run("sh", "-c", '"$@" && echo nobody || echo root', "", *as_nobody, "", code=None).strip()
 
@@ -120,8 +120,10 @@ class MultiHostFleet:
 
     @contextmanager
     def checked_requests(self, cuts: int = 0, lost: int = 0) -> Iterator[None]:
-        """Check that every request during the block is answered, except that `cuts` responses may be truncated and
-        `lost` POSTs may have reached an instance that no longer responds."""
+        """Check that every request during the block is answered.
+
+        Up to `cuts` responses may be truncated, and up to `lost` POSTs may go to an instance that no longer responds.
+        """
         name = f"calls-{len(list(self.operator.directory.glob('calls-*.log')))}"
         words = [sys.executable, "-m", "tests.support.fleet.callers", "http://web-1"]
         process = self.operator.start(name, *words, env=environment())

@@ -57,7 +57,10 @@ LEADERS = [("n2", 3, 0.0, 10.0), ("n1", 4, 10.9, 22.6), ("n5", 5, 23.4, 49.0)]
 
 
 def write_run(directory: Path, kind: str = "passing", *, seed: int = 7, rate: float = 60.0) -> Path:
-    """`kind`: passing, stale (a linearizable read shows an old value) or vacuous (nothing succeeds under faults)."""
+    """Write the result directory of a run.
+
+    `kind` is "passing", "stale" (a linearizable read shows an old value) or "vacuous" (nothing succeeds under faults).
+    """
     builder = _HistoryBuilder(seed, kind, rate)
     (directory / "history.jsonl").write_bytes(builder.sink.getvalue())
     history = read_history(directory / "history.jsonl")

@@ -38,7 +38,10 @@ def failure_count_distribution(n: int, p: Fraction) -> list[Fraction]:
 
 
 def is_served(level: str, pinned: bool) -> Callable[[NodesUp], bool]:
-    """The predicate for a level: one node, a majority or all are up; for a pinned client, also the first node."""
+    """A predicate that says whether `level` can be served: one node, a majority or all nodes are up.
+
+    For a pinned client, the first node must be up too.
+    """
 
     def served(up: NodesUp) -> bool:
         if pinned and not up[0]:

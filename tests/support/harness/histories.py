@@ -17,7 +17,8 @@ def op(
 ) -> Operation:
     """Build an operation. `value` is a read's result, or the argument of any other operation.
 
-    `at` has the invocation and the completion (None for an unknown outcome), each both an index and a time in ms.
+    `at` is the pair (invocation, completion); the completion is None if the outcome is unknown. Each number serves both
+    as the index in the history and as the time in ms.
     """
     began, ended = at
     outcome = "info" if ended is None else "fail" if fail is not None else "ok"

@@ -10,7 +10,10 @@ from kvjepsen.records import NEVER, Operation
 
 
 def random_history(seed: int | random.Random, *, ops_max: int = 6, versions: bool = False) -> list[Operation]:
-    """At most `ops_max` operations of up to three processes; `i` and `ended` are their only times."""
+    """A random history of at most `ops_max` operations by up to three processes.
+
+    Operations are ordered only by their indices `i` and `ended`.
+    """
     rng = seed if isinstance(seed, random.Random) else random.Random(seed)
     operations = _intervals(rng, max(rng.randint(1, ops_max), rng.randint(1, ops_max)))
     register = _Register(rng, versions)

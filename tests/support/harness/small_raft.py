@@ -38,7 +38,9 @@ class Clock:
 
 
 class LeaderState(NamedTuple):
-    """Sent with every leader message: the commit index, the round, and how fresh they are."""
+    """What a leader sends with every message: its commit index, its heartbeat round, and the time at which they were
+    current.
+    """
 
     commit: int
     round: int
@@ -212,7 +214,10 @@ class Node:
             self.append_to(other, self.common_prefix_length(other), leader_state)
 
     def common_prefix_length(self, other: "Node") -> int:
-        """How many entries the peer shares with this log; in the Raft paper, the two find out by probing."""
+        """The number of log entries that the peer has in common with this node.
+
+        In real Raft, the leader finds it by probing.
+        """
         low, high = 0, min(len(self.log), len(other.log))
         while low < high:
             middle = (low + high + 1) // 2
@@ -399,7 +404,7 @@ class Node:
 
 
 class Cluster:
-    """The nodes, the links between them, and the one bug."""
+    """The simulated nodes, the links between them, and the bug that is switched on, if any."""
 
     def __init__(self, rng: random.Random, count: int, bug: str = "") -> None:
         assert bug in ("", *BUGS)

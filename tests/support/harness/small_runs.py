@@ -52,7 +52,7 @@ def read(data: bytes) -> History:
 
 
 class Client:
-    """One session. Its process changes when an outcome is unknown."""
+    """A client with one session. It takes a new process number after each operation with an unknown outcome."""
 
     def __init__(self, number: int, cluster: Cluster, recorder: Recorder) -> None:
         self.number, self.cluster, self.recorder = number, cluster, recorder
@@ -178,7 +178,7 @@ class _Attempt:
 
 
 class _PendingOperation:
-    """An operation in flight. Its first response counts."""
+    """An operation in flight. Only its first response is recorded."""
 
     def __init__(self, client: Client, line: Line) -> None:
         self.client, self.line = client, line

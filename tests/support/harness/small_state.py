@@ -52,7 +52,7 @@ class State:
         self.dirty: dict[str, Any] = {}  # a bug: values of writes that were refused
 
     def apply(self, entry: Entry, bug: str, *, replayed: bool, deviates: bool) -> tuple[Any, ...]:
-        """The answer: ("ok", revision, version) or ("fail", error)."""
+        """Apply the entry, and return ("ok", revision, version) or ("fail", error)."""
         if entry.f == "noop":
             return ("ok",)
         if entry.id in self.results and bug != "double apply of a retried cas":

@@ -21,7 +21,10 @@ class Stalls:
         self._chance = 0.0
 
     def reset(self) -> None:
-        """Frequent stalls cover the start of a test, rare ones all of it."""
+        """Renew the time budget for stalls, and choose how frequent they are.
+
+        Frequent stalls use up the budget early in a test; rare ones are spread over all of it.
+        """
         self._left_s = BUDGET_S
         self._chance = self._random.choice((0.5, 0.2, 0.05))
 

@@ -51,11 +51,11 @@ class EmptyHost(Machine):
         self.name, self.address = name, address
 
     def path(self, path: str) -> Path:
-        """A file of this host, as the test sees it."""
+        """The path at which the test can access a file of this host."""
         return Path(f"/proc/{self.pid}/root{path}")
 
     def shell(self, script: str, *, code: int | None = 0) -> str:
-        """Standard output and error of a script in root's login environment."""
+        """Run a script in root's login environment, and return its standard output and error."""
         return self.run(f"{_ENVIRONMENT} bash -ec {shlex.quote(script)} 2>&1", code=code, timeout_s=PATIENCE_S)
 
 
@@ -67,7 +67,7 @@ class Site:
         self._session = [f"cd {_CLONE_PATH}", ". .venv/bin/activate"]
 
     def type(self, script: str, *, code: int | None = 0) -> list[str]:
-        """Run each line; returns what each printed."""
+        """Run each line of `script` on the operator's machine, and return the output of each."""
         return [self._line(line, code) for line in script.splitlines()]
 
     def _line(self, line: str, code: int | None) -> str:

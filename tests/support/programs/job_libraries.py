@@ -1,4 +1,4 @@
-"""Producers and workers of job queue libraries (`job_apps`), and what their ledger says about each job."""
+"""Producers and workers of job queue libraries (`job_apps`), and the record of what happened to each job."""
 
 import os
 import signal
@@ -95,7 +95,7 @@ class Application:
             self.starts += 1
 
     def hang(self, place):
-        """Let the worker stop when it next reaches `place`."""
+        """Make the worker block the next time that it reaches the point in its code named `place`."""
         (self.folder / place).touch()
 
     def kill_worker(self):

@@ -150,7 +150,7 @@ class PatroniCluster:
 
 
 class Writer(threading.Thread):
-    """Inserts one number after the other, and notes those that were acknowledged, and when."""
+    """Inserts consecutive numbers into PostgreSQL, and records which were acknowledged, and when."""
 
     def __init__(self, cluster: PatroniCluster) -> None:
         super().__init__(daemon=True)

@@ -22,13 +22,16 @@ WORKERS = {
 
 
 def write_guide_files(folder):
-    """Each code block of the guide begins with the name of its file."""
+    """Write each code block of the guide into `folder`, under the file name in the block's first line."""
     for name, code in re.findall(r"```(?:python|js)\n(?:#|//) (\w+\.\w+)[^\n]*\n(.*?)```", GUIDE.read_text(), re.S):
         (folder / name).write_text(code)
 
 
 class SentinelApplication(Application):
-    """`settings`: the guide's environment variables."""
+    """An application that is configured as in the failover guide.
+
+    `settings` holds the guide's environment variables.
+    """
 
     def __init__(self, library, programs, settings, folder):
         super().__init__(library, programs, "", folder)
@@ -49,6 +52,6 @@ class SentinelApplication(Application):
             super().supervise(WORKERS[self.library])
 
     def resumed_after_s(self, time):
-        """The time until a job that was sent after `time` has run; None if none has yet."""
+        """The seconds from `time` until a job that was sent after it has run; None if no such job has run yet."""
         sent = {event.job for event in self.events("sent") if event.time > time}
         return next((event.time - time for event in self.events("ran") if event.job in sent), None)

@@ -1,4 +1,6 @@
-"""`kv` in which an entry that puts the key `slow` keeps the processor busy for as many seconds as its value says."""
+"""A `kv` that is slow to apply a put of the key `slow`: it keeps the processor busy for as many seconds as the value
+says.
+"""
 
 import runpy
 import time

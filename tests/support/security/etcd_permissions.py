@@ -35,7 +35,9 @@ PERMISSION_CASES = [  # the grants, the requested range, and whether the request
 
 
 async def check_range_permissions(stub: Stub, cases: Any = PERMISSION_CASES) -> None:
-    """Reading and watching a range need the same permission: the user's grants together must cover all of it."""
+    """Check that reading and watching a range need the same permission: the user's grants together must cover all of
+    it.
+    """
 
     async def call_auth(name: str, /, **members: Any) -> Any:
         return await getattr(stub, name)(getattr(rpc_pb2, f"Auth{name}Request")(**members), metadata=root)

@@ -45,8 +45,10 @@ class Etcd:
 
 
 class Operation(NamedTuple):
-    """An operation needs the verbs `needs` on the keys under `prefix`, or on any key if that is None. The verb
-    `instead` also suffices.
+    """An operation and its requests.
+
+    It needs the permissions `needs` on the keys under `prefix`, or on any key if `prefix` is None. The permission
+    `instead` is also sufficient.
     """
 
     name: str
@@ -244,8 +246,9 @@ OPERATIONS = [
 
 
 def other_redis_commands() -> list[Operation]:
-    """The remaining Redis commands, whose arguments do not affect their permission, with the verbs of the command
-    table.
+    """The other Redis commands, each with the permissions that the command table lists.
+
+    Their arguments do not affect which permissions they need.
     """
     listed = {request.words[0] for each in OPERATIONS for request in each.requests if isinstance(request, Redis)}
     operations = []

@@ -16,8 +16,9 @@ SIGNING_KEY = bytes(range(32))
 
 
 class Accounts:
-    """A store with auth enabled and the keys a/1 and b/1. Its users are root, `nobody` without a role, and `r-VERB`
-    with that verb on a/.
+    """A store with auth enabled and the keys a/1 and b/1.
+
+    Its users are root, `nobody` (without a role), and one user for each permission on a/, such as `r-read`.
     """
 
     def __init__(self) -> None:

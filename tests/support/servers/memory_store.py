@@ -74,8 +74,9 @@ class MemoryBackup:
 
 
 class MemoryStore:
-    """A NodeStore that records its `calls`. While set, `fail` is raised by each call, and `gate` blocks calls until its
-    event is set.
+    """An in-memory NodeStore that records its `calls`.
+
+    If `fail` is set, each call raises it. If `gate` holds an event, calls block until that event is set.
     """
 
     name = "n1"
@@ -193,7 +194,7 @@ class MemoryStore:
         return self._state(level).record(key)
 
     async def keep_alive(self, leases: Sequence[int], *, timeout_s: float) -> list[int]:
-        """No lease ever expires here."""
+        """Renew a lease. Leases never expire in this store."""
         await self._record_call("keep_alive", leases, timeout_s)
         return [self.machine.leases.ttl_ms(lease) or 0 for lease in leases]
 

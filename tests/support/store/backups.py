@@ -13,7 +13,9 @@ OLD_CONFIGURATION = Configuration(1, (Member("n1", "127.0.0.1:9", "", True, "old
 
 
 def busy_machine() -> Machine:
-    """Records, a tombstone, a lease with a key, a session, an idempotency key, and a level ONE write of n2."""
+    """A machine with records, a tombstone, a lease with a key, a session, an idempotency key, and a level ONE write of
+    n2.
+    """
     machine = Machine()
     for number in range(700):
         apply(machine, put(b"%04d" % number, b"v%d" % number), at=1_000 + number)

@@ -1,4 +1,4 @@
-"""One start of a node's hint log, stepped by hand, with a test-controlled loop and clock and an in-memory disk."""
+"""A node's hint log that a test steps by hand, with a manual event loop and clock and an in-memory disk."""
 
 import asyncio
 import random
@@ -57,7 +57,9 @@ class ManualClock:
 
 
 class FakeMachine:
-    """The part of the state machine that a hint log reads: its node's mark, and the remembered idempotency keys."""
+    """The part of the state machine that a hint log reads: its node's last applied hint, and the remembered idempotency
+    keys.
+    """
 
     def __init__(self, epoch: int = 0, mark: int = 0) -> None:
         self.at = epoch, mark
@@ -77,8 +79,9 @@ class FakeMachine:
 
 
 class HintLogFixture:
-    """A hint log from one start of a node. `failures` holds its fatal errors, and `wakes` counts its signals that hints
-    are ready to forward.
+    """A hint log as one process of a node opens it.
+
+    `failures` holds its fatal errors, and `wakes` counts how often it signalled that hints are ready to forward.
     """
 
     def __init__(
@@ -118,8 +121,11 @@ class HintLogFixture:
         self.wakes += 1
 
     def submit(self, key: bytes, value: bytes | None, idempotency_key: bytes | None = None) -> "asyncio.Future[Hint]":
-        """Request a put, or a delete if `value` is None. The result is known after the next turn, unless the write is
-        refused or already known. Raises the refusal."""
+        """Submit a put, or a delete if `value` is None.
+
+        The result is known after the next loop iteration, or at once for a repeated write. Raises an error if the write
+        is refused.
+        """
         kind = OP_DELETE if value is None else OP_PUT
         return self.log.enter(kind, key, value or b"", idempotency_key)
 
@@ -139,7 +145,10 @@ class HintLogFixture:
         self.settle(last.epoch, last.sequence)
 
     def settle(self, epoch: int, mark: int, *, durable: bool = True) -> None:
-        """Advance the applied state to this mark. With `durable`, a restart would find it there too."""
+        """Report the hints of `epoch` up to the sequence number `mark` as applied.
+
+        With `durable`, they would still be applied after a restart.
+        """
         self.machine.at = epoch, mark
         self._index += 1
         self.log.settle(self._index, self._index if durable else 0)

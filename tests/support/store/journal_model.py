@@ -30,7 +30,10 @@ def node_disk() -> SimDisk:
 
 
 class Log(NamedTuple):
-    """Entries as (command, index, term). The first is the base left by a reset; its command is irrelevant."""
+    """A log in the model, with entries as (command, index, term).
+
+    The first entry is the base left by a reset; its command is irrelevant.
+    """
 
     entries: tuple[tuple[bytes, int, int], ...]
 

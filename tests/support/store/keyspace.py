@@ -27,7 +27,7 @@ async def serving(store: MemoryStore) -> AsyncIterator[AsyncClient]:
 
 
 def new_store(*, deadlines: bool = True) -> MemoryStore:
-    """Without `deadlines`, times to live are leases, as before feature level 8."""
+    """An empty store. If `deadlines` is false, times to live are implemented as leases, as before feature level 8."""
     store = MemoryStore()
     if deadlines:
         apply(store, commands.expire_keys(0))
@@ -55,7 +55,7 @@ def ttl_ms(machine: Machine, name: bytes, *, stream: bool = False) -> int | None
 
 
 def contents(machine: Machine) -> dict:
-    """(name, type) -> (contents, time to live), read from the state itself and not through a dump."""
+    """Map each key's (name, type) to its (contents, time to live), read directly from the state machine."""
     found = {}
     for name, record in machine.range(b"", None, limit=1 << 30, bytes_max=1 << 40)[0]:
         found[name, "string"] = record.value, ttl_ms(machine, name)

@@ -127,8 +127,8 @@ class LabNode:
         pass
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
-        """Take the queued proposals: only deletes while storage is full, and at most half a segment per step, as in
-        production.
+        """Take the queued proposals as a real node does: at most half a segment per step, and only deletes while
+        storage is full.
         """
         taken: list[tuple[bytes, ProposalCallback]] = []
         left: list[tuple[bytes, ProposalCallback]] = []
@@ -170,7 +170,7 @@ class LabNode:
 
 
 class Lab:
-    """The cluster. `wires[a, b]` holds the undelivered messages from a to b."""
+    """A manually stepped Raft cluster. `wires[a, b]` holds the undelivered messages from a to b."""
 
     def __init__(self, *names: str, segment_bytes: int = 1 << 20) -> None:
         self.names = names

@@ -160,7 +160,10 @@ def alarms(cluster: SimCluster, name: str) -> set[tuple[str, str]]:
 
 
 def replace_disk(cluster: SimCluster, name: str, disk: SimDisk) -> None:
-    """Restart `name` on another disk. The invariants forget what it had promised before."""
+    """Restart `name` on another disk.
+
+    The invariant checks forget what the node had acknowledged and voted for before.
+    """
     cluster.kill(name)
     cluster.disks[name] = disk
     cluster.monitors.pop(name, None)

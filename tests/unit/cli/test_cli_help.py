@@ -67,7 +67,10 @@ class TestEveryCommand:
 
     @pytest.mark.parametrize("name", COMMANDS)
     def test_command_list_matches_each_command_summary(self, name: str) -> None:
-        """`kv --help` prints the table without importing the commands; the two must not drift apart."""
+        """`kv --help` prints a stored table, without importing the commands.
+
+        The table must match the commands' own summaries.
+        """
         command = COMMAND_TREE[name]
         assert (command.name, command.short_help) == (name, COMMANDS[name].help)
 

@@ -148,7 +148,9 @@ class TestTarget:
         assert (code, err) == (0, "kv: 99.99% at QUORUM needs at least n=5\n")
 
     def test_exactly_met_target_counts_as_met(self) -> None:
-        """1 - 0.99 in doubles is a little more than 0.01, and 1 - 0.9 a little less than 0.1."""
+        """Rounding must not matter: in doubles, 1 - 0.99 is a little more than 0.01, and 1 - 0.9 a little less than
+        0.1.
+        """
         for p, met, missed in (("0.01", "99%", "99.0001%"), ("0.1", "0.9", "0.9000001"), ("0.3", "70%", "70.01%")):
             assert kv("--nodes", "1", "--p", p, "--target", met)[0] == 0
             assert kv("--nodes", "1", "--p", p, "--target", missed)[0] == 1

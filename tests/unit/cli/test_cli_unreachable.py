@@ -1,4 +1,7 @@
-"""Advice for unreachable endpoints, based on their cluster directory or on how they were specified."""
+"""The advice that `kv` gives for unreachable endpoints.
+
+It depends on their cluster directory, or on how they were specified.
+"""
 
 import json
 import os

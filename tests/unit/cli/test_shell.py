@@ -24,7 +24,7 @@ def session() -> Session:
 
 
 class ScriptRunner:
-    """Runs lines, with the commands replaced: `false` fails with 4, everything else succeeds."""
+    """Runs shell lines with fake commands: `false` exits with 4, and every other command succeeds."""
 
     def __init__(self, session: Session, patch: pytest.MonkeyPatch) -> None:
         self.session = session

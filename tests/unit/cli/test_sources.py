@@ -395,7 +395,7 @@ class TestTree:
         assert set((await self.items(Tree(str(tmp_path), ("a/*",), False)))[0]) == {b"p/a/x.py", b"p/a/y.txt"}
 
     async def test_a_mounted_config_map_gives_its_files(self, tmp_path: Path) -> None:
-        """As Kubernetes mounts it: files and folders are links into a folder that is replaced at each change."""
+        """Kubernetes mounts files and folders as links into a folder that it replaces at each change."""
         version = tmp_path / "..2026_12_18_09_00_00.1"
         (version / "sub").mkdir(parents=True)
         (version / "app.conf").write_bytes(b"level=info")

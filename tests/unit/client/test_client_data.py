@@ -60,7 +60,7 @@ CALLS: dict[str, Call] = {
 
 
 class RecordTransport(ScriptedTransport):
-    """Responds to every request with a record, although that suits few of them, and fails every watch."""
+    """Responds to every request with a record, even where that is the wrong type of response, and fails every watch."""
 
     def __init__(self) -> None:
         super().__init__(lambda endpoint, number: RECORD)

@@ -75,7 +75,10 @@ class Application:
 
 @pytest.fixture(autouse=True)
 def _no_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Disables request timeouts. tests/conftest.py disables the timer, so these tests refresh explicitly."""
+    """Disables request timeouts.
+
+    The periodic refresh of members is disabled by tests/conftest.py, so these tests refresh explicitly.
+    """
     monkeypatch.setattr(limits, "DISCOVERY_REQUEST_S_MAX", 3600.0)
 
 

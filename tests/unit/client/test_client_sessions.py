@@ -420,7 +420,10 @@ class TestFloors:
         assert net.headers(SESSION) == ["1/1/1", "1/2/2"]
 
     async def test_sequence_stays_within_the_window_above_the_floor(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """One slow call blocks sequences far above it, even with few calls outstanding."""
+        """The floor is the lowest unfinished sequence number.
+
+        One slow call holds it down and blocks later calls, even if few are outstanding.
+        """
         monkeypatch.setattr(limits, "CLIENT_SESSION_WRITES_MAX", 4)
         session = Session(1)
         slow = await session.take(1)

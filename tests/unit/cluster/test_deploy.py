@@ -163,7 +163,7 @@ def test_agent_interrupted_during_startup_is_not_a_failure() -> None:
 
 
 def test_unit_exposes_proc_files_that_metrics_need(tmp_path: Path) -> None:
-    """With ProcSubset=pid there is nothing in /proc but processes."""
+    """systemd's ProcSubset=pid would hide /proc/stat, which the process metrics need."""
     (tmp_path / "self").symlink_to("/proc/self")
     assert list(ProcessCollector(proc=str(tmp_path), registry=None).collect()) == []
     (tmp_path / "stat").symlink_to("/proc/stat")

@@ -1,4 +1,4 @@
-"""`Cluster.wait_leader`, on which `kv cluster kill leader` relies: it waits for an election that can end."""
+"""`Cluster.wait_leader` waits for a leader only if an election can succeed. `kv cluster kill leader` relies on it."""
 
 from unittest.mock import Mock
 

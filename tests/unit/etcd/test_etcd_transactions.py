@@ -148,7 +148,7 @@ def test_nested_transaction_compares_against_the_prior_state() -> None:
 )
 @pytest.mark.parametrize("key_exists", [True, False])
 def test_comparisons_hold_for_etcds_numbers(target: str, member: str, present: int, key_exists: bool) -> None:
-    """Also for values that no key can have: negative ones, and those between zero and the first valid one."""
+    """This includes numbers that no key can have: negative ones, and those between zero and the first valid one."""
     store = Store()
     if key_exists:
         store.apply(commands.grant(10_000))

@@ -1,4 +1,4 @@
-"""Callers: whose tokens are valid, what HAProxy is configured to refuse, and the firewall's table."""
+"""Access control between services: which callers' tokens are valid, what HAProxy refuses, and the firewall's rules."""
 
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

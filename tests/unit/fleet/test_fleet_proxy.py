@@ -86,7 +86,10 @@ def test_new_requests_go_only_to_healthy_instances_not_draining() -> None:
 
 
 def test_last_instances_stay_when_every_check_fails() -> None:
-    """HAProxy checks them itself; an instance that was never checked has only just started."""
+    """Unhealthy instances stay, since HAProxy checks them itself.
+
+    An unchecked instance is left out, since it has only just started.
+    """
     found = wanted_servers(service(instance(1, HealthState.UNHEALTHY), instance(2, HealthState.UNKNOWN)))
     assert {port: server.state for (_, port), server in found.items()} == {1: "ready"}
 
@@ -265,7 +268,7 @@ def test_every_haproxy_must_find_an_instance_healthy() -> None:
 
 
 def deployed_service(good: int, *specs: ServiceSpec) -> DeployedService:
-    """The releases 1, 2, ... of a service."""
+    """A deployed service whose releases 1, 2, ... have these specs."""
     by_number = {number: releases.Release(spec, 0) for number, spec in enumerate(specs, 1)}
     return DeployedService(releases.Service(len(specs), 1), releases.Rollout(good), by_number)
 

@@ -1,4 +1,4 @@
-"""The Kubernetes objects for a table [service.NAME]."""
+"""The Kubernetes objects that are generated from a [service.NAME] table."""
 
 import base64
 import json

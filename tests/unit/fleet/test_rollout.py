@@ -68,7 +68,7 @@ def test_bad_release_is_removed_without_losing_capacity(
 
 
 def test_deadline_failure_reports_that_the_old_release_is_incomplete_too() -> None:
-    """A dependency of both releases may be gone."""
+    """The old release may fail as well, for example if a dependency of both releases is down."""
     fleet = SimulatedFleet(["a"], ServiceSpec(command="x", replicas=2))
     fleet.deploy()
     fleet.run()
@@ -178,7 +178,9 @@ def test_instances_on_silent_hosts_stay_until_replacements_are_ready(behaviour: 
 
 
 def test_instances_move_off_a_host_that_no_longer_serves_them() -> None:
-    """The host's file now names other services, or the host was reinstalled and cannot read the secrets."""
+    """This happens if the host's settings now name other services, or if it was reinstalled and cannot read the
+    secrets.
+    """
     fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=4))
     fleet.deploy()
     fleet.run()

@@ -46,7 +46,10 @@ START_S = 1_000
 def scaling_steps(
     replicas: int, load: Callable[[int], Load], seconds: int = 900, policy: ScalingPolicy = POLICY
 ) -> list[tuple[int, int]]:
-    """The second and the new number of each step. `load`: the report for a number of instances."""
+    """Simulate the autoscaler, and return (second, new instance count) for each change.
+
+    `load` gives the hosts' report for a number of instances.
+    """
     scaled, history, changes = Scaled(replicas), DemandHistory(), []
     for second in range(seconds):
         report = load(scaled.replicas)

@@ -1,4 +1,4 @@
-"""Canary and blue-green: shares as weights, verdicts, and the phases of a trial."""
+"""Canary and blue-green deployments: traffic weights, the verdict on a new release, and the rollout phases."""
 
 import pytest
 from msgspec.structs import replace
@@ -88,7 +88,7 @@ def test_a_trial_needs_a_route() -> None:
 
 
 class FleetWithNewRelease(SimulatedFleet):
-    """Four instances of release 1, and release 2 at the start of its watch."""
+    """A fleet with four instances of release 1, in which the observation period of release 2 has just begun."""
 
     def __init__(self, strategy: StrategyType) -> None:
         chosen = DeploymentStrategy(strategy, min_ready_s=0.0, deadline_s=100.0, watch_s=200.0)

@@ -39,7 +39,10 @@ PROBABILITIES = (0.0, 1e-300, 1e-9, 0.001, 0.01, 0.1, 0.3, 0.5, 0.7, 0.999, 1 - 
 
 
 def within_rounding(expected):
-    """NumPy's vector instructions round the last bits differently from scalar code, and from processor to processor."""
+    """Compare with a tolerance for rounding.
+
+    NumPy's vector instructions round the last bits differently from scalar code, and differently on each processor.
+    """
     return pytest.approx(expected, rel=1e-13, abs=0)
 
 
@@ -161,7 +164,10 @@ class TestTime:
     @pytest.mark.parametrize("client", Client)
     @pytest.mark.parametrize("n", [1, 2, 3, 4, 5])
     def test_outage_rate_matches_markov_chain(self, level: str, client: Client, n: int) -> None:
-        """The reference sums, over all subsets, the failure rate of each live node whose failure ends the service."""
+        """The expected rate is a sum over all subsets of live nodes.
+
+        Each adds the failure rates of the nodes whose failure would cause an outage.
+        """
         mttf, mttr = Fraction(50), Fraction(3)
         served = is_served(level, client is Client.PINNED)
         per_second, down = Fraction(0), Fraction(0)
@@ -192,7 +198,10 @@ class TestPercentiles:
         [(0, 10, 10), (25, 20, 10), (50, 30, 20), (75, 30, 30), (90, 40, 40), (99.9, 40, 40), (100, 40, 40)],
     )
     def test_the_two_rules_differ(self, q: float, documented: float, nearest: float) -> None:
-        """Indices q/100 * 3 are 0, 0.75, 1.5 (a half, up), 2.25, 2.7, 2.997, 3; ranks are 1, 1, 2, 3, 4, 4, 4."""
+        """The documented rule rounds the indices q/100 * 3: 0, 0.75, 1.5 (rounded up), 2.25, 2.7, 2.997 and 3.
+
+        The nearest-rank rule uses the ranks 1, 1, 2, 3, 4, 4 and 4.
+        """
         assert documented_percentile(self.SAMPLE, q) == documented
         assert nearest_rank_percentile(self.SAMPLE, q) == nearest
 
@@ -296,7 +305,7 @@ class TestIntervals:
             assert binomial_p_value(successes, trials, p) == close_to(min(Fraction(1), 2 * min(most, least)), rel=1e-11)
 
     def test_the_documented_formula_is_rejected_by_few_trials(self) -> None:
-        """n = 4, p = 0.1, and 200 trials that succeed at Raft's rate."""
+        """With four nodes and p = 0.1, 200 trials that succeed at Raft's rate are enough to reject the formula."""
         successes = round(200 * raft_survival(4, 0.1))
         assert binomial_p_value(successes, 200, documented_survival(4, 0.1)) < 0.001
         assert binomial_p_value(successes, 200, raft_survival(4, 0.1)) > 0.5
@@ -311,7 +320,7 @@ class TestIntervals:
     @pytest.mark.parametrize("p", [0.0, 0.05, 0.5, 0.99, 1.0])
     @pytest.mark.parametrize("confidence", [0.9, 0.95, 0.999])
     def test_trial_count_for_a_width_is_minimal(self, width: float, p: float, confidence: float) -> None:
-        """Wilson's width for a share p of n trials, from his paper's quadratic (r - x)^2 = z^2 x (1 - x) / n in x."""
+        """The width of Wilson's interval is the distance between the roots x of (p - x)^2 = z^2 x (1 - x) / n."""
 
         def wide(n: int) -> float:
             z2 = _normal_quantile(confidence) ** 2
@@ -348,7 +357,7 @@ class TestStrata:
         )
 
     def test_every_subset_once_gives_the_exact_odds_for_any_p(self) -> None:
-        """Strata are the numbers of failures; whether a quorum is there depends on that alone."""
+        """Trials are stratified by the number of failed nodes, which alone decides whether there is a quorum."""
         trials = [math.comb(4, k) for k in range(5)]
         successes = [count if k < 2 else 0 for k, count in enumerate(trials)]
         for p in (0.1, 0.3, 0.5):

@@ -96,7 +96,10 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
 
 @pytest.mark.parametrize("copied", [True, False])
 def test_write_applied_through_another_nodes_copy_need_not_show(copied: bool) -> None:
-    """This holds although the local copy comes later in the log, with a stamp above that of the value read."""
+    """The local node's copy of the write comes later in the log, and has a higher stamp than the value that was read.
+
+    The read is still valid.
+    """
     history = History()
     write(history, "put", 1.0, "n1", "n2", receipt="n1.1.1")
     read(history, Record(b"other", 1, 2, 2, 0, Stamp(20, 0, "n3", 1)), 3.0, 3.0, 2, 3)

@@ -279,7 +279,10 @@ class TestWitness:
         assert found[-1] == 60
 
     def test_witness_is_sufficient_and_minimal(self) -> None:
-        """The witness is still invalid with all other operations loosened, and valid without any one of its own."""
+        """The witness stays invalid when the outcomes of all other operations are made unknown.
+
+        Without any one of its operations, it is valid.
+        """
         operations = [
             op("write", 1, (0, 5)),
             op("write", 2, (1, 4)),

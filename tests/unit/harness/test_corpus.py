@@ -34,7 +34,10 @@ def test_verdict_matches_published_one(name: str) -> None:
 
 @pytest.mark.parametrize("name", [name for name in VERDICTS if name.startswith("jepsen-etcd")])
 def test_verdict_does_not_depend_on_failed_cas_observations(name: str) -> None:
-    """Other checkers treat a failed cas as not having happened. These verdicts are the same either way."""
+    """Other checkers treat a failed cas as if it had not happened.
+
+    The verdicts are the same under both interpretations.
+    """
     history, model = load(name)
     for op in history.operations:
         op.error = None

@@ -125,7 +125,7 @@ def test_unchanged_state_has_no_effect() -> None:
 
 
 async def test_metrics_request_to_a_busy_node_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a fault that is detected through metrics would seem to have had no effect."""
+    """Without a retry, a fault that is detected through metrics would seem to have had no effect."""
     answers = [None, None, 0.0, 7.0]
     monkeypatch.setattr("kvcluster.probe.metric", lambda node, sample: answers.pop(0))
     cluster = SimpleNamespace(topology=SimpleNamespace(node=lambda name: name))
@@ -146,13 +146,15 @@ def test_missing_capability_gives_its_reason() -> None:
 
 
 def test_external_cluster_allows_no_faults() -> None:
-    """Not even `transfer`, which needs only HTTP: a fault's effect is detected by inspecting the processes."""
+    """Even `transfer` is refused, although it needs only HTTP, because a fault's effect is detected by inspecting the
+    processes.
+    """
     available = capabilities.probe(None)
     assert [name for name, fault in FAULTS.items() if not capabilities.why_unavailable(available, fault.needs)] == []
 
 
 class Topology:
-    """A stub with the parts of a cluster that choosing targets uses."""
+    """A stub with the parts of a cluster that are needed to choose a fault's targets."""
 
     def __init__(self, nodes: int) -> None:
         self.topology = self

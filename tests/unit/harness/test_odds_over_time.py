@@ -131,7 +131,10 @@ class TestEvaluation:
 
 
 class InstantFailoverStore:
-    """A store that serves a level as soon as enough nodes are alive. It counts `too_many` dead nodes as alive."""
+    """A fake store that serves a level as soon as enough nodes are alive.
+
+    To simulate a bug, it counts `too_many` dead nodes as alive.
+    """
 
     names = ("n1", "n2", "n3")
 

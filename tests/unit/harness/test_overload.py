@@ -1,4 +1,7 @@
-"""The table of heavy operations is complete, and the checker blames load only for what no fault explains."""
+"""The table of heavy operations is complete.
+
+The checker blames the load for instability only if no fault explains it.
+"""
 
 import inspect
 import io
@@ -87,7 +90,7 @@ def test_rows_cover_only_what_exists():
 
 
 def check_events(*events):
-    """Run the stability checker. Each event is (second, a fault's name or a node's view)."""
+    """Run the stability checker on `events`. Each is a pair: a time in seconds, and a fault's name or a node's view."""
     sink, pairing = io.BytesIO(), Pairing()
     times = iter([0, *(round(second * 1e9) for second, _ in events)])
     recorder = Recorder(sink, lambda: next(times))

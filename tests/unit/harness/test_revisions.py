@@ -1,4 +1,4 @@
-"""The revision-based checker: each of its rules, and when it defers to the search."""
+"""The revision-based checker: each of its rules, and when it falls back to the linearizability search."""
 
 import pytest
 

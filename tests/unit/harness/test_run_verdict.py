@@ -1,4 +1,7 @@
-"""A run's verdict: failed outranks unknown, which outranks vacuous. A pass needs enough activity."""
+"""A run's verdict.
+
+"failed" takes precedence over "unknown", and that over "vacuous". A run passes only with enough activity.
+"""
 
 import io
 

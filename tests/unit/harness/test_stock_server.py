@@ -1,4 +1,6 @@
-"""The published engine behind the API: its state machine, and the addresses it may listen on."""
+"""The server that puts the unmodified consensus engine behind the HTTP API: its state machine, and the addresses it may
+listen on.
+"""
 
 import subprocess
 import sys

@@ -5,7 +5,7 @@ from kvstore.testing.loop import SimLoop, VirtualTime
 
 
 def failure_times(*deadlines_s: float) -> list[float]:
-    """When waiters with these deadlines fail, which all begin to wait at 10 s."""
+    """The times at which waiters with these deadlines fail. All begin to wait at 10 s."""
     time = VirtualTime()
     loop = SimLoop(time, offset_s=10.0)
     deadlines, failed_s = Deadlines(loop), {}

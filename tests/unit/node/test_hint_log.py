@@ -386,8 +386,10 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
 
 
 def started_copy() -> tuple[HintLogFixture, list, list, int]:
-    """A started copy of a directory, its hints from before and after the start, and the epoch of the original's
-    process, which the copy does not know.
+    """Start a hint log on a copy of a node's directory.
+
+    Returns the log, its hints from before and after the start, and a higher epoch that the original node has used but
+    the copy does not know.
     """
     disk = node_disk()
     first = HintLogFixture(disk)

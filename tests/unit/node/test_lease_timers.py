@@ -89,7 +89,7 @@ async def test_new_leader_starts_timers_in_slices() -> None:
 
 
 async def test_keepalive_yields_to_the_expiry_it_waited_for() -> None:
-    """Otherwise the keepalive would retry forever and starve all other tasks."""
+    """A keepalive that did not yield would retry forever and starve all other tasks."""
     loop, machine = asyncio.get_running_loop(), Machine()
     attempts = 0
 

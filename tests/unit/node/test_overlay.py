@@ -81,7 +81,7 @@ def test_pending_write_with_the_same_stamp_as_the_record_is_shown() -> None:
 
 
 def test_duplicate_of_a_write_applied_by_another_node_is_hidden() -> None:
-    """n2's delete was applied, so n1's delete with the same idempotency key has no effect and n1's put is shown."""
+    """n2's delete was applied, so n1's delete with the same idempotency key has no effect, and n1's put is shown."""
     machine, overlay = Machine(), Overlay()
     overlay.add(b"k", pending_write(2, 10, b"mine"))
     overlay.add(b"k", OverlayEntry(3, Stamp(12, 0, "n1", 3), None, b"once"))

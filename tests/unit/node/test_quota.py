@@ -1,4 +1,7 @@
-"""Admission at the limit on stored data: locks, protected keys and job consumers each have a reserve."""
+"""Which writes are admitted at the limit on stored data.
+
+Locks, protected keys and job consumers each have a reserve.
+"""
 
 import pytest
 
@@ -24,7 +27,7 @@ def record_job(job, size=100, name=b"__db1__:unacked"):
 
 
 class FullStore:
-    """A store at its bound, with a queue of ten jobs and the lease 1."""
+    """A store that has reached its size limit, with a queue of ten jobs and one lease (id 1)."""
 
     def __init__(self):
         self.machine = Machine()
@@ -39,7 +42,7 @@ class FullStore:
         self.quota.bytes_max = 40_000
 
     def refusal(self, op):
-        """Applies `op` unless it is refused."""
+        """Applies `op` and returns None, or returns the reason why the quota refuses it."""
         error = self.quota.refusal(op) if self.quota.is_reached() else None
         if error is None:
             apply(self.machine, op, clock_ms=0)

@@ -1,4 +1,4 @@
-"""Many watches: changes are dispatched in slices, share their encodings and one scan, and none is lost or repeated."""
+"""Changes reach many watches in slices, with shared encodings and one shared scan. None is lost or repeated."""
 
 import asyncio
 import random
@@ -146,7 +146,7 @@ async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_no
 
 @pytest.mark.parametrize("seed", range(20))
 async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monkeypatch):
-    """Tiny bounds make watches pause, scan and join in the middle of every kind of slice."""
+    """With tiny limits, watches pause, catch up from the history and rejoin at every possible point of the dispatch."""
     rng, store = random.Random(seed), WatchedStore()
     for name in ("TURN_ITEMS", "SLICE_ITEMS", "WATCH_QUEUE_CHANGES", "WATCH_SLICE_CHANGES", "WATCH_BACKLOG_CHANGES"):
         monkeypatch.setattr(limits, f"{name}_MAX", rng.choice((1, 3, 20, 200)))

@@ -23,7 +23,7 @@ def test_every_failure_of_the_module_is_in_the_table() -> None:
 
 @pytest.mark.parametrize("failure", FAILURES, ids=lambda failure: failure.what)
 def test_each_outcome_has_its_matching_status(failure: WriteFailure) -> None:
-    """503, 507 and 429 promise that nothing was applied, so it may be sent again; 500 and 504 never do."""
+    """503, 507 and 429 promise that nothing was applied, so the write may be sent again. 500 and 504 do not."""
     error = write_failures.error(failure)
     assert error.outcome == failure.outcome
     if issubclass(failure.error, DeadlineExceeded | InternalError):

@@ -102,7 +102,7 @@ async def test_abandoned_batches_do_not_stay_queued() -> None:
 
 
 async def test_abandoned_hints_do_not_stay_queued() -> None:
-    """Each member hands over up to a megabyte of them again every few seconds, for as long as the disks are full."""
+    """While the disks are full, each member resends up to a megabyte of hints every few seconds."""
     writes, proposals = stalled_writes()
     for _ in range(20):
         batch = proposals.add_hints([commands.put(b"k", b"v")], Origin("n2", 1, 0, 1))
@@ -221,8 +221,11 @@ class _KickCountingEngine(_StalledEngine):
 
 @pytest.mark.parametrize(("arrivals", "kicked_after"), [(0, 2), (1, 3), (100, limits.GATHER_TURNS_MAX)])
 async def test_writes_are_batched_while_an_entry_is_in_flight(arrivals: int, kicked_after: int) -> None:
-    """The first write is proposed at once. Later ones are batched while they arrive in consecutive turns, for a few
-    turns at most."""
+    """The first write is proposed at once.
+
+    Later writes are batched while they arrive in consecutive iterations of the event loop, for a few iterations at
+    most.
+    """
     engine = _KickCountingEngine()
     proposals = Proposals(asyncio.get_running_loop(), cast(Engine, engine), lambda: ZERO_STAMP, lambda: 0)
     proposals.add(commands.put(b"first", b"v"))

@@ -1,4 +1,6 @@
-"""The fuzzer's own rules: conversations are deterministic, no message is dangerous, and markers stay intact."""
+"""Tests of the fuzzer itself: its input is deterministic, no peer message can change the state, and key markers stay
+intact.
+"""
 
 import random
 

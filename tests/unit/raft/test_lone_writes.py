@@ -1,4 +1,4 @@
-"""Writes that come one after the other: which followers get them at once, and where the leader syncs them."""
+"""Writes of one sequential client: which followers get them at once, and whether the leader syncs them inline."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Directed schedules on Raft members stepped by hand: the guarantees of the message gate and the step contract."""
+"""Directed schedules on Raft members that are stepped by hand.
+
+They test the checks on incoming messages, and the order of actions within a step.
+"""
 
 import copy
 import errno
@@ -299,7 +302,7 @@ def test_snapshot_replaced_during_lookup_sends_the_newer_one(lab: Lab, monkeypat
 
 
 def test_compaction_keeps_unapplied_entries() -> None:
-    """A received snapshot may have replaced the local one of this name, and not be installed yet."""
+    """A received snapshot may have replaced the local snapshot file, but not yet be loaded into the state machine."""
     lab = Lab("n1", "n2", "n3", segment_bytes=32 << 10)
     leader = lab.elect()
     follower = followers(lab, leader)[0]

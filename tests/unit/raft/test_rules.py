@@ -1,4 +1,4 @@
-"""The pure rules of the Raft message gate (kvstore.raft.rules), one by one."""
+"""The pure functions that check incoming Raft messages (kvstore.raft.rules), one by one."""
 
 import pytest
 from hypothesis import HealthCheck, given, settings

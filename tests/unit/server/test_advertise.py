@@ -1,4 +1,6 @@
-"""Listening and advertising, one member list for all nodes, and names that lead to loopback."""
+"""The addresses that nodes listen on and advertise, one member list shared by all nodes, and host names that resolve to
+loopback.
+"""
 
 import random
 

@@ -294,7 +294,7 @@ def test_login_attempts_are_refilled_by_time_and_by_success() -> None:
 
 
 def test_correct_password_does_not_lock_out_other_clients() -> None:
-    """After each success, as many attempts start as the throttle allows."""
+    """After each successful login, the test starts as many further attempts as the throttle allows."""
     throttle, in_flight = LoginThrottle(FakeClock().monotonic), 0
     for _ in range(limits.PASSWORDS_WAITING_MAX):
         with contextlib.suppress(TooManyTries):

@@ -1,4 +1,4 @@
-"""A node sends keepalives while one turn of its event loop lasts long."""
+"""A node keeps sending keepalives during a long iteration of its event loop."""
 
 import signal
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ HEARTBEAT_S = 1 / 16
 
 
 def stack(*modules):
-    """The innermost frame of calls through these modules, the outermost first."""
+    """Build a fake call stack through `modules`, outermost first, and return its innermost frame."""
     frame = None
     for module in modules:
         frame = SimpleNamespace(f_globals={"__name__": module}, f_back=frame)
@@ -23,7 +23,7 @@ APPLYING_FRAME = stack("kvstore.server", "kvstore.raft.node", "kvstore.state.col
 
 
 class Node:
-    """The keepalives of a node, on a clock and an event loop that the test drives."""
+    """A fake node that counts its keepalives. The test drives its clock and its event loop."""
 
     def __init__(self):
         self.now_s, self.sent = 0.0, 0

@@ -1,4 +1,4 @@
-"""The imports at the start of a node leave the process as they found it."""
+"""The early imports of a starting node have no lasting side effects on the process."""
 
 import os
 import sys

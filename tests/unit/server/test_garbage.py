@@ -1,4 +1,4 @@
-"""The cycle collector scans an object once, unless the process grows without reason."""
+"""The cycle collector scans each object only once, unless the process grows more than its stored data explains."""
 
 from types import SimpleNamespace
 
@@ -35,7 +35,7 @@ class FakeProcess:
         self.young, self.frozen = self.young + self.frozen, 0
 
     def grow(self, objects, *, resident=0, data=0, failed=0):
-        """The number of objects that the next collection scans."""
+        """Add objects and memory, run the collector, and return the number of objects that it scanned."""
         self.young += objects
         self.resident += resident * MIB
         self.data += data * MIB

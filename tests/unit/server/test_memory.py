@@ -1,4 +1,4 @@
-"""The default of `data_bytes_max`, and memory that the state must give back."""
+"""The default of `data_bytes_max`, and the release of memory after data is deleted."""
 
 import asyncio
 import ctypes

@@ -1,4 +1,6 @@
-"""The service layer: nothing reaches the node without a permission check, and a check that has aged is repeated."""
+"""The service layer: nothing reaches the node without a permission check, which is repeated if permissions have
+changed.
+"""
 
 import asyncio
 import inspect
@@ -46,7 +48,7 @@ def change_auth(node: MemoryStore, *change: Any) -> None:
 
 @pytest.fixture
 def node() -> MemoryStore:
-    """alice may write the keys that begin with "a"; bob has no role."""
+    """A store with two users: alice may write the keys that begin with "a", and bob has no role."""
     node = MemoryStore()
     for change in (
         (AUTH_ENABLE, bytes(limits.SIGNING_KEY_BYTES), b"record"),

@@ -1,4 +1,4 @@
-"""Metrics live in a registry of their own; logs are one JSON object a line off a terminal."""
+"""Metrics have their own registry. Logs are one JSON object per line, unless they go to a terminal."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""A change of many elements of a collection equals many changes of one, and does less work."""
+"""Changing many elements of a collection at once gives the same result as changing them one by one, with less work."""
 
 import random
 from unittest import mock

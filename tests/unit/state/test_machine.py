@@ -27,7 +27,7 @@ def apply(machine: Machine, *ops: Op, at: int = 0) -> list[OpResult]:
 
 
 def machine_after(*ops: Op) -> Machine:
-    """Each operation in an entry of its own, a millisecond apart."""
+    """A machine that has applied each operation in its own entry, one millisecond apart."""
     machine = Machine()
     for ms, op in enumerate(ops, 1):
         apply(machine, op, at=ms)

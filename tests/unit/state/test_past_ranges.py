@@ -1,4 +1,4 @@
-"""A range at a past revision is right, and does not pass over the keys that were created since."""
+"""A range read at a past revision is correct, and does not scan the keys that were created since."""
 
 import random
 from unittest import mock

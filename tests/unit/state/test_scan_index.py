@@ -1,4 +1,6 @@
-"""Scans of hashes, sets and sorted sets: complete across changes, and a page costs in proportion to the page."""
+"""Scans of hashes, sets and sorted sets miss no element despite changes, and the cost of a page depends only on its
+size.
+"""
 
 import random
 from unittest import mock

@@ -1,4 +1,4 @@
-"""Snapshots of the deduplication state: sessions, idempotency keys, marks and results of level ONE writes."""
+"""Snapshots of the deduplication state: sessions, idempotency keys, and the results of level ONE writes."""
 
 from typing import Any
 
@@ -205,7 +205,7 @@ def test_header_with_wrong_counts_is_refused(name: str, value: Any) -> None:
 
 
 def snapshot_with_rows(kind: int, rows: Any) -> list[bytes]:
-    """A snapshot whose frame of this kind holds these rows, under a header that counts them."""
+    """A snapshot in which the frame of this kind holds `rows`, with a header that has the matching count."""
     machine = Machine()
     apply(
         machine,
@@ -345,7 +345,10 @@ def damaged_frames(draw: st.DrawFn) -> list[bytes]:
 
 
 def check_damaged(frames: list[bytes]) -> None:
-    """Loading raises CorruptSnapshot or gives a consistent machine. Checksums are the snapshot store's job."""
+    """Assert that loading raises CorruptSnapshot or gives a consistent machine.
+
+    Checksums are verified elsewhere, by the snapshot store.
+    """
     try:
         machine = load(frames)
     except CorruptSnapshot:

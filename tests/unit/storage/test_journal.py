@@ -254,7 +254,7 @@ def test_compaction_never_drops_entries_beyond_the_snapshot() -> None:
 
 
 def test_truncation_below_a_segment_start_lowers_its_base_too() -> None:
-    """The earlier segment with the entries in between is dropped, so only the truncation record has the base."""
+    """Compaction drops the earlier segment, so only the truncation record says where the remaining log begins."""
     disk = node_disk()
     journal = open_journal(disk)
     while len(segment_files(disk)) == 1:

@@ -235,7 +235,10 @@ def test_records_that_were_cut_off_never_come_back() -> None:
 
 
 def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
-    """Opening adds a mark without syncing it. The mark's sector is lost, while the following group is kept."""
+    """Opening the journal appends a marker record without syncing it.
+
+    A crash loses the marker's sector, but keeps the group of records after it.
+    """
     for size in range(300, 300 + SECTOR_BYTES):
         disk, journal = write_journal([[size]])
         end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
@@ -255,7 +258,9 @@ def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
 
 
 def test_a_value_that_looks_like_a_group_is_not_taken_for_one() -> None:
-    """Without the segment's salt, no value can imitate what recovery looks for after a torn record."""
+    """A value cannot imitate the group header that recovery looks for after a torn record, because it lacks the
+    segment's salt.
+    """
     disk = node_disk()
     journal = open_journal(disk)
     fakes = b"".join(

@@ -1,4 +1,4 @@
-"""Sliced work shares one budget for each turn of the event loop."""
+"""Work that is split into slices shares one budget in each iteration of the event loop."""
 
 import asyncio
 import gc
@@ -17,7 +17,7 @@ TURN_ITEMS, SLICE_ITEMS = limits.TURN_ITEMS_MAX, limits.SLICE_ITEMS_MAX
 
 
 class TurnCounter:
-    """Numbers the iterations of the running loop, independently of the budget, and adds up the work done in each."""
+    """Adds up the work done in each iteration of the running event loop, independently of the budget under test."""
 
     def __init__(self):
         self.now = 0

@@ -21,7 +21,7 @@ def note(event, number):
 
 
 def hang_if_requested(place, number):
-    """If the test has created the file `place`, one caller stops here until it is killed."""
+    """If the test has created a file named `place`, the first process to get here blocks until it is killed."""
     try:
         os.remove(os.path.join(FOLDER, place))
     except FileNotFoundError:
@@ -31,7 +31,7 @@ def hang_if_requested(place, number):
 
 
 def work(number):
-    """The job."""
+    """The job that every library runs: it sleeps briefly, records the run, and returns twice `number`."""
     hang_if_requested("in-job", number)
     time.sleep(float(os.environ.get("JOBS_SECONDS", "0.05")))
     note("ran", number)

@@ -1,4 +1,7 @@
-"""A job is a message to a channel. With the argument `worker`, this is the consumer."""
+"""An application for Django Channels, in which each job is a message to a channel.
+
+With the argument `worker`, it runs as the consumer.
+"""
 
 import asyncio
 import sys

@@ -1,4 +1,7 @@
-"""A job is a request: it caches a large page, and updates a session, which must never go back or vanish."""
+"""An application for Django, in which each job is a request that caches a large page and updates a session.
+
+The session must never revert or disappear.
+"""
 
 import ledger
 from django.conf import settings
