@@ -61,7 +61,7 @@ class HandshakeRecorder:
         self.reasons: list[str] = []
         self.finished = 0
 
-    def begun(self, stream: TlsStream) -> None:
+    def started(self, stream: TlsStream) -> None:
         """A handshake has started."""
 
     def done(self, stream: TlsStream) -> asyncio.BaseProtocol:

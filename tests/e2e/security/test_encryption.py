@@ -112,7 +112,7 @@ async def test_key_rotation_under_load_never_leaves_plaintext_on_disk(
     write_key_file(old, line(1))
     verified = kv.json("snapshot", "verify", str(tmp_path / "backup"), "--encryption-key-file", str(old))
     assert (verified["key"], verified["bytes"]) == (1, (tmp_path / "backup").stat().st_size)
-    assert verified["key_file"] in (1, 2)  # the write at level one may not be handed over yet
+    assert verified["keys"] in (1, 2)  # the write at level one may not be handed over yet
     directory = tmp_path / "restored"
     kv("snapshot", "restore", str(tmp_path / "backup"), "--data-dir", str(directory), "--encryption-key-file", str(old))
     assert files_containing(directory, MARKER) == []

@@ -119,7 +119,13 @@ async def test_without_lua_other_scripts_are_refused(node: RedisFixture, monkeyp
     assert await conn.call("SCRIPT", "EXISTS", release, "0" * 40, release.upper()) == [1, 0, 1]
     assert await conn.call("SCRIPT", "FLUSH", "ASYNC") == b"OK"
     assert "SYNC|ASYNC" in error_text(await conn.call("SCRIPT", "FLUSH", "NOW"))
-    for count, expected in (("x", "not an integer"), (-1, "negative"), (3, "greater than"), (0, "keys"), (2, "behind")):
+    for count, expected in (
+        ("x", "not an integer"),
+        (-1, "negative"),
+        (3, "greater than"),
+        (0, "keys"),
+        (2, "followed by"),
+    ):
         assert expected in error_text(await conn.call("EVALSHA", release, count, "k", "mine")), count
     await conn.call("MULTI")
     assert await conn.call("EVALSHA", release, 1, "k", "mine") == b"QUEUED"

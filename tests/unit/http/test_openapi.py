@@ -108,7 +108,7 @@ async def test_documented_query_parameters_match_the_handler(route: Route) -> No
     """Handlers parse the query first, so here they fail on the unknown parameter before doing anything else."""
     with pytest.raises(BadRequest) as raised:
         await route.handler(None, SimpleNamespace(headers={}), "1", "no_such_parameter=1")  # type: ignore[arg-type]
-    known = re.search(r"known here: (.*)$", raised.value.detail)
+    known = re.search(r"this route takes: (.*)$", raised.value.detail)
     parameters = DOCUMENT["paths"][route.path][route.method.lower()]["parameters"]
     assert sorted(each["name"] for each in parameters if each["in"] == "query") == (
         known[1].split(", ") if known else []
