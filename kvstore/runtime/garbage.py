@@ -13,6 +13,7 @@ import gc
 import resource
 import sys
 from collections.abc import Callable
+from itertools import chain, starmap
 
 from kvstore import limits
 from kvstore.util import slices
@@ -31,7 +32,9 @@ def _new_objects() -> int:
 
 def freeze_long_lists() -> None:
     """Freeze the new objects without a scan if their lists are long, as the copies for large replies are."""
-    if sum([len(each) for each in gc.get_objects() if type(each) is list]) > limits.GC_NEW_ELEMENTS_MAX:
+    # One call without bytecode, so no other thread runs meanwhile: it would fail to resize a tuple that is listed here.
+    new_objects = chain.from_iterable(starmap(gc.get_objects, [()]))
+    if sum(map(list.__len__, filter(list.__instancecheck__, new_objects))) > limits.GC_NEW_ELEMENTS_MAX:
         gc.freeze()
 
 
