@@ -492,10 +492,9 @@ SNAPSHOT_LOAD_S_MAX: Final = 300.0
 ELECTION_SYNCS_MIN: Final = 4
 ELECTION_STRETCH_MAX: Final = 20.0
 DISK_SPEED_VALID_S: Final = 10.0
-# Lone entries (kvstore.raft.lone_writes): their size, the longest sync that a leader waits for on the event loop, and
-# how long they are deferred for a follower. None are deferred for a while after a request from that follower's clients.
+# Lone entries (kvstore.raft.lone_writes): their size, and how long they are deferred for a follower. None are deferred
+# for a while after a request from that follower's clients.
 LONE_ENTRY_BYTES_MAX: Final = 4 << 10
-FAST_SYNC_S_MAX: Final = 0.005
 LONE_ENTRY_DELAY_S_MAX: Final = 0.01
 FOLLOWER_HAS_CLIENTS_S: Final = 0.2
 # How long a ReadIndex round waits for the majority that it was sent to, before it goes to all voters.

@@ -22,18 +22,12 @@ class DiskSpeed:
         self.syncing_since_s: float | None = None
         self.slow = False
         """Whether a sync on the event loop would probably delay a heartbeat."""
-        self.fast = False
-        """Whether the latest syncs were short, and no recent one was slow."""
-        self._slow_until_s = float("-inf")
 
     def observe(self, began_s: float, ended_s: float) -> None:
         """Record a sync. A slow one counts in full at once; each faster one halves the estimate."""
         self._sync_s = max(ended_s - began_s, self._sync_s / 2)
         self._valid_until_s = ended_s + limits.DISK_SPEED_VALID_S
         self.slow = self._sync_s > self._heartbeat_s
-        if self.slow:
-            self._slow_until_s = self._valid_until_s
-        self.fast = self._sync_s <= limits.FAST_SYNC_S_MAX and ended_s >= self._slow_until_s
         self._latest.append((began_s, ended_s))
 
     def longest_recent_sync_s(self, now_s: float) -> float:

@@ -1,9 +1,8 @@
 """When and where the journal is synced.
 
-It is synced either inline in the step or in the background. A leader syncs entries in the background, so that it serves
-other requests meanwhile. For a lone entry (`kvstore.raft.lone_writes`) there are none, and on a fast disk handing the
-sync to a thread would cost more than it saves. For the same reason a follower syncs inline, unless its disk is so slow
-that it would stop responding to heartbeats and reads.
+It is synced either inline in the step or in the background. A leader syncs entries in the background, so that a sync
+that hangs cannot stop its heartbeats. A follower syncs inline, because handing the sync to a thread would cost more
+than it saves, unless its disk is so slow that it would stop responding to heartbeats and reads.
 """
 
 from collections.abc import Callable
@@ -66,14 +65,8 @@ class JournalSync:
         if not context.journal.only_entries:
             return False
         if lead is not None:
-            if lead.lone_writes.appended and self._is_disk_idle_and_fast():
-                return False
             return bool(lead.peers) and not context.held and (context.disk.slow or not force)
         return context.disk.slow and all(type(message) is AppendReply for _, _, message in context.held)
-
-    def _is_disk_idle_and_fast(self) -> bool:
-        context = self._context
-        return not context.journal.background_sync and not context.snapshots.writing and context.disk.fast
 
     def _on_background_sync_done(self, began: float) -> None:
         self._context.disk.syncing_since_s = None

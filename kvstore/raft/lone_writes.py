@@ -1,12 +1,11 @@
 """The leader's policy for a client that sends one write after the other.
 
 Such writes cannot share an entry, so each would cost every member a wake-up and a sync. An entry is *lone* if it and
-its predecessor were small, and the leader had no other entry or read in progress. Then:
+its predecessor were small, and the leader had no other entry or read in progress.
 
-1. The leader syncs it on the event loop if its disk is fast (`kvstore.raft.journal_sync`).
-2. While lone entries follow each other closely, they go at once only to the followers that formed the last majority
-   (in Paxos: thrifty replication). The others get them in batches, at least once in `LONE_ENTRY_DELAY_S_MAX`. The
-   commit index travels only with these batches, because applying many entries together costs less.
+While lone entries follow each other closely, they go at once only to the followers that formed the last majority (in
+Paxos: thrifty replication). The others get them in batches, at least once in `LONE_ENTRY_DELAY_S_MAX`. The commit index
+travels only with these batches, because applying many entries together costs less.
 
 The entry that ends a batch goes to all followers, and the first to reply form the next majority. So a follower that
 stalls delays one write, by at most that time. Only the timing of appends changes: the commit rule is the same.
@@ -27,8 +26,6 @@ class LoneWrites:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self.appended = False
-        """Whether the current step has appended a lone entry."""
         self.batch_at = _NEVER
         """When the deferred entries must be sent; infinity if there are none."""
         self._was_alone = False  # the previous entry; with many clients, single ones are alone by chance
@@ -47,17 +44,17 @@ class LoneWrites:
         """
         context = self._context
         command, last, _ = context.journal.entries[-1]
-        self.appended = False
+        is_lone = False
         if gap_s is not None:
             is_alone = last == self._commit_index + 1 and len(command) <= limits.LONE_ENTRY_BYTES_MAX and not reading
-            self.appended, self._was_alone = is_alone and self._was_alone, is_alone
+            is_lone, self._was_alone = is_alone and self._was_alone, is_alone
         self._commit_index = context.core.commit_index
         if urgent:
             self._end_batch(last)
         elif gap_s is not None:
             self.batch_at = self._batch_s + limits.LONE_ENTRY_DELAY_S_MAX
             # The batch leaves with the last entry that is expected before its deadline.
-            if not self.appended or context.now_s + gap_s >= self.batch_at:
+            if not is_lone or context.now_s + gap_s >= self.batch_at:
                 self._end_batch(last)
 
     def _end_batch(self, last: int) -> None:

@@ -108,8 +108,6 @@ class SnapshotStore:
         self._lock = threading.Lock()
         self._opened = False
         self._latest: SnapshotInfo | None = None
-        self.writing = False
-        """Set while this node writes a snapshot, whose sync can delay those of the journal."""
 
     def latest(self) -> SnapshotInfo | None:
         """The newest snapshot. The first call checks all of it and removes leftovers. Raises CorruptData."""

@@ -102,7 +102,6 @@ class Compaction:
     def _begin(self, machine: Machine) -> None:
         self._abandoned = False
         self._shrinkage.reset(machine.size_bytes)
-        self._snapshots.writing = True
         self._task = self._loop.create_task(self._take(machine))
 
     def on_installed(self, machine: Machine) -> None:
@@ -133,7 +132,6 @@ class Compaction:
                 self._done(info)
         finally:
             self._task = None
-            self._snapshots.writing = False
             waiting, self._waiting = self._waiting, []
             for ended in waiting:
                 if not ended.done():

@@ -14,7 +14,6 @@ def slow_leader(lab: Lab) -> tuple[LabNode, LabNode, LabNode]:
     """Return a leader whose fsyncs the test completes by hand, and its two followers."""
     leader = lab.elect()
     leader.slow_disk = True
-    leader.member.disk.observe(lab.now - 0.04, lab.now)  # too long for the event loop
     first, second = (node for node in lab.nodes.values() if node is not leader)
     return leader, first, second
 

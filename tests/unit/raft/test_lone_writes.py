@@ -1,4 +1,4 @@
-"""Writes of one sequential client: which followers get them at once, and whether the leader syncs them inline."""
+"""Writes of one sequential client: which followers get them at once."""
 
 import pytest
 
@@ -148,42 +148,21 @@ def test_a_voter_campaigns_at_once_in_place_of_one_with_a_shorter_log(lab):
     assert batched.log[-1] == b"x"
 
 
-def syncs_inline(leader, command=b"x"):
-    leader.slow_disk = True  # a background sync would stay unfinished
-    leader.propose(command)
-    return is_durable(leader, command)
-
-
-def test_the_leader_syncs_a_lone_entry_inline_after_sending_it(lab):
-    leader, prompt, _ = start_writing(lab)
-    sent_before_sync = []
-    leader.disk.syncing = lambda: sent_before_sync.append(entries_in_flight(lab, leader, prompt))
-    assert syncs_inline(leader)
-    assert sent_before_sync == [1]
-
-
-@pytest.mark.parametrize("reason", ["write in flight", "read in flight", "large entry", "snapshot", "long sync"])
-def test_the_leader_syncs_in_the_background_otherwise(lab, reason):
+def test_lone_entry_commits_while_the_sync_of_the_leader_hangs(lab):
     leader, _, _ = start_writing(lab)
+    leader.slow_disk = True  # background syncs stay unfinished
+    outcome = leader.propose(b"x")
+    lab.advance(PAST_DEADLINE_S, step=0.001)
+    assert not is_durable(leader, b"x")
+    assert outcome == [b"x"]
+
+
+@pytest.mark.parametrize("reason", ["write in flight", "read in flight", "large entry"])
+def test_entry_that_is_not_lone_goes_to_every_follower_at_once(lab, reason):
+    leader, _, batched = start_writing(lab)
     if reason == "write in flight":
         leader.propose(b"other")
     elif reason == "read in flight":
         leader.member.read_index(lambda _index, _error: None)
-    elif reason == "snapshot":
-        leader.snapshots.writing = True
-    elif reason == "long sync":
-        leader.member.disk.observe(lab.now - 2 * limits.FAST_SYNC_S_MAX, lab.now)
-    assert not syncs_inline(leader, b"x" * (limits.LONE_ENTRY_BYTES_MAX if reason == "large entry" else 1))
-
-
-def test_a_sync_that_delayed_a_heartbeat_keeps_the_following_ones_in_the_background(lab):
-    leader, _, _ = start_writing(lab)
-    leader.member.disk.observe(lab.now - 0.1, lab.now)
-    for _ in range(20):
-        write(lab, leader, b"short sync")
-    assert not syncs_inline(leader)
-    leader.slow_disk = False
-    leader.finish()
-    lab.advance(limits.DISK_SPEED_VALID_S, step=0.04)
-    write(lab, leader, b"short sync")
-    assert syncs_inline(leader, b"y")
+    leader.propose(b"x" * (limits.LONE_ENTRY_BYTES_MAX if reason == "large entry" else 1))
+    assert entries_in_flight(lab, leader, batched) > 0
