@@ -100,7 +100,7 @@ class Rights:
         return last is None or (end is not None and start < last and end <= last)
 
     def anywhere(self, verb: int) -> bool:
-        """Whether `verb` is allowed on any key: the check for operations that have no keys."""
+        """Whether `verb` is allowed on at least one key. This is the check for operations that name no key."""
         return self.everything or bool(self._spans[verb][0])
 
 
@@ -154,7 +154,7 @@ def is_name(text: Any) -> bool:
 
 
 def is_well_formed_auth(action: Any, arguments: Any) -> bool:
-    """Whether this is an action that this build can apply."""
+    """Whether `action` and `arguments` form an OP_AUTH operation that this version can apply."""
     fits = _VALIDATORS.get(action) if type(action) is int else None
     if fits is None or type(arguments) is not tuple:
         return False

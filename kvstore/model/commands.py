@@ -15,7 +15,7 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
     (OP_DELETE_RANGE, start: bytes, end: bytes | None [, token])
     (OP_GRANT, ttl_ms: int [, token])                       its result's revision is the new lease's id
     (OP_REVOKE, lease: int [, token])
-    (OP_EXPIRE, term: int, leases: tuple of int)            void unless the entry is of that term
+    (OP_EXPIRE, term: int, leases: tuple of int)            ignored unless the entry has that term
     (OP_COMPACT, revision: int)                             forget the history up to it
     (OP_SET, name: str, value: int)                         a replicated setting, or the feature level; see `features`
     (OP_AUTH, action: int, arguments: tuple)                users, roles, keys; see `model.auth`. Holds secrets
@@ -34,8 +34,8 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
 From feature level 8 on, the envelope has a seventh member: a `ClockReading` (`kvstore.state.deadlines`).
 
 `lease`: an id, 0 for none, -1 to keep the one that the key has. A plain put gives the key none. `condition`: None for
-none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. `token`, the idempotency token,
-identifies a retry: an opaque idempotency key (bytes; that of a user is made by `user_scoped_key`), or (session,
+none; 0, the key must be absent; -1, it must exist; n > 0, its mod_revision must be n. The idempotency `token`
+identifies a retry. It is an opaque idempotency key (bytes; that of a user is made by `user_scoped_key`), or (session,
 sequence, floor), where `floor` is the lowest sequence that the session's owner still waits for.
 
 **KIND_HINTS**: writes that one node has acknowledged at level ONE, in its order, with the stamps that it gave them.
@@ -129,10 +129,11 @@ class UnknownCommand(Exception):
 
 
 class Origin(NamedTuple):
-    """The source of an envelope's hints: the node, its epoch, and the sequence number of the first hint.
+    """The source of a batch of hints (writes acknowledged at level ONE): the node, its epoch, and the first hint's
+    sequence number.
 
-    Epochs are never 0; `previous_epoch` is 0 for a node's first. `wall_ms` is the wall clock of the leader that
-    appended the envelope, which caps the hints' stamps.
+    An epoch identifies one run of the node's process and is never 0; `previous_epoch` is 0 in a node's first run.
+    `wall_ms` is the wall clock of the leader that appended the batch, which caps the hints' stamps.
     """
 
     node: str
@@ -143,14 +144,17 @@ class Origin(NamedTuple):
 
 
 class ClockReading(NamedTuple):
-    """The expiry clock when an entry was made. `resumed`: the leader has continued it after a downtime."""
+    """The value of the expiry clock when a log entry was created.
+
+    `resumed` is set if the leader has restarted that clock after a downtime of the cluster.
+    """
 
     ms: int
     resumed: bool = False
 
 
 class Command(NamedTuple):
-    """A decoded envelope. `session` is reserved; `origin` is there for hints only."""
+    """The decoded contents of a log entry. `session` is reserved. `origin` is set only for a batch of hints."""
 
     kind: int
     ops: Sequence[Op]
@@ -168,7 +172,10 @@ def put(
     lease: int = NO_LEASE,
     ttl_ms: int = 0,
 ) -> Op:
-    """A put of `value` under `key`, attached to `lease`; or, with `ttl_ms`, to a new lease of its own."""
+    """Build an operation that puts `value` under `key`.
+
+    The key is attached to `lease` or, with `ttl_ms`, to a new lease.
+    """
     if ttl_ms:
         return with_token((OP_PUT_TTL, key, value, condition, ttl_ms), idempotency_token)
     if lease != NO_LEASE:
@@ -181,87 +188,93 @@ def put(
 
 
 def delete(key: bytes, condition: int | None = None, idempotency_token: IdempotencyToken | None = None) -> Op:
-    """A delete of `key`."""
+    """Build an operation that deletes `key`."""
     return with_token((OP_DELETE, key, condition), idempotency_token)
 
 
 def delete_range(start: bytes, end: bytes | None, idempotency_token: IdempotencyToken | None = None) -> Op:
-    """A delete of all keys from `start` up to `end` (exclusive; None: no upper bound), at one revision."""
+    """Build an operation that deletes all keys in [start, end) at one revision. None as `end` means no upper bound."""
     return with_token((OP_DELETE_RANGE, start, end), idempotency_token)
 
 
 def open_session(user: str = "") -> Op:
-    """A new session, restricted to `user` if one is given."""
+    """Build an operation that opens a session, restricted to `user` if one is given."""
     return (OP_OPEN_SESSION_OF, user) if user else (OP_OPEN_SESSION,)
 
 
 def close_session(session: int) -> Op:
-    """The end of a session: its stored results are dropped."""
+    """Build an operation that closes a session and drops its stored results."""
     return (OP_CLOSE_SESSION, session)
 
 
 def grant(ttl_ms: int, idempotency_token: IdempotencyToken | None = None) -> Op:
-    """A new lease."""
+    """Build an operation that grants a new lease."""
     return with_token((OP_GRANT, ttl_ms), idempotency_token)
 
 
 def revoke(lease: int, idempotency_token: IdempotencyToken | None = None) -> Op:
-    """The end of a lease, and of the keys that are attached to it."""
+    """Build an operation that revokes a lease and deletes the keys attached to it."""
     return with_token((OP_REVOKE, lease), idempotency_token)
 
 
 def expire(term: int, leases: Sequence[int]) -> Op:
-    """The expiry of leases that the leader of `term` has not seen renewed in time."""
+    """Build an operation that expires `leases`, which the leader of `term` has not seen renewed in time."""
     return (OP_EXPIRE, term, tuple(leases))
 
 
 def expire_keys(count: int) -> Op:
-    """The expiry of at most `count` due keys. With 0 it only logs the expiry clock."""
+    """Build an operation that deletes at most `count` expired keys.
+
+    With 0, it only records the expiry clock in the log.
+    """
     return (OP_EXPIRE_KEYS, count)
 
 
 def checkpoint(term: int, leases: Sequence[tuple[int, int]], *, convert: bool = False) -> Op:
-    """The remaining time in milliseconds of some leases, as the leader of `term` knows it."""
+    """Build an operation that records the remaining milliseconds of `leases`, as the leader of `term` knows them."""
     return (OP_CHECKPOINT, term, tuple(leases), int(convert))
 
 
 def compact(revision: int) -> Op:
-    """A compaction of the history up to `revision`."""
+    """Build an operation that compacts the history up to `revision`."""
     return (OP_COMPACT, revision)
 
 
 def set_setting(name: str, value: int) -> Op:
-    """A new value of a replicated setting (`kvstore.model.settings`), or a higher feature level."""
+    """Build an operation that changes a replicated setting (`kvstore.model.settings`) or raises the feature level."""
     return (OP_SET, name, value)
 
 
 def auth(action: int, *arguments: Any) -> Op:
-    """A change of users, roles or signing keys (`kvstore.model.auth`)."""
+    """Build an operation that changes users, roles or signing keys (`kvstore.model.auth`)."""
     return (OP_AUTH, action, arguments)
 
 
 def stream(action: int, name: bytes, *arguments: Any, idempotency_token: IdempotencyToken | None = None) -> Op:
-    """A change of a stream or its groups (`kvstore.model.streams`)."""
+    """Build an operation that changes a stream or its consumer groups (`kvstore.model.streams`)."""
     return with_token((OP_STREAM, action, name, arguments), idempotency_token)
 
 
 def consume(action: int, name: bytes, *arguments: Any) -> Op:
-    """A read or claim by a consumer of a group (`kvstore.model.streams`)."""
+    """Build an operation by which a group's consumer reads or claims events (`kvstore.model.streams`)."""
     return (OP_CONSUME, action, name, arguments)
 
 
 def atomic_batch(guards: Sequence[Any], steps: Sequence[Any], idempotency_token: IdempotencyToken | None = None) -> Op:
-    """Steps that are applied together if all guards hold (`kvstore.model.steps`)."""
+    """Build an operation that applies `steps` together if all `guards` hold (`kvstore.model.steps`)."""
     return with_token((OP_ATOMIC_BATCH, tuple(guards), tuple(steps)), idempotency_token)
 
 
 def checked(op: Op, auth_revision: int) -> Op:
-    """Wrap `op` so that it is applied only at `auth_revision`. With 0, for no check, `op` is returned as it is."""
+    """Wrap `op` so that it is applied only if users and roles are still at `auth_revision`, where it was authorized.
+
+    An `auth_revision` of 0 means no check, and `op` is returned unchanged.
+    """
     return (OP_CHECKED, auth_revision, op) if auth_revision and op[0] != OP_CHECKED else op
 
 
 def plain(op: Op) -> Op:
-    """An operation without the wrapper that `checked` adds."""
+    """`op` without the OP_CHECKED wrapper that `checked` adds."""
     inner: Op = op[2] if op[0] == OP_CHECKED else op
     return inner
 
@@ -338,25 +351,25 @@ def op_digest(op: Op) -> int:
 
 
 def encode(ops: list[Op], stamp: Stamp, clock: ClockReading | None = None) -> bytes:
-    """The envelope of independent operations, ready for the log."""
+    """Encode independent operations as the command of one log entry."""
     envelope = (ENVELOPE_VERSION, KIND_OPS, ops, tuple(stamp), None, None)
     return pack(envelope if clock is None else (*envelope, clock))
 
 
 def encode_hints(ops: list[Op], stamp: Stamp, origin: Origin) -> bytes:
-    """The envelope of hints, ready for the log."""
+    """Encode a batch of hints (writes acknowledged at level ONE) as the command of one log entry."""
     packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_HINTS, ops, tuple(stamp), None, tuple(origin)))
     return packed
 
 
 def encode_clock_step(stamp: Stamp) -> bytes:
-    """The envelope of a step of log time, ready for the log."""
+    """Encode the command of a log entry that sets log time to `stamp`."""
     packed: bytes = msgpack.packb((ENVELOPE_VERSION, KIND_CLOCK, (), tuple(stamp), None, None))
     return packed
 
 
 def decode(data: bytes) -> Command:
-    """The envelope in `data`. Raises UnknownCommand for anything that `encode` of a known version did not write."""
+    """Decode the command of a log entry. Raises UnknownCommand if it is malformed, or of an unknown version or kind."""
     try:
         version, kind, ops, stamp, session, origin, *more = msgpack.unpackb(data, use_list=False, strict_map_key=True)
         stamp = Stamp(*stamp)

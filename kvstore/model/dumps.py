@@ -49,7 +49,10 @@ class KeyInfo(NamedTuple):
 
 
 class KeyPart(NamedTuple):
-    """The contents of a key, or part number `part` of them; `more` parts follow. `ttl_ms`, `lease`: as in KeyInfo."""
+    """The contents of a key, or one part of them if the key is large.
+
+    `part` numbers the parts from 0, and `more` is set on all but the last. `ttl_ms` and `lease` are as in `KeyInfo`.
+    """
 
     key: bytes
     type: KeyType
@@ -73,13 +76,17 @@ class StreamEvent(NamedTuple):
 
 
 class StreamLastId(NamedTuple):
-    """The highest id that the stream ever had, if that event no longer exists."""
+    """The highest event id that the stream ever had. A dump includes it if that event no longer exists."""
 
     last_id: str
 
 
 class StreamGroup(NamedTuple):
-    """A consumer group. It has received the events up to `after`, `read` of which are in the dump; -1 for unknown."""
+    """A consumer group in a dump.
+
+    `after` is the id of the last event delivered to it. `read` is the number of dumped events up to that id, -1 if
+    unknown.
+    """
 
     group: bytes
     after: str
@@ -94,7 +101,7 @@ class StreamConsumer(NamedTuple):
 
 
 class StreamPending(NamedTuple):
-    """An event that was delivered and not acknowledged. `delivered_ms`: the last delivery, since 1970."""
+    """An event that was delivered but not acknowledged. `delivered_ms` is the Unix time of its last delivery."""
 
     group: bytes
     consumer: bytes
@@ -104,7 +111,10 @@ class StreamPending(NamedTuple):
 
 
 class StreamBounds(NamedTuple):
-    """The most events, bytes and age in milliseconds (0: no bound), and 1 if unacknowledged events are discarded."""
+    """A stream's retention limits: (events, bytes, age in milliseconds, discard).
+
+    A limit of 0 means none. `discard` is 1 if unacknowledged events may be dropped to stay within the limits.
+    """
 
     bounds: tuple[int, int, int, int]
 
@@ -122,7 +132,7 @@ def element_bytes(element: Any) -> int:
 
 
 def split(whole: KeyPart) -> Iterator[KeyPart]:
-    """`whole` in parts that each fit into one request."""
+    """Split a key's contents into parts that each fit into one request."""
     start, room, number = 0, limits.DUMP_BYTES_MAX, whole.part
     for position, element in enumerate(whole.elements):
         size = element_bytes(element)
@@ -137,7 +147,7 @@ def split(whole: KeyPart) -> Iterator[KeyPart]:
 
 
 def part_json(part: KeyPart) -> dict[str, Any]:
-    """`part` as JSON, without the members that have their default."""
+    """`part` as a JSON object. Fields that have their default value are left out."""
     optional = {"ttl_ms": part.ttl_ms, "part": part.part, "more": part.more, "lease": part.lease}
     return {
         **_key_json(part.key),
@@ -209,7 +219,7 @@ def info_from_json(item: dict[str, Any]) -> KeyInfo:
 
 
 def whole_number(name: str, value: Any, least: int = 0, most: int = limits.REVISION_MAX) -> int:
-    """The member `name` of an object as an integer. Raises ValueError."""
+    """Validate the JSON field `name` as an integer from `least` to `most`, and return it. Raises ValueError."""
     if isinstance(value, str) and (match := _INTEGER.fullmatch(value)):
         value = int(match[1])
     if type(value) is int and least <= value <= most:

@@ -41,5 +41,5 @@ SESSION_EVICTION: Final = 8
 
 
 def is_user_scoped(idempotency_token: IdempotencyToken | None) -> bool:
-    """Whether the token is an idempotency key that belongs to a user."""
+    """Whether `idempotency_token` is an idempotency key that is scoped to one user."""
     return type(idempotency_token) is bytes and idempotency_token[:1] == b"\0"

@@ -1,4 +1,4 @@
-"""The membership of the cluster: a whole set, as Raft's single-server changes store it (dissertation 4.1).
+"""The cluster's configuration: the full list of members, which each change replaces (Raft dissertation 4.1).
 
 A configuration is effective when it is appended and is recomputed from snapshot and log after a truncation. It travels
 in log entries, segment headers and snapshots in one form, `as_wire`.
@@ -9,7 +9,11 @@ from typing import Any, NamedTuple
 
 
 class Member(NamedTuple):
-    """A member. `peer` is its HOST:PORT, `http` its URL, `identity` its data directory's random id ("" until bound)."""
+    """A member of the cluster.
+
+    `peer` is its HOST:PORT for other members, and `http` its URL for clients. `identity` is the random id of its data
+    directory, "" until the leader has recorded it.
+    """
 
     name: str
     peer: str
@@ -28,7 +32,7 @@ class Configuration:
     voters: tuple[str, ...] = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
-        """`names` of all members, and of the `voters`, sorted; cached because each write reads them often."""
+        """Cache the sorted names of all members (`names`) and of the `voters`, which every write reads."""
         object.__setattr__(self, "names", tuple(member.name for member in self.members))
         object.__setattr__(self, "voters", tuple(member.name for member in self.members if member.voter))
 
@@ -37,7 +41,7 @@ class Configuration:
         return next((member for member in self.members if member.name == name), None)
 
     def as_wire(self) -> list[Any]:
-        """Plain lists for msgpack."""
+        """The configuration as plain lists, for encoding with msgpack."""
         return [self.index, [list(member) for member in self.members]]
 
     @classmethod

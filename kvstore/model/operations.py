@@ -181,7 +181,7 @@ def _put_fits(op: Op) -> bool:
 
 
 def _stream_permission(op: Op, _subject: Subject) -> Need:
-    """The name of a stream is treated like a key. An append that trims also deletes."""
+    """The permission for a stream operation. The stream's name counts as a key; trimming also needs `delete`."""
     action, name, arguments = op[1:4]
     if action >= streams.GROUP_CREATE:
         return permissions.consumer(name)
@@ -191,8 +191,9 @@ def _stream_permission(op: Op, _subject: Subject) -> Need:
 
 
 def _step_permission(step: steps.Step, subject: Subject) -> Need:
-    """The permission for a step of a restore or a delete. The Redis server authorizes the commands that its atomic
-    batches are made of.
+    """The permission for one step of an atomic batch that restores or deletes keys.
+
+    Batches from the Redis server are not checked here: it authorizes each command before it builds the batch.
     """
     action, names, *arguments = step
     if action == steps.STREAM:
@@ -441,7 +442,7 @@ def permission(op: Op, subject: Subject) -> Need:
 
 
 def frees_room(op: Op) -> bool:
-    """Whether `op` is accepted while the store is full."""
+    """Whether `op` counts as freeing space, so that it is accepted even while the store is full."""
     return OPERATIONS[op[0]].frees_room(op)
 
 
@@ -452,7 +453,7 @@ def required_level(op: Op) -> int:
 
 
 def op_bytes(op: Op) -> int:
-    """The size in bytes that `op` counts for against the bounds of entries and queues."""
+    """The size of `op` in bytes, as counted against the size limits of log entries and queues."""
     kind = op[0]
     if kind == OP_CHECKED:
         return _OP_OVERHEAD_BYTES + op_bytes(op[2])

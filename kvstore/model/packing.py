@@ -1,4 +1,4 @@
-"""MessagePack for what is packed with every log entry."""
+"""Fast MessagePack encoding, for data that is packed with every log entry."""
 
 from collections.abc import Callable
 from typing import Any, Final

@@ -80,11 +80,11 @@ def both(*needs: Need) -> Need:
 
 
 def known(rights: Rights) -> None:
-    """Any authenticated user passes."""
+    """A permission check that every authenticated user passes."""
 
 
 def never(rights: Rights) -> None:
-    """No user passes, not even root."""
+    """A permission check that no user passes, not even root."""
     raise Forbidden("this operation is not available to clients")
 
 
@@ -139,7 +139,7 @@ def close_session(subject: Subject, session: int) -> Need:
 
 
 def set_password(user: str, of_user: str, *, has_password: bool, removing: bool) -> Need:
-    """`user` sets or removes the password of `of_user`. Without `admin`, users may only change their own."""
+    """Require that `user` may set or remove the password of `of_user`. Only `admin` may change that of another user."""
 
     def need(rights: Rights) -> None:
         if user != of_user or removing:
@@ -162,7 +162,7 @@ def may_read_any_key(rights: Rights) -> bool:
 
 
 def key_for_message(key: bytes) -> str:
-    """A key as text for a message."""
+    """Format a key for an error message."""
     head = key[:_SHOWN_BYTES_MAX]
     text = head.decode("utf-8", "backslashreplace")
     return repr(text) + ("..." if len(key) > len(head) else "")

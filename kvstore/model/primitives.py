@@ -32,7 +32,11 @@ class Level(StrEnum):
 
 
 class Stamp(NamedTuple):
-    """`ms` since the Unix epoch, `counter` within it, the `node` that issued it, its `sequence` there."""
+    """A hybrid logical clock timestamp.
+
+    It consists of `ms` since the Unix epoch, a `counter` within that millisecond, the `node` that issued it, and a
+    `sequence` number on that node.
+    """
 
     ms: int
     counter: int
@@ -114,5 +118,5 @@ def prefix_end(prefix: bytes) -> bytes | None:
 
 
 def successor(key: bytes) -> bytes:
-    """The least key above `key`: an inclusive bound at it is an exclusive one at `key`."""
+    """The smallest key above `key`. As an exclusive end it includes `key`; as an inclusive start it excludes `key`."""
     return key + b"\x00"

@@ -73,7 +73,10 @@ STREAM_BOUNDS: Final = "bounds"
 
 
 def bound_reached(setting: str, status: int = FULL) -> OpResult:
-    """The result FULL or STREAM_FULL, naming `setting`. Members before 0.11 name none, so it must not be stored."""
+    """The result FULL or STREAM_FULL, with the name of the `setting` whose limit was reached.
+
+    It must not be stored in the replicated state: members before 0.11 leave the name out, so replicas would differ.
+    """
     return OpResult(status, 0, 0, setting.encode())
 
 
@@ -89,9 +92,10 @@ class Record(NamedTuple):
 
 
 class WriteAnswer(NamedTuple):
-    """An acknowledged write: `acked` of at least `required` voters met `level`.
+    """The response to a successful write: `acked` voters have it, and `level` needs `required` of them.
 
-    At level ONE the outcome is "pending": no revision or version yet, and a `receipt` for querying the outcome.
+    At level ONE the outcome is "pending": there is no revision or version yet, but a `receipt` for querying the
+    outcome.
     """
 
     key: bytes
@@ -105,12 +109,17 @@ class WriteAnswer(NamedTuple):
 
 
 class Receipt(NamedTuple):
-    """The outcome of a write at level ONE.
+    """The outcome of a write at level ONE. `state` is one of:
 
-    `state` pending: acknowledged, not applied yet. committed: applied, at `revision` (None if nothing was there to
-    delete). superseded: it changed nothing, because the key had a newer stamp, or (`reason` conflict) because another
-    request had used its idempotency key. unknown: `reason` expired (applied or superseded, but too long ago to be
-    kept) or lost (its origin does not know it, or is no member any more).
+    "pending": it is acknowledged but not applied yet.
+
+    "committed": it was applied at `revision`, which is None if there was nothing to delete.
+
+    "superseded": it changed nothing, because the key had a newer stamp or, if `reason` is "conflict", because another
+    request had used its idempotency key.
+
+    "unknown": `reason` is "expired" if its result is no longer kept, and "lost" if the node that accepted it does not
+    know it or is no longer a member.
     """
 
     id: str
@@ -121,9 +130,10 @@ class Receipt(NamedTuple):
 
 
 class ReadAnswer(NamedTuple):
-    """A read of one key: `record` is None when absent; the rest describes the state that answered.
+    """The response to a read of one key. `record` is None if the key is absent.
 
-    At level ONE a record with mod_revision 0 is a write of this node's own that is not committed yet.
+    The other fields describe the state that was read. At level ONE, a record with mod_revision 0 is a write that this
+    node has acknowledged and that is not committed yet.
     """
 
     record: Record | None
@@ -135,9 +145,10 @@ class ReadAnswer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RangeAnswer:
-    """One page, all of it at `revision`. `count` is the number of keys in the whole range, not on the page.
+    """One page of a range read, at `revision`.
 
-    `next_key` is where the following page starts (the last key of this page, exclusive), or None at the end.
+    `count` is the number of keys in the whole range, not on the page. `next_key` is the last key of this page, after
+    which the next page starts; None on the last page.
     """
 
     revision: int
@@ -170,7 +181,7 @@ class LeaseAnswer(NamedTuple):
 
 
 class Change(NamedTuple):
-    """One change of a key at `revision`: its record after it, None if it was deleted, and before it."""
+    """One change of a key at `revision`. `record` is the new record (None for a delete), `previous` the old one."""
 
     revision: int
     key: bytes

@@ -65,7 +65,7 @@ _AUTH_BOUNDS: Final = {
 
 
 def auth_bound(settings: Mapping[str, int], name: str) -> int:
-    """The bound `name` on users and roles."""
+    """The value of the setting `name`, which is a limit on users and roles."""
     return settings.get(name, _AUTH_BOUNDS[name])
 
 
@@ -81,7 +81,7 @@ _STREAM_BOUNDS: Final = {
 
 
 def stream_bound(settings: Mapping[str, int], name: str) -> int:
-    """The bound `name` on streams."""
+    """The value of the setting `name`, which is a limit on streams."""
     if name == "streams_max" and settings.get(FEATURE_LEVEL, 1) >= COLLECTIONS:
         return settings.get(name, 100_000)  # RQ keeps a stream for each result
     return settings.get(name, _STREAM_BOUNDS[name])
@@ -99,7 +99,8 @@ def with_defaults(settings: Mapping[str, int]) -> dict[str, int]:
 def raise_feature_level(settings: dict[str, int], level: int) -> None:
     """Raise the feature level to `level`, unless it is higher already.
 
-    Job queues keep every result with a time to live, so COLLECTIONS raises `leases_max`, unless it has been changed.
+    Reaching the level COLLECTIONS also raises `leases_max` if it still has its default. The reason is that job queues
+    store every result with a time to live, which takes a lease.
     """
     held = settings.get(FEATURE_LEVEL, 1)
     if held < COLLECTIONS <= level and settings[LEASES_MAX] == _DEFAULTS[LEASES_MAX]:
@@ -143,7 +144,7 @@ CLUSTER_SETTING_BOUNDS: Final[dict[str, Bounds]] = {
 
 
 def database_bytes_max(database: int) -> str:
-    """The name of the bound on a Redis database."""
+    """The name of the setting that limits the size of a Redis database."""
     return f"db{database}_bytes_max"
 
 

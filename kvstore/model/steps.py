@@ -6,7 +6,7 @@ streams.
 AB1. If a guard does not hold, nothing is applied, and the result's version is 0. Otherwise it is 1.
 AB2. Steps are applied in order, and each sees the earlier ones. A step that fails changes nothing and reports its
      error; the others are still applied, as between MULTI and EXEC.
-AB3. A name holds a string, a collection or a stream. Where a string and a stream share one, steps mean the string.
+AB3. A name holds a string, a collection or a stream. If a string and a stream share a name, steps act on the string.
 AB4. All changes of strings take one revision. Collections take none and have no history.
 
 Steps only write. Reads are evaluated by the node that received the command, and become guards.
@@ -42,9 +42,9 @@ Steps only write. Reads are evaluated by the node that received the command, and
 
 The result's detail has (error, value) for each step. The elements of a sorted set are (member, score, ...).
 
-AB5. POP with `hold_ms` moves the elements into a hand-out, whose id is that of a lease of `hold_ms`. RELEASE forgets
-     the hand-out: the client has received it. RETURN, or the end of the lease, puts the elements back where they came
-     from. Deleting the name discards its hand-outs.
+AB5. POP with `hold_ms` keeps the popped elements until their delivery is confirmed. This is a hand-out; its id is that
+     of a lease of `hold_ms`. RELEASE forgets the hand-out: the client has received it. RETURN, or the end of the lease,
+     puts the elements back where they came from. Deleting the name discards its hand-outs.
 AB6. A batch that would take too much work (`kvstore.state.work`) is refused with TOO_LARGE, and nothing is applied.
 AB7. `ttl_ms` becomes a deadline (`kvstore.state.deadlines`); before feature level 8, a lease.
 """
@@ -149,7 +149,7 @@ def ttl_ms_of(step: Step) -> int:
 
 
 def with_ttl_at_least(step: Step, ttl_ms: int) -> Step:
-    """`step`, with a shorter time to live rounded up."""
+    """`step` with its time to live raised to `ttl_ms`, if it sets a shorter one."""
     if not 0 < ttl_ms_of(step) < ttl_ms:
         return step
     return (*step[:3], ttl_ms) if step[0] == PUT else (*step[:2], ttl_ms, step[3])
@@ -168,7 +168,10 @@ def frees_room(steps: Sequence[Step]) -> bool:
 
 
 def result_bytes(steps: Sequence[Step]) -> int:
-    """The size reserved for the results in queues, so that a forwarded batch of the largest elements fits a frame."""
+    """The bytes to reserve for the results of `steps` when they are queued.
+
+    The reservation limits how many batches are forwarded together, so that their results fit into one network frame.
+    """
     return _RESULT_ESTIMATE_BYTES if any(step[0] in (POP, MOVE, CONSUME) for step in steps) else 0
 
 

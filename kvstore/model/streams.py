@@ -26,7 +26,7 @@ no idempotency key: the events of a lost response are pending, and can be reques
 
     CONSUME_NEW      (group, consumer, count, bytes, 1 for no acknowledgement)
     CONSUME_OWN      (group, consumer, count, bytes, after id)               what it has pending
-    CONSUME_CLAIM    (group, consumer, idle ms, ids, options, bytes)see `ClaimOptions`
+    CONSUME_CLAIM    (group, consumer, idle ms, ids, options, bytes)         see `ClaimOptions`
     CONSUME_IDLE     (group, consumer, idle ms, from id, count, ids only, bytes)     whatever is pending for that long
 
 Their results' detail is made by `pack_delivered`.
@@ -93,7 +93,7 @@ class BadEventId(ValueError):
 
 
 class Event(NamedTuple):
-    """One event of a stream. It is ordered after the writes up to `revision`."""
+    """One event of a stream. `revision` is the store's revision when it was appended."""
 
     id: EventId
     revision: int
@@ -174,10 +174,11 @@ def unpack_fields(packed: bytes) -> tuple[bytes, ...]:
 
 
 class Delivered(NamedTuple):
-    """A delivery to a consumer: events, or ids where only those were requested or the event was deleted.
+    """The result of a consumer's read or claim.
 
-    `gone`: ids of deleted events that were removed from the pending list. `next_id`: the cursor to continue from,
-    FIRST_ID at the end. `times`: the delivery count of each of `events`; empty if all are first deliveries.
+    `events` holds the delivered events. An item is only an id if ids were requested or the event was deleted. `gone`
+    has the ids of deleted events that were removed from the pending list. `next_id` is the cursor to continue from,
+    FIRST_ID at the end. `times` has the delivery count of each of `events`, and is empty if all are first deliveries.
     """
 
     events: tuple[Event | EventId, ...]
@@ -226,7 +227,7 @@ def in_transaction(action: Any, stream: Any, arguments: Any) -> bool:
 
 
 def within_bounds(action: int, stream: bytes, arguments: tuple[Any, ...], *, consumes: bool) -> bool:
-    """Whether an operation of a known shape is within the bounds on requests."""
+    """Whether a well-formed stream operation is within the size limits for requests."""
     if not 0 < len(stream) <= KEY_BYTES_MAX:
         return False
     if consumes:

@@ -11,9 +11,9 @@
                 (OP_STREAM, action, stream, arguments)    a new event, or an acknowledgement (`kvstore.model.streams`)
 
 T1. Every comparison and every read is evaluated on the state before the transaction, whatever its position. An absent
-    key has version, revisions and lease 0; its value is neither equal to anything, nor different, less or greater. Its
-    last change is its deletion, and 0 where that is not known any more.
-T2. Of two steps that can both be executed, no two change the same key, and none reads a key that an earlier step
+    key has version, revisions and lease 0; every comparison of its value is false. Its last change is the revision of
+    its deletion, or 0 if that is no longer known.
+T2. Steps that can execute together must not change the same key. Nor may a step read a key that an earlier step
     changes, because it would not see that write. So the order of steps affects only the order of the results.
 T3. A transaction is applied as a whole or not at all. So one that acknowledges an event which is not pending (any
     more) changes nothing.
@@ -132,7 +132,7 @@ def check(comparisons: Any, then: Any, otherwise: Any, *, large: bool = False) -
 
 
 def _check_lists(comparisons: Any, then: Any, otherwise: Any, value_bytes_max: int, *, nested: bool) -> int:
-    """Check each comparison and each step by itself. Returns their number."""
+    """Validate each comparison and each step separately, and return how many there are."""
     if not type(comparisons) is type(then) is type(otherwise) is tuple:
         raise BadTransaction("comparisons and operations must be lists")
     count = len(comparisons) + len(then) + len(otherwise)

@@ -38,7 +38,7 @@ CODES: Final = (
 
 
 class Alarm(NamedTuple):
-    """`code` names the problem, `node` the affected member; `detail` is for the operator."""
+    """An active alarm. `code` names the problem, `node` the affected member; `detail` is text for the operator."""
 
     code: str
     node: str

@@ -1,6 +1,6 @@
 """Reads at level ALL.
 
-1. Drain: every voter's earlier writes at level ONE are applied (`drains`), so each is in the state or was superseded.
+1. Wait until every voter's earlier writes at level ONE are applied or superseded (`drains`).
 2. ReadIndex: find the index that covers everything acknowledged before the read.
 3. Every voter applies up to that index and reports (applied index, mod_revision, digest), with the digest computed
    from the value that it really holds. Two digests at one mod_revision mean that replicas differ: the read fails and

@@ -77,13 +77,13 @@ class AppliedState:
         self._notify_auth_changed()
 
     def _notify_auth_changed(self) -> None:
-        """The listeners must check permissions again before any later response is sent."""
+        """Notify the listeners that users or roles have changed, before any later response is sent."""
         self._auth_revision = self.auth.revision
         for listener in self._auth_listeners:
             listener()
         self._auth_waits.reached(self._auth_revision)
 
     def _end_waits(self) -> None:
-        """No more entries will be applied."""
+        """End all waits for the applied state, because no more entries will be applied."""
         self.watches.close()
         self._stream_waits.wake_all()

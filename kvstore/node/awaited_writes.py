@@ -23,7 +23,7 @@ from kvstore.util.request_context import REQUEST, RequestContext, context_of
 
 
 class _AwaitedWrite(Pending):
-    """Lets a coroutine await a write. The future gives the result of each operation, errors too, and the entry."""
+    """Lets a coroutine await a write. The future yields each operation's result or error, and the `Entry`."""
 
     __slots__ = ("_request", "future")
 
@@ -42,7 +42,7 @@ class _AwaitedWrite(Pending):
 def submit_future(
     writer: Writer, ops: Sequence[Op], level: Level, at: float
 ) -> "asyncio.Future[tuple[Sequence[Result], Entry]]":
-    """Submits `ops`. The future gives the result of each, errors too, and their entry."""
+    """Submit `ops`, and return a future that yields each operation's result or error, and the `Entry`."""
     waiting = _AwaitedWrite(asyncio.get_running_loop())
     writer.submit(waiting, ops, level, at)
     return waiting.future

@@ -32,9 +32,10 @@ class LeaderChanged(PeerGone):
 
 
 class Calls:
-    """Sends calls and serves those of peers. `send` returns False if there is no connection.
+    """Sends remote procedure calls to peers, and serves theirs.
 
-    `first_id` must differ between processes: the response to a call of this node's previous process may still arrive.
+    `send` transmits a message, and returns False if there is no connection. `first_id` is the first call id. It must
+    differ after each restart, because a response to a call of the previous process may still arrive.
     """
 
     def __init__(
@@ -78,9 +79,10 @@ class Calls:
         while_leading: bool = False,
         context: RequestContext | None = None,
     ) -> list[Any]:
-        """The peer's response. Raises NotSent, PeerGone, Expired, or the peer's KvError. `while_leading`: the call is
-        meant for the leader, and raises LeaderChanged as soon as another node leads. `context` identifies the client's
-        request.
+        """Call `method` on `peer` and return its response. Raises NotSent, PeerGone, Expired, or the peer's KvError.
+
+        With `while_leading`, the call is meant for the leader, and raises LeaderChanged as soon as another node leads.
+        `context` identifies the client's request.
         """
         self._next_id += 1
         number = self._next_id
@@ -146,7 +148,7 @@ class Calls:
                 future.set_exception(PeerGone(peer))
 
     def on_leader_changed(self, leader: str) -> None:
-        """Fail the `while_leading` calls to any node other than `leader`."""
+        """Fail the calls that were meant for the leader (`while_leading`) and went to a node other than `leader`."""
         for callee, future, while_leading in list(self._open.values()):
             if while_leading and callee != leader and not future.done():
                 future.set_exception(LeaderChanged(callee))

@@ -1,7 +1,7 @@
 """Deadlines of waiting requests, and waits for an applied index.
 
-One timer serves all deadlines, because a timer for each request would cost more than the request. Waiters are kept in
-buckets of time, and a bucket that is due fails those that are left. A waiter is a future or a `Pending`.
+One timer serves all deadlines, because a timer for each request would cost more than the request. Waiters are grouped
+into time buckets. When a bucket is due, the waiters still in it time out. A waiter is a future or a `Pending`.
 """
 
 import asyncio
@@ -31,7 +31,10 @@ class Deadlines:
         self._timer_at = 0.0
 
     def enter(self, waiting: Any, at: float) -> dict[Any, None]:
-        """Fail `waiting` with Expired at loop time `at`, unless the caller has removed it from the returned bucket."""
+        """Register a deadline: `waiting` fails with Expired at loop time `at`.
+
+        Returns the time bucket that holds it. The caller cancels the deadline by removing `waiting` from that bucket.
+        """
         number = int(at / self._bucket_s) + 1
         bucket = self._buckets.get(number)
         if bucket is None:
@@ -113,9 +116,7 @@ class AppliedWaits:
             raise
 
     async def catch_up(self, deadlines: Deadlines, wanted: int, present: int, at: float) -> None:
-        """Wait, for a read, until position `wanted` is reached; `present` is the current one. Raises
-        DeadlineExceeded.
-        """
+        """Wait until the applied index or revision has advanced from `present` to `wanted`. Raises DeadlineExceeded."""
         if wanted > present:
             try:
                 await self.wait(deadlines, wanted, at)
@@ -126,7 +127,7 @@ class AppliedWaits:
         return len(self.waiting)
 
     def forget(self) -> None:
-        """A waiter has timed out. Such waiters are removed once they are half of all, so that they never pile up."""
+        """Count a waiter that has timed out. Once half of all waiters have, they are removed from the heap."""
         self._forgotten += 1
         if 2 * self._forgotten > len(self.waiting):
             self.waiting = [entry for entry in self.waiting if not entry[2].done()]

@@ -1,4 +1,4 @@
-"""The leader's part in the expiry of keys: one timer for the nearest deadline, and few entries in flight.
+"""Key expiry on the leader: a timer for the nearest deadline proposes the log entries that delete expired keys.
 
 Which keys are due is decided when the entry is applied (`kvstore.state.expiry`), so a new leader has nothing to load.
 """
@@ -18,8 +18,9 @@ from kvstore.node.proposals import NotProposed, Proposals
 
 
 class KeyExpiry:
-    """Expires due keys. While the cluster is idle, its entries also record the expiry clock in the log and continue an
-    eviction.
+    """Proposes the deletion of expired keys.
+
+    While the cluster is idle, it also proposes entries that record the expiry clock or continue an eviction.
     """
 
     def __init__(self, context: NodeContext, proposals: Proposals, clock: ExpiryClock) -> None:
@@ -39,7 +40,10 @@ class KeyExpiry:
         return max(self._clock.now_ms() - self._state.machine.deadlines.find_earliest(), 0) / 1000
 
     def check(self) -> None:
-        """Bring the timer forward if necessary. To be called when entries were applied or the leader has changed."""
+        """Reschedule the timer if it must fire earlier.
+
+        Call it after entries were applied or the leader has changed.
+        """
         if (
             self._in_flight >= limits.EXPIRY_ENTRIES_IN_FLIGHT_MAX
             or self._closed
@@ -94,7 +98,10 @@ class KeyExpiry:
         self.check()
 
     async def persist_clock(self, timeout_s: float) -> None:
-        """Before a stop, log the clock if deadlines exist, so that a restart continues from now."""
+        """Record the expiry clock in the log before a shutdown, so that it resumes from its current value.
+
+        Does nothing if there are no deadlines.
+        """
         if self._wait_ms() is not None:
             with suppress(Expired, KvError, NotProposed):
                 await self._context.deadlines.wait(

@@ -3,8 +3,8 @@ reason. There are three reasons:
 
 - It has committed entries that the cluster has not (rule R12 of `kvstore.raft.rules`): the others continued without
   it, from an older copy of a directory. Its data is kept for inspection but not served, until the member is replaced.
-- The directory runs twice: a copy was started later, and peers that are connected to that process refuse this one.
-  The fence lasts as long as they do.
+- A copy of its directory was started later, and peers that are connected to that process refuse this one. The fence
+  lasts as long as they refuse it.
 - It was removed from the cluster (`kvstore.node.membership.removal`), until it is added again.
 """
 
@@ -28,10 +28,10 @@ DIVERGENCE_ADVICE: Final = (
 
 
 class Fence:
-    """Holds the reason why this node must not serve, if any.
+    """Holds the reason why this node must not serve requests, if there is one.
 
-    It also keeps the alarms about data directories that two processes use. Each ends a while after the last refused
-    connection.
+    It also raises an alarm for each data directory that two processes use. Such an alarm is cleared some time after the
+    last refused connection.
     """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, alarms: Alarms) -> None:
@@ -76,7 +76,7 @@ class Fence:
             self._alarms.clear(REMOVED, self._name)
 
     def on_refused(self, peer: str, reason: str) -> None:
-        """`peer` is connected to a later start of this node's directory."""
+        """Fence this node: `peer` is connected to a newer process that uses a copy of this data directory."""
         self._refused_by = peer
         self.runs_twice(self._name, reason)
 
@@ -87,7 +87,7 @@ class Fence:
             self._clear_duplicate(self._name)
 
     def runs_twice(self, name: str, detail: str) -> None:
-        """The directory of `name` is in use by two processes."""
+        """Raise the alarm that two processes use the data directory of the member `name`."""
         before = self._duplicates.get(name)
         if before is not None:
             before[1].cancel()

@@ -81,7 +81,7 @@ class LeaseTimers:
         self._schedule_timer()
 
     def advance(self, seconds: float) -> None:
-        """Count `seconds` as passed."""
+        """Move the lease clock forward by `seconds`."""
         self._stalled_s -= seconds
         self._schedule_timer()
 
@@ -92,7 +92,10 @@ class LeaseTimers:
             self._timer.cancel()
 
     def _initial_s(self, lease: int) -> float:
-        """A lease's initial time: its checkpointed remainder, but at least min(TTL, LONG_LEASE_MS) (LK2)."""
+        """The seconds that a lease's timer starts with.
+
+        That is the time left at its last checkpoint, but at least min(TTL, LONG_LEASE_MS) (LK2).
+        """
         machine = self._state.machine
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
@@ -117,12 +120,15 @@ class LeaseTimers:
             self._start(part)
 
     def _reload(self) -> None:
-        """Rebuild the heap in slices: without ended leases, and with checkpoints that have moved forward."""
+        """Rebuild the timer heap incrementally, dropping ended leases and using the latest checkpoints."""
         self._heap, self.without_checkpoint = [], []
         self._loading = self._loop.create_task(self._load(list(self._expires_at)))
 
     def _now(self) -> float:
-        """Loop time minus this process's stalls (LK4). A stall is assumed to begin halfway through a wait."""
+        """The loop time, not counting the time in which this process was stalled (LK4).
+
+        A stall is assumed to have begun in the middle of the timer interval in which it was noticed.
+        """
         now = self._loop.time()
         if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:
             self._stalled_s += now - (self._armed_at + self._timer_at) / 2

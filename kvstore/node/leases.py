@@ -4,12 +4,12 @@ A keepalive of a short lease needs no log entry, so only the leader knows when t
 (above `LONG_LEASE_MS`) has a checkpoint in the replicated state, which each keepalive moves. Therefore:
 
 LK1. A keepalive is acknowledged only after the leader has confirmed its leadership (rule R11), so any later leader
-     starts after it; that of a long lease, only once its checkpoint is committed.
+     starts after it. For a long lease, the checkpoint must also be committed.
 LK2. A new leader, once it has applied an entry of its term, gives a short lease its whole time to live. A long lease
      gets the time remaining at its checkpoint, but at least `LONG_LEASE_MS`: its holder could not renew it without a
      leader.
-LK3. The command that expires a lease names the leader's term, and is void in an entry of another term. While it is in
-     flight, a keepalive waits for its outcome.
+LK3. The command that expires a lease names the leader's term, and is ignored in an entry of another term. While it is
+     in flight, a keepalive waits for its outcome.
 LK4. A stall of the leader does not count against leases, because no client could renew them.
 LK5. Long leases from before feature level 8 get their checkpoints in bounded entries, and those of Redis keys become
      deadlines. The first long lease that is granted raises the level, as soon as every member knows it.
@@ -197,7 +197,7 @@ class LeaseKeeper:
             self._timers.on_granted()
 
     def advance(self, seconds: float) -> None:
-        """Count `seconds` as passed for all leases. For tests that move the node's clock."""
+        """Move the clock of all leases forward by `seconds`. For tests that move the node's clock."""
         if self._timers is not None:
             self._timers.advance(seconds)
 

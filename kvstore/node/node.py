@@ -84,7 +84,7 @@ class Subscriber(OverlaySubscriber, Protocol):
     """Keeps a copy of a node's applied state. Its methods must not raise."""
 
     def on_entry(self, index: int, term: int, command: bytes | None) -> None:
-        """An entry has been applied. `command` is None for one without effect on the state."""
+        """An entry has been applied. `command` is None if the entry does not change the state."""
 
     def on_consensus_changed(self) -> None:
         """The leader, the term or the members have changed."""
@@ -94,8 +94,10 @@ class Subscriber(OverlaySubscriber, Protocol):
 
 
 class InitialState(NamedTuple):
-    """The applied state at the start of a subscription: the frames of a snapshot if there is one, the entries after it
-    as `Subscriber.on_entry` takes them, and the pending writes at level ONE.
+    """The applied state at the start of a subscription.
+
+    It consists of the frames of the latest snapshot, if any, the log entries after it, and the pending writes at level
+    ONE. The entries have the form that `Subscriber.on_entry` takes.
     """
 
     frames: Iterator[bytes] | None
@@ -311,7 +313,7 @@ class Node(AppliedState):
 
     @property
     def is_waiting_to_join(self) -> bool:
-        """Whether this node has not yet received any of the log of the cluster that it joins."""
+        """Whether this node is joining a cluster and has not received any log entry yet."""
         return self.engine.configuration.index == 0
 
     @property
@@ -380,8 +382,9 @@ class Node(AppliedState):
     # -- copies of the state
 
     def subscribe(self, subscriber: Subscriber) -> InitialState:
-        """Returns the applied state, and reports every later change of it. Nothing is written for it, so it also works
-        on a full disk. Raises OSError, CorruptData.
+        """Return the applied state, and report every later change to `subscriber`.
+
+        This writes nothing to disk, so it also works when the disk is full. Raises OSError, CorruptData.
         """
         snapshot, entries = self._snapshots.latest(), self._journal.entries
         first, last = (1 if snapshot is None else snapshot.index) + 1, self.machine.applied_index
@@ -509,7 +512,7 @@ class Node(AppliedState):
 
     @property
     def writes_pending(self) -> tuple[int, int]:
-        """The number and size in bytes of the writes that wait for their level."""
+        """The number and size in bytes of the writes that are waiting to reach their consistency level."""
         return self._writes.open
 
     @property
@@ -670,11 +673,11 @@ class Node(AppliedState):
         self.fence.runs_twice(name, detail)
 
     def peer_gone(self, peer: str) -> None:
-        """Responses from `peer` may never arrive."""
+        """Fail the calls in flight to `peer`, because a connection has ended and their responses may never arrive."""
         self._calls.peer_gone(peer)
 
     def peer_message(self, name: str, message: Message, more: bool = False) -> None:
-        """A message has arrived. A fenced node takes no part in consensus."""
+        """Handle a message from a peer. A node that is fenced (barred from serving) takes no part in consensus."""
         if self.fence.reason is not None and not isinstance(message, Call | Return):
             return
         self._leaders.on_message(name)

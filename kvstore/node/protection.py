@@ -1,4 +1,4 @@
-"""The keys that a cache must not displace: held locks, and keys under protected prefixes.
+"""Protected keys, which cache traffic must not delete or crowd out: held locks, and keys under protected prefixes.
 
 FLUSHDB and FLUSHALL spare them, and a full store keeps a reserve for them (`kvstore.node.quota`). A prefix is protected
 by a key of the name `PROTECTED_PREFIXES` + prefix, so the list is replicated, backed up and exported like other keys.
@@ -21,9 +21,10 @@ def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
 
 
 def has_client_lease(machine: Machine, key: bytes) -> bool:
-    """Whether `key` is attached to a lease that a client has granted for itself, as those of locks and elections are.
+    """Whether `key` is attached to a lease that a client granted explicitly, as for a lock or an election.
 
-    Before feature level 8, Redis keys got such leases too. So a long lease from then with one key does not count.
+    Before feature level 8, the time to live of a Redis key was such a lease too. So a long lease from that time does
+    not count if it has only one key.
     """
     record, leases, deadlines = machine.get(key), machine.leases, machine.deadlines
     if record is None or not record.lease or leases.ends_with_last_key(record.lease):

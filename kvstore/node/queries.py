@@ -1,4 +1,4 @@
-"""Queries: a read of the replicated state is a value that holds a permission and a function of the state.
+"""Queries on the replicated state. A query is an object with a required permission and a function that reads the state.
 
     page = await store.view(queries.key_range(b"a", b"b", limit=10), level=Level.ONE, timeout_s=1.0)
 
@@ -49,7 +49,11 @@ class State(NamedTuple):
 
 
 class Query(NamedTuple, Generic[T]):
-    """A read. `run` is called once, without an `await` between the last check and the call; it may raise KvError."""
+    """A read of the state: the permission that it needs, and the function `run` that computes its result.
+
+    `run` is called once, right after the last permission and freshness check, with no `await` between. It may raise
+    KvError.
+    """
 
     name: str
     need: Need
@@ -67,8 +71,9 @@ class Query(NamedTuple, Generic[T]):
 
 
 async def execute(query: Query[T], state: Callable[[], State], at: float) -> T:
-    """Run `query` on the present state. An expensive one waits for a loop iteration with spare work budget. Raises
-    DeadlineExceeded if it is not prepared by loop time `at`.
+    """Run `query` on the current state. An expensive query first waits until the event loop has time for it.
+
+    Raises DeadlineExceeded if its preparation does not finish by loop time `at`.
     """
     if query.items is None:
         return query.run(state())
@@ -149,7 +154,7 @@ def _compacted_error(not_kept: NotKept) -> Compacted:
 
 
 def revision(*, at_least: int | None = None) -> Query[int]:
-    """The revision of the store. Viewing it also makes the node catch up, or reach `at_least`."""
+    """A query for the store's revision. With `at_least`, it waits until the node has applied that revision."""
     return Query("revision", permissions.known, lambda state: state.machine.revision, min_revision=at_least)
 
 
@@ -181,7 +186,7 @@ def leases() -> Query[list[int]]:
 
 
 def users_and_roles() -> Query[Auth]:
-    """Users and roles. The result is live: read it before the next `await`."""
+    """A query for users and roles. The result is not a copy: read it before the next `await`."""
     return Query("users_and_roles", permissions.admin, lambda state: state.machine.auth)
 
 

@@ -8,9 +8,10 @@ Q1. At a bound, writes that add data are refused. A database that evicts is at i
     to evict.
 Q2. Locks and protected keys (`protection`) are still accepted, until they have used up a reserve above the bound.
 Q3. Consumers continue, with a reserve of their own. A library records a job after it has popped it, often on another
-    connection. So while a database has hand-outs, it accepts changes of hashes, sets and sorted sets other than the
-    queues themselves.
-Q4. When the consumers' reserve is used up, pops are refused, but never those records: the job would be lost.
+    connection. So while a database has hand-outs (popped elements whose delivery is unconfirmed), it accepts changes of
+    hashes, sets and sorted sets other than the queues themselves.
+Q4. When the consumers' reserve is used up, pops are refused. The writes that record a popped job never are, because the
+    job would be lost.
 """
 
 from collections import Counter
@@ -57,7 +58,10 @@ _CONSUMERS_RESERVE: Final = "consumers"
 
 
 class _Reserve:
-    """Counts the bytes admitted beyond a bound since it was reached, but no more than the data has really grown."""
+    """Tracks the use of the extra space above a storage limit that is kept for locks and consumers.
+
+    Its use is the number of bytes admitted since the limit was reached, capped at the actual growth of the data.
+    """
 
     def __init__(self, size: int, bytes_max: int) -> None:
         self.admitted: Counter[str] = Counter()
@@ -93,7 +97,7 @@ class Quota:
         return self._error(database) if database and database in machine.full_databases() else None
 
     def is_reached(self) -> bool:
-        """Whether any bound is reached. To be called before `refusal`, and again after entries were applied."""
+        """Whether any storage limit is reached. Call it before `refusal`, and again after entries were applied."""
         machine = self._state.machine
         reached = machine.full_databases()
         if (size := machine.data_bytes) >= self.bytes_max:
@@ -133,7 +137,10 @@ class Quota:
         return None
 
     def _is_bookkeeping(self, name: bytes, step: steps.Step) -> bool:
-        """Whether `step` may be a consumer's bookkeeping: a non-queue change in a database with hand-outs (Q3)."""
+        """Whether `step` may be a consumer's record of a job that it has just popped (Q3).
+
+        That is a change to a key other than a queue, in a database where the delivery of a pop is still unconfirmed.
+        """
         queues = self._state.machine.collections.handed_out
         return step[0] in _BOOKKEEPING_STEPS and name not in queues and database_of(name) in map(database_of, queues)
 
@@ -175,7 +182,7 @@ class Quota:
 
 
 def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
-    """(name, operation or step) of the parts of `op` that may add data, and of its pops."""
+    """Yield (key name, part) for each part of `op` that may add data or that pops. A part is a step, or `op` itself."""
     if op[0] == OP_ATOMIC_BATCH:
         for step in op[2]:
             if step[0] in _POP_STEPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):

@@ -42,8 +42,10 @@ class QuorumReads:
         context.calls.serve(CALL_READ_INDEX, self._serve)
 
     def request(self, done: ReadCallback, count: int = 1) -> bool:
-        """Calls `done` with the read index, which covers every write acknowledged before this call, or with an error.
-        Returns False, and does not call it, if no leader is known. `count`: the reads that share it, for metrics.
+        """Request a read index that covers every write acknowledged before this call.
+
+        `done` receives the index or an error. If no leader is known, this returns False and never calls `done`. `count`
+        is the number of reads that share the request, for metrics.
         """
         if self._engine.leads:
             self._engine.read_index(done, count)

@@ -185,7 +185,7 @@ class Reads:
             log.exception("answer_failed")
 
     def _defer(self, pending: Pending) -> None:
-        """Continues in a task: no leader is known, or the read needs more than an index."""
+        """Continue a read in a task, because no leader is known or the read needs more than a read index."""
         if pending.deadline_bucket is not None:
             pending.deadline_bucket.pop(pending, None)
             pending.deadline_bucket = None

@@ -51,8 +51,9 @@ from kvstore.model.results import (
 
 
 def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None = None) -> KvError | None:
-    """The error for `result`; None if the operation succeeded or had nothing to do. For a delete, given as `of`, an
-    absent key is an error.
+    """The client's error for `result`; None if the operation succeeded or had nothing to do.
+
+    `of` is the operation. If it is given and is a delete, an absent key is an error.
     """
     explain = _ERRORS_BY_STATUS.get(result.status)
     if result.status == NOT_FOUND and of is not None and commands.plain(of)[0] == OP_DELETE:
@@ -82,7 +83,10 @@ _BOUND_DESCRIPTIONS: Final = {
 
 
 def _describe_bound(result: OpResult, fallback: str) -> str:
-    """The message for the bound that `result` names. Older members name none; `fallback` lists the candidates."""
+    """The error message for the limit that `result` names.
+
+    Older members do not name the limit. Then the message is `fallback`, which lists the possible ones.
+    """
     setting = result.detail.decode()
     if setting == STREAM_BOUNDS:
         return "the stream is full and a group still needs its oldest event"

@@ -45,7 +45,7 @@ ONE, its receipt.
 
 
 class Written(NamedTuple):
-    """A write that met its level: its result, and how many voters of those required held it."""
+    """A write that has reached its consistency level: its result, and the `required` and `acked` numbers of voters."""
 
     result: OpResult
     required: int
@@ -90,37 +90,37 @@ class Pending:
     """The bytes of `ops` as submitted, which count against the limit on waiting writes until it completes."""
 
     def on_result(self, results: Sequence[Result], first: int, entry: Entry) -> None:
-        """Receive the outcomes of its writes, which are `results[first : first + count]`."""
+        """Called with the outcomes of this request's writes, which are `results[first : first + count]`."""
         raise NotImplementedError
 
     def on_read(self, answer: ReadAnswer) -> None:
-        """Receive the result of its read."""
+        """Called with the result of this request's read."""
         raise NotImplementedError
 
     def on_error(self, error: KvError) -> None:
-        """Receive the error of its read."""
+        """Called with the error if this request's read fails."""
         raise NotImplementedError
 
     def on_fresh(self) -> None:
-        """The state is as fresh as the level of its read requires."""
+        """Called once the applied state is fresh enough for this read's level. By default, performs the read."""
         self.on_read(self.owner.read_now(self.key, self.level))
 
     def context(self) -> RequestContext | None:
-        """The request id and trace context that accompany its forwarded writes."""
+        """The request id and trace context to send along when this request's writes are forwarded to the leader."""
         return current_context()
 
     # -- the part of a future that deadlines and index waits use
 
     def done(self) -> bool:
-        """Whether it has been completed, or handed to a task."""
+        """Whether this request has been completed, or handed to a task."""
         return self.ended
 
     def set_result(self, _reached: None) -> None:
-        """The index that it waits for has been applied."""
+        """Called when the log index that this request waits for has been applied."""
         self.owner.reached(self)
 
     def set_exception(self, error: Exception) -> None:
-        """Its deadline has passed, or its proposal has failed."""
+        """Called when this request's deadline has passed, or its proposal has failed."""
         self.owner.on_failed(self, error)
 
 
@@ -129,7 +129,7 @@ class WatchEnd(Protocol):
 
     @property
     def why(self) -> str:
-        """ "lagged", "compacted" or "closed"."""
+        """The reason why the watch ended: "lagged", "compacted" or "closed"."""
 
     @property
     def revision(self) -> int:
@@ -147,7 +147,9 @@ class Watch(Protocol):
         """The next changes, in whole revisions; an empty list if there are none by loop time `at`."""
 
     def wake(self) -> None:
-        """Makes `changes` return an empty list as soon as it has returned all that is applied now."""
+        """Request a progress notification: `changes` returns an empty list once it has returned all changes applied so
+        far.
+        """
 
     def close(self) -> None:
         """End the watch. Idempotent."""
@@ -173,8 +175,10 @@ class Writer(Protocol):
     """Accepts writes."""
 
     def submit(self, pending: Pending, ops: Sequence[Op], level: Level, at: float) -> None:
-        """Executes `ops` by loop time `at`, and calls `pending.on_result`. Each succeeds or fails by itself; those that
-        are applied keep their order. Several must fit into `limits.BATCH_PART_*`.
+        """Execute `ops` by loop time `at`, and call `pending.on_result`.
+
+        Each operation succeeds or fails independently, and the applied ones keep their order. If there are several,
+        together they must fit the `limits.BATCH_PART_*` limits.
         """
 
 
@@ -191,13 +195,15 @@ class DataStore(Writer, Protocol):
         """Runs `query` (`kvstore.node.queries`) once the state is as fresh as `level` requires."""
 
     def read(self, pending: Pending, key: bytes, level: Level, at: float) -> None:
-        """`view` of one key without a task: calls `pending.on_read` or `on_error` by loop time `at`."""
+        """Read one key without creating a task. Calls `pending.on_read` or `pending.on_error` by loop time `at`."""
 
     async def wait_for_events(
         self, after: Mapping[bytes, EventId], *, group: bytes | None = None, timeout_s: float
     ) -> bool:
-        """Waits until one of these streams has an event after the given one, or one that `group` has not received, or
-        the group does not exist. False after `timeout_s`.
+        """Wait for a new event in one of the streams in `after`. Returns False after `timeout_s`.
+
+        An event is new if it follows the id given for its stream or, with `group`, if that group has not received it.
+        The wait also ends if the group does not exist.
         """
 
 
@@ -235,10 +241,10 @@ class NodeStore(DataStore, Protocol):
         """Calls `pending.on_fresh` once the state is as fresh as `level` requires, or `on_error`."""
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
-        """The record of `key` in the applied state; at level ONE with this node's own pending writes on top."""
+        """The record of `key` in the applied state, without waiting. Level ONE also sees this node's pending writes."""
 
     def read_now(self, key: bytes, level: Level) -> ReadAnswer:
-        """`record_now`, with the revision and index of the state."""
+        """Like `record_now`, but also returns the state's revision and applied index."""
 
     async def watch(
         self,
@@ -294,14 +300,15 @@ class NodeStore(DataStore, Protocol):
     # -- members
 
     async def cluster(self) -> ClusterView:
-        """The cluster as this node sees it. Silent members delay the result by a fraction of a second at most."""
+        """The cluster as this node sees it. A member that does not respond delays the result by less than a second."""
 
     async def add_member(self, name: str, peer: str, *, timeout_s: float) -> ClusterView:
         """Adds a learner with the peer address `peer` (HOST:PORT). Raises MembershipRefused."""
 
     async def remove_member(self, name: str, *, force: bool, timeout_s: float) -> tuple[ClusterView, int | None]:
-        """Removes a member. Also returns how many acknowledged level ONE writes were lost with it, None if unknown.
-        Raises MembershipRefused; without `force` also if any may be lost.
+        """Remove a member. Returns the cluster and the number of its level ONE writes that were lost (None: unknown).
+
+        Raises MembershipRefused. Without `force`, the removal is refused if such writes might be lost.
         """
 
     async def transfer_leader(self, name: str | None, *, timeout_s: float) -> ClusterView:

@@ -105,7 +105,10 @@ class Event(Change):
 
 
 class Batch:
-    """The events of one watch target over a run of whole revisions. `offsets[n]` is the size of the first n events."""
+    """The events for one watched key or prefix in consecutive revisions.
+
+    `offsets[n]` is the size of the first n events.
+    """
 
     __slots__ = ("events", "offsets")
 
@@ -117,8 +120,8 @@ class Batch:
 class _Reader:
     """A waiting call of `Watch.changes`.
 
-    Thousands can be due together, so they are resumed in slices. `done` and `set_exception` let `Deadlines` time it
-    out.
+    Thousands may become ready at once, so they are resumed a few at a time. `done` and `set_exception` let `Deadlines`
+    time the call out, like a future.
     """
 
     __slots__ = ("_woken", "future")
@@ -144,7 +147,7 @@ class _Reader:
 
 
 class Watch:
-    """One watch; made by `Watches.open`. It is paused until its first read, so an unread one holds nothing."""
+    """One watch, created by `Watches.open`. It queues no events until it is first read."""
 
     def __init__(self, watches: "Watches", deadlines: Deadlines, watched: WatchTarget, start: int) -> None:
         self.watched = watched
@@ -240,7 +243,7 @@ class Watch:
 
     @property
     def progress_due(self) -> bool:
-        """Whether it has reached the revision of a progress request."""
+        """Whether a progress notification was requested, and the watch has reached the revision of that request."""
         return self._progress_at is not None and self.offered_revision >= self._progress_at
 
     @property
@@ -249,8 +252,9 @@ class Watch:
         return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered_revision
 
     def offer(self, batch: Batch) -> None:
-        """Queue the events above `position`. If they do not all fit, the watch is paused before the first revision that
-        is left out.
+        """Queue the events of `batch` that are newer than this watch's `position`.
+
+        If the queue fills up, the watch is paused before the first revision that does not fit.
         """
         events, offsets = batch.events, batch.offsets
         first = end = bisect_right(events, self.position, key=_revision)
@@ -464,7 +468,10 @@ class Watches:
         return limits.BUFFER_SMALL_BYTES if tight else limits.WATCH_QUEUE_BYTES_MAX
 
     def register(self, watch: Watch) -> None:
-        """Activate a paused watch: as synced if it is current, otherwise as unsynced."""
+        """Activate a paused watch.
+
+        If it is up to date it gets new changes directly; otherwise it first reads the history.
+        """
         if not self.active:
             self._skip_to_current_revision()
         self.active += 1
@@ -479,7 +486,7 @@ class Watches:
                 self._backlog = []
 
     def forget(self, watch: Watch) -> None:
-        """A watch has ended."""
+        """Remove a watch that has ended."""
         self.lagged_total += watch.overflowed
         self.unregister(watch)
         self._all.pop(watch, None)
@@ -520,7 +527,7 @@ class Watches:
         self.dispatched = self._dispatching = self._captured = self.state.machine.revision
 
     def _copy_changes_to_backlog(self) -> None:
-        """Copy new changes to the backlog. Those that do not fit are captured later, if the history still has them."""
+        """Copy newly applied changes to the backlog. Any that do not fit are copied later, if still in the history."""
         machine, room = self.state.machine, limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
@@ -544,8 +551,10 @@ class Watches:
         self.dispatched = self._dispatching
 
     async def _scan_history(self) -> None:
-        """One step of a pass over the history (W3). A watch that is behind the pass waits for the next one, so that new
-        watches cannot keep the others from catching up.
+        """Advance the scan of the history that all lagging watches share (W3).
+
+        A watch that starts before the scan's position waits for the next scan, so that new watches cannot keep the
+        others from catching up.
         """
         await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_ITEM)
         machine, waiting = self.state.machine, self._unsynced.watches
@@ -577,7 +586,10 @@ class Watches:
         self._scanning = {}
 
     async def _start_scan_pass(self) -> None:
-        """Prepare a new pass. Watches tend to resume in bursts, so wait briefly while each iteration brings more."""
+        """Start a new scan of the history.
+
+        Watches tend to resume in bursts, so first wait briefly while more arrive.
+        """
         for _ in range(_GATHER_TURNS_MAX):
             before = len(self._unsynced.watches)
             await asyncio.sleep(0)

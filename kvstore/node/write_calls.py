@@ -84,7 +84,7 @@ def forwarded_op(fields: list[Any]) -> Op:
 
 
 def _as_tuples(part: Any) -> Any:
-    """Operations consist of tuples, but arrive as lists."""
+    """Convert nested lists to tuples: operations consist of tuples, but are decoded as lists."""
     return tuple(map(_as_tuples, part)) if isinstance(part, list) else part
 
 
@@ -97,7 +97,10 @@ def leader_lost_error(leader: str) -> KvError:
 
 
 def final_error(error: KvError, lost_leader: str | None) -> KvError:
-    """The error to report for a retry. If a lost leader may have proposed the first attempt, the outcome is unknown."""
+    """The error to report after a retry has failed with `error`.
+
+    If `lost_leader` may have proposed the first attempt, the write's outcome is unknown.
+    """
     return leader_lost_error(lost_leader) if lost_leader is not None and error.outcome == "not_applied" else error
 
 

@@ -1,7 +1,7 @@
 """Admission of proposals to the leader's log when disks are nearly full.
 
-A put is accepted while a majority has room without its reserve; a delete while a majority has room in the reserve.
-Two bounds keep accepted entries from filling the disks:
+Each journal keeps some disk space in reserve. A put is accepted while a majority has room outside that reserve, and a
+delete while a majority has room inside it. Two bounds keep accepted entries from filling the disks:
 
 - The uncommitted entries never exceed what a follower that reported room can still store, including part of its
   reserve. So a burst never gets stuck at a follower and blocks all later deletes.
@@ -31,7 +31,10 @@ class Appender:
         self.requested = False
 
     def take(self, lead: Leadership) -> bool:
-        """Append the waiting proposals. False if this node is full but a majority is not, so another should lead."""
+        """Append the waiting proposals.
+
+        Returns False if this node's disk is full but a majority's are not, so that another node should lead.
+        """
         context = self._context
         if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):
             context.update_free_space_flags()

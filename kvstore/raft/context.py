@@ -57,7 +57,7 @@ class Context:
 
     @property
     def election_s_min(self) -> float:
-        """The shortest election timeout, adapted to the disk."""
+        """The minimum election timeout in seconds, lengthened while this node's disk is slow."""
         return self.settings.election_s_min * self.disk.election_timeout_factor(self.now_s)
 
     @property
@@ -90,7 +90,10 @@ class Context:
         self.held.append((peer, self.core.term, message))
 
     def send_held_messages(self) -> None:
-        """Send the held messages. During a background sync, a reply acknowledges only durable entries."""
+        """Send the messages that waited for this step's fsync.
+
+        While a background sync is running, append replies acknowledge only the entries that are already durable.
+        """
         if not self.held:
             return
         held, self.held = self.held, []
@@ -128,7 +131,10 @@ class Context:
         self.held.clear()
 
     def update_free_space_flags(self) -> None:
-        """Update `full` and `reserve_used`: whether a burst fails to fit without, and with, the reserve."""
+        """Recompute whether the journal has space for another burst of entries.
+
+        `full` is set if a burst does not fit outside the disk reserve, `reserve_used` if it does not fit even with it.
+        """
         if self.journal.fits_current_segment(self.burst_bytes):
             self.full = self.reserve_used = False
         else:

@@ -54,7 +54,7 @@ _now_s = 0.0
 
 
 def _engine_clock() -> float:
-    """The library reads its clock as a module global; the caller sets the time first."""
+    """The current time for PySyncObj, which gets its clock from a module global. `Core` sets it before each call."""
     return _now_s
 
 
@@ -74,7 +74,7 @@ class _Peer(Node):
 
 
 class _NoPoller:
-    """The library polls its own sockets at the end of a tick; it has none here."""
+    """A poller that does nothing. PySyncObj polls its sockets after each tick, but has no sockets here."""
 
     def poll(self, _timeout: float) -> None:
         """Nothing to wait for."""
@@ -290,7 +290,7 @@ class Core(SyncObj):
             self._enter(self._onTick, 0.0)
 
     def deliver(self, peer: str, message: dict[str, Any]) -> None:
-        """Hand the engine a message that has passed the gate."""
+        """Pass the engine a message that the checks in `kvstore.raft.rules` have accepted."""
         self._enter(self._SyncObj__onMessageReceived, self._peers[peer], message)
 
     def follows(self, peer: str, term: int) -> bool:
@@ -363,11 +363,14 @@ class Core(SyncObj):
         self._SyncObj__raftLeader = None
 
     def postpone_election(self) -> None:
-        """Set a fresh random deadline."""
+        """Reset the election timeout to a new random duration."""
         self._SyncObj__raftElectionDeadline = self.now_s + self._SyncObj__generateRaftTimeout()
 
     def stretch_timeout(self, factor: float) -> bool:
-        """Multiply the running election timeout's original length by `factor`. False if it has still expired."""
+        """Extend the current election timeout to `factor` times its original length.
+
+        Returns False if even the extended timeout has already expired.
+        """
         began_s, length_s = self._timeout
         deadline = began_s + factor * length_s
         if deadline <= self.now_s:
@@ -382,7 +385,7 @@ class Core(SyncObj):
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
     def expire_election_timeout(self) -> None:
-        """Let the next tick campaign."""
+        """Expire the election timeout, so that the next tick starts an election."""
         self._timeout = _NO_TIMEOUT
         self._SyncObj__raftElectionDeadline = self.now_s - 1.0
         self._SyncObj__transferInProgress = False

@@ -24,14 +24,14 @@ class DiskSpeed:
         """Whether a sync on the event loop would probably delay a heartbeat."""
 
     def observe(self, began_s: float, ended_s: float) -> None:
-        """Record a sync. A slow one counts in full at once; each faster one halves the estimate."""
+        """Record the duration of a sync. A slower sync raises the estimate at once; each faster one halves it."""
         self._sync_s = max(ended_s - began_s, self._sync_s / 2)
         self._valid_until_s = ended_s + limits.DISK_SPEED_VALID_S
         self.slow = self._sync_s > self._heartbeat_s
         self._latest.append((began_s, ended_s))
 
     def longest_recent_sync_s(self, now_s: float) -> float:
-        """The longest of the latest syncs, one that is still running included; 0 if there was none recently."""
+        """The duration of the longest recent sync, including a running one; 0 if there was none."""
         running = [] if self.syncing_since_s is None else [(self.syncing_since_s, now_s)]
         since_s = now_s - limits.LATEST_SYNCS_S_MAX
         return max((end - start for start, end in (*self._latest, *running) if end >= since_s), default=0.0)

@@ -42,10 +42,10 @@ class FirstElection:
 
     @property
     def is_founder(self) -> bool:
-        """Whether this process started with an empty directory like all other initial members.
+        """Whether this process and all other initial members started with empty data directories.
 
-        If so, it is the voter that the first configuration names. Otherwise it may have lost its disk, and with it that
-        vote.
+        If so, this node is the voter that the first configuration names. If not, it may be a member that has lost its
+        disk, and has therefore forgotten its votes.
         """
         return self._founds and not self.waits_for
 
@@ -56,7 +56,7 @@ class FirstElection:
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The initial members that have not reported an empty log, including those that reported a log."""
+        """The initial members that keep this node from voting: they have a log, or have not connected yet."""
         if self._missing and self._context.last[1] > 1:
             self._missing.clear()
             self._founds = False
@@ -116,9 +116,10 @@ class Elections:
             self._context.core.tick()  # now: an append later in the same step would postpone the election
 
     def on_engine_message(self, peer: str, message: dict[str, Any]) -> None:
-        """Hold the engine's vote requests and grants until the fsync.
+        """Handle a message that PySyncObj wants to send.
 
-        Its only other message, the reply to an append, is noted and not sent: the gate sends its own.
+        Vote requests and grants are sent after the fsync. Its append replies are only recorded, because `Follower`
+        builds the real ones.
         """
         context, kind = self._context, message["type"]
         if kind == "request_vote":
@@ -158,7 +159,7 @@ class Elections:
                 context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
 
     def _defers_to_priority(self, former_leader: str | None) -> bool:
-        """Whether to let one timeout pass, so that a connected voter with a higher priority campaigns first."""
+        """Whether to skip one election timeout, so that a connected voter with a higher priority campaigns first."""
         if self._deferred:
             return False
         context = self._context
@@ -212,7 +213,7 @@ class Elections:
             )
 
     def _campaign_in_its_place(self) -> None:
-        """The first voter to miss the leader has a shorter log, so this one need not wait for its own timeout."""
+        """Campaign early, because another voter has timed out first but cannot win with its shorter log."""
         context = self._context
         if context.core.leader is not None or (self._deferred and not self._pre_votes):
             self._deferred = True

@@ -32,7 +32,7 @@ class Diverged(Exception):
 
 
 def _is_valid_command(command: bytes) -> bool:
-    """Whether a received entry is well formed and of one of our kinds, not one of the library's pickled kinds."""
+    """Whether a received command is well formed and of a kvstore kind. PySyncObj's pickled kinds are rejected."""
     if command[:1] == b"" or command[0] not in KINDS:
         return False
     if command[0] == membership.KIND:
@@ -44,7 +44,7 @@ def _is_valid_command(command: bytes) -> bool:
 
 
 def _is_well_formed(message: Append) -> bool:
-    """Whether the entries are readable, and their terms neither fall nor exceed the leader's."""
+    """Whether an append's entries are valid, and their terms never decrease or exceed the leader's term."""
     before = message.prev_term
     for term, command in message.entries:
         if not before <= term <= message.term or not _is_valid_command(command):
@@ -89,10 +89,10 @@ class Follower:
 
     @property
     def log_verified(self) -> bool:
-        """Whether the current leader's log is known to contain every entry committed here (R12).
+        """Whether the current leader's log is known to contain every entry committed on this node (R12).
 
-        Also true while its snapshot is replacing them, before any newer state is served. That transfer may abort, so
-        appends are still compared with the local log.
+        It is also true while a snapshot from that leader is being received to replace those entries. The transfer may
+        abort, so appends are still compared with the local log.
         """
         return self._context.core.term in (self._verified_term, self._replaced_term)
 
@@ -107,10 +107,10 @@ class Follower:
             )
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether a lean step (kvstore.raft.node) can handle `inbox`.
+        """Whether the follower's fast path (a lean step, see `kvstore.raft.node`) can handle `inbox`.
 
-        That requires that no election is due, and that `inbox` holds only ReadIndex rounds and client entries that
-        extend the log, all from the current leader.
+        No election may be due. `inbox` may hold only ReadIndex rounds and client entries that extend the log, all from
+        the current leader.
         """
         core = self._context.core
         if core.role != FOLLOWER or core.now_s >= core.election_deadline or self._incoming is not None:
@@ -141,7 +141,10 @@ class Follower:
             self._context.send(peer, ReadRoundReply(message.term, message.round))
 
     def _keepalive(self, peer: str, term: int) -> None:
-        """Bulk data from the leader is arriving (R15): postpone the election, and reply once per heartbeat interval."""
+        """Handle a keepalive that the leader sent during a large transfer (R15).
+
+        It postpones the election, and is answered at most once per heartbeat interval.
+        """
         context = self._context
         if term != context.core.term or not self._is_current_term(peer, term):
             return
@@ -227,13 +230,13 @@ class Follower:
             self.staleness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
 
     def _has_room_for(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
-        """Whether there is room for the entries. With `reserve`, they may use the reserve if they fit into it.
+        """Whether the journal has space for `entries`. Appending without space would stall this node.
 
-        Entries that do not fit would stall this node. No-ops and configurations may also use the election reserve:
-        without them no leader could serve reads.
+        With `reserve`, they may use the disk reserve. No-ops and configurations may also use the part kept for
+        elections, because without them no leader could serve reads.
 
-        The flags reported to the leader use the leader's own threshold, so that both sides mean the same. They never
-        report room while entries are refused, or the leader would not resend them.
+        This also updates the free-space flags that are reported to the leader, using the leader's own threshold. The
+        flags never report space while entries are refused, or the leader would not resend those entries.
         """
         context, journal = self._context, self._context.journal
         size = 0
@@ -290,10 +293,10 @@ class Follower:
         )
 
     def _write_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
-        """Write the next chunk. True once the snapshot is complete and installed.
+        """Write the next chunk of a snapshot. Returns True once the snapshot is complete and installed.
 
-        While a complete snapshot is loaded, its last byte stays unacknowledged. So the leader sends that byte again
-        after each heartbeat, and the first one to arrive after the load installs the snapshot.
+        While the complete snapshot is being loaded, its last byte stays unacknowledged. The leader therefore resends
+        that byte after each heartbeat, and the first resend after the load installs the snapshot.
         """
         if self._load is None:
             incoming.write(message.offset, message.data)

@@ -30,7 +30,7 @@ class Loop(Protocol):
 
 
 class SnapshotLoad(Protocol):
-    """The state of a snapshot, while it is being built."""
+    """A snapshot that is being loaded in the background."""
 
     @property
     def done(self) -> bool:
@@ -40,11 +40,14 @@ class SnapshotLoad(Protocol):
         """Load the rest. Returns the function that replaces the host's state. Raises CorruptData for a damaged file."""
 
     def cancel(self) -> None:
-        """Give up."""
+        """Abandon the load."""
 
 
 class Host(Protocol):
-    """The service layer above a member. It is called on the event loop during a step, and must not re-enter it."""
+    """The service layer on top of a Raft node.
+
+    Its methods are called during a Raft step, and must not start another.
+    """
 
     def apply(self, index: int, term: int, command: bytes) -> Any:
         """Apply a regular entry; the return value goes to its local proposer. An exception stops the node."""
@@ -56,7 +59,10 @@ class Host(Protocol):
         """Everything up to `index` has been applied."""
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
-        """The commands to append now; called only on the leader. `full`: only commands that free disk space."""
+        """The commands to append now; called only on the leader.
+
+        With `full`, return only commands that free disk space.
+        """
 
     def load_snapshot(self, frames: Generator[bytes, None, None]) -> SnapshotLoad:
         """Begin to load a snapshot in the background. The present state is not affected."""
@@ -100,8 +106,8 @@ class Status(NamedTuple):
 class Backlog(NamedTuple):
     """The data that a lagging follower still needs: the rest of a snapshot (0 bytes if none), then `log_bytes` of log.
 
-    `snapshots_installed` counts since it was last up to date; a second one means that it cannot keep up with the
-    writes.
+    `snapshots_installed` counts the snapshots that it has installed since it was last up to date. More than one means
+    that it cannot keep up with the writes.
     """
 
     snapshot_bytes: int
@@ -152,7 +158,7 @@ class Engine(Protocol):
         """Confirm leadership in a round that starts after this call, then call `done` with the read index."""
 
     def send_commit(self, peer: str | None = None) -> None:
-        """If this node leads, send the commit index to `peer`, or to every follower, before the next entries."""
+        """If this node leads, send the commit index to `peer` (None: all followers) without waiting for new entries."""
 
     def staleness_s(self) -> float:
         """An upper bound on the staleness of the applied state, in seconds; infinity if unknown."""
@@ -164,10 +170,13 @@ class Engine(Protocol):
         """Cancel a call of `when_fresh`."""
 
     def when_all_have(self, index: int, done: DoneCallback) -> None:
-        """Call `done` when every voter has applied `index` and made a commit index that covers it durable."""
+        """Call `done` once every voter has applied `index` and synced a commit index that covers it."""
 
     def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
-        """Append a configuration with these members, effective at once. Returns the objection if it cannot begin."""
+        """Append a configuration with these members, effective at once.
+
+        If that is not allowed now, return the reason.
+        """
 
     def storage_full(self) -> bool:
         """Whether, as far as this leader knows, a majority has no room for more entries."""
@@ -176,7 +185,7 @@ class Engine(Protocol):
         """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
 
     def behind(self, index: int) -> list[str]:
-        """Voters that are not known to have applied `index` and made its commit durable."""
+        """The voters that are not known to have applied `index` and synced a commit index that covers it."""
 
     def unreachable(self) -> list[str]:
         """Voters without a connection, or (on the leader) silent for an election timeout."""
@@ -188,7 +197,10 @@ class Engine(Protocol):
         """
 
     def probe(self) -> float:
-        """Send every follower a heartbeat now. Returns the `since_s` for `is_responsive` that excludes earlier ones."""
+        """Send every follower a heartbeat now, and return the time.
+
+        Pass that time to `is_responsive` as `since_s` to count only replies to this heartbeat or later messages.
+        """
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
         """Whether this node leads, and has received at least a keepalive of its follower `name` within `seconds`."""

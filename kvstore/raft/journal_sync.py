@@ -19,7 +19,7 @@ class JournalSync:
     """Syncs the journal inline or in the background.
 
     `on_duration` receives the seconds that each sync took. `synced` is called after a background sync, and after a sync
-    that lets a lone voter commit.
+    that lets the only voter of a cluster commit.
     """
 
     def __init__(
@@ -39,8 +39,8 @@ class JournalSync:
     def sync(self, lead: Leadership | None, *, commit_too: bool, blocking: bool) -> None:
         """Sync the buffered records, or start a background sync.
 
-        `commit_too`: sync even if only the commit index has changed. `blocking`: be durable on return. Raises
-        StorageFull, and JournalFailed, also for an earlier background sync.
+        With `commit_too`, sync even if only the commit index has changed. With `blocking`, the records are durable on
+        return. Raises StorageFull and JournalFailed; the failure may be that of an earlier background sync.
         """
         journal = self._context.journal
         if journal.failed:
@@ -60,7 +60,9 @@ class JournalSync:
                 self._synced()  # the only voter commits by its own fsync, at the next step
 
     def _may_sync_in_background(self, lead: Leadership | None, force: bool) -> bool:
-        """Whether the sync may run in the background: only entries are buffered, and no held message needs it."""
+        """Whether the sync may run in the background: only entries are buffered, and no outgoing message must wait for
+        it.
+        """
         context = self._context
         if not context.journal.only_entries:
             return False

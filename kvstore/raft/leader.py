@@ -102,7 +102,9 @@ class Leadership:
         return True
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether a lean step (kvstore.raft.node) can handle `inbox` in the current state."""
+        """Whether the leader's fast path (a lean step, see `kvstore.raft.node`) can handle `inbox` in the current
+        state.
+        """
         now_s = self._context.now_s
         if self.level_all_waiters or now_s > self.heartbeat_at or now_s >= self._majority_until_s:
             return False
@@ -149,7 +151,7 @@ class Leadership:
             self.progress[peer].reconnected(self._context.last[1], self._seq + 1)
 
     def disconnected(self, peer: str) -> None:
-        """Close the snapshot that was being sent: an open file keeps its disk space after it has been replaced."""
+        """Abort any snapshot transfer to `peer`. Its open file would keep disk space in use after a newer snapshot."""
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
 
@@ -158,7 +160,7 @@ class Leadership:
         return self._context.now_s - self.progress[peer].last_reply_s
 
     def silence_s(self, peer: str) -> float:
-        """Seconds since any message showed that `peer` follows this leader, less the leader's own stalls."""
+        """Seconds since the last sign that `peer` follows this leader, not counting the leader's own stalls."""
         return self._context.now_s - self.progress[peer].silent_since_s
 
     def has_replied_since(self, peer: str, since_s: float) -> bool:
@@ -167,10 +169,10 @@ class Leadership:
         return progress is not None and progress.confirmed_s > since_s
 
     def confirmed_s(self) -> float:
-        """A lower bound of when a majority last confirmed this leadership, in monotonic seconds.
+        """A lower bound on the monotonic time at which a majority last confirmed this leadership.
 
-        Minus infinity if it never has, or while no entry of this term is committed: acknowledged entries may then lie
-        above the commit index.
+        It is minus infinity if no majority has. It is also minus infinity until an entry of this term is committed,
+        because acknowledged entries may lie above the commit index until then.
         """
         core, log = self._context.core, self._context.journal.entries
         if not rules.may_read(rules.term_at(log, core.commit_index), self.term):
@@ -178,7 +180,10 @@ class Leadership:
         return self._majority_contact_time_s(map(_confirmed_s, self._voters))
 
     def _majority_contact_time_s(self, others_s: Iterable[float]) -> float:
-        """The latest time by which a majority was in contact: the others at `others_s`, this node now."""
+        """The latest time at which a majority was in contact with this leader.
+
+        `others_s` has the last contact time of each other voter. This node counts as in contact now.
+        """
         times_s = [self._context.now_s, *others_s] if self._is_voter else [*others_s]
         return rules.majority_confirmation_time(times_s, self._voters_total)
 
@@ -205,7 +210,7 @@ class Leadership:
 
     @property
     def reserve_used(self) -> bool:
-        """Whether fewer than a majority of the voters have room for deletes in their reserve."""
+        """Whether the disk reserve is used up on so many voters that no majority can store even a delete."""
         able: int = sum(map(_get_has_reserve, self._voters)) + (self._is_voter and not self._context.reserve_used)
         return 2 * able <= self._voters_total
 
@@ -329,7 +334,10 @@ class Leadership:
         return sent
 
     def send_commit(self, peer: str | None) -> bool:
-        """Send the commit index to `peer` now, or with None to all followers. True if that needs a step."""
+        """Send the commit index to `peer` now, or to all followers if `peer` is None.
+
+        Returns True if the caller must schedule a Raft step for it to be sent.
+        """
         deferred = False
         for name, progress in self._followers:
             if peer in (name, None):
@@ -494,10 +502,10 @@ class Leadership:
         self.reads.add(done, count)
 
     def send_read_round(self) -> None:
-        """Start a ReadIndex round if reads wait and this leader has committed an entry of its own term (R11).
+        """Start a ReadIndex round if reads are waiting and this leader has committed an entry of its own term (R11).
 
-        One round in a heartbeat interval goes to all voters. The others go to the majority that confirmed the previous
-        one, and to the rest only if that is late.
+        Once per heartbeat interval, a round goes to all voters. Other rounds go only to the majority that confirmed the
+        previous round, and to the remaining voters if that majority is slow to reply.
         """
         core, now_s, responders = self._context.core, self._context.now_s, self.reads.confirmed_by
         if not rules.may_read(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
@@ -514,7 +522,7 @@ class Leadership:
                 self._context.send(peer, ReadRound(self.term, number))
 
     def repeat_read_round(self) -> None:
-        """Send the round to all voters: some were left out, or a message may have been lost with a connection."""
+        """Resend the current ReadIndex round to all voters: some were skipped, or a message may be lost."""
         self._repeat_round_at = _NEVER
         number = self.reads.round_in_flight()
         if number is not None:
@@ -530,12 +538,12 @@ class Leadership:
     # -- level ALL
 
     def when_all_have(self, index: int, done: DoneCallback) -> None:
-        """Call `done` once every voter has applied `index` and made a commit index that covers it durable."""
+        """Call `done` once every voter has applied `index` and synced a commit index that covers it."""
         self.level_all_waiters.append((index, done))
         self.send_commit_at = 0.0  # send it at once, and request that it be made durable
 
     def behind(self, index: int) -> list[str]:
-        """Voters that are not known to have applied `index` and made its commit durable."""
+        """The voters that are not known to have applied `index` and synced a commit index that covers it."""
         late = [
             peer
             for peer, progress in self.progress.items()

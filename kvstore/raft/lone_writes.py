@@ -22,7 +22,7 @@ _NEVER: Final = float("inf")
 
 
 class LoneWrites:
-    """Recognizes lone entries, and decides which followers wait for a batch."""
+    """Detects a single sequential writer, and decides which followers get its entries later, in batches."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -39,8 +39,10 @@ class LoneWrites:
         self._majority = [progress for progress in voters if progress.match >= index]
 
     def on_step(self, gap_s: float | None, *, reading: bool, urgent: bool) -> None:
-        """Call before sending. `gap_s`: the time since the previous entry, if this step has appended any. `reading`:
-        reads are in progress. `urgent`: every follower needs a message now.
+        """Update the batching state; call it in each Raft step before messages are sent.
+
+        `gap_s` is the time since the previous entry, or None if this step has appended nothing. `reading` says that
+        reads are in progress, `urgent` that every follower needs a message now.
         """
         context = self._context
         command, last, _ = context.journal.entries[-1]
@@ -61,11 +63,17 @@ class LoneWrites:
         self.batch_at, self._batch_index, self._batch_s = _NEVER, last, self._context.now_s
 
     def defers_commit(self, progress: Progress) -> bool:
-        """Whether a new commit index waits for `batch_at`. Not for a follower whose own clients may wait for it."""
+        """Whether sending a new commit index to this follower is delayed until the next batch.
+
+        It is never delayed for a follower whose own clients may be waiting for it.
+        """
         return self.batch_at != _NEVER and progress.has_clients_until_s < self._context.now_s
 
     def defers_entries(self, progress: Progress) -> bool:
-        """Whether new entries wait too. Not for a follower that is needed for a majority, or is catching up."""
+        """Whether sending new entries to this follower is delayed until the next batch.
+
+        They are never delayed for a follower that is needed for a majority, or is catching up.
+        """
         return (
             self.defers_commit(progress)
             and progress not in self._majority

@@ -54,7 +54,7 @@ def from_command(command: bytes) -> Configuration:
 
 
 def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_to: int | None = None) -> Configuration:
-    """The latest configuration in `entries` up to index `up_to` (default: all), else `below` (M1)."""
+    """The latest configuration in `entries` up to index `up_to` (default: all); `below` if there is none (M1)."""
     for command, index, _ in reversed(entries):
         if command[0] == KIND and (up_to is None or index <= up_to):
             return from_command(command)
@@ -82,7 +82,7 @@ def objection(
 
 
 def with_identities(present: Configuration, known: Mapping[str, str]) -> tuple[Member, ...]:
-    """The members, with each unbound identity taken from `known` (M5)."""
+    """The members, with each missing data directory identity filled in from `known` (M5)."""
     return tuple(
         member if member.identity else member._replace(identity=known.get(member.name, ""))
         for member in present.members
@@ -135,9 +135,10 @@ class ActiveConfiguration:
             self.on_replaced()
 
     def learn(self, configuration: Configuration) -> None:
-        """Adopt the members reported to a joining node, until its log has a configuration. No vote depends on them.
+        """Adopt the member list that a joining node was given, until its own log has a configuration.
 
-        Members may have been added since it started, and it must accept the current leader to receive the log.
+        Members may have been added since the node started, and it must accept the current leader to receive the log.
+        The list does not affect any vote.
         """
         if self._context.journal.configuration.index == 0:
             self.adopt(configuration)
@@ -158,7 +159,10 @@ class ActiveConfiguration:
     def change(
         self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalCallback, *, leads: bool
     ) -> Objection | None:
-        """Append a configuration with these members, effective at once. Returns the objection, if any (M2, M3)."""
+        """Append a configuration with these members, effective at once.
+
+        If that is not allowed now, return the reason (M2, M3).
+        """
         core, journal = self._context.core, self._context.journal
         own_term_committed = leads and rules.may_read(rules.term_at(journal.entries, core.commit_index), core.term)
         why_not = objection(

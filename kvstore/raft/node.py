@@ -1,8 +1,8 @@
-"""One member of the Raft group: the engine, its gate, the journal and the network, driven in steps.
+"""One member of the Raft group: the engine, its rules, the journal and the network, driven in steps.
 
 A step does the following, in this order:
 
-1. Process received messages (through the gate) and connection events.
+1. Process received messages (filtered by `rules`) and connection events.
 2. Advance: start an election (subject to R8 and R14). A leader commits (R13), steps down without a majority (R10) and
    applies.
 3. Append the gathered proposals as one entry (a few if large).
@@ -189,7 +189,7 @@ class RaftNode:
         return self._context.now_s - self.leadership.confirmed_s()
 
     def reads_served(self) -> tuple[int, int]:
-        """(ReadIndex rounds begun, reads that they confirmed) by this node as leader, since its start."""
+        """(ReadIndex rounds started, reads confirmed) by this node as leader, since the process started."""
         rounds, reads = self._reads_before
         if self.leadership is None:
             return rounds, reads
@@ -220,7 +220,7 @@ class RaftNode:
 
     @property
     def disk(self) -> DiskSpeed:
-        """The duration of recent syncs."""
+        """The tracker of this node's recent fsync durations."""
         return self._context.disk
 
     def configuration_at(self, index: int) -> Configuration:
@@ -273,7 +273,7 @@ class RaftNode:
         return {} if self.leadership is None else self.leadership.backlogs()
 
     def keepalive(self, peer: str) -> wire.Message | None:
-        """The keepalive to interleave with bulk data for `peer` (R15); None unless one of the two leads the other."""
+        """The keepalive to interleave with large transfers to `peer` (R15); None unless they are leader and follower."""
         if self.leadership is not None:
             return wire.ReadRound(self.leadership.term, wire.KEEPALIVE) if peer in self.leadership.progress else None
         follows = not self._stopped and not self._stalled and peer == self._core.leader
@@ -298,7 +298,7 @@ class RaftNode:
         self._wake()
 
     def probe(self) -> float:
-        """Send every follower a heartbeat now. Returns the `since_s` for `is_responsive` that excludes earlier ones."""
+        """Send every follower a heartbeat now. Returns the time, to be passed to `is_responsive` as `since_s`."""
         self._append_due = True
         self._wake()
         return math.nextafter(self._clock.monotonic(), -math.inf)
@@ -309,7 +309,7 @@ class RaftNode:
             self._wake()
 
     def when_fresh(self, staleness_s_max: float, done: Callable[[], None]) -> None:
-        """Call `done` once the applied state is at most `staleness_s_max` old; never, if it does not become so."""
+        """Call `done` once the applied state is at most `staleness_s_max` old. There is no timeout."""
         self._freshness_waiters.add(staleness_s_max, done)
         self._wake()
 
@@ -353,11 +353,11 @@ class RaftNode:
         return objection
 
     def learn_members(self, configuration: Configuration) -> None:
-        """The members as reported to a joining node, valid until its own log has a configuration."""
+        """Adopt the member list given to this joining node, until its own log has a configuration."""
         self._configuration_tracker.learn(configuration)
 
     def send(self, peer: str, message: wire.Call | wire.Return) -> bool:
-        """A message between service layers; False if there is no connection."""
+        """Send a call or response to a peer's service layer. False if there is no connection."""
         return self._context.transport.send(peer, message)
 
     # -- events of the transport (TransportEvents)
@@ -389,7 +389,10 @@ class RaftNode:
         self._host.peer_gone(name)
 
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:
-        """Receive a validated message; `more`: others arrived with it. Service calls bypass the step."""
+        """Receive a validated message; `more` is set if others arrived with it.
+
+        Service calls go straight to the host.
+        """
         if isinstance(message, _CALLS):
             self._host.call(name, message)
             return
@@ -458,7 +461,7 @@ class RaftNode:
             self._timer.schedule(due_s)
 
     def _allows_lean_step(self) -> bool:
-        """Whether a lean step is enough: only client entries, their acknowledgements and reads are pending.
+        """Whether the fast path suffices: only client entries, their acknowledgements and reads are pending.
 
         Elections, membership changes, snapshots, transfers, a full disk, level ALL and due timers need a full step.
         """
@@ -627,7 +630,7 @@ class RaftNode:
         lead.end()
 
     def _on_synced(self) -> None:
-        """A sync has completed or failed. Usually the followers were faster, and no step is needed."""
+        """After a sync has completed or failed, schedule a step if there is anything left to do."""
         lead, journal = self.leadership, self._journal
         may_commit = lead is not None and journal.durable_index > self._core.commit_index and lead.sync_could_commit()
         if may_commit or journal.dirty or journal.failed or self._context.held or self._transfer is not None:
@@ -662,9 +665,9 @@ class RaftNode:
         self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
 
     def _stall(self) -> None:
-        """Stall until the disk has room: nothing is written and no held message is sent.
+        """Stall until the disk has room: nothing is written, and no message that needs a sync is sent.
 
-        This happens only when even the kept part of the reserve is used up, which takes hundreds of elections on a full
+        This happens only when even the space reserved for elections is used up, which takes hundreds of them on a full
         disk.
         """
         self._stalled = self._context.full = self._context.reserve_used = True
@@ -707,7 +710,7 @@ class RaftNode:
     # -- snapshots
 
     def _install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
-        """Replace the state with a received snapshot, and the log too unless it holds the snapshot's last entry."""
+        """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
         core, journal = self._core, self._journal
         offset = info.index - journal.entries[0][1]
         log_matches = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term

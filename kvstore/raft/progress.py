@@ -38,9 +38,9 @@ class SnapshotTransfer:
         self.acknowledged = offset
 
     def resend_if_lost(self, seq: int) -> None:
-        """Message `seq` was answered. If it was sent after the last chunk, resend the unacknowledged chunks.
+        """Handle the reply to message `seq`: if that was sent after the last chunk, resend the unacknowledged chunks.
 
-        Replies arrive in order, so those chunks or their replies were lost.
+        Replies arrive in order, so those chunks or their replies must have been lost.
         """
         if seq > self.last_seq:
             self.sent = self.acknowledged
@@ -99,7 +99,7 @@ class Progress:
 
     @property
     def silent_since_s(self) -> float:
-        """The start of its silence, not counting the leader's own stalls (R14)."""
+        """The time of the follower's last contact, moved forward by the leader's own stalls (R14)."""
         return max(self.last_message_s, self.excused_until_s)
 
     def may_send(self) -> bool:
@@ -117,9 +117,9 @@ class Progress:
             self._in_flight_bytes += size
 
     def on_reply(self, message: AppendReply, now_s: float) -> None:
-        """Record a reply. Its request and all earlier ones are no longer in flight.
+        """Record a reply. The request that it answers and all earlier requests are no longer in flight.
 
-        It also proves that the follower knew of no later term when the request was sent.
+        The reply also proves that the follower knew of no later term when the request was sent.
         """
         self.last_message_s = self.last_reply_s = now_s
         seq, in_flight, sent_at = message.seq, self._in_flight, self._sent_at

@@ -1,6 +1,6 @@
 """Proposals that this node has appended and whose outcome is not known yet, by log index.
 
-A proposal is committed if an entry of its term is applied at its index, and can never be if one of another term is.
+A proposal is committed if the entry applied at its index has its term. If that entry has another term, it is lost.
 If neither happens for a while after leadership was lost, its outcome is unknown.
 """
 
@@ -38,7 +38,7 @@ class PendingProposals:
             self.completions.append((done, None, index, write_failures.error(write_failures.REPLACED)))
 
     def fail_unknown(self, failure: WriteFailure, *, but_term: int | None = None, up_to: int | None = None) -> None:
-        """Fail open proposals with `failure`, except those of `but_term` and those above index `up_to`."""
+        """Fail the open proposals with `failure`. Those of the term `but_term` or above the index `up_to` stay open."""
         for index, (proposed_in, _) in list(self._open.items()):
             if proposed_in != but_term and (up_to is None or index <= up_to):
                 _, done = self._open.pop(index)

@@ -13,7 +13,7 @@ from kvstore.raft.rules import is_majority
 
 
 class Group(Protocol):
-    """This node's name and the current voters."""
+    """The part of the Raft group's state that ReadIndex needs: this node's name and the current voters."""
 
     name: str
 
@@ -23,9 +23,9 @@ class Group(Protocol):
 
 
 class ReadRounds:
-    """The reads of one leader: `waiting` for a round, or `in_round`.
+    """Batches a leader's reads into ReadIndex rounds. A read is first `waiting` for a round, then `in_round`.
 
-    It does no I/O: the owner sends the rounds and reports the replies.
+    It does no I/O: its owner sends the rounds and reports the replies.
     """
 
     def __init__(self, group: Group) -> None:

@@ -1,4 +1,4 @@
-"""The rules of the gate around the engine: pure functions, no state, no I/O.
+"""The gate: rules that check and correct the messages of the PySyncObj engine. Pure functions, no state, no I/O.
 
 PySyncObj owns role, term, vote, log, indices and elections. Every message and reply, and the election deadline, pass
 these rules on the way into and out of it. Each rule says what it requires, where Raft says so ("Raft" is Ongaro and
@@ -59,7 +59,7 @@ class Accept(NamedTuple):
 
 
 class Reject(NamedTuple):
-    """An append that does not fit. (`hint_index`, `hint_term`) is where the leader should try next (R3)."""
+    """A rejected append. (`hint_index`, `hint_term`) is where the leader should try next (R3)."""
 
     hint_index: int
     hint_term: int
@@ -144,9 +144,9 @@ def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint
 
 
 def committed(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[int]) -> int:
-    """The new commit index of the leader of `term`, at least `commit` (R13).
+    """The new commit index for the leader of `term`; never below `commit` (R13).
 
-    `held` is the durable index of each voter, the leader first if it votes.
+    `held` has each voter's durable log index, the leader's first if it votes.
     """
     index = sorted(held)[(len(held) - 1) // 2]
     return index if index > commit and term_at(log, index) == term else commit
@@ -163,7 +163,10 @@ def is_majority(names: Collection[str], voters: Collection[str]) -> bool:
 
 
 def majority_confirmation_time(confirmed_s: Sequence[float], voters: int) -> float:
-    """The latest time at or after which a majority of `voters` confirmed, given each one's last confirmation."""
+    """The latest time T such that a majority of `voters` has confirmed the leader at or after T.
+
+    `confirmed_s` has the time of each voter's last confirmation.
+    """
     latest = sorted(confirmed_s, reverse=True)
     needed = voters // 2 + 1
     return latest[needed - 1] if len(latest) >= needed else float("-inf")

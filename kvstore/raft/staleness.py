@@ -1,16 +1,16 @@
 """Bounded staleness for reads at level ONE: a follower learns from appends alone how old its state may be.
 
-The leader sends with every append its commit index, and how long ago a majority had last confirmed it
-(`majority_age`): nothing can have been acknowledged before that moment that this commit index does not cover. How
-long the message took is unknown, so the leader also returns the follower's own clock, as reported in its last
-response (the echo). The message is no older than that:
+The leader sends with every append its commit index, and how long ago a majority last confirmed its leadership
+(`majority_age`). The commit index covers every write that was acknowledged before that moment. How long the message
+took is unknown, so the leader also returns the follower's own clock, as reported in its last response (the echo). The
+message is no older than that:
 
     fresh as of  =  echo - majority_age        by the follower's clock, once that commit index is applied
 
 A delayed message is therefore never taken for a fresh one. Clocks need not agree, only to run at the same pace.
 
 The clock travels as a token that begins at a random number with each process, so that an echo meant for an earlier
-process is not taken for one of this.
+process is recognized and ignored.
 """
 
 from collections import deque
@@ -83,7 +83,7 @@ class FreshnessWaiters:
         heappush(self.waiting, (-staleness_s_max, self._count, done))
 
     def forget(self, done: Callable[[], None]) -> None:
-        """Cancel `add`. Cancelled entries are removed once they are half of all."""
+        """Cancel the wait of `done`. Cancelled waits are removed from the heap once they make up half of it."""
         self._cancelled.add(done)
         if 2 * len(self._cancelled) > len(self.waiting):
             self.waiting = [waiting for waiting in self.waiting if waiting[2] not in self._cancelled]

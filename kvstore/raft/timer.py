@@ -1,7 +1,7 @@
 """The timer that starts a step at the next deadline: a leader's heartbeat, or a follower's election timeout.
 
-An event loop that was busy runs its overdue timers before it reads its sockets. A follower would then take its own
-stall for the leader's silence. So it gives up a leader only for a deadline that passed before its last read (R14).
+An event loop that was busy runs its overdue timers before it reads its sockets. A follower could then mistake its own
+stall for a silent leader. So it starts an election only if it has read its sockets since the election deadline (R14).
 """
 
 from collections.abc import Callable
@@ -58,7 +58,7 @@ class StepTimer:
             self._step_after_socket_poll()
 
     def _step_after_socket_poll(self) -> None:
-        """Step two turns of the event loop from now: between them it polls the sockets."""
+        """Run a step two event loop iterations from now, so that the loop polls the sockets first."""
         self._timer = None
         began_s = self._clock.monotonic()
 

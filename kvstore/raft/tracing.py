@@ -8,7 +8,10 @@ RoleState = tuple[int, int, str | None]
 
 
 def trace_change(trace: Trace, before: RoleState, now: RoleState) -> None:
-    """Trace a change of role. A lone voter wins before it is ever observed as a candidate."""
+    """Record a change of role in the protocol trace.
+
+    A single voter becomes leader without being seen as a candidate.
+    """
     role, term, leader = now
     began = role != FOLLOWER and (term != before[1] or before[0] == FOLLOWER)
     if began:
@@ -19,7 +22,7 @@ def trace_change(trace: Trace, before: RoleState, now: RoleState) -> None:
 
 
 def end_of_leadership_reason(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
-    """The reason for the trace: the first flag that is set, or else "no_majority"."""
+    """Why a leadership ended, for the trace: by the first flag that is set, or else "no_majority"."""
     if stopped:
         return "stopped"
     if handed_over:

@@ -1,7 +1,7 @@
 """Leadership transfer (dissertation 3.10): stop proposing, let one follower catch up, make it campaign at once.
 
-It is aborted after one election timeout, and proposals resume. The follower's vote request is flagged `transfer`, so
-that voters who still hear the leader respond anyway (rule R7).
+The transfer is aborted after one election timeout, and proposals resume. The follower's vote request is flagged
+`transfer`, so that voters that are still in contact with the leader respond anyway (rule R7).
 """
 
 from kvstore.errors import NoLeader

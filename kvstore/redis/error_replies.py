@@ -1,7 +1,7 @@
-"""Errors as replies: the first word of each is stable, so that a program can decide on it.
+"""Error replies. The first word of each is stable, so that programs can branch on it.
 
-What a caller has to decide on comes first: a write whose outcome is unknown is UNKNOWNOUTCOME, whatever went wrong,
-and one that is committed but missed its level is LEVELNOTMET. Everything else was not applied.
+The outcome takes precedence over the cause. A write whose outcome is unknown is UNKNOWNOUTCOME, whatever went wrong,
+and one that is committed but missed its level is LEVELNOTMET. After any other error, the write was not applied.
 """
 
 from typing import Final

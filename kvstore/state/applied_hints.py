@@ -26,7 +26,10 @@ _STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOU
 
 
 class _ResultRuns:
-    """The run-length encoded results of one node's hints in one epoch. `starts` has each run's first sequence."""
+    """The results of one node's hints in one epoch, run-length encoded.
+
+    `starts` has each run's first sequence number.
+    """
 
     __slots__ = ("counts", "revisions", "starts", "statuses")
 
@@ -68,7 +71,10 @@ class _ResultRuns:
 
 
 class _OriginState:
-    """The state of one origin node. `runs` holds the results by epoch, oldest first; `count` is the number of runs."""
+    """The results of the hints (writes at level ONE) of one node.
+
+    `runs` holds them run-length encoded by epoch, oldest first. `count` is the total number of runs.
+    """
 
     __slots__ = ("count", "epoch", "mark", "runs")
 
@@ -93,7 +99,10 @@ class _OriginState:
         self.count -= 0 if runs is None else len(runs.starts)
 
     def _trim(self, runs_max: int) -> None:
-        """Drop the oldest runs beyond `runs_max` (O4). A slack of one fifth amortizes the cost."""
+        """Drop the oldest runs of results beyond `runs_max` (O4).
+
+        To amortize the cost, an excess of a fifth is tolerated.
+        """
         excess = self.count - runs_max
         if excess <= runs_max // 5:
             return
@@ -113,7 +122,10 @@ _HINT_EPOCHS_KEPT: Final = 1_024
 
 
 class AppliedHints:
-    """The marks and results of all nodes, least recently active first."""
+    """For each node, the last of its hints that was applied, and the results.
+
+    The least recently active node is first.
+    """
 
     __slots__ = ("_nodes",)
 
@@ -125,16 +137,19 @@ class AppliedHints:
 
     @property
     def runs_total(self) -> int:
-        """How many runs of results are kept."""
+        """The number of run-length encoded result ranges that are stored for all nodes."""
         return sum(node.count for node in self._nodes.values())
 
     def mark(self, node: str) -> tuple[int, int]:
-        """(current epoch, mark) of `node`; (0, 0) while it has none."""
+        """(current epoch, sequence number of the last applied hint) of `node`; (0, 0) if it has none."""
         known = self._nodes.get(node)
         return (0, 0) if known is None else (known.epoch, known.mark)
 
     def admit(self, origin: Origin, settings: Mapping[str, int]) -> OpResult | int:
-        """The number of leading duplicates in a batch, or the result that rejects all of it (O2, O3)."""
+        """Check a batch of hints against those already applied (O2, O3).
+
+        Returns how many hints at its start are duplicates, or the result with which the whole batch is rejected.
+        """
         known = self._nodes.get(origin.node)
         if known is None or known.epoch != origin.epoch:
             if (0 if known is None else known.epoch) != origin.previous_epoch:
@@ -169,7 +184,7 @@ class AppliedHints:
         self._nodes[node].record(result, settings[RECEIPT_RUNS_MAX])
 
     def last(self, node: str, epoch: int) -> int | None:
-        """The sequence of the last hint that was applied in `epoch`; None where that is not kept."""
+        """The sequence number of the last hint of `node` that was applied in `epoch`; None if that epoch is not stored."""
         known = self._nodes.get(node)
         if known is None:
             return None
@@ -205,11 +220,14 @@ class AppliedHints:
         return copied
 
     def rows(self) -> list[tuple[str, int, int]]:
-        """(node, epoch, mark) of each node, in order."""
+        """Snapshot rows: (node, epoch, sequence number of the last applied hint) for each node, in order."""
         return [(name, node.epoch, node.mark) for name, node in self._nodes.items()]
 
     def runs(self) -> Iterator[tuple[Any, ...]]:
-        """(node, epoch, start, count, status, revision) of each run, in order; not to be held across a change."""
+        """Snapshot rows: (node, epoch, start, count, status, revision) for each run of results, in order.
+
+        The iterator is invalid after any change.
+        """
         return (
             (name, epoch, *run)
             for name, node in self._nodes.items()
@@ -218,7 +236,7 @@ class AppliedHints:
         )
 
     def add_row(self, row: Any) -> None:
-        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         name, epoch, mark = row
         _check(type(name) is str and 0 < len(name) <= NAME_CHARS_MAX and name not in self._nodes)
         _check(type(epoch) is type(mark) is int and epoch > 0 and mark >= 0)
@@ -226,7 +244,7 @@ class AppliedHints:
         node.runs[epoch] = _ResultRuns()
 
     def add_run(self, row: Any) -> None:
-        """Load one of `runs`, after all rows. Raises ValueError or TypeError for anything else."""
+        """Load a row that `runs` produced, after all `add_row` calls. Raises ValueError or TypeError."""
         name, epoch, start, count, status, revision = row
         numbers = (epoch, start, count, status, revision)
         _check(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))

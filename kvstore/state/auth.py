@@ -53,9 +53,10 @@ Span = tuple[bytes, bytes | None]
 
 
 class User(NamedTuple):
-    """A user. `password` is a record of `kvstore.auth.passwords`, empty for none.
+    """A user. `password` is a salted hash (`kvstore.auth.passwords`), empty if there is none.
 
-    `since` is the auth revision of its creation or last password change. Tokens that name another one are invalid.
+    `since` is the auth revision of the user's creation or last password change. A token is valid only if it carries the
+    same value.
     """
 
     password: bytes
@@ -262,7 +263,7 @@ class Auth:
         return copied
 
     def add_row(self, row: Any) -> None:
-        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         kind, *rest = row
         if kind == _USER:
             name, password, since, roles = rest

@@ -2,7 +2,7 @@
 
 H1. Every change of a key is kept with the key's record before and after it, until the history has more changes or bytes
     than the replicated settings allow. Then the oldest revision is forgotten, and `compacted` is that revision.
-H2. State and changes are known for every revision above `compacted`, and the state at it.
+H2. The state can be read at `compacted` and at every later revision. Changes are kept for the later ones.
 H3. `compacted` never falls. It also covers every tombstone that was dropped, so that a key without a record and without
     a tombstone has not changed since.
 H4. The changes of one revision are ordered by key.
@@ -101,7 +101,7 @@ class History:
         self.compacted = max(self.compacted, revision)
 
     def after(self, revision: int, limit: int) -> list[RawChange]:
-        """The first `limit` changes above `revision`, and the rest of the revision that the last of them belongs to."""
+        """The first `limit` changes after `revision`, plus any further changes needed to end on a whole revision."""
         changes = self._changes
         begin = bisect_right(changes, revision, lo=self._first, key=_revision)
         end = begin + limit
@@ -114,10 +114,10 @@ class History:
         return len(self._changes) - bisect_right(self._changes, revision, lo=self._first, key=_revision)
 
     def revision_at(self, ms: int, stamp_of_change: Callable[[RawChange], RawStamp | None]) -> int | None:
-        """The last revision up to which no change was made later than `ms`; None if nothing that old is kept.
+        """The last revision whose changes, and all earlier ones, were made by time `ms`; None if that is compacted.
 
-        A change whose stamp is not known any more (None) counts as made with the next one. A write at level ONE (its
-        stamp has a sequence) may be older than the changes before it, so only the others can be bisected.
+        A change whose stamp is no longer known (None) counts as made together with the next change. The binary search
+        skips writes at level ONE, because they may be older than the changes before them.
         """
         changes = self._changes
         low, high = self._first, len(changes)
@@ -218,7 +218,7 @@ def write_tombstone(contents: "Contents", revision: int, key: bytes, old: Packed
 
 
 def end_lease(contents: "Contents", lease: int, stamp: RawStamp) -> int:
-    """End `lease` with its keys, at one revision. Returns how many it had."""
+    """End `lease` and delete its keys, at one revision. Returns the number of keys."""
     keys = contents.leases.keys(lease)
     revision = contents.revision + 1
     for key in keys:
@@ -253,7 +253,10 @@ def record_at(contents: "Contents", key: bytes, revision: int) -> PackedRecord |
 
 
 def deleted_at_compaction(contents: "Contents", start: bytes, end: bytes | None) -> list[bytes] | None:
-    """The keys in [start, end) deleted at the compacted revision, ascending; None if some may be forgotten."""
+    """The keys in [start, end) that were deleted exactly at the compacted revision, ascending.
+
+    None if the list might be incomplete.
+    """
     history, tombstones = contents.history, contents.tombstones
     revision = history.compacted
     if contents.stamp_floor != raw_stamp(ZERO_STAMP):

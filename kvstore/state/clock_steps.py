@@ -1,4 +1,4 @@
-"""Steps of log time: how the state follows adjusted wall clocks without counting the step as elapsed time.
+"""Clock steps: entries that set log time to a corrected wall clock, without counting the jump as elapsed time.
 
 A leader advances log time by its monotonic clock. When the voters' wall clocks differ from it, because they were set or
 the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvstore.node.clocks.log_clock`).
@@ -37,7 +37,7 @@ class ClockSteps:
             self.back = [*earlier, (revision, to_ms)][-_STEPS_BACK_KEPT:]
 
     def effective(self, stamp: RawStamp, revision: int) -> RawStamp:
-        """The stamp of a change made at `revision`, capped by any later step back (CS4)."""
+        """The stamp of a change made at `revision`, capped at the new time if log time was later set back (CS4)."""
         for until_revision, ms in self.back:
             if revision <= until_revision:
                 return min(stamp, (ms, 0, "", 0))

@@ -3,8 +3,8 @@
 Python's `set` is never used: its order differs between processes. Hashes and sets keep the order of insertion, and so
 do snapshots.
 
-Long passes are loops in Python, where a chain of builtins would be a little faster: a builtin cannot be interrupted for
-keepalives (`kvstore.runtime.keepalives`).
+Long passes are written as Python loops although a chain of builtins would be a little faster, because a builtin cannot
+be interrupted to send keepalives (`kvstore.runtime.keepalives`).
 """
 
 import math
@@ -44,9 +44,7 @@ def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
 
 
 def _neighbour_hash(left: bytes, right: bytes) -> int:
-    """The hash of two adjacent list elements. Only their prefixes count, so a push costs the same next to
-    any element.
-    """
+    """The hash of two adjacent list elements. Only their first bytes are hashed, so a long neighbour costs no more."""
     return _hash(left[:_HASHED_PREFIX_BYTES], right[:_HASHED_PREFIX_BYTES])
 
 
@@ -79,9 +77,10 @@ def index_range(start: int, stop: int, length: int) -> range:
 class Collection:
     """The base class of lists, hashes, sets and sorted sets.
 
-    `size` estimates the elements' memory in bytes, and `checksum` is the sum of their hashes. The other attributes
-    belong to `Collections`: the lease of the time to live, the version of the last change, the snapshot generation in
-    which the object was made, and its current share of the total digest and size.
+    `size` estimates the elements' memory in bytes, and `checksum` is the sum of their hashes.
+
+    `Collections` maintains the other attributes: the lease that expires the collection, the version of its last change,
+    the snapshot generation in which it was created, and what it currently adds to the total digest and size.
     """
 
     __slots__ = ("changed", "checksum", "counted_digest", "counted_size", "generation", "lease", "size")
@@ -100,7 +99,7 @@ class Collection:
         raise NotImplementedError
 
     def load(self, flat: Sequence[Any]) -> None:
-        """Append a part of `flat`. Raises ValueError or TypeError for anything else."""
+        """Append elements in the format of `flat`. Raises ValueError or TypeError if they are malformed."""
         raise NotImplementedError
 
     def copy(self) -> Self:
@@ -116,8 +115,10 @@ class Collection:
 
 
 class List(Collection):
-    """A Redis list. Its checksum covers each pair of neighbours, so order counts and a change in the middle
-    is cheap.
+    """A Redis list.
+
+    Its checksum sums a hash of each pair of adjacent elements. So it depends on their order, and is cheap to update
+    after a change in the middle.
     """
 
     __slots__ = ("elements",)
@@ -147,7 +148,7 @@ class List(Collection):
         return self.checksum + crc32(self.elements[0][:_HASHED_PREFIX_BYTES])
 
     def slice(self, positions: range) -> list[bytes]:
-        """The elements at `positions`, reached from the nearer end."""
+        """The elements at `positions`. The list is traversed from whichever end is nearer."""
         length = len(self.elements)
         if positions.start <= length - positions.stop:
             return list(islice(self.elements, positions.start, positions.stop))
@@ -169,7 +170,10 @@ class List(Collection):
         return removed if left else removed[::-1]
 
     def _account_for_end_elements(self, elements: Sequence[bytes], sign: int, *, left: bool) -> None:
-        """Add (`sign` 1) or subtract (-1) the checksum and size of `elements`, which lie just beyond one end."""
+        """Update the list's checksum and size for `elements` that are pushed (`sign` 1) or popped (-1) at one end.
+
+        The elements must not be in the list during the call.
+        """
         neighbour = self.elements[0 if left else -1] if self.elements else None
         self.checksum += sign * _end_elements_checksum(neighbour, elements, left=left)
         self.size += sign * (sum(map(len, elements)) + self._OVERHEAD_BYTES * len(elements))
@@ -392,7 +396,10 @@ class SortedSet(Scannable):
         self._count(list(scores), scores.values(), -1)
 
     def delete_range(self, ranks: range) -> None:
-        """Remove the members at `ranks`. Only they are hashed, or only the others if those are fewer."""
+        """Remove the members at `ranks`.
+
+        The checksum is updated from the removed or the remaining ones, whichever are fewer.
+        """
         keeps_few = 2 * len(ranks) > len(self)
         entries = self.order[: ranks.start] + self.order[ranks.stop :] if keeps_few else self.slice(ranks)
         members = [member for _, member in entries]

@@ -1,9 +1,10 @@
-"""All collections by name, the elements that are handed out, and the times to live of collections and streams.
+"""All collections by name, the times to live of collections and streams, and hand-outs: popped elements that are kept
+until their delivery to the client is confirmed.
 
 C1. A collection is never empty: with its last element it is deleted.
 C2. `version` counts changes. A collection has the version of its last change, and so do the names that were deleted
     most recently; `floor` is at least that of every name that was forgotten. Guards compare with these.
-C3. A hand-out is a lease that has no keys. When the lease ends the elements are returned; when the hand-out is
+C3. A hand-out belongs to a lease that has no keys. When the lease ends the elements are returned; when the hand-out is
     released, the lease ends. A time to live is a deadline; one from before feature level 8 is such a lease too, until
     the leader has converted it (`expiry`).
 C4. A snapshot sees collections as they were when it began: while it is read, a collection is copied before its first
@@ -43,7 +44,10 @@ _STREAM_LEASE: Final = 4
 
 
 class Handout(NamedTuple):
-    """Popped elements that the client is not yet known to have received; `elements` as in `Collection.flat`."""
+    """Popped elements that are kept until the client is known to have received them.
+
+    `elements` has the format of `Collection.flat`.
+    """
 
     name: bytes
     kind: int
@@ -61,10 +65,10 @@ def _digest(*parts: Any) -> int:
 
 
 class Collections:
-    """The collections by name, and their hand-outs. `bytes` estimates their memory.
+    """All lists, hashes, sets and sorted sets by name, and the popped elements that await delivery (`Handout`).
 
-    `filled` (names that received elements) and `published` (channel, message) are not replicated state: the node calls
-    `notify` after each entry.
+    `bytes` estimates their memory. `filled` has the names that received elements, and `published` the (channel,
+    message) pairs. These two are not replicated state: the node collects them with `notify` after each entry.
     """
 
     def __init__(self, leases: Leases, deadlines: DeadlineIndex[bytes], databases: DatabaseSizes) -> None:
@@ -96,7 +100,7 @@ class Collections:
         return self._deleted.get(name, self.floor) if collection is None else collection.changed
 
     def notify(self, listeners: Iterable[Callable[..., None]]) -> None:
-        """Pass `filled` and `published` to each listener, and clear them."""
+        """Tell each listener which names have received elements and which messages were published, then clear both."""
         for listener in listeners:
             listener(self.filled, self.published)
         self.filled.clear()
@@ -105,7 +109,10 @@ class Collections:
     # -- changes
 
     def writable(self, collection: Collection, name: bytes) -> Collection:
-        """`collection`, or its replacement by a copy while a snapshot is reading it. Call `store` after changing it."""
+        """Return a version of `collection` that may be changed: a copy if a snapshot is reading it, else itself.
+
+        Call `store` after changing it.
+        """
         if self._table.has_open_iteration and collection.generation != self._generation:
             collection = collection.copy()
             collection.generation = self._generation
@@ -219,20 +226,20 @@ class Collections:
             self._leases.end(lease)
 
     def name_of(self, lease: int) -> bytes | None:
-        """The name that is deleted, or gets elements back, when `lease` ends."""
+        """The name that `lease` belongs to: a key that expires with it, or a queue whose popped elements it holds."""
         handout = self.handouts.get(lease)
         return self._expiring.get(lease) if handout is None else handout.name
 
     # -- hand-outs
 
     def add_handout(self, lease: int, handout: Handout) -> None:
-        """Keep `handout` until `lease` ends."""
+        """Keep the popped elements in `handout` until `lease` ends."""
         self.handouts[lease] = handout
         self._handouts_of.setdefault(handout.name, {})[lease] = None
         self._add(handout.name, _digest(lease, *handout), handout.size)
 
     def take_handout(self, lease: int) -> Handout | None:
-        """Remove a hand-out and end its lease; None if there is no such hand-out."""
+        """Remove and return the popped elements that are kept under `lease`, and end it; None if there are none."""
         handout = self.handouts.pop(lease, None)
         if handout is not None:
             siblings = self._handouts_of[handout.name]
@@ -251,14 +258,15 @@ class Collections:
         return [self.version, self.floor, *counts]
 
     def rows(self) -> tuple[FrozenIteration[Collection], Iterator[tuple[Any, ...]]]:
-        """Snapshot rows of the present state, and the walk that the caller has to close."""
+        """Return a copy-on-write iteration, which the caller must close, and the snapshot rows of the current state."""
         self._generation += 1
         walk = self._table.iterate_frozen()
         return walk, _rows(walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy())
 
     def loader(self) -> tuple[Callable[[Any], None], Callable[[], None]]:
-        """A function that loads each of `rows`, and one to call after the last. They raise ValueError, TypeError or
-        KeyError for anything else.
+        """Return two functions: one loads a snapshot row, the other must be called after the last row.
+
+        Both raise ValueError, TypeError or KeyError for malformed rows.
         """
         loader = _Loader(self)
         return loader.add, loader.finish

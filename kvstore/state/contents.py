@@ -35,8 +35,8 @@ _DEFAULT_HISTORY_BYTES: Final = default_settings()[HISTORY_BYTES_MAX]
 class Contents:
     """All replicated state. A new object is the state after the first no-op of a fresh log (index 1, term 0).
 
-    `stamp_floor`: no tombstone above it was ever dropped. `digest`: the sum of the hashes of records, tombstones,
-    and users and roles, if there ever were any.
+    `stamp_floor` is the highest stamp of any dropped tombstone. `digest` is the sum of the hashes of all records and
+    tombstones, plus the hash of users and roles if any were ever created.
     """
 
     __slots__ = (
@@ -123,9 +123,10 @@ class Contents:
         return StreamContext(now_ms, self.revision, self.settings)
 
     def data_bytes(self) -> int:
-        """An estimate of the memory that stored data takes; each kind of data keeps its own running count.
+        """An estimate of the memory that stored data takes, from the running count of each kind of data.
 
-        The history counts only above its default bound, so that deleting keys frees room without a compaction.
+        Only the part of the history that exceeds its default size limit is included, so that deleting keys frees room
+        without a compaction.
         """
         history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
         return self.stored_bytes() + history_bytes

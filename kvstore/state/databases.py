@@ -14,7 +14,7 @@ def database_of(name: bytes) -> int:
 
 
 class DatabaseSizes:
-    """The bytes of keys, collections and streams in each database but the first, as `data_bytes` counts them."""
+    """The size in bytes of each Redis database except database 0, counted as for `data_bytes`."""
 
     __slots__ = ("bytes",)
 

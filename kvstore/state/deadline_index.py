@@ -1,7 +1,8 @@
 """A map from names to deadlines that is also ordered by deadline, at under 100 bytes an entry.
 
-A sorted list of (deadline, name) tuples would take 64 bytes more, and one that sorts by a key function removes in
-linear time among equal deadlines. So the order is kept in chunks: an array of deadlines and a parallel list of names.
+A sorted list of (deadline, name) tuples would take 64 bytes more per entry. A list sorted by a key function would need
+linear time to remove one of many equal deadlines. So the order is kept in chunks: an array of deadlines and a parallel
+list of names.
 """
 
 from array import array
@@ -24,8 +25,8 @@ _CHUNK_ENTRIES_MAX: Final = 1_024
 class DeadlineIndex(Generic[N]):
     """Deadlines by name, also sorted by (deadline, name), so that the order is the same on every replica.
 
-    `digest` is a sum of hashes, salted with `tag`. `counts` has the number of deadlines for each value of their top
-    bits.
+    `digest` is a sum of hashes, salted with `tag`. `counts` has the number of deadlines in each Redis database, whose
+    number is in a deadline's top bits.
     """
 
     __slots__ = ("_chunks", "_deadlines", "_last", "_tag", "counts", "digest", "get")
@@ -78,7 +79,10 @@ class DeadlineIndex(Generic[N]):
         return deadline
 
     def between(self, start: int, end: int) -> Iterator[tuple[int, N]]:
-        """(deadline, name) from `start` up to `end` (exclusive), ascending. Not to be held across a change."""
+        """Yield (deadline, name) for the deadlines in [start, end), ascending.
+
+        The iterator is invalid after any change.
+        """
         for chunk in range(bisect_left(self._last, (start,)), len(self._chunks)):
             deadlines, names = self._chunks[chunk]
             for position in range(bisect_left(deadlines, start), len(names)):

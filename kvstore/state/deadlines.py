@@ -5,13 +5,14 @@ D1. The expiry clock counts milliseconds of the leaders' monotonic clocks (`kvst
 D2. A deadline is the reading of the entry that sets it plus the time to live. It is due once the clock is beyond it.
 D3. A due key stays until OP_EXPIRE_KEYS deletes it (`kvstore.state.expiry`).
 D4. A leader that has received no reading since its own start cannot know how long the cluster was down. It continues
-    from the last reading, and marks its entries as `resumed`. The first of them ends the current epoch.
-D5. `DOWNTIME_CREDIT_DELAY_MS` later, the deadlines of earlier epochs move forward by the downtime: by how much further
-    log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then. Deadlines that were set
-    since the restart do not move.
+    from the last reading, and marks its entries as `resumed`. The first of them ends the current epoch (a period
+    without downtime).
+D5. `DOWNTIME_CREDIT_DELAY_MS` later, the downtime is subtracted from the deadlines of earlier epochs. The downtime is
+    how much further log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then.
+    Deadlines that were set since the restart do not move.
 
-D6. A key whose time to live was set on the condition that it was absent, as that of a lock is, is pinned: it is never
-    evicted. It stays so when its time is extended.
+D6. A key that was set with a time to live and only if absent, like a lock, is pinned: it is never evicted. It stays
+    pinned when its time to live is extended.
 
 A stored deadline is an integer of (database, pinned, epoch, milliseconds). So D5 changes one number for each epoch, and
 the keys that a database may evict are adjacent in the index.
@@ -48,14 +49,15 @@ def is_pinned(deadline: int | None) -> bool:
 
 
 def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
-    """A stored deadline for the key's new name."""
+    """Convert a stored deadline, which encodes its key's database, for a key that is renamed to `name`."""
     return None if deadline is None else database_of(name) << DATABASE_SHIFT | deadline % (1 << DATABASE_SHIFT)
 
 
 class _EndedEpoch(NamedTuple):
-    """An epoch that has ended. Its deadlines are due `downtime_ms` earlier than stored.
+    """A period of the expiry clock that a downtime has ended.
 
-    While a downtime is pending, `base_ms` is the offset of log time from the clock at which the credit would be zero.
+    The deadlines set in it are due `downtime_ms` earlier than stored. Until the latest downtime has been subtracted,
+    `base_ms` is the difference between log time and the expiry clock that would mean no downtime.
     """
 
     downtime_ms: int
@@ -65,12 +67,12 @@ class _EndedEpoch(NamedTuple):
 class Deadlines:
     """The deadlines of keys and leases, and the replicated expiry clock.
 
-    `strings` and `others` (collections and streams) are separate, because a string and a stream can share a name.
-    `first_lease` is the id of the first lease that was granted while the clock ran.
+    `strings` and `others` (collections and streams) are separate indexes, because a string and a stream can share a
+    name. `first_lease` is the id of the first lease granted after the expiry clock was started.
 
-    Some attributes are for the node and not in snapshots: `clock_term` is the term of the last reading, no key is due
-    before `earliest_ms`, `credits` counts the downtimes that were credited, and `expired_total` and `evicted_total`
-    count keys.
+    Some attributes are local to the node and not in snapshots. `clock_term` is the term of the last clock reading. No
+    key is due before `earliest_ms`. `credits` counts the downtimes that were subtracted from deadlines. `expired_total`
+    and `evicted_total` count keys.
     """
 
     __slots__ = (
@@ -120,7 +122,7 @@ class Deadlines:
 
     @property
     def downtime_pending(self) -> bool:
-        """Whether a downtime has yet to be credited to the deadlines (D5)."""
+        """Whether a downtime of the cluster has yet to be subtracted from the deadlines (D5)."""
         return bool(self._credit_at_ms)
 
     @property
@@ -182,11 +184,11 @@ class Deadlines:
         return (deadline & _MS_MAX) - (0 if ended is None else ended.downtime_ms)
 
     def ascending(self) -> Iterator[ExpiringKey]:
-        """All keys with a deadline, nearest first. Not to be held across a change."""
+        """Yield all keys that have a deadline, earliest first. The iterator is invalid after any change."""
         return self._ascending(0, _DEADLINE_END)
 
     def evictable(self, database: int) -> Iterator[ExpiringKey]:
-        """Like `ascending`, for the unpinned keys of one database."""
+        """Yield the keys of one database that may be evicted, earliest deadline first."""
         return self._ascending(database << DATABASE_SHIFT, database << DATABASE_SHIFT | _PINNED)
 
     def _ascending(self, start: int, end: int) -> Iterator[ExpiringKey]:
@@ -226,13 +228,16 @@ class Deadlines:
         self.running = True
 
     def rows(self) -> Iterator[tuple[int, int, bytes | int]]:
-        """(0 for a string, 1 for another key, 2 for a lease; deadline; name or id), as they are at this call."""
+        """Snapshot rows of the current deadlines: (kind, deadline, name or lease id).
+
+        The kind is 0 for a string, 1 for any other key, and 2 for a lease.
+        """
         indexes: list[Iterator[tuple[int, bytes | int]]]
         indexes = [self.strings.copy_entries(), self.others.copy_entries(), self.leases.copy_entries()]
         return ((kind, *entry) for kind, entries in enumerate(indexes) for entry in entries)
 
     def load(self, index: DeadlineIndex[N], name: N, deadline: Any) -> None:
-        """Load one of `rows`. Raises ValueError for anything else."""
+        """Load a snapshot row that `rows` produced. Raises ValueError if it is malformed."""
         is_valid = (
             type(deadline) is int and for_renamed_key(deadline, name if isinstance(name, bytes) else b"") == deadline
         )

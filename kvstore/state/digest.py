@@ -57,7 +57,7 @@ def tombstone_hasher(stamp: RawStamp) -> TombstoneHash:
 
 
 def hasher_for_stamp(stamp: RawStamp) -> blake2b:
-    """A hash object that has consumed `stamp`. Callers copy it for each entry with that stamp."""
+    """A BLAKE2b object that has already hashed `stamp`. Callers copy it for each item with that stamp."""
     ms, counter, node, sequence = stamp
     name = node.encode()
     state = _EMPTY.copy()

@@ -1,4 +1,4 @@
-"""A draft: what some names would hold after some steps, computed without changing the applied state.
+"""Drafts: a dry run of write steps on a few keys, which shows their effect without changing the applied state.
 
 The names are loaded into empty contents, and the steps are applied there by the same code that applies the log. A
 large collection is loaded as an overlay; all else is copied, a stream without its groups.
@@ -20,7 +20,10 @@ _COPIED_ELEMENTS_MAX: Final = 64
 
 
 class Draft:
-    """`machine` shows the names that were loaded. Its expiry clock is fixed at `now_ms`."""
+    """A scratch state for a dry run of steps.
+
+    `machine` reads the keys loaded into it; its expiry clock stays at `now_ms`.
+    """
 
     def __init__(self, now_ms: int) -> None:
         self._contents = Contents()
@@ -59,9 +62,9 @@ class Draft:
             index.put(name, deadlines.after(remaining_ms, name))
 
     def work(self, step: Step) -> int:
-        """The work of applying a step whose names are loaded."""
+        """The estimated cost of applying `step`. The keys that it names must be loaded."""
         return work.Estimator(self._contents).work(step)
 
     def apply(self, step: Step) -> StepResult:
-        """Apply a step whose names are loaded."""
+        """Apply `step` to the draft. The keys that it names must be loaded."""
         return self._apply(step)

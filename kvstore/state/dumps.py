@@ -37,7 +37,10 @@ class KeyChanged(Exception):
 
 
 class Cursor(NamedTuple):
-    """The start of a page. Within a key: its `version`, the number of the next part, and the elements before it."""
+    """The position at which a page of a dump starts.
+
+    Inside a large key, it also has the key's `version`, the number of the next `part`, and the `offset` in elements.
+    """
 
     position: Position
     version: int = 0
@@ -53,7 +56,7 @@ class _Section(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """A key as it was at one moment."""
+    """A copy of a large key, taken at one moment, from which the pages of a dump are read."""
 
     info: KeyInfo
     sections: list[_Section]
@@ -122,7 +125,7 @@ def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[Ke
 
 
 def _part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyPart, int, int]:
-    """The next part, and the elements and bytes that it has used up."""
+    """The next part of a key, and how many elements and bytes of the page's limits it uses."""
     elements: list[Any] = []
     count = size = 0
     for element in islice(copy.elements(cursor.offset), limit):
@@ -137,7 +140,7 @@ def _part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyP
 
 
 def _version(machine: Machine, position: Position) -> int:
-    """A version of a collection or stream that is equal on all nodes until it changes."""
+    """The version of a collection or stream. It is the same on all nodes, and changes when the key does."""
     if position.table == COLLECTION:
         return machine.collections.changed_at(position.name)
     stream = machine.streams.get(position.name)

@@ -53,7 +53,10 @@ def _non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
 
 
 def _delete(contents: Contents, keys: Sequence[ExpiringKey], stamp: RawStamp) -> int:
-    """Delete `keys`, all strings at one revision, and return their number. Collections beyond a work limit are left."""
+    """Delete `keys` and return how many were deleted.
+
+    All strings are deleted at one revision. Collections that would exceed the work limit are left for a later entry.
+    """
     others = elements = 0
     for _, name, is_string in keys:
         if not is_string and elements < _ELEMENTS_DELETED_AT_ONCE_MAX:
@@ -82,10 +85,10 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
 
 
 def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
-    """The key whose time to live is `lease`, if a Redis client set that before feature level 8; else None.
+    """The Redis key whose time to live is implemented by `lease`, as before feature level 8; None if there is none.
 
-    A string in database 0 does not count: its lease cannot be distinguished from one that a client of the HTTP or etcd
-    API has granted, and may renew. Nor does a lease that is shared, or has a checkpoint.
+    Strings in database 0 are excluded: their lease looks like one that an HTTP or etcd client has granted and may
+    renew. Leases that have several keys or a checkpoint are excluded too.
     """
     leases, collections = contents.leases, contents.collections
     if contents.deadlines.leases.get(lease) is not None or lease in collections.handouts:

@@ -29,7 +29,7 @@ StoredResult = tuple[int, int, int, int, int, bytes, int]
 
 
 class IdempotencyKeys:
-    """Key -> stored result, in order of arrival."""
+    """The stored result for each idempotency key, in order of arrival."""
 
     __slots__ = ("_bytes", "_first", "_order", "_results", "_scoped_keys", "hint_count")
 
@@ -73,7 +73,10 @@ class IdempotencyKeys:
         self._results = {key: (max(kept[0] + by_ms, 0), *kept[1:]) for key, kept in self._results.items()}
 
     def answer(self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True) -> OpResult | None:
-        """The stored result or the rejection of a write; None if the caller must execute it and then call `keep`."""
+        """Look up a write's idempotency key, and return its stored result or a rejection.
+
+        None means that the write is new: the caller must execute it and then call `keep`.
+        """
         kept = self._find(key)
         if kept is not None:
             return OpResult(*kept[2:6]) if kept[1] == digest else _CONFLICT
@@ -119,7 +122,7 @@ class IdempotencyKeys:
             yield (key, *self._results[key])
 
     def add_row(self, row: Any) -> None:
-        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         key, *kept = row
         if not is_idempotency_key(key) or key in self._results:
             raise ValueError("an idempotency key is malformed or occurs twice")

@@ -36,7 +36,7 @@ class Position(NamedTuple):
 
 
 class Counts(NamedTuple):
-    """The number of keys in each table."""
+    """The numbers of strings, collections and streams."""
 
     strings: int
     collections: int
@@ -44,7 +44,7 @@ class Counts(NamedTuple):
 
 
 def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[Position]:
-    """The keys from `first` up to the name `end` (exclusive; None: no bound). Not to be held across a change."""
+    """Yield the keys from `first` up to the name `end` (exclusive; None: no bound). Invalid after any change."""
     tables = {STREAM: machine.streams.names, STRING: machine.string_names, COLLECTION: machine.collections.names}
     for pair in merge(*(zip(names(first.name, end), repeat(table)) for table, names in tables.items())):
         if pair >= first:
@@ -52,8 +52,9 @@ def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[
 
 
 def info_of(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo:
-    """The key at `position`, which must exist. `now_ms` as for `Machine.remaining_ms`. With a lease, `ttl_ms` is an
-    upper bound: only the leader knows when it was renewed.
+    """The metadata of the key at `position`, which must exist. `now_ms` is a reading of the expiry clock.
+
+    If the key has a lease, `ttl_ms` is an upper bound, because only the leader knows when the lease was renewed.
     """
     name, table = position
     kind: KeyType
@@ -87,7 +88,7 @@ def page(
 
 
 def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
-    """The number of keys of each table from `start` up to `end`, in logarithmic time."""
+    """The numbers of strings, collections and streams from `start` up to `end`. Takes logarithmic time."""
     strings = machine.range(start, end, limit=0, bytes_max=0)[1]
     return Counts(strings, machine.collections.count(start, end), machine.streams.count(start, end))
 
@@ -104,7 +105,7 @@ def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, lis
 
 
 def _group_of(key: bytes, start: int, depth: int) -> bytes:
-    """`key` up to `depth` segments after offset `start`. A database's prefix does not count as a segment."""
+    """The prefix of `key` that ends `depth` segments after offset `start`. A Redis database's prefix is no segment."""
     start = max(start, len(database_prefix(database_of(key))))
     for _ in range(depth):
         segment = _KEY_SEGMENT.match(key, start)

@@ -1,11 +1,11 @@
 """A sorted map from keys to values, and a copy-on-write iteration over it.
 
-A walk reads the map as it was at one moment, a chunk at a time, while the map keeps changing.
+A `FrozenIteration` reads the map as it was at one moment, a chunk at a time, while the map keeps changing.
 
-Copy on write, key by key. The walk has a cursor: keys below it have been visited, and may change freely. The first
-change of a key at or above the cursor saves its old value (or that it was absent). A chunk is made of the present
-keys and of the removed ones, in order, where a saved value overrides the present one. So no step takes longer than a
-chunk, and memory grows only with what is changed during the walk.
+It has a cursor. Keys below the cursor have been visited, and may change freely. The first change of any other key saves
+its old value, or the fact that it was absent. A chunk merges the current keys with the removed ones, and uses the saved
+value where there is one. So no call takes longer than one chunk, and memory grows only with the keys that change during
+the iteration.
 """
 
 from bisect import bisect_left
@@ -24,7 +24,7 @@ _CHUNK_KEYS: Final = 128
 
 
 class _Absent:
-    """The type of the marker for keys that did not exist when the walk began."""
+    """The type of the marker for keys that did not exist when the iteration began."""
 
 
 _ABSENT: Final = _Absent()
@@ -46,16 +46,16 @@ class FrozenIteration(Generic[V]):
 
     @property
     def saved_count(self) -> int:
-        """The number of old values and removed keys saved for this walk."""
+        """The number of old values and removed keys that are saved for this iteration."""
         return len(self._saved) + len(self._removed)
 
     def before_put(self, key: bytes) -> None:
-        """`key` is about to get another value."""
+        """Save the old value of `key`, which is about to be overwritten, if the iteration still needs it."""
         if key >= self._cursor and key not in self._saved:
             self._saved[key] = self._values.get(key, _ABSENT)
 
     def before_remove(self, key: bytes) -> None:
-        """`key` is about to be removed."""
+        """Save `key` and its value, which are about to be removed, if the iteration still needs them."""
         if key < self._cursor or key not in self._values:
             return
         if self._saved.setdefault(key, self._values[key]) is _ABSENT:
@@ -64,10 +64,10 @@ class FrozenIteration(Generic[V]):
             self._removed.add(key)
 
     def chunk(self, count_max: int, bytes_max: int, size: Callable[[bytes, V], int]) -> list[tuple[bytes, V]]:
-        """The next keys and values in order: at most `count_max`, of at most `bytes_max` by `size`; one always fits.
+        """The next keys and values in order: at most `count_max` items and `bytes_max` bytes, as measured by `size`.
 
-        May be shorter, even empty, before the end: keys that are younger than the walk are stepped over, and count
-        as work.
+        A single larger item is returned alone. A chunk may be short or empty before the end, because keys created after
+        the iteration began are skipped but count against the limit.
         """
         present = list(islice(self._keys.irange(self._cursor), count_max))
         removed = list(islice(self._removed.irange(self._cursor), count_max)) if self._removed else []
@@ -171,9 +171,10 @@ class Keyspace(Generic[V]):
     def keys(
         self, start: bytes, end: bytes | None, *, after: bytes | None = None, reverse: bool = False
     ) -> Iterator[bytes]:
-        """The keys from `start` up to `end` (exclusive; None: no upper bound), lazily; not to be held across a change.
+        """Iterate over the keys from `start` up to `end` (exclusive; None: no upper bound).
 
-        `after` resumes beyond that key, in the direction of travel.
+        With `after`, the iteration resumes after that key, or before it if `reverse`. The iterator is invalid after any
+        change.
         """
         start, end = span(start, end, after=after, reverse=reverse)
         return self._keys.irange(start, end, inclusive=(True, False), reverse=reverse)
@@ -187,7 +188,10 @@ class Keyspace(Generic[V]):
         *,
         reverse: bool,
     ) -> Iterator[bytes]:
-        """`keys` without those in `excluded`, which all exist. A long run of them is passed by bisection."""
+        """Like `keys`, but skips the keys in `excluded`, which must all exist.
+
+        Long runs of them are skipped by bisection.
+        """
         keys, step = self._keys, -1 if reverse else 1
         low = keys.bisect_left(start)
         positions = range(low, low + self.count(start, end))[::step]
@@ -198,7 +202,7 @@ class Keyspace(Generic[V]):
             positions = positions[len(chunk) if kept else _run_length(keys, positions, excluded) :]
 
     def iterate_frozen(self) -> FrozenIteration[V]:
-        """A walk over the map as it is now. Close it: until then every first change of a key keeps the old value."""
+        """Start an iteration over the map as it is now. Close it when done: until then, changes save the old values."""
         if self._iteration is not None:
             raise RuntimeError("a walk over this map is already open")
         self._iteration = FrozenIteration(self._keys, self._values, self._on_iteration_closed)
@@ -206,7 +210,7 @@ class Keyspace(Generic[V]):
 
     @property
     def has_open_iteration(self) -> bool:
-        """True while a walk is open."""
+        """Whether an iteration from `iterate_frozen` is still open."""
         return self._iteration is not None
 
     def _on_iteration_closed(self) -> None:
@@ -219,7 +223,7 @@ def count_between(keys: "SortedList[bytes]", start: bytes, end: bytes | None) ->
 
 
 def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList[bytes]") -> int:
-    """For how many of `positions` in a row the key is in `subset`. The first one's is."""
+    """How many consecutive `positions`, from the first on, have their key in `subset`. The first key must be in it."""
     offset = subset.bisect_left(keys[positions[0]]) - positions[0]
     return bisect_left(
         positions, True, key=lambda at: not (0 <= at + offset < len(subset) and subset[at + offset] == keys[at])

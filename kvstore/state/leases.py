@@ -6,10 +6,9 @@ L2. A key is attached to one lease at most. A put attaches it to the lease that 
 L3. A lease ends with all keys that are attached to it, at one revision: revoked by a client, or expired by the leader
     of the entry's term. Only the leader knows how long ago a short lease was kept alive. A long one has a checkpoint: a
     deadline (`deadlines`) that its grant sets and each keepalive moves.
-L4. A lease that a put has granted to its key is that key's own: it ends as soon as no key is attached to it any more,
-    for whatever reason. An explicitly granted lease can exist without keys.
-L5. The number of leases is bounded, and so is that of the keys of one, so that ending it fits into the work of one
-    entry.
+L4. A lease that a put with a time to live creates is that key's own lease: it ends as soon as no key is attached to it
+    any more, for whatever reason. An explicitly granted lease can exist without keys.
+L5. The number of leases is limited. So is the number of keys per lease, so that one entry can delete them all.
 """
 
 from collections.abc import Iterator
@@ -66,7 +65,9 @@ class Leases:
         return lease in self._own
 
     def ends_with_next_detach(self, lease: int) -> bool:
-        """Whether `lease` is a key's own and has one key left, so that detaching that key ends it."""
+        """Whether detaching one key would end `lease`: it was created by a put with a time to live, and has one key
+        left.
+        """
         return lease in self._own and len(self._keys[lease]) == 1
 
     def grant(self, ttl_ms: int, *, own: bool = False) -> int:
@@ -82,7 +83,7 @@ class Leases:
         return lease
 
     def end(self, lease: int) -> None:
-        """Forget a lease that has no keys any more; harmless if it has ended with the last of them."""
+        """Remove a lease that has no keys left. Does nothing if it has already ended with its last key."""
         assert lease not in self._keys
         if self._ttls.pop(lease, None) is not None:
             self.size_bytes -= self.bytes_of(lease)
@@ -94,7 +95,7 @@ class Leases:
         self._keys.setdefault(lease, set()).add(key)
 
     def detach(self, lease: int, key: bytes) -> None:
-        """Detach `key` from `lease`. A key's own lease ends with its last key (L4)."""
+        """Detach `key` from `lease`. A lease created by a put with a time to live ends with its last key (L4)."""
         keys = self._keys[lease]
         keys.remove(key)
         if not keys:
@@ -103,20 +104,22 @@ class Leases:
                 self.end(lease)
 
     def bytes_of(self, lease: int) -> int:
-        """The share of an existing lease in `size_bytes`."""
+        """The bytes that an existing lease contributes to `size_bytes`."""
         return LEASE_BYTES if self._deadlines.running and lease >= self._deadlines.first_lease else 0
 
     # -- snapshots
 
     def rows(self) -> list[tuple[int, ...]]:
-        """(id, time to live) of each lease, ascending, followed by 1 for a key's own lease. Attached keys follow from
-        the records.
+        """Snapshot rows: (id, time to live) for each lease, ascending.
+
+        A lease created by a put with a time to live has a third field, 1. Attached keys are not listed, because each
+        record names its lease.
         """
         own = self._own
         return [(*row, 1) if row[0] in own else row for row in self._ttls.items()]
 
     def add_row(self, row: Any) -> None:
-        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         lease, ttl_ms, *own = row
         if type(lease) is not int or type(ttl_ms) is not int or ttl_ms <= 0 or own not in ([], [1]):
             raise ValueError("a lease is malformed")

@@ -159,7 +159,7 @@ class Machine:
 
     @property
     def has_expiring_data(self) -> bool:
-        """Whether log time that advances too far would drop idempotency keys or events."""
+        """Whether there are idempotency keys or events that a forward jump of log time would expire."""
         return bool(self._contents.idempotency_keys) or self._contents.streams.any_bounded_by_age
 
     def has_idempotency_key(self, key: bytes) -> bool:
@@ -173,11 +173,15 @@ class Machine:
         return contents.idempotency_keys.hint_count >= contents.settings[IDEMPOTENCY_KEYS_MAX]
 
     def last_hint(self, node: str, epoch: int) -> int | None:
-        """The sequence of the last hint of `node` that was applied in `epoch`; None where that is not kept."""
+        """The sequence number of the last level ONE write of `node` applied in `epoch`; None if that epoch is not
+        stored.
+        """
         return self._contents.origins.last(node, epoch)
 
     def oldest_epoch(self, node: str) -> int:
-        """The oldest epoch of `node` of which results are kept, 0 if there is none; see `AppliedHints.oldest`."""
+        """The oldest epoch (process run) of `node` for which results of level ONE writes are stored; 0 if there is
+        none.
+        """
         return self._contents.origins.oldest(node)
 
     def mark(self, node: str) -> tuple[int, int]:
@@ -195,7 +199,7 @@ class Machine:
     def inspect(self, key: bytes) -> tuple[int, int]:
         """(mod_revision, 64-bit digest) of `key`, recomputed from the stored data.
 
-        A deleted key has those of its tombstone; an unknown key has (0, 0).
+        For a deleted key they come from its tombstone. For an unknown key they are (0, 0).
         """
         contents = self._contents
         record = contents.records.get(key)
@@ -206,7 +210,7 @@ class Machine:
         return (0, 0) if tombstone is None else (tombstone[1], tombstone_hasher(tombstone[0])(key, tombstone[1]))
 
     def changed_at(self, key: bytes) -> int:
-        """The revision of the last change or deletion of `key`; if forgotten, `compacted` as an upper bound."""
+        """The revision of the last put or delete of `key`. If that is no longer known, the compacted revision."""
         changed = changes.changed_at(self._contents, key, self._contents.records.get(key))
         return changed or self._contents.history.compacted
 
@@ -366,13 +370,16 @@ class Machine:
         return revision
 
     def deleted_at_compaction(self, start: bytes, end: bytes | None) -> list[bytes] | None:
-        """The keys of a range that the revision `compacted` deleted, ascending; None if some may be forgotten."""
+        """The keys in a range that were deleted exactly at the compacted revision, ascending; None if possibly
+        incomplete.
+        """
         return changes.deleted_at_compaction(self._contents, start, end)
 
     def overrides_at(self, revision: int, *, continued: bool = False) -> PastOverrides:
-        """The `overrides` with which `range` reads the state at `revision`; valid only until the next entry.
+        """The old records that make `range` read the state at `revision`, when passed as its `overrides`.
 
-        Raises Compacted. For a `continued` read, a later page, it does so only if the overrides are no longer cached.
+        They are valid only until the next entry is applied. Raises Compacted. A later page of a read (`continued`)
+        still succeeds after a compaction if its records are cached.
         """
         if not continued:
             self._check_not_compacted(revision)
@@ -382,11 +389,11 @@ class Machine:
         return overrides
 
     def prepare_past(self, revision: int, limit: int) -> bool:
-        """Process about `limit` changes in advance for `overrides_at`. True once few are left."""
+        """Do part of the work of `overrides_at` in advance, about `limit` changes. True once little work is left."""
         return self._past.prepare(self._contents, revision, limit)
 
     def changes(self, revision: int, limit: int) -> list[RawChange]:
-        """The first `limit` changes above `revision`, and the rest of the last one's revision. Raises Compacted."""
+        """The first `limit` changes after `revision`, extended to end on a whole revision. Raises Compacted."""
         self._check_not_compacted(revision)
         return self._contents.history.after(revision, limit)
 
@@ -464,8 +471,9 @@ class Machine:
         return steps.kind_of(self._contents, name)
 
     def names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """The names of all types from `start` up to `end` (exclusive; None: no upper bound), ascending. A name that a
-        string and a stream share occurs twice. Not to be held across a change.
+        """Iterate over the names of all types from `start` up to `end` (exclusive; None: no upper bound), ascending.
+
+        A name that a string and a stream share occurs twice. The iterator is invalid after any change.
         """
         contents = self._contents
         tables = (contents.records.keys, contents.collections.names, contents.streams.names)
@@ -476,15 +484,15 @@ class Machine:
         return self._contents.records.keys(start, end)
 
     def guard_of(self, name: bytes) -> Guard:
-        """A guard that holds until `name` changes."""
+        """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
         return steps.guard_of(self._contents, name)
 
     def holds(self, guard: Guard) -> bool:
-        """Whether the name of `guard` is unchanged."""
+        """Whether the key of `guard` is unchanged since the guard was made."""
         return steps.holds(self._contents, guard)
 
     def lease_keys(self, lease: int) -> list[bytes]:
-        """The names that change when `lease` ends, rising: its keys, and its collection or stream."""
+        """The sorted names that change when `lease` ends: its keys, and its collection or stream, if any."""
         keys, name = self._contents.leases.keys(lease), self._contents.collections.name_of(lease)
         return keys if name is None else sorted({*keys, name})
 

@@ -145,7 +145,8 @@ def _put_unconditional(
 def _check_auth_revision(contents: Contents, entry: Entry, op: Op) -> tuple[Op, OpResult | None]:
     """Unwrap `op`, and check that it was authorized at the current auth revision (AU2 to AU4).
 
-    Also returns the result to use instead of applying it: AUTH_OLD, a retry's stored result, or None to apply it.
+    Returns the unwrapped operation and a result. The result is None if the operation must be applied. Otherwise it is
+    AUTH_OLD, or the stored result of a retry.
     """
     at, op = (op[1], op[2]) if op[0] == OP_CHECKED else (0, op)
     if at == contents.auth.revision or op[0] in AUTH_EXEMPT_KINDS or op[:2] == (OP_SET, FEATURE_LEVEL):

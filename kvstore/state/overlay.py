@@ -1,4 +1,5 @@
-"""Collections that record changes on top of another one, which they only read. A draft uses them in place of copies.
+"""Overlays: collections that record their changes on top of a read-only base. Dry runs (`draft`) use them to avoid
+copies.
 
 An overlay is an ordinary collection whose containers are replaced by those of this module, so it behaves the same, in
 order too. It is valid only while its base is unchanged.
@@ -23,7 +24,7 @@ _READ_AHEAD: Final = 64
 
 
 def overlay(base: Collection) -> Collection:
-    """A collection with the content of `base`, in constant time."""
+    """Create, in constant time, a writable view of `base` whose changes do not affect `base`."""
     made = type(base)()
     for name in Collection.__slots__:
         setattr(made, name, getattr(base, name))
@@ -40,7 +41,10 @@ def overlay(base: Collection) -> Collection:
 
 
 class _Mapping(MutableMapping[bytes, V], Generic[V]):
-    """A dict. A key that is removed and set again is both in `removed` and in `added`, and so comes last."""
+    """A dict that records its changes on top of a base dict.
+
+    A key that is removed and set again is in both `removed` and `added`, so it comes last in iteration order.
+    """
 
     def __init__(self, base: dict[bytes, V]) -> None:
         self._base = base
@@ -71,7 +75,7 @@ class _Mapping(MutableMapping[bytes, V], Generic[V]):
 
 
 class _Index:
-    """A `ScanIndex`: the pages of `base`, corrected by the changes in `members`."""
+    """A `ScanIndex` for an overlay: it returns the pages of `base`, adjusted for the changes in `members`."""
 
     def __init__(self, base: Scannable, members: _Mapping[Any]) -> None:
         self._base = base
@@ -90,8 +94,11 @@ class _Index:
 
 
 class _Deque:
-    """A deque: `_left`, the positions `_window` of the base, and `_right`. Only the two ends are ever changed; they
-    take elements from the window as far as a change reaches.
+    """A deque that records its changes on top of a base deque.
+
+    Its elements are `_left`, then the base's elements at the positions `_window`, then `_right`. Only `_left` and
+    `_right` are changed. To change an element in the window, it is first copied into one of them, with all elements
+    between.
     """
 
     def __init__(self, base: deque[bytes]) -> None:
@@ -133,7 +140,10 @@ class _Deque:
         return self._right[position - len(self._window)]
 
     def _end_containing(self, start: int, stop: int) -> tuple[deque[bytes], int]:
-        """The end that has the positions from `start` to `stop`, and where `start` is in it."""
+        """Move the positions `start` to `stop` into the nearer end, `_left` or `_right`, so that they can be changed.
+
+        Returns that end and the offset of `start` in it.
+        """
         if start < len(self) - stop:
             self._grow_left(stop)
         else:
@@ -164,7 +174,10 @@ class _Deque:
 
 
 class _Order:
-    """A SortedList: the base without `_removed`, merged with `_added`."""
+    """A SortedList that records its changes on top of a base list.
+
+    Its entries are the base without `_removed`, merged with `_added`.
+    """
 
     def __init__(self, base: "SortedList[Entry]") -> None:
         self._base = base
@@ -190,7 +203,10 @@ class _Order:
         return self._base.bisect_right(entry) - self._removed.bisect_right(entry) + self._added.bisect_right(entry)
 
     def _from(self, rank: int) -> Iterator[Entry]:
-        """Starts at the last entry of the base that has at most `rank` entries in front of it."""
+        """Iterate over the entries from `rank` on.
+
+        The merge starts at the last base entry whose rank is at most `rank`.
+        """
         base = self._base
         low, high = min(max(rank - len(self._added), 0), len(base)), min(rank + len(self._removed) + 1, len(base))
         position = bisect_right(range(len(base)), rank, low, high, key=lambda at: self.bisect_left(base[at])) - 1

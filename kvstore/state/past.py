@@ -28,8 +28,10 @@ NO_OVERRIDES: Final[Overrides] = SortedDict()
 
 
 class PastOverrides(dict[bytes, Record | None]):
-    """The overrides of a past revision. They may be half a million, so a read does not pass over them: it uses the
-    sorted keys that exist only now (`created`) and that existed only then (`removed`).
+    """The records that the keys changed since a past revision had at that revision.
+
+    There may be half a million, so a range read does not scan them. It uses two sorted lists of keys: `created` since
+    that revision, and `removed` since.
     """
 
     __slots__ = ("created", "removed")
@@ -39,7 +41,7 @@ class PastOverrides(dict[bytes, Record | None]):
         self.removed: SortedList[bytes] = SortedList()
 
     def note(self, key: bytes, before: PackedRecord | None, after: PackedRecord | None) -> None:
-        """Add the next change after the revision."""
+        """Record the next change that was made after the past revision."""
         if key not in self:
             self[key] = None if before is None else record_of(before)
         if (before is None) != (after is None):
@@ -48,13 +50,13 @@ class PastOverrides(dict[bytes, Record | None]):
             (differing.remove if existed == (after is not None) else differing.add)(key)
 
     def count_difference(self, start: bytes, end: bytes | None) -> int:
-        """How many more keys the range had then."""
+        """The number of keys in the range at the past revision, minus the number now."""
         return count_between(self.removed, start, end) - count_between(self.created, start, end)
 
     def keys_of(
         self, records: Keyspace[PackedRecord], start: bytes, end: bytes | None, *, reverse: bool
     ) -> Iterator[bytes]:
-        """The keys that the range had then, given the present `records`."""
+        """The keys that were in the range at the past revision, given the current `records`."""
         kept = records.keys_except(self.created, lambda key: self.get(key, True) is None, start, end, reverse=reverse)
         return merge(kept, self.removed.irange(start, end, inclusive=(True, False), reverse=reverse), reverse=reverse)
 
@@ -69,10 +71,11 @@ class PastRevisions:
         self._preparing: tuple[int, _Overlay] | None = None
 
     def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
-        """Whether `at` has at most about `limit` changes left to process.
+        """Do part of the work of `at` in advance. Returns True if at most about `limit` changes are left for
+        `revision`.
 
-        If not, processes that many for the revision that was requested first, so that only one overlay is built at a
-        time.
+        Otherwise it processes `limit` changes of the revision that was requested first, so that only one overlay is
+        built at a time.
         """
         overlay = self._overlays.get(revision)
         if _is_nearly_complete(contents, revision if overlay is None else overlay.upto, limit):
@@ -94,7 +97,7 @@ class PastRevisions:
         self._overlays[revision] = overlay
 
     def at(self, contents: Contents, revision: int) -> PastOverrides | None:
-        """The records that the keys changed since `revision` had then; None if the history no longer has them."""
+        """The records at `revision` of all keys that have changed since; None if the history no longer has them."""
         overlay = self._overlays.pop(revision, None) or _Overlay(revision)
         if overlay.upto < contents.history.compacted:
             return None
@@ -106,7 +109,7 @@ class PastRevisions:
 
 
 def _is_nearly_complete(contents: Contents, upto: int, limit: int) -> bool:
-    """Whether an overlay that reaches `upto` lacks at most `limit` changes, or cannot be completed."""
+    """Whether an overlay built up to revision `upto` lacks at most `limit` changes, or can never be completed."""
     return upto < contents.history.compacted or contents.history.count_after(upto) <= limit
 
 

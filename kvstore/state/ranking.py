@@ -11,7 +11,7 @@ else:
 
 
 class Ranking(_Entries):
-    """(score, member), ascending."""
+    """The (score, member) pairs of a sorted set, in ascending order."""
 
     def copy(self) -> Self:
         """An independent copy, without comparing the entries again."""

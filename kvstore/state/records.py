@@ -1,12 +1,12 @@
 """The stored forms of records and tombstones. A record is packed into one `bytes` object where possible.
 
-Records are most of a node's memory, and as a tuple the numbers in one take more than a common value. There are two
-layouts: a compact one for keys that were put only once, as most keys of a large store are, and a full one for the rest.
-A record that fits neither stays a tuple: stamps out of range, and values so long that a copy would cost more than it
-saves.
+Records take most of a node's memory, and in a tuple a record's numbers would take more space than a typical value.
+There are two layouts: a compact one for keys that were put only once, as most keys of a large store are, and a full one
+for the rest. A record that fits neither stays a tuple: stamps out of range, and values so long that a copy would cost
+more than it saves.
 
-Tuples never are NamedTuples: the garbage collector stops tracking plain ones, so that its full collections do not
-walk millions of objects.
+Stored tuples are plain tuples, not NamedTuples. The garbage collector stops tracking plain tuples, so its full
+collections do not have to visit millions of objects.
 """
 
 from collections.abc import Callable
@@ -66,7 +66,7 @@ _next_number = count().__next__
 
 
 def _node_number(node: str) -> int | None:
-    """The number of `node`; None once there are too many names."""
+    """The number that stands for the node name `node` in packed records; None if the table of names is full."""
     number = _next_number()
     if number >= _NODES_MAX:
         return None

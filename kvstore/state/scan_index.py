@@ -21,7 +21,10 @@ CRC_END: Final = 1 << _CRC_BITS
 
 
 class ScanIndex:
-    """Bucket `i` has the members with a CRC from `_starts[i]` up to the next start, sorted by their bytes."""
+    """The members of a collection in buckets by CRC-32, for cursor-based scans.
+
+    Bucket `i` has the members whose CRC is from `_starts[i]` up to the next start, sorted by their bytes.
+    """
 
     __slots__ = ("_buckets", "_starts")
 

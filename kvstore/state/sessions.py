@@ -102,14 +102,16 @@ class Sessions:
         return number
 
     def user(self, number: int) -> str | None:
-        """The owner: "" for a shared or closed session, None for a number that has not been issued yet."""
+        """The user who owns a session: "" if it is shared or closed, None if that number has not been issued yet."""
         if number >= self.next_number:
             return None
         session = self._sessions.get(number)
         return "" if session is None else session.user
 
     def near_limit(self, settings: Mapping[str, int]) -> bool:
-        """Whether sessions or their answers are halfway to the point at which idle sessions are evicted (S7)."""
+        """Whether the sessions or their stored results are halfway to the point at which idle sessions are evicted
+        (S7).
+        """
         return (
             2 * len(self._sessions) >= settings[SESSIONS_MAX]
             or 4 * self.answers >= settings[ANSWERS_MAX]
@@ -127,7 +129,7 @@ class Sessions:
         return False
 
     def _close_unused(self) -> bool:
-        """Close one of the least recently used sessions that never had an answer. False if there is none."""
+        """Close one of the least recently used sessions that never stored a result. False if there is none."""
         for number, session in islice(self._sessions.items(), _EVICTION_CANDIDATES_MAX):
             if session.floor == 1 and not session.answers:
                 return self.close(number)
@@ -145,7 +147,10 @@ class Sessions:
     def answer(
         self, number: int, sequence: int, floor: int, digest: int, now_ms: int, settings: Mapping[str, int]
     ) -> OpResult | None:
-        """The stored result or the rejection of a write; None if the caller must execute it and then call `keep`."""
+        """Look up a write in its session, and return its stored result or a rejection.
+
+        None means that the write is new: the caller must execute it and then call `keep`.
+        """
         session = self._sessions.get(number)
         if session is None:
             return _EXPIRED
@@ -204,7 +209,7 @@ class Sessions:
         )
 
     def add_row(self, row: Any) -> None:
-        """Load one of `rows`. Raises ValueError or TypeError for anything else."""
+        """Load a snapshot row that `rows` produced. Raises ValueError or TypeError if it is malformed."""
         number, used_ms, floor, answers = row
         found: dict[int, RawAnswer] = {}
         for sequence, digest, status, revision, version, detail in answers:

@@ -1,4 +1,4 @@
-"""The contents as a stream of frames, and back.
+"""Serialization of the replicated state as a stream of frames, and loading it back.
 
 A frame is a msgpack array `[type, payload]`, bounded by SNAPSHOT_FRAME_RECORDS and SNAPSHOT_FRAME_BYTES_MAX (a single
 larger record travels alone). In this order:
@@ -22,11 +22,12 @@ A state that never had users or roles has neither auth frames nor the header fie
 read it; likewise for streams, collections and deadlines. The format is 4 once the expiry clock runs, else 3.
 
 A change's new record is not written: it is the old record of the key's next change, or the current record.
-Records, tombstones and collections are walked while they change (copy on write). The rest is copied at once.
+Records, tombstones and collections are read incrementally while they change (copy on write). The rest is copied at
+once.
 
-The same contents give the same bytes, unless they changed while the stream was drained: then only the division into
-frames differs, and a frame may be empty. Checksums of bytes are the business of the code that stores the frames; here
-the counts and the digest are checked, which are recomputed from what was read.
+The same contents give the same bytes, unless they changed while the frames were being read. Then only the division into
+frames differs, and a frame may be empty. The code that stores the frames adds checksums. The loader here recomputes the
+counts and the digest, and compares them with the header.
 """
 
 import sys
@@ -99,9 +100,10 @@ class CorruptSnapshot(Exception):
 
 
 def snapshot(contents: Contents) -> Generator[bytes, None, None]:
-    """Frames of `contents` as they are at this call, however they change while the generator is drained.
+    """Generate the frames of `contents` as they are at this call, even if they change while the frames are read.
 
-    Raises SnapshotActive, at this call, while an earlier one is open. Closing or dropping the generator ends it.
+    Raises SnapshotActive at once if an earlier snapshot is still open. Closing or dropping the generator ends the
+    snapshot.
     """
     if contents.records.has_open_iteration or contents.tombstones.has_open_iteration:
         raise SnapshotActive("another snapshot is open; finish or close it first")
@@ -403,7 +405,7 @@ class SnapshotLoader:
         self._header = header
 
     def _add_records(self, rows: tuple[Any, ...]) -> None:
-        """Most of a restart is spent here, so the checks of `_check_order` and `_record` are inlined."""
+        """Load a frame of records. Most of a restart is spent here, so `_check_order` and `_record` are inlined."""
         contents = self._contents
         revision, last_key = contents.revision, self._last_key
         records: dict[bytes, PackedRecord] = {}
@@ -488,7 +490,7 @@ class SnapshotLoader:
         self._last_key = key
 
     def _stamp(self, raw: Any) -> RawStamp:
-        """`raw` as a stamp; the same object for neighbours that were written together."""
+        """Convert `raw` to a stamp. Consecutive records with equal stamps share one object, to save memory."""
         if raw == self._last_stamp:
             return self._last_stamp
         ms, counter, node, sequence = raw

@@ -66,14 +66,14 @@ def _non_string_kind(contents: Contents, name: bytes) -> int | None:
 
 
 def guard_of(contents: Contents, name: bytes) -> Guard:
-    """A guard that holds until `name` changes."""
+    """A guard for an atomic batch: a precondition that holds until the key `name` changes."""
     stream = contents.streams.get(name)
     mark = b"" if stream is None else b"%b%d" % (stream.last_id, len(stream))
     return name, changes.changed_at(contents, name, contents.records.get(name)), contents.collections.version, mark
 
 
 def holds(contents: Contents, guard: Guard) -> bool:
-    """Whether the name of `guard` is unchanged."""
+    """Whether the key of `guard` is unchanged since the guard was made."""
     name, revision, version, mark = guard
     _, revision_now, _, mark_now = guard_of(contents, name)
     return (revision, mark) == (revision_now, mark_now) and contents.collections.changed_at(name) <= version
@@ -140,12 +140,19 @@ def delete_non_string(contents: Contents, name: bytes, now_ms: int) -> None:
 
 
 def _without_bound_name(result: OpResult) -> OpResult:
-    """`result` without the name of a reached bound. Sessions store it, so it must be the same in all versions."""
+    """`result` without the name of the limit that was reached.
+
+    Sessions store the result, so it must be the same in all versions, and older ones omit the name.
+    """
     return result._replace(detail=b"") if result.status == STREAM_FULL else result
 
 
 def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
-    """End `lease` with its keys, and with its collection, stream or hand-out (C3). Returns the number of keys."""
+    """End `lease`, and return the number of keys that this deletes.
+
+    Its keys and any collection or stream that belongs to it are deleted. Popped elements that it holds return to their
+    queue (C3).
+    """
     keys = changes.end_lease(contents, lease, stamp)
     name = contents.collections.name_of(lease)
     if name is None:
@@ -227,7 +234,7 @@ class _BatchExecutor:
             self._collections.filled[name] = None
 
     def _count_result_bytes(self, parts: Sequence[Any]) -> None:
-        """Count `parts` against the bound on the results."""
+        """Count the bytes of `parts` against the size limit for the batch's results."""
         size = _PART_BYTES * len(parts) + sum([len(part) for part in parts if type(part) is bytes])
         if size > self._result_bytes_left:
             raise _StepError(steps.RESULT_TOO_LARGE)

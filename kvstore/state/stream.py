@@ -49,7 +49,10 @@ class Bounds(NamedTuple):
 
 
 class Consumer:
-    """A consumer in a group. `seen_ms`: its last request, `active_ms`: its last delivery, -1 for never."""
+    """A consumer in a group.
+
+    `seen_ms` is the time of its last request, `active_ms` of its last delivery (-1: never).
+    """
 
     __slots__ = ("active_ms", "pending", "seen_ms")
 
@@ -115,7 +118,7 @@ class Group:
 
     @property
     def lowest_needed_id(self) -> EventId | None:
-        """A lower bound of the ids that the group still needs; None if it can need none."""
+        """A lower bound on the ids that the group has yet to acknowledge; None if there can be no such id."""
         return self.pending.peekitem(0)[0] if self.pending else id_after(self.last_id)
 
     def _hash(self, event: EventId, pending: PendingEntry) -> int:
@@ -183,8 +186,9 @@ class Stream:
     def range(
         self, start: EventId = FIRST_ID, end: EventId = LAST_ID, *, limit: int, bytes_max: int, reverse: bool = False
     ) -> list[Event]:
-        """The events from `start` to `end`, both included, from the end if `reverse`: at most `limit`, of at most
-        `bytes_max`, except that one event always fits.
+        """The events with ids from `start` to `end` inclusive, newest first if `reverse`.
+
+        Returns at most `limit` events and `bytes_max` bytes, except that the first event may be larger.
         """
         return [*map(event_of, self.records(start, end, limit, bytes_max, reverse=reverse))]
 
@@ -209,7 +213,7 @@ class Stream:
         return None if read == UNKNOWN else self.added - read
 
     def events_added_up_to(self, event: EventId) -> int:
-        """The number of events ever added up to `event`; -1 if unknown."""
+        """The number of events ever appended with an id up to `event`, including removed ones; -1 if unknown."""
         if not self.added:
             return 0
         if event == self.last_id or (not len(self) and event < self.last_id):
@@ -231,7 +235,7 @@ class Stream:
     # -- changes
 
     def append(self, event: EventId, revision: int, packed: bytes) -> int:
-        """Append an event whose id is above all others. Returns the bytes that it counts for."""
+        """Append an event whose id is above all others. Returns its accounted size in bytes."""
         state = self._hashes.copy()
         state.update(event + revision.to_bytes(8, "big"))
         state.update(packed)
@@ -273,7 +277,10 @@ class Stream:
         return size
 
     def count_to_drop(self, count: int, size: int) -> int | None:
-        """How many old events to drop so that `count` new ones of `size` bytes fit (E4); None if a group needs one."""
+        """How many old events must be dropped so that `count` new ones of `size` bytes fit (E4).
+
+        None if a group has yet to acknowledge one of them.
+        """
         bounds = self.bounds
         over = len(self) + count - bounds.events if bounds.events else 0
         over_bytes = self.bytes + size - bounds.bytes if bounds.bytes else 0
@@ -306,7 +313,10 @@ class Stream:
         return max(min(dropped, limit) if limit else dropped, 0)
 
     def record_missed_events(self, count: int) -> None:
-        """Before the `count` oldest events are dropped, add those that each group still needs to its `missed`."""
+        """Count in each group's `missed` how many of the `count` oldest events it has not acknowledged.
+
+        Call it before those events are dropped.
+        """
         end = self._first + count
         for group in self.groups.values():
             delivered = min(self._position_after(group.last_id), end)
@@ -323,7 +333,10 @@ class Stream:
     # -- positions
 
     def _position_from(self, event: EventId) -> int:
-        """The place of the first event that is not below `event`: records begin with their ids."""
+        """The position of the first event whose id is at least `event`.
+
+        Records sort by id, because they begin with it.
+        """
         return bisect_left(self._events, event, lo=self._first)
 
     def _position_after(self, event: EventId) -> int:
@@ -337,7 +350,7 @@ class Stream:
     def records(
         self, start: EventId, end: EventId, limit: int, bytes_max: int, *, reverse: bool = False
     ) -> Iterator[bytes]:
-        """`range` as immutable records, which `event_of` decodes."""
+        """Like `range`, but yields the stored records, which `event_of` decodes."""
         places = range(self._position_from(start), self._position_after(end))
         first = True
         for place in islice(reversed(places) if reverse else places, limit):
@@ -354,7 +367,7 @@ class Stream:
         return self._events[-1][_ID] if len(self) else FIRST_ID
 
     def packed_events(self, start: EventId, limit: int, bytes_max: int) -> Iterator[tuple[EventId, int, bytes]]:
-        """The events from `start` on as `pack_delivered` takes them."""
+        """Yield the events from `start` on as (id, revision, packed fields), the form that `pack_delivered` takes."""
         for record in self.records(start, LAST_ID, limit, bytes_max):
             yield _row(record)
 
@@ -369,7 +382,7 @@ def _row(record: bytes) -> tuple[EventId, int, bytes]:
 
 
 def event_of(record: bytes) -> Event:
-    """The event in one of `Stream.records`."""
+    """Decode a stored record of a stream into an `Event`."""
     return Event(record[_ID], int.from_bytes(record[_REVISION], "big"), unpack_fields(record[_FIELDS]))
 
 

@@ -10,8 +10,8 @@ E4. A stream may have bounds on its number of events, their bytes and their age.
     dropped, unless a group still needs them: then a new event is refused. With `discard`, they are dropped anyway, as
     are events that a client trims or deletes. Each group counts those as `missed`.
 E5. Ages are checked when log time passes into another second, whatever the entry.
-E6. All streams together are bounded in bytes, and so are their number, that of their groups and consumers, and what a
-    group has pending: an operation that would exceed a bound is refused. For forced claims the nodes check this
+E6. There are limits on the total bytes of all streams, on the numbers of streams, groups and consumers, and on a
+    group's pending events. An operation that would exceed a bound is refused. For forced claims the nodes check this
     (kvstore.node.datatypes.streams).
 """
 
@@ -113,12 +113,12 @@ class Streams:
         return self._streams.irange(start, end, inclusive=(True, False))
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """The number of `names`. Logarithmic."""
+        """The number of streams with names from `start` up to `end`. Takes logarithmic time."""
         high = len(self._streams) if end is None else self._streams.bisect_left(end)
         return max(0, high - self._streams.bisect_left(start))
 
     def rename_cost(self, name: bytes) -> int:
-        """The number of events, consumers and pending events of a stream: the work of `rename`."""
+        """The cost of renaming a stream: the number of its events, consumers and pending events."""
         stream = self._streams[name]
         return len(stream) + sum(len(group.consumers) + len(group.pending) for group in stream.groups.values())
 
@@ -201,7 +201,7 @@ class Streams:
         return _CONSUME_ACTIONS[action](moment, stream, group, *arguments[1:])
 
     def rename(self, moment: StreamContext, source: bytes, target: bytes) -> None:
-        """Move a stream to a name that is unused. Its hashes cover the name, so it is built again."""
+        """Move a stream to an unused name. The stream is rebuilt, because its hashes include its name."""
         copied, add = _copy(target, self._streams[source]), self.loader()
         self._remove(moment, source)
         for row in _rows([copied]):
@@ -209,7 +209,7 @@ class Streams:
         self.appended.add(target)
 
     def adopt(self, name: bytes, stream: Stream) -> None:
-        """Add a stream under a name that is unused, for a draft."""
+        """Add an existing stream object under an unused name. Used for dry runs (`kvstore.state.draft`)."""
         self._streams[name] = stream
 
     def refusal(self, moment: StreamContext, steps: list[tuple[int, bytes, tuple[Any, ...]]]) -> OpResult | None:
@@ -395,11 +395,17 @@ class Streams:
     # -- snapshots
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
-        """Snapshot rows as of this call, each starting with its kind. A row belongs to the last stream or group."""
+        """Snapshot rows of the current streams.
+
+        Each row starts with its kind, and belongs to the preceding stream or group.
+        """
         return _rows([_copy(name, stream) for name, stream in self._streams.items()])
 
     def loader(self) -> Callable[[Any], None]:
-        """A function that loads each of `rows`. It raises ValueError, TypeError or KeyError for anything else."""
+        """Return a function that loads one snapshot row.
+
+        It raises ValueError, TypeError or KeyError for a malformed row.
+        """
         return _Loader(self).add
 
 

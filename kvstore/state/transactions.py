@@ -61,7 +61,10 @@ class _Plan:
         self.streams: list[tuple[int, bytes, tuple[Any, ...]]] = []
 
     def choose(self, comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> list[Any]:
-        """`[succeeded, answers]`, with a key in the place of each put's version, which is not known yet."""
+        """Evaluate the comparisons, plan the chosen branch, and return `[succeeded, answers]`.
+
+        A put's new version is not known yet, so its answer is its key, as a placeholder.
+        """
         succeeded = all(_holds(self._contents, each) for each in comparisons)
         return [succeeded, [self._step(step) for step in (then if succeeded else otherwise)]]
 
@@ -139,7 +142,7 @@ Lists = tuple[Sequence[Comparison], Sequence[Step], Sequence[Step]]
 
 
 def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPacker, read_bytes_max: int) -> OpResult:
-    """Apply a transaction whose answers may have `read_bytes_max` bytes."""
+    """Apply a transaction. Its results may take at most `read_bytes_max` bytes."""
     plan = _Plan(contents, read_bytes_max)
     try:
         chosen = plan.choose(*lists)

@@ -34,8 +34,10 @@ _UNCOUNTED_STEPS: Final = (steps.PUT, steps.DELETE)  # a batch has tens of thous
 
 
 class Budget:
-    """The work of several commands. The most expensive one is free, so that no single command is ever refused: a queue
-    that has grown large must still be able to shrink.
+    """Limits the total estimated work of several commands.
+
+    The most expensive command is not counted, so a single command is never refused. A queue that has grown large must
+    still be able to shrink.
     """
 
     __slots__ = ("_largest", "_total")
@@ -69,7 +71,7 @@ def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
 
 
 class _SizeBounds:
-    """Upper bounds on a collection or stream, after the steps so far. `stored` is its state before them."""
+    """Upper bounds on the size of a collection or stream after the steps so far. `stored` is its state before them."""
 
     __slots__ = ("charged", "length", "removable", "removal_work", "renamed", "stored")
 
@@ -96,7 +98,7 @@ class _SizeBounds:
         return count * self.removal_work
 
     def remove_stored(self, positions: range) -> int:
-        """Remove `positions` of `stored`. Positions that were charged before are free."""
+        """Account for the removal of the stored elements at `positions`. Each position is counted at most once."""
         if self.renamed:
             return self.remove(self.removable)
         if not positions:

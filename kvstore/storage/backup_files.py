@@ -29,7 +29,7 @@ class BackupTrailer:
         self.size = self._zeros + _END.size
 
     def add(self, part: bytes) -> None:
-        """The next part of the backup."""
+        """Add the next part of the backup to the checksum."""
         self._digest.update(part)
 
     def finish(self) -> bytes:

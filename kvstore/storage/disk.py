@@ -116,8 +116,10 @@ class OsFile:
         os.fdatasync(self._fd)
 
     def close(self) -> None:
-        """The last close of a removed file frees its blocks, which takes up to a second for each GiB. That happens to
-        a snapshot that was replaced while it was being sent, and must not stall the event loop.
+        """Close the file without stalling the event loop.
+
+        The last close of a deleted file frees its blocks, which takes up to a second per GiB. That happens when a
+        snapshot is replaced while it is being sent.
         """
         with suppress(OSError):
             status = os.fstat(self._fd)
@@ -239,7 +241,7 @@ class DiskThread:
                 self._loop.call_soon_threadsafe(self._complete, number)
 
     def _complete(self, number: int) -> None:
-        """Runs on the loop; does nothing if `finish` has called `done` already."""
+        """Call the finished work's `done` on the event loop, unless `finish` has called it already."""
         if number == self._number and self._done is not None:
             done, self._done = self._done, None
             done(self._failed)

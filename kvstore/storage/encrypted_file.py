@@ -69,7 +69,7 @@ def check_stored(file: File, path: str) -> int:
 
 
 def check_if_encrypted(disk: Disk, path: str) -> int:
-    """`check_stored` for the file at `path`; PLAIN if it is not encrypted. Raises CorruptData."""
+    """Verify the file at `path` if it is encrypted, and return its key's id, else PLAIN. Raises CorruptData."""
     file = disk.open(path)
     try:
         return check_stored(file, path) if is_encrypted(file.pread(len(MAGIC), 0)) else PLAIN
@@ -207,7 +207,7 @@ class _Reader:
         raise ValueError("an encrypted file is written once")
 
     def sync(self) -> None:
-        """Nothing was written."""
+        """Does nothing: the file is read-only."""
 
 
 class _Writer:

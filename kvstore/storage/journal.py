@@ -55,10 +55,10 @@ WrittenGroup = tuple[int, tuple[int, int], State, list[tuple[int, int]], bool]
 
 
 class Group:
-    """Buffered records, two pieces each, joined only when they are written. `size` is in bytes.
+    """The records that the next sync will write together. Each is buffered as two byte strings, joined only then.
 
-    `truncations` are the (index, term) after which a record of this group truncates the log. `only_entries`: no other
-    kind of record was added.
+    `size` is their size in bytes. `truncations` has, for each truncation record, the (index, term) of the last entry
+    that it keeps. `only_entries` is true if all records are log entries.
     """
 
     __slots__ = ("any", "indices", "only_entries", "pieces", "size", "truncations")
@@ -143,7 +143,7 @@ class Journal:
     """The executor of the background sync in progress, or None."""
 
     def __init__(self, files: SegmentFiles, found: Recovered, entropy: Callable[[int], bytes]) -> None:
-        """For `open` only."""
+        """Use `Journal.open` instead of calling this."""
         state = found.state
         self._files = files
         self._entropy = entropy
@@ -188,12 +188,13 @@ class Journal:
         entropy: Callable[[int], bytes] = os.urandom,
         vault: Vault = NO_KEYS,
     ) -> "Journal":
-        """Recover the journal in `directory`, or begin one there. All that is in it is durable on return.
+        """Recover the journal in `directory`, or create one there. Its whole content is durable on return.
 
-        The caller must refuse to start if no snapshot covers `entries[0]` and that is not entry 1 of term 0. The parent
-        of `directory` must already be durable, or a power loss may lose the journal. `entropy(n)` gives the n random
-        bytes that mark each segment. What is written from now on is encrypted as `vault` says. Raises CorruptData,
-        WrongKey, StorageFull (a new journal only) and OSError.
+        The caller must refuse to start if `entries[0]` is neither covered by a snapshot nor the initial entry (index 1,
+        term 0). The parent of `directory` must already be durable, or a power loss may lose the journal.
+
+        `entropy(n)` returns n random bytes, for the salt of each segment. New data is encrypted with the active key of
+        `vault`, if any. Raises CorruptData, WrongKey, StorageFull (a new journal only) and OSError.
         """
         if not disk.exists(directory):
             disk.mkdir(directory)
@@ -307,9 +308,10 @@ class Journal:
             self._group.add(form.configuration_record(configuration))
 
     def sync(self, *, force_commit: bool = False, reserve: bool = False) -> None:
-        """Write and sync the buffered records as one group. `force_commit`: even if only the commit index changed.
+        """Write and sync the buffered records as one group.
 
-        Raises StorageFull with nothing written (`reserve`: only when the reserve is used up too), and JournalFailed.
+        With `force_commit`, sync even if only the commit index has changed. With `reserve`, the reserve segment may be
+        used. Raises StorageFull, with nothing written, and JournalFailed.
         """
         self._wait_for_background_sync()
         if self._failed:
@@ -326,9 +328,10 @@ class Journal:
             self._free_dropped_entries()
 
     def sync_in_background(self, executor: DiskExecutor, done: Callable[[], None]) -> None:
-        """Write the buffered group and sync it in the background. Requires `only_entries` and no `background_sync`.
+        """Write the buffered records and sync them in the background.
 
-        `done` is called on the loop after success or failure; `check` then raises a failure. Raises like
+        Only log entries may be buffered, and no other background sync may be running. `done` is called on the event
+        loop after success or failure; call `check` then to raise any failure. Raises the same errors as
         `sync(reserve=True)`.
         """
         if self._failed:
@@ -356,9 +359,9 @@ class Journal:
             self.check()
 
     def fits_current_segment(self, size: int) -> bool:
-        """Whether another command of `size` bytes fits into the current segment, with the reserve intact.
+        """Whether another command of `size` bytes fits into the current segment, and the reserve is unused.
 
-        A cheap test: if it is true, so are `room` and `fits`.
+        This is a cheap test. If it is true, `room` and `fits` are true as well.
         """
         needed = self._group.size + self._group_overhead_bytes + form.ENTRY_OVERHEAD_BYTES + size
         return self._failed is None and self._offset + needed <= self._capacity and RESERVE in self._files.preallocated
@@ -381,9 +384,9 @@ class Journal:
             return self._files.spare_fits(needed)
 
     def fits(self, size: int, *, kept: bool = False) -> bool:
-        """Whether a sync with another command of `size` bytes would fit, using the reserve.
+        """Whether another command of `size` bytes can be synced if the reserve segment is used.
 
-        The part of the reserve that is kept for terms and votes counts only with `kept`.
+        The end of the reserve is set aside for terms and votes, and is available only if `kept` is true.
         """
         needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
         kept_bytes = 0 if kept else self._election_reserve_bytes
@@ -402,11 +405,11 @@ class Journal:
             self._roll_segment(0, reserve=False)
 
     def compact(self, index: int, keep_bytes: int) -> None:
-        """A durable snapshot covers the log up to `index`: drop whole segments that are not needed any more.
+        """Drop the segments that are obsolete because a durable snapshot covers the log up to `index`.
 
-        At least `keep_bytes` of entries up to `index` stay, if there are so many, for followers that lag. One segment
-        goes at once, and one more with each sync or call, because it takes milliseconds. Memory is cut at the same
-        place, so that what is in memory is what a restart would find. Raises JournalFailed.
+        At least `keep_bytes` of the covered entries are kept for lagging followers. Removing a segment takes
+        milliseconds, so one is removed now, and one more with each later sync or call. The in-memory log is cut at the
+        same place, so it matches what a restart would find. Raises JournalFailed.
         """
         self.check()
         covered = min(index, self._durable_index)
@@ -420,9 +423,10 @@ class Journal:
         self._free_dropped_entries()
 
     def reset(self, index: int, term: int, configuration: Configuration) -> None:
-        """A durable snapshot replaced the log: it begins with (NOOP, index, term) now, durably on return.
+        """Replace the whole log by the single entry (NOOP, index, term), after a snapshot was installed.
 
-        A crash leaves the old log or the new one, whole. Raises StorageFull (the old log stays) and JournalFailed.
+        The change is durable on return, and a crash leaves either the old log or the new one. Raises StorageFull (the
+        old log stays) and JournalFailed.
         """
         self.check()
         self._wait_for_background_sync()
@@ -533,7 +537,7 @@ class Journal:
             self._drop_segment()
 
     def _drop_segment(self) -> None:
-        """Drop the oldest segment if it is obsolete, and any older ones that a crash has resurrected."""
+        """Remove the oldest segment if it is obsolete, and any older ones that have reappeared after a crash."""
         segments = self._segments
         if segments[0].sequence < self._drop_below:
             del segments[0]
@@ -547,7 +551,10 @@ class Journal:
             self._files.replenish()
 
     def _write_durability_mark(self) -> None:
-        """Append an empty group whose mark covers all earlier groups. It holds no data, so it need not be synced."""
+        """Append an empty group, which records that all earlier groups are durable.
+
+        It has no data and needs no sync.
+        """
         if not self._unmarked or self._offset + form.GROUP_BYTES > self._capacity:
             return
         with self._failing_on_os_error():
@@ -558,7 +565,7 @@ class Journal:
     # -- failure
 
     def check(self) -> None:
-        """Raises JournalFailed if it has failed, or is closed."""
+        """Raise JournalFailed if the journal has failed or is closed."""
         if self._failed:
             self._raise_failed()
 

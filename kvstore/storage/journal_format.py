@@ -35,9 +35,8 @@ node, and one made when a snapshot replaced the log), and those before a gap in 
 from a compaction. A segment that is missing for another reason shows as a log that begins after its snapshot ends; the
 caller must compare the two and refuse to start.
 
-A segment may be encrypted (version 2, a key id that is not 0): how its groups look then is described above
-`sealed_group`. The header is in clear except for the data key, and so are the GROUP records, so all of the above holds
-unchanged.
+**Encryption.** A segment may be encrypted (version 2, a key id that is not 0). Its GROUP records and its header, except
+for the data key, stay in plaintext, so all of the above holds unchanged.
 
 In an encrypted segment, a group is a plaintext GROUP record as in any segment. If the group has any records, one SEALED
 record with all of them follows:
@@ -287,7 +286,11 @@ class LogState:
 
 
 class ReplayResult(NamedTuple):
-    """The offsets found by replaying a segment: the end of its valid records, its last mark, and its last group."""
+    """The offsets found by replaying a segment.
+
+    `end` is the end of its valid records, `mark` the offset up to which it is known to be durable, and `last_group` the
+    offset of its last group.
+    """
 
     end: int
     mark: int
@@ -330,7 +333,10 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
 
 
 def read_group(record: bytes, salt: bytes, position: int, path: str) -> int:
-    """The mark of the GROUP record at `position`. Raises CorruptData if its salt or offset does not match."""
+    """The durable offset (mark) in the GROUP record at `position`.
+
+    Raises CorruptData if its salt or offset is wrong.
+    """
     mark = 0
     valid = len(record) == GROUP_BYTES
     if valid:
@@ -384,7 +390,7 @@ def _apply(state: LogState, kind: int, body: bytes) -> str | None:
 
 
 def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
-    """The offset of a later group whose mark proves that offset `bad` was durable (case 2 above), or None."""
+    """The offset of a later group that proves that the damaged bytes at offset `bad` were once durable, or None."""
     place = data.find(salt, bad)
     while place >= 0:
         position = place - _RECORD.size
@@ -397,7 +403,10 @@ def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
 
 
 def _group_at(data: bytes, position: int, salt: bytes) -> bytes | None:
-    """Re-encode the GROUP record at `position` from the mark stored there, for comparison; None if it is cut short."""
+    """The GROUP record that would be valid at `position`, given the durable offset stored there.
+
+    The caller compares it with the actual bytes. None if the data ends within the record.
+    """
     body: Any = data[position + _RECORD.size : position + GROUP_BYTES]
     if len(body) < _GROUP.size:
         return None

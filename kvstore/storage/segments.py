@@ -1,4 +1,4 @@
-"""The files of a journal: segments in use, one spare ahead of time, one in reserve; and reading them back.
+"""A journal's files and their recovery: the segments in use, a preallocated spare, and a reserve for a full disk.
 
     0000000000000007.seg    segment 7; the one with the highest number is written to
     spare, reserve          allocated, not yet part of the journal
@@ -33,7 +33,8 @@ class Segment:
     """One segment file of the journal.
 
     `before_index` is the log's last index when the segment was begun. (`base_index`, `base_term`) is the entry that its
-    records follow: the same index, unless the log was later truncated below it. `key_id` names the key of its `cipher`.
+    records follow. The two indices are equal unless the log was later truncated below `before_index`. `key_id` names
+    the encryption key of its `cipher`.
     """
 
     __slots__ = ("base_index", "base_term", "before_index", "cipher", "key_id", "path", "sequence")
@@ -106,7 +107,7 @@ class SegmentFiles:
         return True
 
     def spare_fits(self, size: int) -> bool:
-        """Whether a segment with `size` bytes of records can be begun without the reserve. The spare grows for it."""
+        """Whether the spare file can hold a segment with `size` bytes of records. It is enlarged if necessary."""
         if SPARE not in self.preallocated and not self.replenish():
             return False
         needed = limits.SEGMENT_HEADER_BYTES + size
@@ -118,9 +119,10 @@ class SegmentFiles:
         return self.segment_bytes - limits.SEGMENT_HEADER_BYTES if self.preallocated else 0
 
     def begin(self, header: form.SegmentHeader, room: int, *, reserve: bool) -> tuple[Segment, File, int]:
-        """Durably begin a segment with at least `room` bytes for records; also the offset where they start.
+        """Durably start a segment with at least `room` bytes for records.
 
-        Raises StorageFull, with nothing changed, if the disk has no room for it.
+        Returns the segment, its open file and the offset of its first record. Raises StorageFull, with nothing changed,
+        if the disk has no room for it.
         """
         self.replenish()
         name = SPARE if SPARE in self.preallocated else RESERVE
@@ -148,9 +150,10 @@ class SegmentFiles:
         return self.vault.unwrap(self.path(head.sequence), head.key.key_id, head.key.wrapped, head.key.context)
 
     def remove_obsolete(self, before: int) -> None:
-        """Remove all segments below `before`. A crash may resurrect them, which is harmless.
+        """Remove all segments numbered below `before`.
 
-        With encryption the removal is durable on return, because their key may be discarded afterwards.
+        They may reappear after a crash, which is harmless. With encryption the removal is durable on return, because
+        their key may be discarded afterwards.
         """
         void = [sequence for sequence in self.sequences() if sequence < before]
         for sequence in void:
@@ -190,8 +193,9 @@ class SegmentFiles:
 class Recovered:
     """The state that `recover` read from disk.
 
-    `tail` must be written at `mark` and synced before anything new is written. It repeats the records after the last
-    mark, which a failed fsync may have left in the page cache only, and overwrites a torn group with zeros.
+    Before any new write, `tail` must be written and synced at `mark`, the last offset known to be durable. `tail`
+    repeats the records after that offset, which a failed fsync may have left only in the page cache. It also overwrites
+    any torn write with zeros.
     """
 
     def __init__(self, state: form.LogState, segments: list[Segment], file: File, salt: bytes) -> None:
@@ -217,10 +221,10 @@ class Recovered:
 
 
 def last_index_before_key(segments: Sequence[Segment], key_id: int) -> int:
-    """The last index written before the trailing segments that use `key_id`.
+    """The last log index written before the journal switched to the encryption key `key_id`.
 
-    Once a snapshot covers it, the earlier segments can be dropped. 0 if all segments use that key, or the last one does
-    not.
+    Once a snapshot covers that index, the segments with older keys can be dropped. It is 0 if all segments use
+    `key_id`, or the last one does not.
     """
     since = len(segments)
     while since and segments[since - 1].key_id == key_id:
@@ -292,7 +296,10 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
 
 
 def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form.SegmentHeader]:
-    """The headers of the live segments, in order: after the last gap, from the last one that restarts the log."""
+    """The headers of the segments that make up the current log, in order.
+
+    Segments before a gap in the numbering, or before a segment that restarts the log, are left out.
+    """
     heads: list[form.SegmentHeader] = []
     for sequence in reversed(sequences):
         if heads and sequence != heads[-1].sequence - 1:

@@ -162,7 +162,7 @@ class SnapshotStore:
         return self.read(info.path)
 
     def read(self, path: str) -> Generator[bytes, None, None]:
-        """`frames` of the file at `path`."""
+        """Like `frames`, for the snapshot file at `path`."""
         return read_snapshot(self._disk, path, self._vault)
 
     def _open(self) -> SnapshotInfo | None:
@@ -190,7 +190,7 @@ class SnapshotStore:
     def put(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
         """Install a durable, verified temporary file, and return the newest snapshot.
 
-        The file is discarded if a newer snapshot exists, or one of the same entry with the same key.
+        The file is discarded if a newer snapshot exists, or one with the same last entry and encryption key.
         """
         self.latest()
         with self._lock:
@@ -263,7 +263,7 @@ class _TemporarySnapshot:
 
 
 class SnapshotWriter(_TemporarySnapshot):
-    """Writes one snapshot of this node's own, frame by frame."""
+    """Writes a snapshot of this node's own state, frame by frame."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str, info: SnapshotInfo) -> None:
         """For `SnapshotStore.writer` only."""
@@ -277,7 +277,10 @@ class SnapshotWriter(_TemporarySnapshot):
         self._write(MAGIC + _CRC.pack(_crc32c(rest)) + rest)
 
     def add(self, frame: bytes) -> None:
-        """Append a frame of 1 to DECOMPRESSED_BYTES_MAX bytes. Raises StorageFull; abort then."""
+        """Append a frame of 1 to DECOMPRESSED_BYTES_MAX bytes.
+
+        Raises StorageFull, after which the caller must `abort`.
+        """
         if not 0 < len(frame) <= limits.DECOMPRESSED_BYTES_MAX:
             raise ValueError(f"a frame of {len(frame)} bytes")
         stored = lz4.frame.compress(frame)
@@ -316,7 +319,7 @@ class IncomingSnapshot(_TemporarySnapshot):
         return self._offset
 
     def allocate(self) -> None:
-        """Allocate the whole file. Raises StorageFull, after aborting."""
+        """Allocate disk space for the whole file. If there is none, aborts the snapshot and raises StorageFull."""
         try:
             self._open_file().allocate(self._size)
         except OSError as error:
@@ -331,12 +334,12 @@ class IncomingSnapshot(_TemporarySnapshot):
         self._offset += len(data)
 
     def frames(self) -> Generator[bytes, None, None]:
-        """Its frames, once all of it is here; see `SnapshotStore.frames`."""
+        """The snapshot's frames, once all of it has been received; see `SnapshotStore.frames`."""
         self._open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
     def commit(self) -> SnapshotInfo:
-        """Check every byte, make it durable, put it in place. Raises CorruptData, and leaves nothing then."""
+        """Verify the snapshot, sync it and install it. If it is damaged, removes the file and raises CorruptData."""
         file = self._open_file()
         try:
             if self._offset != self._size:

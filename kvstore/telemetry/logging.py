@@ -1,4 +1,4 @@
-"""structlog writes to stderr: readable lines on a terminal, JSON lines elsewhere.
+"""Logging setup. structlog writes to stderr: readable lines on a terminal, JSON lines elsewhere.
 
 The standard library's loggers, which aiohttp and asyncio use, share the handler, so that there is only one format.
 """

@@ -1,4 +1,4 @@
-"""The slow request log is rate-limited, so that a stalled disk does not flood the log."""
+"""The slow request log. It is rate-limited, so that a stalled disk does not flood the log."""
 
 import time
 from typing import Any, Final

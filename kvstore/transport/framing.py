@@ -1,4 +1,4 @@
-"""Frames and handshakes as bytes: what peers put on a connection. Pure, no I/O.
+"""The encoding of frames and handshakes on a connection between peers. Pure, no I/O.
 
 A frame is
 

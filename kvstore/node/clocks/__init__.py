@@ -1,4 +1,5 @@
-"""The clocks of a node: the hybrid clock of writes at level ONE, and the leader's log time.
+"""The clocks of a node: the hybrid clock that stamps writes at level ONE, the time in log entries, and the expiry
+clock.
 
 Like the rest of `kvstore.node`, it may import `raft`, `storage`, `state` and the layers below them, but no client
 protocol.

@@ -44,7 +44,7 @@ class ExpiryClock:
         self.on_state_replaced()
 
     def now_ms(self) -> int:
-        """The estimate; on the leader, the clock itself."""
+        """The current value of the expiry clock in milliseconds: exact on the leader, an estimate elsewhere."""
         return int(self._monotonic() * 1000 + (self._led_offset_ms if self._led_term else self._offset_ms))
 
     def on_applied(self) -> None:
@@ -81,7 +81,10 @@ class ExpiryClock:
     # -- on the leader
 
     def lead(self, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
-        """Begin to lead `term`. `unapplied`: the entries of the log that are not applied yet, last first."""
+        """Start driving the clock as the leader of `term`.
+
+        `unapplied` has the log's unapplied entries, newest first.
+        """
         self.on_applied()
         self._led_term, self._led_offset_ms = term, self._offset_ms
         self._resumed, self._is_logged = not self._is_current, False
@@ -94,12 +97,12 @@ class ExpiryClock:
                 break
 
     def follow(self) -> None:
-        """Cease to lead."""
+        """Stop driving the clock, because this node is no longer the leader."""
         self._led_term = 0
 
     @property
     def resuming(self) -> bool:
-        """Whether this leader has yet to log that it continues the clock after a downtime."""
+        """Whether this leader has restarted the clock after a downtime, and has not recorded that in the log yet."""
         return bool(self._led_term) and not self._is_current
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
@@ -110,7 +113,11 @@ class ExpiryClock:
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
     def reading_to_share(self) -> tuple[int, int] | None:
-        """The (term, reading) to send to followers; None until a downtime is in the log, where a successor finds it."""
+        """The (term, clock value) to send to followers.
+
+        It is None until this leader has applied an entry of its term and has recorded any downtime in the log, where a
+        later leader can find it.
+        """
         machine = self._state.machine
         if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):
             return None

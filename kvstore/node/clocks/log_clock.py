@@ -1,15 +1,16 @@
-"""Log time on the leader, and the steady wall clock that it follows. Log time stamps entries, and idempotency keys,
-sessions and events age by it.
+"""Log time: the timestamps that the leader puts into log entries, and the jump-free wall clock that they follow. The
+ages of idempotency keys, sessions and events are measured in log time.
 
 A new leader continues from the last entry of its log and advances by its monotonic clock, so a wall clock that jumps
 does not move log time. While its wall clock is within the allowed drift of that, it uses the wall clock. A larger gap
 is closed only when the wall clock is steady and agrees with those of a majority (`kvstore.node.clocks.monitor`):
 
 - a gap of up to `limits.CLOCK_GAP_MS_MAX` counts as time that has passed;
-- a larger one is closed by a step, which ages nothing (`kvstore.state.clock_steps`).
+- a larger one is closed by a clock step: an entry that sets log time without ageing anything
+  (`kvstore.state.clock_steps`).
 
-A step needs feature level 7, which keeps older versions out for good. So below that level none is made while nothing
-can expire. If a member is too old or cannot be reached, the gap counts as time that has passed.
+A step needs feature level 7, which permanently excludes older versions. So below that level a step is made only if some
+data could expire. If a member is too old or cannot be reached, the gap counts as time that has passed.
 """
 
 import asyncio
@@ -69,9 +70,10 @@ class SteadyClock:
 
 
 class LogClock:
-    """Keeps log time. Followers track a lower bound of it, so that they can continue it when they are elected.
+    """Keeps log time, the clock that timestamps log entries.
 
-    While `holding` is set, the leader appends only what `take_clock_step` returns. `entries` is the Raft log.
+    Followers track a lower bound of it, so that they can continue it when they are elected. While `holding` is set,
+    writes wait and the leader appends only what `take_clock_step` returns. `entries` is the Raft log.
     """
 
     def __init__(
@@ -101,7 +103,7 @@ class LogClock:
         self._offset_ms = ms - self._wall.monotonic() * 1000
 
     def on_applied(self, time: tuple[int, int]) -> None:
-        """A follower has applied entries, of which the last had the stamp `time`."""
+        """Update a follower's log time after it has applied entries. `time` is the stamp of the last one."""
         if time != self._applied_time:
             self._applied_time = time
             self.set(time[0])
@@ -109,7 +111,7 @@ class LogClock:
     # -- on the leader
 
     def now_ms(self) -> int:
-        """Log time."""
+        """The current log time, in milliseconds since the Unix epoch."""
         wall = self._wall
         wall_ms = wall.wall_ms()
         if abs(wall.offset_ms - self._offset_ms) > wall.drift_ms_max():
@@ -118,7 +120,10 @@ class LogClock:
         return wall_ms
 
     def next_stamp(self) -> Stamp:
-        """The stamp of the next entry: above all that this node has seen, unless that is too far ahead."""
+        """The stamp for the next log entry.
+
+        It is above every stamp that this node has seen, except for stamps that are too far in the future.
+        """
         now_ms = self.now_ms()
         ms, counter, name, _ = self._hybrid.highest()
         if now_ms <= ms <= now_ms + self._wall.drift_ms_max():
@@ -137,7 +142,7 @@ class LogClock:
         return self._entries[max(self._state.machine.applied_index + 1 - self._entries[0][1], 0) :][::-1]
 
     def begin(self) -> None:
-        """This node has become the leader. If log time needs a correction, writes wait for `release`."""
+        """Start keeping log time as the leader. If it needs a correction, writes wait for `release_writes`."""
         machine = self._state.machine
         stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR)
         last, self._inherited_index = next(stamped, (None, 0))
@@ -149,7 +154,10 @@ class LogClock:
         self.holding = founding or abs(self._gap_ms()) > self._wall.drift_ms_max()
 
     def end(self) -> None:
-        """Stop acting as the leader. A step in the log may still be lost, so fall back to the applied time."""
+        """Stop keeping log time as the leader.
+
+        Fall back to the applied time, because an uncommitted clock step may be lost.
+        """
         self._applied_time = self._state.machine.last_time
         if not self._is_settled:
             self.set(self._applied_time[0])
@@ -159,7 +167,7 @@ class LogClock:
         self.holding = False
 
     def release_writes(self) -> None:
-        """Release held writes, unless a step is in progress."""
+        """Let the waiting writes proceed, unless a correction of log time is in progress."""
         if self.holding and self._task is None:
             self.holding = False
             self._context.engine.notify_proposals()
@@ -190,14 +198,18 @@ class LogClock:
 
     @property
     def _is_settled(self) -> bool:
-        """Whether this clock depends on no entry that may still be lost."""
+        """Whether no correction is running and the whole log is applied, so that log time cannot be rolled back."""
         return self._task is None and self._all_applied()
 
     def _all_applied(self) -> bool:
         return self._state.machine.applied_index == self._entries[-1][1]
 
     def _gap_ms(self) -> int:
-        """How far the wall clock is ahead of log time. Writes at level ONE may have carried stamps a little further."""
+        """How far the wall clock is ahead of log time, in milliseconds; negative if it is behind.
+
+        The last applied stamp counts as log time if it is ahead by more than the allowed drift. A smaller lead can come
+        from writes at level ONE.
+        """
         machine, log_ms = self._state.machine, self.now_ms()
         if machine.applied_index >= self._inherited_index:  # before that, a step back may still be applied
             log_ms = max(log_ms, machine.last_time[0] - self._wall.drift_ms_max())

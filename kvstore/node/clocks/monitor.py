@@ -108,8 +108,10 @@ class ClockMonitor:
             self._task = self._context.loop.create_task(self._compare_clocks())
 
     def _reset_hybrid_if_ahead(self) -> None:
-        """Reset a hybrid clock that a wrong wall clock has left far ahead, once no write depends on its value: none is
-        pending here, and all that the log held when it was found ahead has been applied.
+        """Reset the hybrid clock if a wrong wall clock has left it far in the future.
+
+        The reset waits until no write depends on the old value: no local write is pending, and every entry that was in
+        the log when the error was noticed has been applied.
         """
         machine = self._state.machine
         right = max(machine.last_time, (self._steady.wall_ms(), 0))
@@ -141,7 +143,10 @@ class ClockMonitor:
             self._log_clock.release_writes()
 
     def _act_on_offsets(self) -> bool:
-        """Update the drift alarms, then correct log time or hand over. True if a majority confirms this clock."""
+        """Update the clock drift alarms, then correct log time or transfer leadership.
+
+        Returns True if a majority of the voters agrees with this leader's wall clock.
+        """
         engine, drift_ms = self._context.engine, self._state.machine.clock_drift_ms_max
         voters = engine.configuration.voters
         if not engine.leads or 2 * len(self.offsets_ms) <= len(voters):

@@ -63,8 +63,10 @@ class AtomicBatchWriter:
         return auth.revision if auth.enabled else 0
 
     async def enable_deadlines(self, timeout_s: float) -> bool:
-        """Raise the feature level to that of deadlines. False while a member is too old or cannot be reached. Raises
-        KvError, whose outcome is that of the caller's write: not applied.
+        """Raise the feature level so that keys can have expiry deadlines.
+
+        Returns False while a member is too old or unreachable. Raises KvError with the outcome "not applied", because
+        the caller's own write has not been sent yet.
         """
         if self._store.machine.feature_level >= DEADLINES:
             return True
@@ -89,7 +91,7 @@ class AtomicBatchWriter:
         auth_revision: int,
         timeout_s: float,
     ) -> tuple[StepResult, ...] | None:
-        """The results of the steps; None if a guard did not hold. Raises KvError."""
+        """Write an atomic batch and return its steps' results; None if a guard did not hold. Raises KvError."""
         until = self._loop.time() + timeout_s
         sets_ttl = self._store.machine.feature_level < DEADLINES and any(map(ttl_ms_of, steps))
         if sets_ttl and not await self.enable_deadlines(timeout_s / 2):
@@ -132,7 +134,10 @@ class AtomicBatchWriter:
             await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
 
     async def _usable_session(self, timeout_s: float) -> _Session | None:
-        """The session for the next batch. None if none opens in time or it is full; the batch is then not retried."""
+        """The session for the next batch.
+
+        None if the session is full, or cannot be opened in time. The batch is then written without retries.
+        """
         machine = self._store.machine
         if machine.feature_level < COLLECTIONS:
             return None  # the batch may be refused, and should then leave nothing in the log

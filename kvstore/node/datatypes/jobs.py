@@ -1,7 +1,7 @@
 """The queues of job libraries and their sizes, as far as the libraries' keys tell (docs/guides/jobs.md).
 
-Each library has a function that finds its queues in one database, by their default names. None of them walks the keys
-that a library keeps for each finished or waiting job.
+Each library has a function that finds its queues in one database, by their default names. None of these functions
+iterates over the per-job keys.
 """
 
 from collections import Counter
@@ -74,7 +74,7 @@ class _Database(NamedTuple):
         return sum(len(self.machine.collections.get(self.prefix + name) or ()) for name in names)
 
     def suffixes(self, start: bytes) -> list[bytes]:
-        """The rest of each name that begins with `start`."""
+        """The key names that begin with `start`, with that prefix removed."""
         start = self.prefix + start
         names = islice(self.machine.names(start, prefix_end(start)), limits.JOB_KEYS_EXAMINED_MAX)
         return [name.removeprefix(start) for name in names]
@@ -132,7 +132,10 @@ def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
 
 
 def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
-    """The end of the JSON array [message, exchange, routing key]; empty names if it is something else."""
+    """The (exchange, routing key) of a Kombu message, stored as the JSON array [message, exchange, routing key].
+
+    Both are empty if `message` has another format.
+    """
     try:
         tail = message[-_KOMBU_ROUTE_BYTES_MAX:].rpartition(b"},")[2]
         exchange, routing_key = msgspec.json.decode(b"[" + tail, type=tuple[str, str])
@@ -142,7 +145,7 @@ def _kombu_route(message: bytes) -> tuple[bytes, bytes]:
 
 
 def _dramatiq_queues(keys: _Database) -> Iterator[QueueSizes]:
-    """The queues of Dramatiq. A hash has all unacknowledged messages, a list the ids of those that wait."""
+    """The queues of Dramatiq. It keeps unacknowledged messages in a hash, and the ids of waiting ones in a list."""
     hashes = (each.removesuffix(b".msgs") for each in keys.suffixes(b"dramatiq:") if each.endswith(b".msgs"))
     for name in sorted({each.removesuffix(b".DQ").removesuffix(b".XQ") for each in hashes}):
         parts = (b"", b".msgs", b".DQ.msgs", b".XQ.msgs")

@@ -27,7 +27,9 @@ _KEY_ITEMS: Final = 3
 
 
 class Usage(NamedTuple):
-    """[keys, bytes] by prefix, the largest keys, and the first key that is not counted yet."""
+    """One page of memory usage: [keys, bytes] for each prefix, the largest keys, and the key where the next page
+    starts.
+    """
 
     prefixes: dict[bytes, list[int]]
     largest: list[KeyInfo]
@@ -60,7 +62,7 @@ class ExpiringCopies(MutableMapping[_CopyId, Copy]):
 
 
 class _WithPendingWrites:
-    """A machine whose strings include a node's own writes at level ONE that are not applied yet."""
+    """A view of the state machine that includes this node's unapplied writes at level ONE."""
 
     def __init__(self, machine: Machine, pending: Overrides) -> None:
         self._machine = machine
@@ -133,7 +135,10 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
 
 
 def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], int]]:
-    """The first names in [start, end), as many as one write may delete, and the number of keys that follow them."""
+    """A query for the next batch of a range delete.
+
+    It returns the first names in [start, end), as many as one write may delete, and the number of keys after them.
+    """
 
     def run(state: State) -> tuple[list[bytes], int]:
         names: list[bytes] = []

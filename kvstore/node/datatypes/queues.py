@@ -1,7 +1,7 @@
 """Lists and sorted sets as queues: clients that block until there is an element, and the elements handed out to them.
 
 A blocked client costs no log entry. It waits at its own node, first come, first served. When elements are applied, each
-node wakes as many clients as there are elements, QUEUE_WOKEN_MAX of a queue at a time; a client whose pop finds nothing
+node wakes one client per element, but at most QUEUE_WOKEN_MAX per queue at a time. A client whose pop finds nothing
 keeps its place.
 """
 
@@ -27,7 +27,7 @@ Interruptible = Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]]
 
 
 class _Waiter:
-    """A blocked client. While `woken` is done, it is expected to take one element."""
+    """A client in a blocking pop. Once the future `woken` is done, the client is expected to pop one element."""
 
     __slots__ = ("kind", "woken")
 
@@ -56,8 +56,10 @@ class Waiters:
         timeout_s: float,
         interruptible: Interruptible | None = None,
     ) -> T | None:
-        """Call `attempt` whenever one of `names` has an element for this client, until it returns something; None
-        after `wait_s`. `timeout_s` bounds each read. Raises KvError, also if this node loses contact with the cluster.
+        """Call `attempt` whenever one of `names` has an element for this client, and return its first result.
+
+        Returns None if there is no result within `wait_s`. `timeout_s` limits each read. Raises KvError, for example if
+        this node loses contact with the cluster.
         """
         until = self._loop.time() + wait_s
         waiter = _Waiter(kind, self._loop.create_future())
@@ -110,9 +112,10 @@ class Waiters:
 
 
 class Handouts:
-    """Releases or returns hand-outs (`kvstore.model.steps`) in the background, many in one atomic batch.
+    """Settles hand-outs: popped elements that the store keeps until their delivery to the client is confirmed.
 
-    A hand-out that cannot be settled returns to its queue when its lease ends.
+    They are released or returned to their queue in the background, many in one atomic batch. If that fails, the
+    elements return to their queue when the hand-out's lease ends.
     """
 
     def __init__(self, writer: AtomicBatchWriter, loop: asyncio.AbstractEventLoop) -> None:
@@ -122,13 +125,13 @@ class Handouts:
         self._task: asyncio.Task[None] | None = None
 
     def settle(self, handouts: Iterable[int], *, received: bool) -> None:
-        """Release the hand-outs if their client has received them, otherwise return them to their queues."""
+        """Drop the popped elements in `handouts` if the client has `received` them, else requeue them."""
         self._unsettled[RELEASE if received else RETURN] += handouts
         if self._task is None:
             self._task = self._loop.create_task(self._write_all())
 
     async def close(self, timeout_s: float) -> None:
-        """Wait for what is unsettled, for at most `timeout_s`."""
+        """Wait at most `timeout_s` until the queued hand-outs are released or returned."""
         if self._task is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._task, timeout_s)

@@ -96,7 +96,11 @@ class StreamWaits:
                 del self._waiting[key]
 
     def _has_undelivered_events(self, name: bytes, group: bytes | None, after: EventId) -> bool:
-        """Whether there is an event after `after`, or one that the group has not received, or no such group."""
+        """Whether a waiting reader should wake up.
+
+        That is so if there is an event after `after`, if `group` has an undelivered event, or if the group does not
+        exist.
+        """
         stream = self._state.machine.streams.get(name)
         if group is None:
             return stream is not None and stream.newest_id > after
@@ -160,8 +164,10 @@ async def next_events(
     timeout_s: float,
     waits: Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]] | None = None,
 ) -> dict[bytes, Delivered]:
-    """The next events of `group` for `consumer`, by stream. If there are none it waits for `wait_s`; with None, not at
-    all. `waits` wraps each wait, and may interrupt it. Raises StreamNotFound.
+    """Deliver the next events of `group` to `consumer`, and return them by stream name.
+
+    If there are none, wait up to `wait_s` for some; None means do not wait. `waits` wraps each wait, and may interrupt
+    it. Raises StreamNotFound.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + (wait_s or 0.0)

@@ -1,6 +1,6 @@
-"""A drain waits until every voter has applied the writes that it had acknowledged at level ONE.
+"""Draining: waiting until each voter's pending writes at level ONE have been replicated and applied.
 
-Every request at level ALL starts with one. A voter responds once its applied state covers what it had acknowledged
+Every request at level ALL starts with a drain. A voter responds once its applied state covers what it had acknowledged
 when it received the call. Waiting requests share a round, but never join one that was already sent.
 """
 
@@ -22,7 +22,10 @@ ROUND_S_MAX: Final = 1.0
 
 
 class Drains:
-    """Runs and serves drains. `drained` holds the waits for this node's hints, by position in the hint log."""
+    """Waits until the voters' pending writes at level ONE are applied, and serves the same request from peers.
+
+    `drained` holds the waiters for this node's own pending writes, by position in the hint log.
+    """
 
     def __init__(self, context: NodeContext, hints: HintLog, drained: AppliedWaits) -> None:
         self._context = context
@@ -34,7 +37,10 @@ class Drains:
         context.calls.serve(CALL_DRAIN, self._serve)
 
     async def all(self, at: float, *, read: bool) -> tuple[str, ...]:
-        """Wait until every voter is drained, and return the voters. Raises MembersUnreachable with the missing ones."""
+        """Wait until every voter has applied its pending writes at level ONE, and return the voters' names.
+
+        Raises MembersUnreachable, which names the voters that did not respond.
+        """
         while True:
             unreachable = self._context.engine.unreachable()
             if unreachable:
@@ -86,7 +92,7 @@ class Drains:
         return True
 
     async def drain_local(self, at: float) -> None:
-        """Wait until this node's current hints are applied locally. Raises Expired."""
+        """Wait until the writes at level ONE that are now pending on this node are applied here. Raises Expired."""
         while True:
             epoch, position = self._hints.epoch, self._hints.last_position
             if position > self._hints.drained_position:
@@ -103,6 +109,6 @@ class Drains:
         return []
 
     def close(self) -> None:
-        """Cancel the current round."""
+        """Cancel the round of calls that is in progress."""
         if self._round is not None:
             self._round.cancel()

@@ -9,8 +9,8 @@ applies the hints of one epoch in their order, and each once (rules O1 to O5 of 
 epoch is a rising counter followed by 32 random bits: the counter orders this node's epochs, and the random bits
 distinguish them from those of other nodes and of copies of this directory.
 
-A hint is dropped here only when the state that this node itself has applied covers it (`settle`), and from the
-disk only when a restart would find it applied: until then it would be missing from this node's reads.
+A hint is dropped from memory only once this node has applied it (`settle`), and from disk only once it would still be
+applied after a restart. Dropping it earlier would hide it from this node's reads.
 
 **A copy of the directory** that was started elsewhere, or restored from a backup, appears in the state as an epoch
 higher than any in this log. The writes acknowledged since the start then move to a new, higher epoch. Older ones were
@@ -56,7 +56,11 @@ _SETTLED_HINTS_MAX: Final = 1_024
 
 
 class Hint(NamedTuple):
-    """One acknowledged write: its position in this log, its epoch and sequence number, and its operation."""
+    """A write that this node has acknowledged at level ONE.
+
+    `position` is its index in the hint log. `epoch` (one run of this process) and `sequence` identify it in the
+    cluster.
+    """
 
     position: int
     epoch: int
@@ -287,7 +291,7 @@ class HintLog:
     # -- handoff
 
     def batch(self) -> list[Hint]:
-        """The next hints to forward: of one epoch, in order, bounded."""
+        """The next batch of hints to forward to the leader: in order, all from one epoch, and of limited size."""
         taken: list[Hint] = []
         size = 0
         for hint in islice(self._pending, limits.ENTRY_OPS_MAX):
@@ -299,12 +303,14 @@ class HintLog:
 
     @property
     def unsettled(self) -> bool:
-        """Whether `settle` has work to do: writes are pending, or settled but not durably."""
+        """Whether any hint is still pending, or is applied but cannot be dropped from disk yet."""
         return bool(self._pending or self._unsynced or self._settled)
 
     def settle(self, applied_index: int, durable_index: int) -> None:
-        """Drop the hints that are applied. This node has applied the log up to `applied_index`, and would have
-        applied it up to `durable_index` after a restart.
+        """Drop the hints that this node has applied.
+
+        `applied_index` is its current applied index. `durable_index` is the index that it would recover after a
+        restart; only hints up to there are dropped from disk.
         """
         epoch, mark = self._state.machine.mark(self._node)
         if epoch > self.epoch:
@@ -324,13 +330,14 @@ class HintLog:
             self._compact()
 
     def on_origin_forgotten(self) -> None:
-        """Move the pending writes to a new epoch, because the cluster has forgotten this node (rule O5)."""
+        """Renumber the pending writes in a new epoch, because the cluster has forgotten this node (rule O5)."""
         if self._pending and self._pending[0].sequence > 1:
             self._start_new_epoch(self.epoch, since=0)
 
     def on_refused(self) -> None:
-        """Handle a batch that was not applied. If earlier writes are missing from the state, the cluster has lost them,
-        and the pending writes move to a new epoch.
+        """Handle a forwarded batch that the cluster did not apply.
+
+        If the cause is that the cluster has lost earlier hints, the pending ones are renumbered in a new epoch.
         """
         if not self._pending:
             return
@@ -352,7 +359,7 @@ class HintLog:
             self._spans[hint.epoch] = (hint.sequence + 1, last)
 
     def _compact(self) -> None:
-        """Drop settled records from disk and memory, but keep the clock's last value."""
+        """Drop the records of applied hints from disk and memory, but keep the clock's last value."""
         self._dropped_bytes = 0
         if not self._journal.room(limits.HINT_OVERHEAD_BYTES):
             return
@@ -405,8 +412,9 @@ class HintLog:
                 raise
 
     def _start_new_epoch(self, above: int, since: int) -> None:
-        """Start an epoch above `above`, and move to it the unapplied writes of the epochs from `since` on. Writes of
-        older epochs were applied, or belong to another copy of this directory.
+        """Start an epoch greater than `above`, and renumber in it the unapplied writes of epoch `since` and later.
+
+        Writes of older epochs were applied, or belong to another copy of this directory.
         """
         self._sync()
         applied = self._state.machine.hint_result
@@ -440,7 +448,7 @@ class HintLog:
         return first <= sequence <= last
 
     def current_id(self, epoch: int, sequence: int) -> tuple[int, int]:
-        """The current epoch and sequence number of a hint, which change when it is moved."""
+        """The current (epoch, sequence number) of a hint. They change when it is renumbered in a new epoch."""
         name = (epoch, sequence)
         while (moved := self._moved.get(name)) is not None:
             name = moved

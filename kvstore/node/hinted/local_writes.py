@@ -26,10 +26,11 @@ from kvstore.state.machine import MachineOwner
 
 
 class VoterStatus:
-    """Whether this node serves level ONE locally: it must be a voter, with this directory, and not retired.
+    """Decides whether this node may serve requests at level ONE locally.
 
-    A voter counts for level ALL, so it must apply the writes acknowledged at ALL before it serves a read at ONE:
-    everything it had committed when it stopped, and everything committed before it became a voter.
+    It must be a voter with this data directory, and must not be retiring before its removal. A voter's reads at ONE
+    must see the writes acknowledged at level ALL. So it first applies everything that it had committed when it last
+    stopped, and everything committed before it became a voter.
     """
 
     def __init__(
@@ -47,7 +48,11 @@ class VoterStatus:
 
     @property
     def _is_voter(self) -> bool:
-        """Whether this node is a voter, as far as it knows. The first configuration has no identities to compare."""
+        """Whether this node is a voter, as far as it knows.
+
+        The first configuration has no directory identities. There, a voter of this name counts if this node is a
+        founding member.
+        """
         if self._listed_as_voter:
             return True
         engine = self._context.engine
@@ -76,8 +81,9 @@ class VoterStatus:
             self.serves_from = configuration.index
 
     def votes_in(self, configuration: Configuration) -> bool:
-        """Whether `configuration` lists this directory as a voter. A wiped node that replays the log finds a voter of
-        its name in it, but with another identity.
+        """Whether `configuration` lists this node as a voter, with the identity of this data directory.
+
+        The name is not enough: a node that has lost its disk finds its old self in the log, under another identity.
         """
         return any(
             member.voter and member.name == self._name and member.identity == self._identity

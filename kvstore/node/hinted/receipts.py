@@ -28,7 +28,7 @@ _NUMBER_MAX: Final = (1 << 63) - 1
 
 
 class ReceiptId(NamedTuple):
-    """`node.epoch.sequence`, the epoch in hexadecimal digits."""
+    """The id of a write at level ONE. Its text form is `node.epoch.sequence`, with the epoch in hexadecimal."""
 
     node: str
     epoch: int
@@ -58,9 +58,9 @@ def parse_receipt_id(text: str) -> ReceiptId:
 
 
 class Receipts:
-    """Looks up receipts, locally or at the origin.
+    """Looks up the outcomes of writes at level ONE, locally or on the node that accepted them.
 
-    `catch_up` waits until this node has applied everything that was acknowledged before.
+    `catch_up` waits until this node has applied everything that was acknowledged before the call.
     """
 
     def __init__(
@@ -76,7 +76,11 @@ class Receipts:
         context.calls.serve(CALL_RECEIPT, self._serve)
 
     async def get(self, text: str, at: float) -> Receipt:
-        """The receipt with this id. Raises BadRequest, and MembersUnreachable if it needs an unreachable origin."""
+        """The receipt with this id.
+
+        Raises BadRequest for an invalid id, and MembersUnreachable if only the node that accepted the write knows its
+        outcome and that node is unreachable.
+        """
         wanted = parse_receipt_id(text)
         settled = self._from_applied_state(wanted)
         if settled is not None:
@@ -116,8 +120,10 @@ class Receipts:
         return Receipt(str(wanted), Level.ONE, "pending", None, None) if pending else None
 
     async def _receipt_at_origin(self, wanted: ReceiptId, at: float) -> Receipt:
-        """The receipt at its origin. It catches up before it reports an unknown write: after a restart its state may
-        lack writes that it had already applied and dropped from the hint log.
+        """Look up a write that this node itself accepted.
+
+        The node catches up with the cluster before it reports the write as unknown. After a restart, its state may lack
+        writes that it had already applied and dropped from the hint log.
         """
         receipt = self._from_applied_state(wanted) or self._from_hint_log(wanted)
         if receipt is None:

@@ -31,7 +31,7 @@ DRAIN_S_MAX: Final = 1.0
 
 
 class Retirement:
-    """Retires members on the leader, and serves that request on the member."""
+    """Makes a member stop serving level ONE before its removal. The leader sends the request; the member serves it."""
 
     def __init__(self, context: NodeContext, drains: Drains, hints: HintLog) -> None:
         self._context = context
@@ -50,7 +50,10 @@ class Retirement:
         return hints.retired
 
     async def retire(self, name: str, at: float) -> int | None:
-        """Retire `name`. Returns the number of its unreplicated writes, or None if it is unreachable."""
+        """Make the member `name` stop serving level ONE.
+
+        Returns the number of its writes that are still unreplicated, or None if it is unreachable.
+        """
         try:
             if name == self._context.engine.name:
                 return await self._retire()

@@ -6,8 +6,9 @@ from kvstore.util.clock import Clock
 
 
 class CatchUp:
-    """Complete once the node has applied everything that was committed when it started. It stays complete: a node that
-    lags later is reported by its staleness, and is not taken out of service for it.
+    """Tracks whether the node has applied everything that was committed when it started.
+
+    Once complete, it stays complete. A node that lags later reports its staleness, but remains ready.
     """
 
     def __init__(self, engine: RaftNode, clock: Clock, state: MachineOwner) -> None:
@@ -31,5 +32,5 @@ class CatchUp:
 
     @property
     def progress(self) -> str:
-        """The reason for not being ready."""
+        """A description of the catch-up's progress, given as the reason why the node is not ready."""
         return f"{self._engine.name} is catching up after its start; it has applied entry {self._engine.applied_index}"

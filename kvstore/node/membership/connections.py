@@ -30,7 +30,10 @@ LISTEN_RETRY_S: Final = 1.0
 
 
 class AdvertisedAddress(NamedTuple):
-    """The address that the data directory `identity` advertises, and whether it has `moved` from another."""
+    """The peer address that a member advertises, with the `identity` of its data directory.
+
+    `moved` is set if the member had another address before.
+    """
 
     identity: str
     address: Address
@@ -99,7 +102,10 @@ class Connections:
             self._opening = self._loop.create_task(self._open_port(transport))
 
     async def _open_port(self, transport: PeerTransport) -> None:
-        """Open the peer port for the first other member. That is a learner, so it can wait if the port is busy."""
+        """Open the peer port, because a second member was added.
+
+        If the port is in use, try again later: the new member is only a learner, so it can wait.
+        """
         while True:
             try:
                 await transport.listen(*self._listen)

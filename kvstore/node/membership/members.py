@@ -1,7 +1,7 @@
 """Membership changes and leadership transfers. Any node accepts them; the leader executes them.
 
-While no change is in progress, the leader also binds the identity of each member that has responded (rule M5),
-records the address of a member that has moved, and promotes a learner that has caught up (M4).
+While no change is in progress, the leader also records the data directory identity of each member that has responded
+(rule M5), records the address of a member that has moved, and promotes a learner that has caught up (M4).
 """
 
 import asyncio
@@ -201,8 +201,10 @@ class Membership:
         return [voter for voter in others if not self._engine.is_responsive(voter, since_s) or match.get(voter, 0) <= 1]
 
     async def _change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
-        """Make the change as soon as it can start, and wait until it is committed. `wanted` is evaluated again after
-        each wait, because the previous change may have been the same one.
+        """Propose a membership change as soon as one is allowed, and wait until it is committed.
+
+        `wanted` returns the new members. It is called again after each wait, because the previous change may have had
+        the same effect.
         """
         future: asyncio.Future[None] = self._context.loop.create_future()
 
@@ -221,7 +223,7 @@ class Membership:
         await self._context.deadlines.wait(future, at)
 
     async def _wait_for_next_entry(self, at: float) -> bool:
-        """Wait until this node has applied another entry; a temporary objection can only be lifted by one."""
+        """Wait until this node has applied another entry, which may remove what blocks a membership change."""
         try:
             await self._applied.wait(self._context.deadlines, self._engine.applied_index + 1, at)
         except Expired:

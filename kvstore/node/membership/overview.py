@@ -34,7 +34,7 @@ _STATUS_FIELDS: Final = 7
 
 
 class Digests:
-    """This node's digests at the last few multiples of DIGEST_EVERY."""
+    """This node's state digests at the last few applied indices that are multiples of DIGEST_EVERY."""
 
     def __init__(self) -> None:
         self._kept: dict[int, int] = {}
@@ -56,9 +56,10 @@ class Digests:
 
 
 class _StatusPoll(NamedTuple):
-    """Side results of querying the members: the leader's backlogs, and the busy members.
+    """Data collected while the members' status is queried: the followers' backlogs, and the busy members.
 
-    A busy member is sending data but did not respond in time; on a slow link the call waits behind entries.
+    A member is busy if it is sending data but did not respond in time. On a slow link, the status call queues behind
+    log entries.
     """
 
     backlogs: dict[str, Backlog]

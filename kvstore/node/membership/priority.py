@@ -20,7 +20,7 @@ CHECK_EVERY_S: Final = 0.5
 
 
 class PriorityHandover:
-    """While this node leads, hands over to a healthy voter whose priority is above its own, `priority`."""
+    """Transfers leadership from this node to a healthy voter whose priority is above this node's `priority`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, engine: RaftNode, alarms: Alarms, priority: int) -> None:
         self._loop = loop

@@ -26,7 +26,7 @@ class RemovalCheck:
         context.calls.serve(CALL_MEMBERSHIP, self._serve)
 
     async def check(self) -> None:
-        """Query the peers if this node has no leader, and set or lift the fence by the leader's response."""
+        """If this node has no leader, ask the peers whether it was removed, and stop or resume serving accordingly."""
         engine, fence = self._engine, self._context.fence
         if engine.configuration.index == 0 or (engine.leader is not None and not fence.removed):
             return  # it is still joining, or has a leader
@@ -44,8 +44,9 @@ class RemovalCheck:
             return []
 
     async def _serve(self, peer: str, _body: list[Any]) -> list[Any]:
-        """Whether `peer` is a member, and the index of the configuration; empty unless this node leads and that
-        configuration is committed.
+        """Reply whether `peer` is a member, and at which configuration index.
+
+        The reply is empty unless this node is the leader and its configuration is committed.
         """
         configuration = self._engine.configuration
         if not self._engine.leads or configuration.index > self._engine.applied_index:

@@ -1,11 +1,11 @@
-"""Scheduled backups into a directory; the oldest beyond a number are removed.
+"""Scheduled backups into a directory. A fixed number of them is kept, and older ones are removed.
 
 A backup holds what this node has applied, with or without a leader. It gets its final name once it is durable and has
 been verified: `<cluster id>-<node>-<log index>-<UTC time>.kvsnap`. Files with other names are never touched. No backup
 is written while nothing has been applied since the last one. A failure raises an alarm and is retried.
 
-The directory may be on a network file system that stops responding. So every call on it runs in a thread of its own,
-which neither the event loop, nor snapshots, nor the end of the process wait for.
+The directory may be on a network file system that stops responding. So all file operations on it run in a dedicated
+thread, which cannot block the event loop, snapshots or the exit of the process.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ class Schedule(NamedTuple):
 
 
 class _DaemonWorker:
-    """Runs calls in order in a daemon thread. The interpreter would join the thread of an executor at exit."""
+    """Runs calls in order in a daemon thread. Unlike an executor's thread, it cannot block the interpreter's exit."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
@@ -135,7 +135,10 @@ class ScheduledBackups:
                 self._alarms.clear(BACKUP_FAILED, self._node)
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
-        """Run `call` in the thread. A blocked call cannot be interrupted, so it raises the alarm and is waited for."""
+        """Run `call` in the worker thread.
+
+        A call that hangs cannot be interrupted, so this raises the backup alarm and keeps waiting.
+        """
         stalled_s = min(max(self.schedule.every_s, limits.BACKUP_STALLED_S_MIN), limits.BACKUP_STALLED_S_MAX)
         timer = self._loop.call_later(stalled_s, self._raise_alarm, f"it has not responded for {stalled_s:g} s")
         try:

@@ -1,7 +1,7 @@
-"""A backup is the node's newest snapshot, taken first if it does not cover the applied state.
+"""Backups. A backup is the node's newest snapshot; if that is older than the applied state, a new one is taken first.
 
 It is read from disk at the client's pace, so a slow reader delays nothing. It lacks writes at level ONE that have not
-reached the leader. With encryption, reading it takes the key that was active on this node.
+reached the leader. An encrypted backup can be read only with the key that was active on this node.
 """
 
 from collections.abc import Awaitable, Callable
@@ -61,8 +61,9 @@ class Backups:
         self._open = 0
 
     async def take(self, level: Level, timeout_s: float) -> Backup:
-        """A backup with everything that was acknowledged before (QUORUM), or that this node has applied (ONE). Raises
-        Overloaded, StorageFull, DeadlineExceeded.
+        """Open a backup. Raises Overloaded, StorageFull, DeadlineExceeded.
+
+        At level QUORUM it contains every write acknowledged before the call; at level ONE, what this node has applied.
         """
         self._context.fence.check(read=True, level=level)
         if self._open >= limits.BACKUPS_MAX:

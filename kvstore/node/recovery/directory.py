@@ -36,9 +36,11 @@ FORMAT = 1
 
 
 class Bootstrap(NamedTuple):
-    """The initial membership of a new directory: one of `members` (name -> HOST:PORT) of a new cluster, or, with
-    `joins`, a learner of the cluster with that id. A learner is promoted only through the log. `same_addresses`:
-    whether the other members can be expected to have the same `members`.
+    """How a node with an empty data directory becomes a member.
+
+    Either it founds a new cluster with `members` (name -> HOST:PORT), or it joins the cluster whose id is `joins`, as a
+    learner. A learner is promoted only through the log. `same_addresses` says whether the other members can be expected
+    to have the same `members`.
     """
 
     name: str
@@ -49,7 +51,7 @@ class Bootstrap(NamedTuple):
 
 
 def bootstrap_of(config: ServerConfig) -> Bootstrap:
-    """The initial membership of a node with these settings, unless it joins."""
+    """The `Bootstrap` of a node that founds a new cluster with these settings."""
     own = config.advertised("peer")
     members = {name: str(address) for name, address in {**config.peers, config.name: own}.items()}
     same_addresses = not config.peers_fixed and not own.is_wildcard
@@ -57,7 +59,7 @@ def bootstrap_of(config: ServerConfig) -> Bootstrap:
 
 
 class Identity(NamedTuple):
-    """The owner of a data directory. `incarnation` counts its starts."""
+    """The cluster and member that a data directory belongs to. `incarnation` counts how often it was started."""
 
     cluster_id: str
     name: str
@@ -167,7 +169,10 @@ def _has_files(disk: Disk, directory: str) -> bool:
 
 
 def first_configuration(bootstrap: Bootstrap) -> Configuration:
-    """The configuration before the first log entry. The first leader binds the identities (rule M5)."""
+    """The configuration before the first log entry.
+
+    The first leader adds the data directories' identities (rule M5).
+    """
     joins = bootstrap.joins is not None
     members = [
         Member(name, peer, "", not joins or name != bootstrap.name, "") for name, peer in bootstrap.members.items()
@@ -244,7 +249,11 @@ def _read_identity(disk: Disk, path: str) -> tuple[Identity, Configuration, bool
 def write_identity(
     disk: Disk, directory: str, identity: Identity, initial: Configuration, *, journal_exists: bool
 ) -> None:
-    """Write the identity durably. `journal_exists`: the journal exists, so a later start without it means data loss."""
+    """Write the identity file durably.
+
+    `journal_exists` records that the journal was created, so that a later start can treat a missing journal as data
+    loss.
+    """
     stored = {
         "format": FORMAT,
         **identity._asdict(),
@@ -314,8 +323,10 @@ LOCK_FILE: Final = "lock"
 
 
 def lock_directory(directory: str, *, writes: bool = True) -> IO[str]:
-    """Lock the directory until the returned file is closed. Blocks for at most a second. Raises DirectoryInUse; without
-    `writes` also FileNotFoundError, if the directory was never locked.
+    """Lock the directory until the returned file is closed. Blocks for at most a second.
+
+    Raises DirectoryInUse if another process holds the lock. If `writes` is false and there is no lock file yet, raises
+    FileNotFoundError.
     """
     file = open(os.path.join(directory, LOCK_FILE), "w" if writes else "r")  # noqa: SIM115 - held by the caller
     deadline = time.monotonic() + _LOCK_WAIT_S

@@ -1,8 +1,10 @@
-"""Returns disk space after deletes: they free it only once a snapshot has replaced the log.
+"""Reclaims disk space after deletes, which free space only once a snapshot has replaced the log.
 
-Regular snapshots are due when the log has grown, and deletes hardly add to it. So a node also takes one when its state
-has shrunk; and without room, whenever it has applied something since its last attempt. The log is dropped from here
-too, because a journal does that only as it syncs, and a follower may have needed it when the snapshot was taken.
+Regular snapshots are due when the log has grown, and deletes hardly add to it. So a node also takes a snapshot when its
+state has shrunk. While its disk is full, it tries again whenever it has applied something new.
+
+This module also drops old log segments. The journal itself does that only when it syncs, and a follower may still have
+needed them when the snapshot was taken.
 """
 
 import asyncio
@@ -77,7 +79,7 @@ class DiskRecovery:
             await self._drop_history()
 
     async def _drop_history(self) -> None:
-        """Compact the key history if it keeps a full cluster from writing a snapshot; only on the leader.
+        """On the leader, compact the key history if its size prevents a snapshot on the full disks.
 
         A snapshot includes the history, which still holds the values that were just deleted.
         """

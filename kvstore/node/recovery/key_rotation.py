@@ -26,7 +26,7 @@ log = structlog.get_logger()
 
 
 class KeyRotation:
-    """The key rotation of one node. Does nothing without keys."""
+    """Replaces this node's files that use an old encryption key. Does nothing if there are no encryption keys."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class KeyRotation:
         self._warned = False
 
     def start(self) -> None:
-        """Start, and also replace the files that an earlier process left."""
+        """Start the rotation task. It also replaces files that still had an old key when the node last stopped."""
         if self._vault.has_keys:
             self.on_key_rotated()
             self._task = self._loop.create_task(self._run())

@@ -1,4 +1,4 @@
-"""Builds the state of a received snapshot in slices, while the node keeps serving its old state."""
+"""Loads a received snapshot incrementally, while the node keeps serving its old state."""
 
 import asyncio
 from collections.abc import Callable, Generator
@@ -8,7 +8,10 @@ from kvstore.state.machine import Machine
 
 
 class MachineLoad:
-    """Implements `kvstore.raft.interfaces.SnapshotLoad`. The first slice runs at once, and then one in each turn."""
+    """Loads a snapshot into a new state machine; implements `kvstore.raft.interfaces.SnapshotLoad`.
+
+    The first slice of frames is loaded at once, and one more in each iteration of the event loop.
+    """
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, frames: Generator[bytes, None, None], install: Callable[[Machine], None]

@@ -82,9 +82,11 @@ class Compaction:
             self._begin(machine)
 
     async def fresh(self, state: MachineOwner, at: float) -> tuple[SnapshotInfo, File]:
-        """A snapshot of the current applied state, with its open file, which the caller closes. A new one is taken
-        unless the newest is current and uses the active key. Raises StorageFull, InternalError, OSError, and Expired at
-        loop time `at`; the snapshot then continues in the background.
+        """Return a snapshot of the current applied state and its open file, which the caller must close.
+
+        The newest snapshot is reused if it is up to date and uses the active encryption key. Raises StorageFull,
+        InternalError and OSError. Raises Expired at loop time `at`, in which case the snapshot continues in the
+        background.
         """
         wanted = state.machine.applied_index
         while True:
