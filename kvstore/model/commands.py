@@ -90,7 +90,7 @@ OP_LARGE_TXN: Final = 30
 NO_LEASE: Final = 0
 KEEP_LEASE: Final = -1
 
-# The length of each kind in the log, without `idempotency_token`. Its row is in `kvstore.model.operations`.
+# The tuple length of each kind of operation, without its idempotency token. See also `kvstore.model.operations`.
 FIELDS: Final = {
     OP_PUT: 4,
     OP_DELETE: 3,

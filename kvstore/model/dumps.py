@@ -172,7 +172,7 @@ def _key_json(key: bytes) -> dict[str, str]:
 def _element_json(element: Any) -> Any:
     if type(element) is bytes:
         try:
-            if not _CONTROL_CHARACTERS.search(element):  # each would take six characters
+            if not _CONTROL_CHARACTERS.search(element):  # in JSON, each takes six characters
                 return element.decode()
         except UnicodeDecodeError:
             pass

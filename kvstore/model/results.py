@@ -6,9 +6,6 @@ from typing import Any, Final, Literal, NamedTuple
 from kvstore.errors import Outcome
 from kvstore.model.primitives import Level, Stamp
 
-# The results of applied operations, as the protocols and the client library pass them on.
-
-
 # The status of an applied operation, the first element of an OpResult.
 APPLIED: Final = 0
 PRECONDITION_FAILED: Final = 1

@@ -1,16 +1,15 @@
-"""The replicated settings: defaults, bounds, and which of them operators may change."""
+"""The replicated settings: defaults, bounds, and which of them operators may change.
+
+These values decide what applying a command does, so they belong to the state and travel in snapshots. Their defaults
+are part of the format: a node that replays an old log must use the same values as the nodes that first applied it. So
+a default never changes; only a replicated command can replace it.
+"""
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from kvstore import limits
 from kvstore.model.features import COLLECTIONS, FEATURE_LEVEL
-
-# Replicated settings: values that decide what applying a command does.
-#
-# They belong to the state and travel in snapshots. A default is part of the format: a node that replays an old log from
-# its beginning must meet the same value as the nodes that applied it then, so a default is never changed, only replaced
-# by a replicated command.
 
 TOMBSTONES_MAX: Final = "tombstones_max"
 CLOCK_DRIFT_MS_MAX: Final = "clock_drift_ms_max"

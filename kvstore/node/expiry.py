@@ -77,7 +77,9 @@ class KeyExpiry:
             self._in_flight += 1
             proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
             proposal.add_done_callback(self._on_proposal_done)
-            self._paused_until = self._context.deadline_in(limits.EXPIRY_PAUSE_S)  # or the next would share its entry
+            self._paused_until = self._context.deadline_in(
+                limits.EXPIRY_PAUSE_S
+            )  # or the next proposal would share its entry
         self.check()
 
     def _has_backlog(self) -> bool:

@@ -39,7 +39,7 @@ log = structlog.get_logger()
 
 CALL_KEEP_ALIVE: Final = "keep_alive"
 
-# In items of `kvstore.util.slices`: renewing a lease, and applying its checkpoint later.
+# The cost of renewing a lease and later applying its checkpoint, in items of `kvstore.util.slices`.
 _LEASE_ITEMS: Final = 4
 
 

@@ -568,7 +568,7 @@ class Watches:
         if begin < machine.compacted:
             await self._end_compacted([watch for watch in ahead if watch.position < machine.compacted])
             return
-        # A step costs something for each watch, so more of them take longer steps.
+        # Each step has a fixed cost per watch, so with more watches a step reads more changes.
         step = min(
             limits.WATCH_SLICE_CHANGES_MAX + _SCANNED_CHANGES_PER_WATCH * len(ahead), limits.WATCH_BACKLOG_CHANGES_MAX
         )

@@ -47,7 +47,7 @@ class Context:
         self.engine_accepted = False
         self.full = False
         self.reserve_used = False
-        # The largest entry, a quarter of a segment; tiny segments have tiny bursts.
+        # A burst is the size of the largest entry, but at most a quarter of a segment.
         self.burst_bytes = min(limits.ENTRY_BYTES_MAX, journal.segment_bytes // 4)
         self.held: list[tuple[str, int, Message]] = []  # to be sent after this step's fsync
         self.disk = DiskSpeed(settings.heartbeat_s, settings.election_s_min)

@@ -1,4 +1,23 @@
-"""Voting, pre-votes, campaigning, and the first election of a new cluster."""
+"""Voting, pre-votes, campaigning, and the first election of a new cluster.
+
+**The first election** of a new cluster (rule M6 of `membership`) limits when a node with an empty directory may vote.
+
+An initial member with an empty directory cannot tell whether the cluster is new, or whether it has lost its disk,
+with its votes and acknowledged entries. If two of three members lost their disks, restarted with their old flags and
+voted, they would found a second, empty cluster although the third still has the log.
+
+So a node whose directory is empty neither votes nor campaigns until
+
+- every other initial member has reported, in a handshake since this start, that it has no log either: then none of
+  them holds a committed entry, and they may found the cluster; or
+- a leader has sent it entries: then it is an ordinary member. A leader that knows its name under another identity
+  would have refused it (M5).
+
+A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
+their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
+operator asserts that the members missing from the first election have none. That does not override a member that has
+reported a log.
+"""
 
 from typing import Any
 
@@ -8,24 +27,6 @@ from kvstore.raft.core import CANDIDATE, LEADER
 from kvstore.raft.follower import EngineFault
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.messages import VoteReply, VoteRequest
-
-# The first election of a new cluster (rule M6 of membership.py): when a node with an empty directory may vote.
-#
-# An initial member with an empty directory cannot tell whether the cluster is new, or whether it has lost its disk,
-# with its votes and acknowledged entries. If two of three members lost their disks, restarted with their old flags and
-# voted, they would found a second, empty cluster although the third still has the log.
-#
-# So a node whose directory is empty neither votes nor campaigns until
-#
-# - every other initial member has reported, in a handshake since this start, that it has no log either: then none of
-#   them holds a committed entry, and they may found the cluster; or
-# - a leader has sent it entries: then it is an ordinary member. A leader that knows its name under another identity
-#   would have refused it (M5).
-#
-# A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
-# their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
-# operator asserts that the members missing from the first election have none. That does not override a member that has
-# reported a log.
 
 
 class FirstElection:

@@ -15,7 +15,7 @@ from kvstore.transport.messages import Call, Return
 ProposalCallback = Callable[[Any, int, KvError | None], None]
 # The read index, or 0 and an error. Called exactly once.
 ReadCallback = Callable[[int, KvError | None], None]
-# Called exactly once: with None when every voter meets level ALL, or with an error.
+# Called exactly once, when a wait for level ALL or a leadership transfer ends: with None, or with an error.
 DoneCallback = Callable[[KvError | None], None]
 
 

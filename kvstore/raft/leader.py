@@ -316,7 +316,7 @@ class Leadership:
                 self._majority_age_us = int(age_s * 1e6) + 1 if age_s < 1e6 else UNCONFIRMED_US
                 self._frees_room = self.storage_full
             served += self._replicate_to(peer, progress, due)
-        # Entries do the work of a heartbeat, except that they repeat no read round and no request of level ALL.
+        # Entries count as a heartbeat, except that they do not repeat a read round or a request of level ALL.
         if served and served == len(self._followers) and not (self.reads.in_round or self.level_all_waiters):
             self.heartbeat_at = now_s + context.settings.heartbeat_s
 

@@ -1,4 +1,23 @@
-"""Membership changes, one at a time (dissertation 4), and the configuration that is in effect on this member."""
+"""Membership changes, one at a time (dissertation 4), and the configuration that is in effect on this member.
+
+M1  A configuration is effective as soon as it is appended, committed or not. If its entry is truncated, the one
+    before it is effective again: it is recomputed from the log and, below the log, from the snapshot.
+M2  At most one voter is added or removed at a time, so that any two majorities of neighbouring configurations
+    overlap.
+M3  No change begins while the one before is not committed, nor before the leader has committed an entry of its term
+    (dissertation 4.1 and the correction of 2015 to it).
+M4  A new member begins as a learner: it gets the log, but counts in no quorum until it has caught up. So adding a
+    member never makes the cluster less available.
+M5  A member is a name and the identity of a data directory. The leader binds the identity of a member as soon as it
+    has answered something that was sent since it is a member; another directory under the same name is refused from
+    then on. A connection alone proves nothing: it may be a former member's of that name whose host has failed
+    silently.
+M6  An empty directory votes only in the first election of a new cluster, and only once every other first member has
+    reported that it has no log either (elections.py).
+
+Alone, the engine checks neither commit nor overlap: its "one at a time" is dead code, and changes take effect at
+apply (fact 14 of jepsen-like/regressions).
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
@@ -10,26 +29,6 @@ from kvstore.raft import rules
 from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
-
-# The rules:
-#
-# M1  A configuration is effective as soon as it is appended, committed or not. If its entry is truncated, the one
-#     before it is effective again: it is recomputed from the log and, below the log, from the snapshot.
-# M2  At most one voter is added or removed at a time, so that any two majorities of neighbouring configurations
-#     overlap.
-# M3  No change begins while the one before is not committed, nor before the leader has committed an entry of its term
-#     (dissertation 4.1 and the correction of 2015 to it).
-# M4  A new member begins as a learner: it gets the log, but counts in no quorum until it has caught up. So adding a
-#     member never makes the cluster less available.
-# M5  A member is a name and the identity of a data directory. The leader binds the identity of a member as soon as it
-#     has answered something that was sent since it is a member; another directory under the same name is refused from
-#     then on. A connection alone proves nothing: it may be a former member's of that name whose host has failed
-#     silently.
-# M6  An empty directory votes only in the first election of a new cluster, and only once every other first member has
-#     reported that it has no log either (elections.py).
-#
-# Alone, the engine checks neither commit nor overlap: its "one at a time" is dead code, and changes take effect at
-# apply (fact 14 of jepsen-like/regressions).
 
 KIND: Final = 4
 # A learner is promoted when it lacks at most this many entries.

@@ -273,7 +273,7 @@ class RaftNode:
         return {} if self.leadership is None else self.leadership.backlogs()
 
     def keepalive(self, peer: str) -> wire.Message | None:
-        """The keepalive to interleave with large transfers to `peer` (R15); None unless they are leader and follower."""
+        """The keepalive to send during large transfers to `peer` (R15); None unless they are leader and follower."""
         if self.leadership is not None:
             return wire.ReadRound(self.leadership.term, wire.KEEPALIVE) if peer in self.leadership.progress else None
         follows = not self._stopped and not self._stalled and peer == self._core.leader
@@ -601,7 +601,7 @@ class RaftNode:
         if self.leadership is not None and not (leads and core.term == self.leadership.term):
             self._end_leadership(self.leadership)
             if not leads:
-                core.postpone_election()  # the deadline of a former leader is from before it led
+                core.postpone_election()  # its election deadline dates from before it led
             self._loop.call_later(2 * self._settings.election_s_max, self._fail_stale_proposals)
         if leads and self.leadership is None:
             self.leadership = Leadership(self._context)

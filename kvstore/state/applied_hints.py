@@ -184,7 +184,7 @@ class AppliedHints:
         self._nodes[node].record(result, settings[RECEIPT_RUNS_MAX])
 
     def last(self, node: str, epoch: int) -> int | None:
-        """The sequence number of the last hint of `node` that was applied in `epoch`; None if that epoch is not stored."""
+        """The sequence number of the last hint of `node` applied in `epoch`; None if that epoch is not stored."""
         known = self._nodes.get(node)
         if known is None:
             return None

@@ -265,7 +265,7 @@ def deleted_at_compaction(contents: "Contents", start: bytes, end: bytes | None)
         if oldest is None or oldest[1] >= revision:
             return None
     deleted = [key for key in tombstones.keys(start, end) if changed_at(contents, key, None) == revision]
-    # Those that have been put again have no tombstone any more, but their next change remembers it.
+    # A key that was put again has no tombstone any more, but its next change records the deletion.
     deleted += [
         key
         for _, key, _, before, prior in history.after(revision, limit=len(history))

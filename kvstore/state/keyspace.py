@@ -111,7 +111,7 @@ def _no_op() -> None:
 
 # A sorted map from keys to values: a dict for lookups, a sorted list of keys for ranges.
 #
-# Counting is bisection, paging is lazy. At most one `FrozenIteration` at a time sees the map as it was at its start;
+# Counting uses bisection, and paging is lazy. At most one `FrozenIteration` is open at a time;
 # every change goes through `put` and `remove`, which save the values that it has not visited yet.
 
 

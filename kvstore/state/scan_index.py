@@ -14,7 +14,7 @@ UNINDEXED_MEMBERS_MAX: Final = 512
 """A collection gets an index when it grows beyond this."""
 
 _BUCKET_MAX: Final = 256
-# Removing one member from its bucket takes as long as filtering so many.
+# Removing one member from its bucket takes as long as filtering this many members.
 _REMOVAL_TO_FILTER_COST_RATIO: Final = 16
 _CRC_BITS: Final = 32
 CRC_END: Final = 1 << _CRC_BITS

@@ -1,4 +1,9 @@
-"""The disk interface of consensus, its implementation, and a thread for background disk work."""
+"""The disk interface of consensus, its implementation, and a thread for background disk work.
+
+The journal and the snapshot store use the disk only through these protocols. The simulator provides another
+implementation, which loses unsynced bytes at a crash. A file's creation, renaming or removal becomes durable only by
+`sync_dir`, and its bytes only by `File.sync`.
+"""
 
 import asyncio
 import os
@@ -10,11 +15,6 @@ from queue import SimpleQueue
 from typing import Protocol
 
 from kvstore import limits
-
-# The journal and the snapshot store use the disk only through these protocols.
-#
-# A simulator provides another implementation, which loses unsynced bytes at a crash. A name becomes durable (created,
-# renamed or removed) only by `sync_dir`, bytes only by `File.sync`.
 
 
 class File(Protocol):

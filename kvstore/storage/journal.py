@@ -159,7 +159,7 @@ class Journal:
         self.entries: list[Entry] = state.entries
         self._term, self._voted_for = state.term, state.voted_for
         self._commit_index, self._configuration = state.commit_index, state.configuration
-        # Log bytes up to and with each entry, so that the size of any stretch is one subtraction.
+        # The cumulative log size at each entry, so that the size of any range is one subtraction.
         self._bytes = array("Q", [0])
         for command, _, _ in self.entries[1:]:
             self._bytes.append(self._bytes[-1] + form.ENTRY_OVERHEAD_BYTES + len(command))
@@ -167,7 +167,7 @@ class Journal:
         # Freeing 10^5 entries takes 20 ms, so it is done a slice at a time.
         self._dropped: list[Entry] = []
 
-        # Tiny segments keep a tiny part.
+        # Small segments set aside a smaller part of the reserve.
         self._election_reserve_bytes = min(limits.JOURNAL_KEPT_BYTES, files.segment_bytes // 8)
         # The bytes of a group in addition to its records.
         self._group_overhead_bytes = form.GROUP_BYTES + form.COMMIT_BYTES + (SEAL_BYTES if files.vault.has_keys else 0)

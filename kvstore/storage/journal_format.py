@@ -67,7 +67,7 @@ from kvstore.model.membership import Configuration
 
 NOOP: Final = b"\x01"
 
-# The line end shows at once when a file went through a text conversion.
+# The line ending in the magic reveals a file that went through a text conversion.
 MAGIC: Final = b"kvjrnl\r\n"
 FORMAT_VERSION: Final = 1
 ENCRYPTED_VERSION: Final = 2

@@ -212,7 +212,7 @@ class Recovered:
             try:
                 self.file.allocate(segment_bytes)
             except OSError as error:
-                # A file that was cut short, on a full disk: the room that it has must do.
+                # The file was truncated and the disk is full, so its current size has to suffice.
                 if error.errno not in NO_ROOM:
                     raise
         if self.tail:

@@ -207,11 +207,11 @@ class LogClock:
     def _gap_ms(self) -> int:
         """How far the wall clock is ahead of log time, in milliseconds; negative if it is behind.
 
-        The last applied stamp counts as log time if it is ahead by more than the allowed drift. A smaller lead can come
-        from writes at level ONE.
+        Log time counts as at least the last applied stamp minus the allowed drift. Writes at level ONE can push stamps
+        that far ahead.
         """
         machine, log_ms = self._state.machine, self.now_ms()
-        if machine.applied_index >= self._inherited_index:  # before that, a step back may still be applied
+        if machine.applied_index >= self._inherited_index:  # until then, a step back may still come
             log_ms = max(log_ms, machine.last_time[0] - self._wall.drift_ms_max())
         return self._wall.wall_ms() - log_ms
 

@@ -22,7 +22,7 @@ from kvstore.state.past import Overrides
 
 _CopyId = tuple[Position, int]
 
-# In items of `kvstore.util.slices`: describing a key.
+# The cost of describing one key, in items of `kvstore.util.slices`.
 _KEY_ITEMS: Final = 3
 
 

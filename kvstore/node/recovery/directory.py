@@ -1,4 +1,14 @@
-"""The data directory: its lock, its identity, and its recovery at a start."""
+"""The data directory: its lock, its identity, and its recovery at a start.
+
+The layout of a data directory:
+
+identity.json     cluster id, node name, random identity, number of starts, first configuration
+lock              held while a process uses the directory
+journal/          segments of the log
+intents/          the hint log: segments of this node's own writes at level ONE
+snapshots/        the latest snapshot
+initial_data_bytes  the size of the data at the first start with a bound (kvstore.runtime.memory)
+"""
 
 import fcntl
 import hashlib
@@ -18,15 +28,6 @@ from kvstore.state.machine import Machine
 from kvstore.storage.disk import Disk, read_file, write_file_atomically
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
-
-# The layout of a data directory:
-#
-# identity.json     cluster id, node name, random identity, number of starts, first configuration
-# lock              held while a process uses the directory
-# journal/          segments of the log
-# intents/          the hint log: segments of this node's own writes at level ONE
-# snapshots/        the latest snapshot
-# initial_data_bytes  the size of the data at the first start with a bound (kvstore.runtime.memory)
 
 IDENTITY_FILE = "identity.json"
 # A marker file that exists while a restore or recovery is writing the directory (new_cluster).
