@@ -70,7 +70,7 @@ def test_kvstore_vote_survives_power_loss() -> None:
     assert request_vote_twice(Lab("a", "b", "c")) == [1, 0]
 
 
-def test_published_engine_now_survives_a_kill(tmp_path: Path) -> None:
+def test_published_engine_keeps_its_vote_after_a_kill(tmp_path: Path) -> None:
     found = run_on_published_engine("forgets_vote", tmp_path)
     assert found == {"version": "0.3.17", "first_vote": 1, "term_after_restart": 5, "second_vote_in_the_same_term": 0}
 

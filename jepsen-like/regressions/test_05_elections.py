@@ -22,7 +22,7 @@ def published_results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dic
     return answer
 
 
-def test_a_published_node_that_comes_back_deposes_the_leader(published_results: dict[str, dict[str, object]]) -> None:
+def test_published_engine_rejoining_node_deposes_the_leader(published_results: dict[str, dict[str, object]]) -> None:
     isolated = published_results["isolated"]
     assert isolated["leader_deposed_at_return"]
     assert isinstance(isolated["terms_raised_alone"], int)
@@ -39,7 +39,7 @@ def test_kvstore_rejoining_node_keeps_the_term_and_the_leader() -> None:
     assert {node.member.term for node in lab.nodes.values()} == {term}
 
 
-def test_isolated_published_leader_serves_stale_reads_for_30_s(
+def test_published_engine_isolated_leader_serves_stale_reads_for_30_s(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     assert published_results["alone_25_s"] == {"leads": True, "newer_acknowledged": True, "reads": "old"}
@@ -58,7 +58,9 @@ def test_kvstore_isolated_leader_steps_down_and_confirms_no_read() -> None:
     assert refused == [True, True]
 
 
-def test_published_candidate_is_elected_by_one_nonmember(published_results: dict[str, dict[str, object]]) -> None:
+def test_published_engine_elects_a_candidate_with_votes_of_one_nonmember(
+    published_results: dict[str, dict[str, object]],
+) -> None:
     assert published_results["votes"]["leads_by_one_stranger"]
 
 
@@ -93,7 +95,9 @@ def test_kvstore_counts_each_vote_once_and_ignores_nonmembers() -> None:
     assert candidate.leads
 
 
-def test_published_leader_does_not_learn_of_a_higher_term(published_results: dict[str, dict[str, object]]) -> None:
+def test_published_engine_leader_does_not_learn_of_a_higher_term(
+    published_results: dict[str, dict[str, object]],
+) -> None:
     assert published_results["higher_term"] == {"term_of_leader": 1, "term_of_follower": 9}
 
 

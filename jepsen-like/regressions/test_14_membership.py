@@ -26,7 +26,7 @@ def test_the_published_engine_takes_two_changes_at_once(published_results: dict[
     assert published_results["two_at_once"] == {"denied": 0, "uncommitted_changes": 2, "others": ["b", "c", "d", "e"]}
 
 
-def test_a_restarted_published_node_has_forgotten_a_change_in_its_log(
+def test_published_engine_ignores_a_logged_membership_change_after_restart(
     published_results: dict[str, dict[str, object]],
 ) -> None:
     case = published_results["restart"]

@@ -108,7 +108,7 @@ def test_services_and_schedules_share_one_table_with_failures_first(page: Monito
 
 
 @pytest.mark.usefixtures("fleet_rows")
-def test_a_canary_shows_its_share_and_the_rest_of_its_watch(page: MonitoredPage, kv: Client) -> None:
+def test_canary_shows_its_traffic_share_and_remaining_observation_time(page: MonitoredPage, kv: Client) -> None:
     traffic = Traffic(8, 0.1, phase=Phase.WATCHING, since_ms=1_000, watch_ms=300_000, silent_since_ms=121_000)
     rollout = Rollout(7, (Deployment(8, "api==1.5", DeploymentStatus.IN_PROGRESS, 0, 0),), traffic=traffic)
     kv.put(f"{releases.SERVICES}api", msgspec.json.encode(Service(8, 3, held=1, held_range=(1, 4))), level="all")

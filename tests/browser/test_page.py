@@ -153,7 +153,7 @@ def test_databases_and_colons_are_folders_and_a_collection_shows_its_elements(pa
     kv.delete_keys("__db7__:")
 
 
-def test_usage_leads_from_a_database_to_its_largest_key(page: MonitoredPage, kv: Client) -> None:
+def test_usage_view_links_a_database_to_its_largest_key(page: MonitoredPage, kv: Client) -> None:
     kv.put(b"usage", b"x")
     kv.restore([KeyPart(b"__db8__:jobs:mail", "list", [bytes(1 << 20)]), KeyPart(b"__db8__:tags", "set", [b"x"])])
     tab = page.go("usage")

@@ -61,7 +61,7 @@ def test_a_command_prints_what_its_page_shows(example: Example, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("page", PAGES[:1])
-def test_python_on_a_page_gives_what_it_shows(page: str) -> None:
+def test_python_examples_print_what_their_page_shows(page: str) -> None:
     examples = "\n".join(
         text for text in (block.text for block in blocks(page) if block.language == "python") if ">>>" in text
     )

@@ -43,7 +43,7 @@ ROUNDING = 1e-12
 
 class TestSurvival:
     @given(NODES, PROBABILITIES)
-    def test_a_chance_and_its_complement_sum_to_one(self, n: int, p: float) -> None:
+    def test_survival_and_failure_probabilities_sum_to_one(self, n: int, p: float) -> None:
         assert documented_survival(n, p) + documented_failure(n, p) == pytest.approx(1, abs=ROUNDING)
         assert raft_survival(n, p) + raft_failure(n, p) == pytest.approx(1, abs=ROUNDING)
 
@@ -84,7 +84,7 @@ class TestSurvival:
         assert overstatement(2 * half + 1, p) == 0
 
     @given(st.integers(1, 50), PROBABILITIES)
-    def test_for_even_n_the_gap_is_the_chance_of_exactly_half(self, half: int, p: float) -> None:
+    def test_for_even_n_formulas_differ_by_the_probability_that_half_fail(self, half: int, p: float) -> None:
         exact = Fraction(p) * (1 - Fraction(p))
         gap = float(math.comb(2 * half, half) * exact**half)
         assert overstatement(2 * half, p) == pytest.approx(gap, rel=ROUNDING, abs=5e-324)
@@ -114,7 +114,7 @@ class TestSurvival:
 
 class TestPercentiles:
     @given(SAMPLES, PERCENTILES)
-    def test_documented_rule_against_its_definition(self, sample: list[float], q: float) -> None:
+    def test_documented_percentile_matches_its_definition(self, sample: list[float], q: float) -> None:
         exact = Fraction(str(q)) * (len(sample) - 1) / 100
         whole = exact.numerator // exact.denominator
         index = whole if exact - whole < Fraction(1, 2) else whole + 1
@@ -164,7 +164,7 @@ class TestIntervals:
             covered = sum(chance for chance, (low, high) in zip(chances, intervals, strict=True) if low <= p <= high)
             assert float(covered) >= confidence - 1e-9, p
 
-    def test_wilson_covers_on_average_but_not_always(self) -> None:
+    def test_wilson_interval_has_nominal_coverage_only_on_average(self) -> None:
         intervals = [wilson(x, 20) for x in range(21)]
         covered = []
         for p in np.linspace(0.0025, 0.9975, 200):
@@ -184,7 +184,7 @@ class TestIntervals:
         assert (value < 1 - confidence) == (not low <= p <= high)
 
     @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30), st.floats(0.01, 1)), min_size=1, max_size=6))
-    def test_the_estimate_from_strata_lies_within_its_interval(self, cells: list[tuple[int, int, float]]) -> None:
+    def test_stratified_estimate_lies_within_its_interval(self, cells: list[tuple[int, int, float]]) -> None:
         assume(any(x + y for x, y, _ in cells))
         weights = np.array([weight for _, _, weight in cells])
         weights /= weights.sum()

@@ -95,7 +95,7 @@ def assert_no_false_positives(seeds: Iterable[int]) -> None:
     print(f"\nno bug: {judged.total()} verdicts, none wrong; {undecided} of {keys} keys undecided by revisions")
 
 
-def test_every_bug_has_its_checker() -> None:
+def test_every_bug_is_assigned_to_a_checker() -> None:
     assert set(EXPECTED_CHECKERS) == set(BUGS)
     assert len(BUGS) == 16
 

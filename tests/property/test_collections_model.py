@@ -175,7 +175,7 @@ def pop_with_lease(machine):
     return lease
 
 
-def test_a_hand_out_is_released_or_returns_to_its_end(machine_with_queue):
+def test_leased_element_is_released_or_returns_to_its_end_of_the_list(machine_with_queue):
     first, second, third = (
         pop_with_lease(machine_with_queue),
         pop_with_lease(machine_with_queue),
@@ -188,12 +188,12 @@ def test_a_hand_out_is_released_or_returns_to_its_end(machine_with_queue):
     assert (list(machine_with_queue.collections.get(b"q").flat()), len(machine_with_queue.leases)) == ([b"a", b"c"], 0)
 
 
-def test_deleting_a_queue_discards_its_hand_outs(machine_with_queue):
+def test_deleting_a_queue_discards_its_leased_elements(machine_with_queue):
     lease = pop_with_lease(machine_with_queue)
     assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), (steps.RETURN, (), (lease,))) == [1, 0]
 
 
-def test_a_guard_notices_a_collection_that_was_created_and_deleted(machine_with_queue):
+def test_batch_guard_detects_a_collection_that_was_created_and_deleted(machine_with_queue):
     absent, present = machine_with_queue.guard_of(b"other"), machine_with_queue.guard_of(b"q")
     apply_batch(machine_with_queue, (steps.SET_ADD, (b"other",), (b"m",)), (steps.DELETE, (b"other",)))
     assert apply_batch(machine_with_queue, (steps.DELETE, (b"q",)), guards=[absent]) is None

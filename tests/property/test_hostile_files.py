@@ -183,7 +183,7 @@ def test_invalid_headers_with_valid_checksums_are_refused() -> None:
 
 @pytest.mark.parametrize("mode", sorted(KEYS))
 @pytest.mark.parametrize("mark", [8193, 1 << 40, (1 << 64) - 1])
-def test_group_that_marks_later_data_durable_is_refused(mode: str, mark: int) -> None:
+def test_record_group_that_claims_later_data_is_durable_is_refused(mode: str, mark: int) -> None:
     data = segment(mode)
     group = bytearray(data[8192 : 8192 + 33])
     group[25:33] = struct.pack("<Q", mark)
@@ -249,7 +249,7 @@ def test_a_backup_with_right_checksums_and_wrong_contents_is_refused(seed: int, 
             verify(OsDisk(), path)
 
 
-def test_mutation_seeds_are_valid(tmp_path: Path) -> None:
+def test_unmutated_sample_files_are_valid(tmp_path: Path) -> None:
     for mode, keys in KEYS.items():
         read_segment(segment(mode), keys)
         read_snapshot(snapshot(mode), keys)

@@ -124,7 +124,7 @@ def test_concurrent_calls_on_one_key_match_sequential_execution(commands: list[l
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(commands_on(KEYS), max_size=12))
-def test_times_to_live_leave_no_lease_and_no_deadline_without_a_key(commands: list[list[bytes]]) -> None:
+def test_ttl_commands_leave_no_orphaned_lease_or_deadline(commands: list[list[bytes]]) -> None:
     async def check() -> None:
         fixture, _ = await run_sequentially(commands)
         machine = fixture.store.machine

@@ -68,7 +68,7 @@ def test_batch_writes_share_entries_but_have_separate_results(cluster, name, lev
         assert values(cluster, b"k2499") == [b"v"] * 3
 
 
-def test_every_kind_of_operation_in_one_batch(cluster) -> None:
+def test_one_batch_can_hold_every_kind_of_operation(cluster) -> None:
     leader, follower, _ = leader_and_followers(cluster)
     write_one(cluster, leader, b"pending", b"v")
     batch(cluster, follower, [put_item(b"k", b"v", idempotency_token=b"name")])

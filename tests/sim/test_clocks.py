@@ -86,7 +86,7 @@ def create_stream_with_max_age(cluster):
 @pytest.mark.parametrize("ms", [SIX_HOURS_MS, -SIX_HOURS_MS])
 @pytest.mark.parametrize("count", [1, 2, 3])
 @pytest.mark.parametrize("seconds", [4.0, 2 * JUMP_ACCEPTED_AFTER_S], ids=["short", "long"])
-def test_idempotency_keys_events_and_history_survive_a_jump(cluster, ms, count, seconds):
+def test_idempotency_keys_events_and_history_survive_a_clock_jump(cluster, ms, count, seconds):
     create_stream_with_max_age(cluster)
     assert idempotent_write(cluster) == 1
     jumping = (cluster.leader(), *others(cluster.leader()))[:count]
@@ -175,7 +175,7 @@ def test_log_time_follows_clocks_after_restart_without_one_member(cluster):
     assert abs(log_time_error_ms(cluster) - SIX_HOURS_MS) < 1_500
 
 
-def test_one_write_replaces_value_stamped_by_wrong_clock(cluster):
+def test_level_one_write_replaces_value_stamped_by_wrong_clock(cluster):
     write(cluster, "n1", b"other", b"v", ALL)
     restart_all(cluster, SIX_HOURS_MS)
     write(cluster, "n1", b"k", b"from the future", ALL)
@@ -208,7 +208,7 @@ def test_events_expire_after_the_pause_on_a_restored_snapshot(cluster):
         assert len(copy.streams.get(b"orders")) == events
 
 
-def test_late_one_writes_do_not_distort_revision_at(cluster):
+def test_late_level_one_writes_do_not_distort_revision_lookup_by_time(cluster):
     leader, away, _ = leader_and_followers(cluster)
     before = write(cluster, leader, b"cfg", b"right", ALL).revision
     isolate(cluster, away)

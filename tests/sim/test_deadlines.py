@@ -86,7 +86,7 @@ def test_remaining_ttl_survives_elections_and_clock_jumps(cluster):
     assert not running(cluster, cluster.leader()).machine.deadlines.downtime_pending
 
 
-def test_fast_follower_does_not_get_ahead_during_a_long_term():
+def test_follower_with_a_fast_clock_does_not_drift_ahead_during_a_long_term():
     cluster = SimCluster(NODES, seed=1)
     cluster._rates = {"n1": 1.0, "n2": 1.0004, "n3": 1.0008}
     cluster.start_all()
@@ -99,7 +99,7 @@ def test_fast_follower_does_not_get_ahead_during_a_long_term():
     cluster.close()
 
 
-def test_downtime_is_credited_later_and_not_to_new_keys(cluster):
+def test_downtime_is_later_deducted_from_old_ttls_but_not_from_new_ones(cluster):
     old_due = set_keys(cluster, HOUR_MS, b"old")
     lease = call(cluster, lambda node: new_lease(node, HOUR_MS, timeout_s=2.0))
     restart_all(cluster, down_s=600.0)
@@ -143,7 +143,7 @@ def test_surviving_node_follows_clock_of_restarted_majority(cluster):
     assert remaining_s(cluster, b"lock", survivor) == pytest.approx(due - cluster.time.now, abs=0.1)
 
 
-def test_stop_logs_the_clock_and_a_stall_does_not_delay_keys():
+def test_shutdown_logs_the_expiry_clock_and_a_stall_does_not_delay_expiry():
     cluster = SimCluster(("n1",), seed=2)
     cluster.start_all()
     cluster.run_for(1.0)
@@ -169,7 +169,7 @@ def test_keys_due_together_expire_in_bounded_entries(cluster, monkeypatch):
     assert node.machine.applied_index == index + 10
 
 
-def test_a_backlog_of_due_keys_has_two_entries_in_flight(cluster, monkeypatch):
+def test_expiry_of_many_keys_keeps_two_entries_in_flight(cluster, monkeypatch):
     monkeypatch.setattr(limits, "KEYS_EXPIRED_AT_ONCE_MAX", 10)
     set_keys(cluster, 1_000, *(b"%d" % number for number in range(100)))
     cluster.network.delay_s = (0.02, 0.02)
@@ -203,7 +203,7 @@ def test_long_lease_survives_an_outage_that_blocks_renewal(cluster):
     assert call(cluster, lambda node: node.keep_alive([lease], timeout_s=2.0)) == [5_000]
 
 
-def test_leases_become_deadlines_once_every_member_knows_them(cluster, monkeypatch):
+def test_ttl_leases_become_deadlines_once_every_member_supports_deadlines(cluster, monkeypatch):
     leader, absent, _ = leader_and_followers(cluster)
     call(cluster, lambda node: node.write(commands.atomic_batch((), ()), timeout_s=2.0))
     monkeypatch.setattr(limits, "LEASES_CHECKPOINTED_AT_ONCE_MAX", 7)

@@ -537,7 +537,7 @@ def test_follower_does_not_commit_beyond_matched_entries():
     deliver_early_commit()
 
 
-def test_mutant_committing_beyond_match_breaks_state_machine_safety():
+def test_mutant_committing_unmatched_entries_breaks_state_machine_safety():
     with MUTANTS["commit-beyond-match"](), pytest.raises(InvariantBroken, match="state machine safety"):
         deliver_early_commit()
 
@@ -681,7 +681,7 @@ def test_diverged_node_is_replaced_like_a_dead_member(cluster):
     assert cluster.converged()
 
 
-def test_copy_started_next_to_its_original_takes_over(cluster):
+def test_copy_of_a_node_started_while_the_original_runs_takes_over(cluster):
     leader, original = cluster.leader(), follower(cluster)
     cluster.run(put(cluster, original, b"before", Level.ONE))
     copy = cluster.start_copy(original)
@@ -705,7 +705,7 @@ def test_copy_started_next_to_its_original_takes_over(cluster):
     assert not [*old.alarms, *cluster.node(leader).alarms]
 
 
-def test_one_of_two_equally_restarted_copies_wins(cluster):
+def test_one_of_two_node_copies_with_equal_start_counts_wins(cluster):
     original = follower(cluster)
     first = cluster.copy_disk(original)
     copy = cluster.start_copy(original)
@@ -735,7 +735,7 @@ def test_member_moved_to_a_new_address_is_found(cluster):
     assert found == [f"{name}-new:8481" for name in NODES]
 
 
-def test_node_joining_before_being_added_names_the_command():
+def test_joining_before_being_added_gives_an_error_with_the_add_command():
     silence_logs()
     joins = SimCluster(NODES, seed=1, spares=("n4",))
     joins.start_all()

@@ -133,7 +133,7 @@ def test_handoff_survives_repeated_leader_changes(cluster, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("end", ["killed", "power", "stopped"])
-def test_writes_pending_from_five_starts_apply_epoch_by_epoch(cluster, end) -> None:
+def test_writes_pending_from_five_restarts_apply_in_epoch_order(cluster, end) -> None:
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     receipts: list[str] = []

@@ -112,7 +112,7 @@ def test_a_lease_that_is_kept_alive_by_any_node_stays(cluster: SimCluster) -> No
 
 
 @pytest.mark.parametrize("how", ["kill", "pause", "partition"])
-def test_a_new_leader_gives_every_lease_its_whole_time(cluster: SimCluster, how: str) -> None:
+def test_new_leader_gives_every_lease_its_full_ttl(cluster: SimCluster, how: str) -> None:
     lease = grant(cluster, "n1", b"k")
     for _ in range(4):
         cluster.run_for(TTL_S - 3.0)

@@ -28,7 +28,7 @@ from tests.support.store.sim_levels import (
 )
 
 
-def test_reusing_key_of_superseded_write_at_quorum_is_a_conflict() -> None:
+def test_reusing_idempotency_key_of_a_superseded_write_is_a_conflict() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     isolate(cluster, near)
@@ -56,7 +56,7 @@ def test_retried_write_does_not_hide_a_newer_value() -> None:
     assert [value(cluster, name, b"k", ONE) for name in NODES] == [b"b"] * 3
 
 
-def test_stamp_returned_for_forwarded_write_covers_that_write() -> None:
+def test_stamp_from_a_forwarded_write_orders_a_later_level_one_write_after_it() -> None:
     cluster = SimCluster(NODES, seed=1)
     cluster._wall_offsets_ms.update(n1=0, n2=400, n3=0)
     cluster.start_all()
@@ -85,7 +85,7 @@ def test_stamp_returned_for_forwarded_write_covers_that_write() -> None:
     assert value(cluster, "n2", b"k") == b"second"
 
 
-def test_acknowledged_one_writes_are_visible_after_a_crash() -> None:
+def test_acknowledged_level_one_writes_are_visible_after_a_crash() -> None:
     cluster = three_nodes()
     _, near, _ = leader_and_followers(cluster)
     write_one(cluster, near, b"a", b"1")
@@ -162,7 +162,7 @@ def test_a_key_that_one_replica_has_lost_is_a_divergence() -> None:
     assert len(running(cluster, leader).alarms) == 1
 
 
-def test_leadership_lost_during_drain_leaves_no_queued_proposal() -> None:
+def test_leadership_lost_during_hint_drain_leaves_no_queued_proposal() -> None:
     """The write goes to the next leader instead of timing out in a queue that is no longer served."""
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
@@ -184,7 +184,7 @@ def test_leadership_lost_during_drain_leaves_no_queued_proposal() -> None:
     assert len(node._proposals) == 0
 
 
-def test_refused_drain_is_retried_with_a_pause() -> None:
+def test_refused_hint_drain_is_retried_after_a_pause() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     requests = 0

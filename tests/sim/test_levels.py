@@ -38,7 +38,7 @@ from tests.support.store.sim_levels import (
 
 
 @pytest.mark.parametrize("away_leads", [False, True])
-def test_late_one_write_is_superseded_as_its_receipt_shows(cluster, away_leads) -> None:
+def test_late_level_one_write_is_superseded_as_its_receipt_shows(cluster, away_leads) -> None:
     leader, near, _ = leader_and_followers(cluster)
     away = leader if away_leads else near
     write(cluster, leader, b"color", b"green", ALL)
@@ -58,7 +58,7 @@ def test_late_one_write_is_superseded_as_its_receipt_shows(cluster, away_leads) 
     assert cluster.converged()
 
 
-def test_later_one_write_wins_over_an_unseen_write(cluster) -> None:
+def test_later_level_one_write_wins_over_an_unseen_write(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     isolate(cluster, away)
     write(cluster, leader, b"color", b"blue")
@@ -69,7 +69,7 @@ def test_later_one_write_wins_over_an_unseen_write(cluster) -> None:
     assert states(cluster, red) == ["committed"] * 3
 
 
-def test_a_key_deleted_on_the_other_side_is_not_resurrected(cluster) -> None:
+def test_key_deleted_across_a_partition_is_not_resurrected(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     write(cluster, leader, b"color", b"green", ALL)
     isolate(cluster, away)
@@ -83,7 +83,7 @@ def test_a_key_deleted_on_the_other_side_is_not_resurrected(cluster) -> None:
     assert running(cluster, leader).machine.revision == deleted.revision
 
 
-def test_late_one_delete_spares_a_newer_write(cluster) -> None:
+def test_late_level_one_delete_does_not_remove_a_newer_write(cluster) -> None:
     leader, away, _ = leader_and_followers(cluster)
     write(cluster, leader, b"color", b"green", ALL)
     isolate(cluster, away)
@@ -99,7 +99,7 @@ def test_late_one_delete_spares_a_newer_write(cluster) -> None:
 
 
 @pytest.mark.parametrize("power_goes", [False, True])
-def test_one_write_on_sole_survivor_commits_when_others_return(cluster, power_goes) -> None:
+def test_level_one_write_on_sole_survivor_commits_when_others_return(cluster, power_goes) -> None:
     leader, alone, far = leader_and_followers(cluster)
     cluster.power_off(leader)
     cluster.kill(far)
@@ -143,11 +143,11 @@ def stale_reads_after_all_write(cluster: SimCluster, rounds: int = 20) -> list[t
     return mismatches
 
 
-def test_all_write_hides_older_pending_writes_on_every_node(cluster) -> None:
+def test_level_all_write_hides_older_pending_writes_on_every_node(cluster) -> None:
     assert stale_reads_after_all_write(cluster) == []
 
 
-def test_mutant_without_drain_shows_an_older_pending_write(cluster) -> None:
+def test_mutant_that_skips_hint_drain_shows_an_older_pending_write(cluster) -> None:
     with MUTANTS["no-drain"]():
         assert stale_reads_after_all_write(cluster) != []
 
@@ -163,11 +163,11 @@ def all_reads_missing_one_write(cluster: SimCluster) -> list[int]:
     return missed
 
 
-def test_all_read_sees_one_write_of_another_node(cluster) -> None:
+def test_level_all_read_sees_level_one_write_of_another_node(cluster) -> None:
     assert all_reads_missing_one_write(cluster) == []
 
 
-def test_mutant_without_drain_misses_one_writes(cluster) -> None:
+def test_mutant_that_skips_hint_drain_misses_level_one_writes(cluster) -> None:
     with MUTANTS["no-drain"]():
         assert all_reads_missing_one_write(cluster) != []
 
@@ -187,7 +187,7 @@ def test_level_all_is_refused_while_a_voter_is_unreachable(cluster) -> None:
     assert running(cluster, leader).machine.revision == 0
 
 
-def test_voter_silent_after_drain_gives_504_committed_naming_it(cluster) -> None:
+def test_voter_lost_during_level_all_write_is_named_in_a_504_committed_error(cluster) -> None:
     leader, _, away = leader_and_followers(cluster)
     pending = start_write(cluster, leader, b"k", b"v", ALL, timeout_s=1.0)
     until = cluster.time.now + 1.0
@@ -212,7 +212,7 @@ def corrupt_record(cluster: SimCluster, name: str, key: bytes, altered: bytes) -
 
 
 @pytest.mark.parametrize("place", range(3))
-def test_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluster, place) -> None:
+def test_level_all_read_finds_corrupt_replica_and_raises_alarm_everywhere(cluster, place) -> None:
     write(cluster, "n1", b"k", b"right", ALL)
     write(cluster, "n1", b"other", b"right", ALL)
     altered = leader_and_followers(cluster)[place]
@@ -265,7 +265,7 @@ def test_follower_with_wrong_clock_raises_alarm_without_election(cluster) -> Non
     assert [alarms(cluster, name) for name in NODES] == [set()] * 3
 
 
-def test_write_stamped_by_fast_leader_can_be_overwritten(cluster) -> None:
+def test_write_stamped_by_a_leader_with_a_fast_clock_can_be_overwritten(cluster) -> None:
     ahead = cluster.leader()
     write(cluster, ahead, b"k", b"before")
     cluster.processes[ahead].clock.jump_ms = 5_000
@@ -335,7 +335,7 @@ def counting_writer(cluster):
     writer.stop()
 
 
-def test_bounded_read_is_immediate_on_a_healthy_link(cluster, counting_writer) -> None:
+def test_bounded_staleness_read_is_immediate_on_a_healthy_link(cluster, counting_writer) -> None:
     cluster.run_for(1.0)
     for name in NODES:
         assert bounded_reads(cluster, counting_writer, name, 0.3) == (30, 0)
@@ -377,7 +377,7 @@ def test_staleness_is_at_least_the_message_delay(cluster, counting_writer, mutan
 
 
 @pytest.mark.parametrize("away_leads", [False, True])
-def test_isolated_node_refuses_only_bounded_reads_with_504(cluster, away_leads) -> None:
+def test_isolated_node_refuses_only_bounded_staleness_reads_with_504(cluster, away_leads) -> None:
     leader, near, _ = leader_and_followers(cluster)
     away = leader if away_leads else near
     write(cluster, leader, b"k", b"old", ALL)

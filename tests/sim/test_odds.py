@@ -35,7 +35,7 @@ def test_every_subset_matches_its_prediction(n: int, fault: Fault) -> None:
 
 
 @pytest.mark.parametrize("trials", [10, pytest.param(400, marks=pytest.mark.long)])
-def test_random_trials_confirm_exact_and_reject_documented_formula(trials: int) -> None:
+def test_random_trials_confirm_the_exact_formula_and_reject_the_documented_one(trials: int) -> None:
     found = evaluate(
         run_trials(plan_trials([4], [0.5], trials, seed=7, every=False), "kill"), [0.5], unreached=[], problems=[]
     )
@@ -69,7 +69,7 @@ def test_command_resumes_and_reports_how_to_reproduce_the_run(tmp_path: Path) ->
     assert {**again, "seconds": 0, "command": ""} == {**found, "seconds": 0, "command": ""}
 
 
-def test_a_trial_is_the_same_each_time() -> None:
+def test_simulated_trial_is_deterministic() -> None:
     trial = Trial(3, ("n1", "n2"), leader_failed=True)
     assert simulate(trial, "isolate", 5) == simulate(trial, "isolate", 5)
 
@@ -90,7 +90,7 @@ def test_random_failures_over_time_match_the_formulas() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
+def test_broken_level_is_detected_by_random_failures_over_time(mutant: str) -> None:
     with MUTANTS[mutant]():
         record = simulate_over_time(FailureModel(4, 20.0, 20.0, 600.0, 3))
     assert not isinstance(record, str), record
@@ -100,7 +100,7 @@ def test_level_mutant_is_refuted_over_time(mutant: str) -> None:
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("n", [2, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
-def test_level_mutant_is_refuted_by_subsets(mutant: str, level: str, n: int, fault: Fault) -> None:
+def test_broken_level_is_detected_by_failing_subsets_of_nodes(mutant: str, level: str, n: int, fault: Fault) -> None:
     with MUTANTS[mutant]():
         observations = run_trials(exhaustive_trials(n), fault)
     assert {each for one in observations for each in ("one", "quorum", "all") if one.mismatch(each)} == {level}

@@ -73,7 +73,7 @@ def test_members_with_different_quotas_keep_equal_state(cluster):
     assert cluster.converged()
 
 
-def test_acknowledged_one_writes_apply_above_the_quota(cluster):
+def test_acknowledged_level_one_writes_apply_above_the_quota(cluster):
     leader, follower, _ = leader_and_followers(cluster)
     set_quota(cluster, 0, [leader])
     write(cluster, follower, b"key", b"1", ONE)
@@ -101,7 +101,7 @@ def test_operations_adding_no_data_work_at_the_quota(cluster):
     assert running(cluster, leader).machine.data_bytes == 0
 
 
-def test_alarm_precedes_the_quota_and_clears_with_its_cause(cluster):
+def test_alarm_fires_before_the_quota_is_reached_and_clears_afterwards(cluster):
     write(cluster, "n1", b"key", VALUE, ALL)
     node = running(cluster, "n1")
     for share, expected in ((0.5, []), (0.9, ["data_nearly_full"]), (1.0, ["data_full"]), (0.5, [])):

@@ -96,7 +96,7 @@ def test_an_unhealthy_member_gets_no_leadership(start, fault):
     assert cluster.leader() == "n1"
 
 
-def test_handovers_that_fail_become_rarer(start, monkeypatch):
+def test_failed_leadership_transfers_back_off(start, monkeypatch):
     cluster = start(n2=90)
     transfer(cluster, "n1")
     monkeypatch.setattr(running(cluster, "n2").engine._elections, "campaign_for_transfer", lambda: None)

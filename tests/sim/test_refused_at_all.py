@@ -18,7 +18,7 @@ from kvstore.testing import SimCluster
         (lambda node: node.delete(b"absent", level=Level.ALL, timeout_s=5.0), NotFound),
     ],
 )
-def test_refused_all_write_waits_for_no_voter(write: Callable[[Node], Any], refused: type[KvError]) -> None:
+def test_refused_level_all_write_waits_for_no_voter(write: Callable[[Node], Any], refused: type[KvError]) -> None:
     cluster = SimCluster(["n1", "n2", "n3"], seed=1)
     cluster.start_all()
     cluster.run(cluster.call("n1", lambda node: node.put(b"k", b"v", level=Level.ALL, timeout_s=5.0)))

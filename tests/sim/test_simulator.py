@@ -96,7 +96,7 @@ def test_tracing_does_not_change_the_history():
     assert any("leads term" in line for line in lines)
 
 
-def test_lean_step_is_equivalent_to_a_full_step(monkeypatch):
+def test_fast_path_of_the_raft_step_is_equivalent_to_the_full_step(monkeypatch):
     """A lean step is `RaftNode`'s fast path for client entries and reads.
 
     Nodes must send the same bytes at the same times with and without it.
@@ -185,7 +185,7 @@ def test_node_restarts_even_if_stopping_outlasts_the_fault() -> None:
     cluster.close()
 
 
-def test_disk_copy_with_the_later_vote_is_kept() -> None:
+def test_after_a_node_ran_twice_the_disk_with_the_later_vote_is_kept() -> None:
     silence_logs()
     cluster = SimCluster(("n1", "n2", "n3"), seed=1)
     faults = SimNemesis(cluster, cluster.first_names)
@@ -234,7 +234,7 @@ def test_every_mutant_is_found_by_seeds_or_by_a_directed_schedule():
 
 
 @pytest.mark.parametrize("trigger", TRIGGERS)
-def test_mutant_preconditions_alone_break_nothing(trigger):
+def test_fault_settings_of_a_mutant_break_nothing_without_the_mutant(trigger):
     assert problems([simulate(seed, mutant=trigger) for seed in range(10)]) == {}
 
 
@@ -297,7 +297,7 @@ def test_whole_plan_of_a_seed_is_executed():
     assert requests >= sum(map(len, carried_out.schedule.clients))
 
 
-def test_lost_disk_counts_only_for_its_own_identity():
+def test_entry_on_a_lost_disk_counts_only_for_that_disks_member_identity():
     """Entry 5 is durable on n1 and on n2's lost first disk. It is on n2's second disk only in the last case."""
 
     def watch(name: str, identity: str, durable: int, configuration: Configuration) -> NodeMonitor:

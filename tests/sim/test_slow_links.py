@@ -75,7 +75,7 @@ def test_bulk_writes_keep_the_leader(cluster, via, size):
     assert [running(cluster, name).trace.counts["role"] for name in nodes[:2]] == before
 
 
-def test_without_keepalives_the_same_writes_cost_the_leader(cluster, monkeypatch):
+def test_bulk_writes_depose_the_leader_without_keepalives(cluster, monkeypatch):
     monkeypatch.setattr(limits, "KEEPALIVE_EVERY_BYTES", 1 << 30)
     slow_down(cluster)
     before = election_counters(cluster)
@@ -110,7 +110,7 @@ def test_bulk_data_of_a_former_leader_prevents_no_election(cluster, monkeypatch)
     assert cluster.leader() in others(former)
 
 
-def test_keepalives_confirm_no_read_and_refresh_no_state(cluster):
+def test_keepalives_neither_confirm_reads_nor_reduce_staleness(cluster):
     leader = cluster.leader()
     slow_down(cluster)
     start_write(cluster, leader, b"k", incompressible_bytes(0, 600_000), timeout_s=30.0)
@@ -179,7 +179,7 @@ def test_returning_member_needs_one_snapshot_under_steady_writes(cluster):
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_member_outrun_by_writes_is_reported_with_its_snapshots(cluster, monkeypatch):
+def test_member_that_cannot_catch_up_is_reported_with_its_snapshot_count(cluster, monkeypatch):
     monkeypatch.setattr(limits, "CATCH_UP_LOG_SNAPSHOT_INTERVALS", -100)  # no log is kept
     leader, member = rejoin_lagging_member(cluster)
     write_steadily(cluster, leader, 6.0)

@@ -8,13 +8,13 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_scaling_trials_and_callers_survive_faults(seed: int) -> None:
+def test_autoscaling_canaries_and_access_control_survive_faults(seed: int) -> None:
     result = simulate_traffic(seed)
     assert result.problem is None
     assert result.counts["faults"] > 2
 
 
-def test_a_quiet_hour_adds_no_entry() -> None:
+def test_idle_hour_adds_no_log_entry() -> None:
     result = simulate_traffic(30)
     assert (result.problem, result.simulated_s > 3600) == (None, True)
 

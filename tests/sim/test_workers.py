@@ -74,7 +74,7 @@ def test_requests_of_one_iteration_are_batched_to_main_process(single_node: SimC
     assert (engine.applied_index - index, engine.reads_served()[1] - reads) == (1, 1)
 
 
-def test_one_writes_are_visible_in_all_processes_while_isolated(
+def test_level_one_writes_are_visible_in_all_processes_while_isolated(
     three_nodes: SimClusterWithWorkers,
 ) -> None:
     isolate(three_nodes, "n1")

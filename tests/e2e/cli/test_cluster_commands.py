@@ -32,7 +32,7 @@ def cluster_dir(tmp_path: Path) -> Iterator[Path]:
     stop(tmp_path / "cluster")
 
 
-def test_up_prints_one_json_line_when_every_node_is_ready(cluster_dir: Path) -> None:
+def test_cluster_up_prints_one_json_line_when_every_node_is_ready(cluster_dir: Path) -> None:
     done = kv("cluster", "up", "--nodes", "3", "--dir", str(cluster_dir), "-o", "json")
     assert done.returncode == 0, done.stderr
     assert "n3 is ready" in done.stderr
@@ -59,7 +59,7 @@ def test_env_prints_the_cluster_variables(shared_cluster_dir: Path) -> None:
         assert response.status == 200
 
 
-def test_status_adds_state_and_role(shared_cluster_dir: Path) -> None:
+def test_cluster_status_shows_state_and_role_of_each_node(shared_cluster_dir: Path) -> None:
     nodes = nodes_with_roles(shared_cluster_dir)
     assert [list(node) for node in nodes] == [["name", "http", "peer", "pid", "data_dir", "state", "role"]] * 3
     assert [node["state"] for node in nodes] == ["running"] * 3

@@ -42,7 +42,7 @@ def test_stopped_service_keeps_its_routes_and_its_requests_get_503(host):
     wait_for(lambda: series in host.metrics())
 
 
-def test_broken_page_does_not_take_the_service_down_and_clients_are_spread(host):
+def test_failing_url_keeps_the_service_up_and_clients_spread_over_instances(host):
     host.deploy("shop", 'replicas = 3\nerrors_max = 2\nbalance = "source"\nenv = {FAIL_EVERY = "1"}')
     instances = set()
     for number in range(40):

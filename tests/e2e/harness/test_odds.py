@@ -48,7 +48,7 @@ def run_odds(*arguments: str) -> Result:
     return CliRunner().invoke(cli, ["chaos", "odds", *arguments], standalone_mode=False)
 
 
-def test_all_subsets_of_two_are_covered_despite_an_exhausted_budget(
+def test_all_subsets_of_two_nodes_are_tested_across_a_resumed_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A run that exhausts its time budget lists the untested subsets of nodes, and leaves no process behind.
@@ -128,7 +128,7 @@ def test_random_failures_over_time_confirm_the_formulas(tmp_path: Path, monkeypa
         pytest.param("one-by-leader", "one", TIE_TRIALS, marks=pytest.mark.long),
     ],
 )
-async def test_level_mutant_is_refuted(mutant: str, level: str, trials: list[Trial]) -> None:
+async def test_trials_detect_a_store_with_a_broken_level(mutant: str, level: str, trials: list[Trial]) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
     open_cluster = real_cluster_factory("kill", print, PROGRAM, {ENV_VARIABLE: mutant})
     await run_trials(trials, results, open_cluster, jobs=1, budget_s=120)
@@ -142,7 +142,7 @@ async def test_level_mutant_is_refuted(mutant: str, level: str, trials: list[Tri
 
 @pytest.mark.long
 @pytest.mark.parametrize(("mutant", "level"), [("half-quorum", "quorum"), ("one-by-leader", "one")])
-async def test_level_mutant_mismatches_only_at_its_level(mutant: str, level: str) -> None:
+async def test_broken_level_misses_its_prediction_only_at_that_level(mutant: str, level: str) -> None:
     results = Results(None, seed=1, fault="kill", simulated=False)
     await run_trials(
         exhaustive_trials(4),

@@ -49,7 +49,7 @@ def test_an_fsync_that_is_skipped_is_found_without_root(mutant: str, tmp_path: P
 
 @pytest.mark.long
 @pytest.mark.parametrize(("mutant", "verdict"), [(None, "passed"), ("older-term-commit", "failed")])
-def test_an_entry_of_an_older_term_is_not_committed_by_counting(
+def test_older_term_entry_is_not_committed_by_counting_replicas(
     mutant: str | None, verdict: str, tmp_path: Path
 ) -> None:
     outcome = directed.run_on_new_cluster(tmp_path / "cluster", 1 if mutant else 3, mutant, print)

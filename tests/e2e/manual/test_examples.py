@@ -42,7 +42,7 @@ def test_the_examples_run(steady_cluster: ClusterFactory) -> None:
             assert done.stdout == EXPECTED_OUTPUTS.get(example.stem, done.stdout)
 
 
-def test_everyday_needs_take_fifteen_lines_and_no_loop_for_retries() -> None:
+def test_basic_examples_have_at_most_fifteen_lines_and_no_retry_loop() -> None:
     for name in EXPECTED_OUTPUTS:
         lines = (ROOT / "docs" / "examples" / f"{name}.py").read_text(encoding="utf-8").splitlines()
         assert len(lines) <= 15, name

@@ -116,7 +116,7 @@ def test_no_increment_is_lost_or_doubled(steady_cluster: ClusterFactory) -> None
 
 
 @pytest.mark.long
-def test_no_increment_is_lost_or_doubled_in_a_thousand_turns(kv_cluster: ClusterFactory) -> None:
+def test_no_increment_is_lost_or_doubled_in_a_thousand_acquisitions(kv_cluster: ClusterFactory) -> None:
     endpoints = kv_cluster(3).topology.endpoints
     counts = contend(endpoints, goal=1_000, every=25, faults=40, timeout_s=600)
     print(counts, "refused:", check_counter(endpoints, 1_000))

@@ -25,7 +25,7 @@ DOCTOR_COMMAND = "kv doctor --production"
 SHOP_PROFILE_VARIABLE = "KV_CONFIG=shop-credentials/client.toml"
 
 
-def test_the_set_up_has_eleven_plain_commands() -> None:
+def test_production_setup_takes_eleven_plain_commands() -> None:
     assert len(SET_UP.splitlines()) == 11
     assert not set(SET_UP) & set(";&|<>(")
 

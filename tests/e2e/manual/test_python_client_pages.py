@@ -72,7 +72,7 @@ def error_tree() -> dict[str, tuple[str, str]]:
     return found
 
 
-def test_the_tree_of_errors_is_complete_and_right() -> None:
+def test_documented_error_hierarchy_matches_the_classes() -> None:
     shown = error_tree()
     classes = {
         name: cls

@@ -29,7 +29,9 @@ def limit_file_size(cluster: Cluster, names: list[str], size: int = SEGMENT_BYTE
         resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
 
 
-async def test_a_full_majority_refuses_puts_only_and_recovers_without_a_restart(steady_cluster: ClusterFactory) -> None:
+async def test_majority_with_full_disks_refuses_only_puts_and_recovers_without_restart(
+    steady_cluster: ClusterFactory,
+) -> None:
     cluster = steady_cluster(3)
     leader = cluster.wait_leader()
     full = [name for name in cluster.topology.names if name != leader]

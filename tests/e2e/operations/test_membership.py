@@ -135,7 +135,7 @@ async def test_leadership_can_be_handed_to_a_named_member(steady_cluster: Cluste
 
 
 @pytest.mark.long
-async def test_a_running_client_follows_a_cluster_that_moves(
+async def test_running_client_follows_the_cluster_when_its_members_are_replaced(
     steady_cluster: ClusterFactory, extra_nodes: ExtraNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DISCOVERY_S_MIN", 2.0)

@@ -140,7 +140,9 @@ class WebhookReceiver(BaseHTTPRequestHandler):
         pass
 
 
-def test_cloudevents_reads_what_it_has_sent(extras_python: Path, cluster: Cluster, tmp_path: Path) -> None:
+def test_cloudevents_library_reads_back_the_events_it_sent(
+    extras_python: Path, cluster: Cluster, tmp_path: Path
+) -> None:
     host = AgentProcess(
         "web", tmp_path, cluster.topology.node("n2").http, '[agent]\nlisten = "127.0.0.1:0"\nevents = true\n'
     )

@@ -256,7 +256,7 @@ def test_reliable_huey_repeats_the_job_of_a_stopped_consumer(worker_type, stop, 
         poll_until(lambda: len(app.jobs("ran")) == 3, lambda: app.supervise(command))
 
 
-def test_every_strategy_of_limits_works(libraries_bin, node):
+def test_limits_library_works_with_every_strategy(libraries_bin, node):
     command = [libraries_bin / "python", APPS / "limits_app.py", f"redis://{node.redis}/1"]
     decisions = [[True, True, False], 0, True, True, True]
     strategies = dict.fromkeys(("fixed-window", "moving-window", "sliding-window-counter"), decisions)

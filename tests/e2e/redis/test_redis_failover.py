@@ -135,7 +135,7 @@ def test_every_library_fails_over_with_tls_and_auth(steady_cluster, start_fleet)
     fleet.wait_until_resumed(time.monotonic())
 
 
-def test_a_fleet_resumes_during_each_fault_of_the_leader_and_loses_no_acknowledged_job(
+def test_job_workers_resume_during_each_leader_fault_and_lose_no_acknowledged_job(
     kv_cluster, start_fleet, sentinel_client
 ):
     cluster = kv_cluster(3, redis=True, proxy=True, timeout_s=PATIENCE_S)

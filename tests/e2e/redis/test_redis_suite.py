@@ -102,7 +102,7 @@ def copy_suite(tests: Path) -> None:
 
 
 @pytest.mark.parametrize("unit", UNITS)
-def test_a_unit_of_the_suite_passes(unit, address, tmp_path):
+def test_unit_of_redis_own_test_suite_passes(unit, address, tmp_path):
     copy_suite(tmp_path / "tests")
     skips = [
         word for patterns in SKIPPED_TESTS.values() for pattern in patterns for word in ("--skiptest", f"/{pattern}")

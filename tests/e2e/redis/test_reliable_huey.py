@@ -74,7 +74,7 @@ def test_abandoned_jobs_return_to_the_head_of_the_queue_after_the_timeout(app, b
     assert app.holds_no_job()
 
 
-def test_only_one_scheduler_checks_in_an_interval(app):
+def test_only_one_scheduler_checks_for_abandoned_jobs_per_interval(app):
     app.record(1)
     app.huey.dequeue()
     app.run_scheduler()
@@ -146,7 +146,7 @@ def test_a_due_job_survives_a_scheduler_that_fails_to_enqueue_it(app, monkeypatc
     assert app.holds_no_job()
 
 
-def test_the_acknowledgement_of_a_job_leaves_its_equal_retry_alone(app):
+def test_acknowledging_a_job_does_not_remove_its_identical_retry(app):
     @app.huey.task()
     def again():
         raise RetryTask

@@ -149,7 +149,7 @@ def all_get_responses(cluster: Cluster, token: str) -> list[bytes]:
     return responses
 
 
-async def test_no_write_on_any_node_overtakes_a_revocation(steady_cluster: ClusterFactory) -> None:
+async def test_no_write_on_any_node_is_applied_after_a_revocation(steady_cluster: ClusterFactory) -> None:
     """Writers on every node write at full speed.
 
     Once the revocation is acknowledged, none of their writes may be applied at a later revision.

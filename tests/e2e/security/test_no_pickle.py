@@ -80,7 +80,7 @@ def set_trap(directory: Path) -> dict[str, str]:
         "from pysyncobj.serializer import pickle; pickle.load(file)",
     ],
 )
-def test_trap_detects_use_of_pickle(tmp_path: Path, unpickling: str) -> None:
+def test_pickle_trap_detects_unpickling(tmp_path: Path, unpickling: str) -> None:
     environment = os.environ | set_trap(tmp_path / "trap")
     program = f"import io; data = b'I1\\n.'; file = io.BytesIO(data); {unpickling}; print('unpickled')"
     result = subprocess.run(

@@ -25,7 +25,7 @@ def test_mirror_at_level_one_starts_on_the_last_node_and_catches_up(steady_clust
 
 
 @pytest.mark.long
-def test_write_leaves_a_frozen_leader_before_its_attempt_times_out(
+def test_write_fails_over_from_a_frozen_leader_before_its_attempt_times_out(
     kv_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WRITE_ATTEMPT_S_MAX", 3600.0)

@@ -246,7 +246,7 @@ async def test_lock_is_granted_in_order_and_skips_dead_waiters(kv_cluster: Clust
     assert tokens[0] > dead.token
 
 
-async def test_a_lost_majority_loses_the_lease_in_time(kv_cluster: ClusterFactory) -> None:
+async def test_client_reports_its_lease_lost_in_time_without_a_majority(kv_cluster: ClusterFactory) -> None:
     cluster = kv_cluster(3)
     async with AsyncClient(cluster.topology.endpoints, timeout_s=PATIENCE_S) as client:
         lock = client.lock("l", ttl_seconds=4)

@@ -35,7 +35,9 @@ POSSIBLE_VALUES = {"committed": {b"after"}, "not_applied": {b"before"}, "unknown
 
 
 @pytest.mark.parametrize("times", [2, pytest.param(100, marks=pytest.mark.long)])
-async def test_a_write_at_all_is_not_acknowledged_without_a_voter(kv_cluster: ClusterFactory, times: int) -> None:
+async def test_level_all_write_is_not_acknowledged_while_a_voter_is_paused(
+    kv_cluster: ClusterFactory, times: int
+) -> None:
     cluster, rng = kv_cluster(3, proxy=True), random.Random(times)
     topology = cluster.topology
     for number in range(times):

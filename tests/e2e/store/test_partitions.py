@@ -72,7 +72,7 @@ def endpoints_without(cluster: Cluster, name: str) -> list[str]:
 
 
 @pytest.mark.parametrize("fault", ["stalled", pytest.param("reset", marks=pytest.mark.long)])
-async def test_a_leader_cut_off_is_replaced_and_refuses_until_it_is_back(
+async def test_isolated_leader_is_replaced_and_refuses_requests_until_healed(
     kv_cluster: ClusterFactory, fault: str
 ) -> None:
     cluster = kv_cluster(3, proxy=True)

@@ -30,7 +30,7 @@ async def read_concurrently(cluster: Cluster, name: str, count: int) -> None:
         connection.close()
 
 
-async def test_quorum_reads_on_a_follower_share_rounds_and_leave_the_log_alone(steady_cluster: ClusterFactory) -> None:
+async def test_follower_quorum_reads_share_read_index_rounds_and_append_nothing(steady_cluster: ClusterFactory) -> None:
     cluster = steady_cluster(3)
     leader = cluster.leader()
     assert leader is not None

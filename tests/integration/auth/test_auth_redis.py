@@ -79,7 +79,7 @@ async def test_login_works_by_password_token_and_hello(node: AuthRedisFixture) -
     assert await (await node.connect()).call("AUTH", "r-read", node.token("r-read")) == "OK"
 
 
-async def test_a_token_is_accepted_as_the_password_of_default(node: AuthRedisFixture) -> None:
+async def test_token_is_accepted_as_the_password_of_the_default_user(node: AuthRedisFixture) -> None:
     conn = await node.connect()
     assert str(await conn.call("HELLO", "2", "AUTH", "default", "no token")).startswith("WRONGPASS")
     await conn.call("HELLO", "2", "AUTH", "default", node.token("r-read"))

@@ -182,7 +182,9 @@ def grants_to_try(operation: Operation) -> Iterator[tuple[set[str], str]]:
         for protocol in senders_for(request)
     ],
 )
-async def test_a_request_needs_exactly_its_verbs_on_its_keys(operation: Operation, sent: Any, protocol: Any) -> None:
+async def test_request_needs_exactly_its_permissions_on_its_keys(
+    operation: Operation, sent: Any, protocol: Any
+) -> None:
     accounts = Accounts()
     *lacking, enough = users = {f"u{number}": role for number, role in enumerate(grants_to_try(operation))}
     for user, (verbs, prefix) in users.items():

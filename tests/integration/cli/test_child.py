@@ -191,7 +191,7 @@ def test_ctrl_c_also_reaches_the_calling_script() -> None:
         assert "went on" not in tty.shown
 
 
-def test_in_a_pipeline_the_terminal_stays_with_its_reader() -> None:
+def test_command_in_a_pipeline_does_not_take_the_terminal() -> None:
     script = '"$@" | (read line < /dev/tty; echo "<read $line>"; cat)'
     with JobTerminal(
         "sh", "-c", script, "sh", *runner_command("sh", "-c", "echo begun > /dev/tty; exec sleep 600")

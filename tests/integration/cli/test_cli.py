@@ -284,7 +284,7 @@ async def test_a_file_is_read_to_its_end_before_anything_is_written(kv: Kv, stor
     assert second.startswith("kv: not imported: data:2 (and 999 more): not JSON")
 
 
-async def test_every_export_format_imports_under_another_name(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
+async def test_every_export_format_is_imported_under_another_prefix(kv: Kv, store: MemoryStore, tmp_path: Path) -> None:
     values = {b"HOST": b"db1.internal", b"MOTD": "it's\nKäthe $HOME".encode(), b"PORT": b"5432"}
     for key, value in values.items():
         await kv("put", b"app/" + key, "-", stdin=value)
@@ -437,7 +437,7 @@ async def test_bench_watch_counts_every_event_at_every_watch(kv: Kv, store: Memo
     assert not store.records
 
 
-async def test_bench_reports_errors_by_code_and_exits_with_the_last(kv: Kv, store: MemoryStore) -> None:
+async def test_bench_reports_errors_by_code_and_exits_with_the_last_error(kv: Kv, store: MemoryStore) -> None:
     store.fail = NoQuorum("1 of 3 voters is reachable")
     done = await kv("bench", "put", "--protocol", "batch", *SHORT_BENCH)
     result = json.loads(done.out)

@@ -116,7 +116,7 @@ async def test_listing_strings_mentions_keys_of_other_types(kv) -> None:
 
 
 @pytest.mark.parametrize("file_format", ["%016x", "%x"])
-async def test_an_export_has_everything_but_held_locks(kv, store: MemoryStore, file_format: str) -> None:
+async def test_export_contains_all_keys_except_held_locks(kv, store: MemoryStore, file_format: str) -> None:
     apply(store, commands.put(b"leased", b"x", None, None, 0, 5 * HOUR_MS))
     expected = typed_values(store)
     lease = apply(store, commands.grant(HOUR_MS)).revision
@@ -190,7 +190,7 @@ async def test_a_file_with_an_invalid_record_imports_nothing(
     assert typed_values(store) == before
 
 
-async def test_a_part_with_an_unknown_outcome_is_not_appended_twice(
+async def test_key_chunk_with_an_unknown_outcome_is_not_imported_twice(
     kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     restore, calls = AsyncClient.restore, []
@@ -207,7 +207,7 @@ async def test_a_part_with_an_unknown_outcome_is_not_appended_twice(
     assert (len(calls), len(store.machine.collections.get(b"long"))) == (6, 2_500)
 
 
-async def test_delete_reports_skipped_types_and_all_types_deletes_them(
+async def test_delete_reports_skipped_types_and_all_types_flag_deletes_them(
     kv, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DELETE_PART_KEYS_MAX", 2)
@@ -236,7 +236,9 @@ async def test_du_shows_databases_prefixes_and_the_largest_keys(kv, store: Memor
     assert ["1", "1", "1.0", "MiB", "100%", "8.0", "MiB"] in [line.split() for line in (await kv("du"))[0].splitlines()]
 
 
-async def test_a_backup_counts_all_types_and_they_can_be_copied_out(kv, store: MemoryStore, tmp_path: Path) -> None:
+async def test_backup_counts_keys_of_all_types_and_they_can_be_extracted(
+    kv, store: MemoryStore, tmp_path: Path
+) -> None:
     store.advance_log_time(4_000_000_000_000)  # the backup's deadlines lie in the future
     store.backup_bytes, expected = backup_of(store.machine.snapshot(), tmp_path), typed_values(store)
     for command in ("save", "verify"):

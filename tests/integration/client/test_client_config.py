@@ -66,7 +66,9 @@ PROFILE_ENV = {"KV_CONFIG": "bundle/kv.toml"}
         ({"KV_URL": "kv://a/?token=t", "KV_ENDPOINTS": "b"}, {"endpoints": ("http://b:8480",), "token": "t"}),
     ],
 )
-def test_from_env_reads_what_kv_reads(variables: dict, expected: dict, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_from_env_gives_the_same_settings_as_the_kv_command(
+    variables: dict, expected: dict, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     found = {"timeout_s": 5.0} | config.arguments(config.environment(), {})

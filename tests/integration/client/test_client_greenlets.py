@@ -52,7 +52,7 @@ with Client(sys.argv[1], timeout_s=60) as first, Client(by_name, timeout_s=60) a
 
 
 @pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
-def test_two_clients_work_and_hide_their_loops(kv_store: InProcessStore, library: str) -> None:
+def test_two_clients_work_under_greenlets_and_hide_their_event_loops(kv_store: InProcessStore, library: str) -> None:
     command = [sys.executable, "-W", "ignore", "-c", PATCHES[library] + PROGRAM, kv_store.endpoint]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, done.stdout) == (0, "b'yes' 6 [b'config/a'] {False}\n"), done.stderr

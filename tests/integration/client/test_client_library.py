@@ -156,7 +156,7 @@ async def test_failed_nonblocking_acquire_names_the_holder(kv: AsyncClient) -> N
         pass
 
 
-async def test_labelled_run_is_repeated_until_it_succeeds_once(kv: AsyncClient) -> None:
+async def test_run_once_lock_repeats_its_work_until_it_succeeds(kv: AsyncClient) -> None:
     runs = []
 
     async def run(label, *, fails=False) -> None:
@@ -186,7 +186,7 @@ async def test_a_run_that_lost_its_lock_is_not_recorded(kv: AsyncClient) -> None
 # -- closing
 
 
-async def test_closing_ends_the_loops_of_other_tasks(node: HttpFixture) -> None:
+async def test_closing_the_client_ends_iteration_in_other_tasks(node: HttpFixture) -> None:
     kv = connect(node)
     await kv.put("k", "v")
     await kv.publish("s", {"n": "1"})
@@ -210,7 +210,7 @@ async def test_closing_fails_an_increment_in_progress(node: HttpFixture) -> None
     node.store.gate.set()
 
 
-def test_closing_ends_the_loops_of_other_threads(http_server: ThreadedHttpServer) -> None:
+def test_closing_the_client_ends_iteration_in_other_threads(http_server: ThreadedHttpServer) -> None:
     with ThreadPoolExecutor(3) as pool, Client(http_server.endpoint, timeout_s=60) as kv:
         kv.put("k", "v")
         kv.publish("s", {"n": "1"})

@@ -20,7 +20,7 @@ def client(kv_store: InProcessStore) -> Client:
     return kv_store.client(timeout_s=PATIENCE_S)
 
 
-def test_advance_expires_keys_of_both_protocols_in_order(kv_store: InProcessStore, client: Client) -> None:
+def test_advancing_the_clock_expires_http_and_redis_keys_in_order(kv_store: InProcessStore, client: Client) -> None:
     with redis.Redis.from_url(kv_store.redis_url) as other:
         client.batch([Put(f"hour/{number}", "", ttl=3_600) for number in range(1_500)])
         client.put("month", "", ttl=timedelta(days=30))
@@ -33,7 +33,7 @@ def test_advance_expires_keys_of_both_protocols_in_order(kv_store: InProcessStor
     assert client.increment("n") == 1  # in a new session
 
 
-def test_advance_takes_the_lock_from_its_holder(kv_store: InProcessStore, client: Client) -> None:
+def test_advancing_the_clock_expires_a_held_lock(kv_store: InProcessStore, client: Client) -> None:
     with client.lock("l", ttl=600) as first:
         kv_store.advance(300)
         assert client.txn([first.guard]).succeeded

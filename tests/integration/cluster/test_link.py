@@ -290,12 +290,12 @@ async def test_invalid_command_changes_nothing(topology: Topology) -> None:
     assert await asyncio.to_thread(faulty_links, topology) == []
 
 
-def test_a_cluster_without_proxies_says_how_to_get_them(tmp_path: Path) -> None:
+def test_cluster_without_link_proxies_explains_how_to_enable_them(tmp_path: Path) -> None:
     with pytest.raises(NoProxies, match="--proxy"):
         faults.heal(Topology.create(tmp_path, 3))
 
 
-def test_proxies_that_do_not_run_are_named(tmp_path: Path) -> None:
+def test_error_says_that_the_link_proxies_are_not_running(tmp_path: Path) -> None:
     with pytest.raises(NoProxies, match="do not respond"):
         faults.heal(Topology.create(tmp_path, 3, proxy=True))
 

@@ -79,7 +79,7 @@ def test_token_is_not_on_the_command_line(directory: Path, monkeypatch: pytest.M
     assert token not in " ".join(cluster._command("n1"))
 
 
-def test_another_program_sees_and_stops_what_this_one_started(directory: Path) -> None:
+def test_another_process_can_see_and_stop_the_started_nodes(directory: Path) -> None:
     first = bring_up(directory, 2)
     second = Cluster.open(directory)
     assert states(second) == ["running", "running"]
@@ -110,7 +110,7 @@ def test_down_stops_all_nodes_and_reports_whether_any_ran(directory: Path) -> No
     assert not lifecycle.purge(cluster)
 
 
-def test_second_up_reports_running_nodes(directory: Path) -> None:
+def test_second_cluster_up_reports_running_nodes(directory: Path) -> None:
     lines: list[str] = []
     cluster = bring_up(directory, 2, progress=lines.append)
     assert not [line for line in lines if "already" in line]
@@ -121,7 +121,7 @@ def test_second_up_reports_running_nodes(directory: Path) -> None:
     assert "n1 is running already" in lines
 
 
-def test_second_up_restarts_only_dead_nodes_on_the_same_ports(directory: Path) -> None:
+def test_second_cluster_up_restarts_only_dead_nodes_on_the_same_ports(directory: Path) -> None:
     cluster = bring_up(directory, 2)
     pids = [cluster.process(name) for name in cluster.topology.names]
     assert cluster.kill("n2")
@@ -132,7 +132,7 @@ def test_second_up_restarts_only_dead_nodes_on_the_same_ports(directory: Path) -
     assert states(again) == ["running", "running"]
 
 
-def test_second_up_resumes_paused_nodes(directory: Path) -> None:
+def test_second_cluster_up_resumes_paused_nodes(directory: Path) -> None:
     cluster = bring_up(directory, 1)
     assert cluster.pause("n1")
     assert states(cluster) == ["paused"]
@@ -141,7 +141,7 @@ def test_second_up_resumes_paused_nodes(directory: Path) -> None:
     assert states(cluster) == ["running"]
 
 
-def test_second_up_with_another_node_count_is_refused(directory: Path) -> None:
+def test_second_cluster_up_with_another_node_count_is_refused(directory: Path) -> None:
     bring_up(directory, 1)
     with pytest.raises(BadClusterDirectory, match="cluster of 1 nodes, not 3"):
         bring_up(directory, 3)
@@ -172,7 +172,7 @@ def test_commands_for_a_dead_node_change_nothing(directory: Path) -> None:
     assert not cluster.resume("n1")
 
 
-def test_a_reused_pid_is_left_alone(directory: Path) -> None:
+def test_process_that_reuses_a_node_pid_is_not_signalled(directory: Path) -> None:
     cluster = bring_up(directory, 1)
     cluster.kill("n1")
     own_process = processes.identify(os.getpid())

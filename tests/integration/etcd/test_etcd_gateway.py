@@ -68,7 +68,7 @@ async def test_responses_match_etcd(etcd: EtcdFixture) -> None:
         {"range_end": "AA==", "sort_order": 2, "sort_target": 0, "keys_only": True, "limit": "0", "novelty": [1]},
     ],
 )
-async def test_both_spellings_numeric_enums_and_unknown_fields_are_accepted(
+async def test_both_field_name_styles_numeric_enums_and_unknown_fields_are_accepted(
     etcd: EtcdFixture, members: dict[str, Any]
 ) -> None:
     await put(etcd, "a")
@@ -94,7 +94,7 @@ async def test_both_spellings_numeric_enums_and_unknown_fields_are_accepted(
         ("POST", "/v3/kv/txn", b'{"success":[{}]}', 400, 3),
     ],
 )
-async def test_every_error_is_an_object(
+async def test_every_error_is_a_json_object(
     etcd: EtcdFixture, method: str, path: str, body: bytes | None, status: int, code: int
 ) -> None:
     """Patroni gives up its leadership if it reads a number where it expects an error object."""
@@ -103,7 +103,7 @@ async def test_every_error_is_an_object(
     assert reply.json["error"] == reply.json["message"] != ""
 
 
-async def test_internal_error_is_also_an_object(etcd: EtcdFixture) -> None:
+async def test_internal_error_is_also_a_json_object(etcd: EtcdFixture) -> None:
     etcd.store.fail = ZeroDivisionError("a fault")
     reply = await etcd.request("POST", "/v3/kv/put", body=b'{"key":"YQ=="}')
     assert (reply.status, reply.json["code"]) == (500, 13)
@@ -128,7 +128,7 @@ async def test_loss_of_quorum_sends_clients_to_the_next_node(
     assert (reply.status, reply.json["code"], reply.json["error"]) == (status, 14, text)
 
 
-async def test_connection_is_reused_and_closed_on_an_invalid_head(etcd: EtcdFixture) -> None:
+async def test_connection_is_reused_and_closed_on_invalid_request_headers(etcd: EtcdFixture) -> None:
     conn = await etcd.connect()
     for _ in range(2):
         assert (await conn.request("POST", "/v3/kv/range", body=b'{"key":"YQ=="}')).status == 200
@@ -512,7 +512,7 @@ async def test_refused_request_is_freed(etcd: EtcdFixture, monkeypatch: pytest.M
             assert refused["message"] == "etcdserver: too many requests"
 
 
-async def test_range_pages_are_charged_until_sent_and_refused_over_budget(
+async def test_range_pages_count_against_the_memory_budget_until_sent(
     etcd: EtcdFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.limits.ETCD_RANGE_PAGE_KEYS_MAX", 1)

@@ -238,7 +238,7 @@ async def test_incomplete_message_fails_only_its_own_call(etcd: EtcdFixture, nam
         assert (await client.response(stream))[0]["grpc-status"] == "13"
 
 
-async def test_values_larger_than_a_window_go_both_ways(stub: Stub) -> None:
+async def test_values_larger_than_the_flow_control_window_are_sent_and_received(stub: Stub) -> None:
     values = {b"%02d" % number: bytes([number]) * (1 << 20) for number in range(12)}
     await asyncio.gather(*[stub.put(key, value) for key, value in values.items()])
     found = await asyncio.gather(*[stub.range(**ALL_KEYS) for _ in range(3)])
@@ -410,7 +410,7 @@ async def test_compare_and_swap_needs_the_permission_to_read(etcd: EtcdFixture, 
     await stub.Put(rpc_pb2.PutRequest(key=b"k"), metadata=token)
 
 
-async def test_history_outlasts_its_default_bounds_unless_they_were_set(etcd: EtcdFixture, stub: Stub) -> None:
+async def test_history_exceeds_its_default_limits_unless_they_are_configured(etcd: EtcdFixture, stub: Stub) -> None:
     await etcd.store.write(set_setting("history_revisions_max", 500), timeout_s=5.0)
     await raise_history_bounds(etcd.store, 400 << 20)
     settings = etcd.store.machine.settings

@@ -46,7 +46,7 @@ async def write_while_unread(etcd):
     return list(range(2, 50))
 
 
-async def test_progress_follows_events_of_all_watches_sharing_one_encoding(etcd, stream):
+async def test_event_is_encoded_once_for_all_watches_and_precedes_progress(etcd, stream):
     await create_watches(stream, 200, key=b"k")
     with mock.patch.object(events, "response_of", wraps=events.response_of) as encode, TurnMeter() as meter:
         etcd.store.apply(commands.put(b"k", bytes(50_000)))
@@ -59,7 +59,7 @@ async def test_progress_follows_events_of_all_watches_sharing_one_encoding(etcd,
     assert meter.within_budget
 
 
-async def test_client_that_pauses_gets_everything(etcd, stream, monkeypatch):
+async def test_watcher_that_pauses_reading_receives_every_event(etcd, stream, monkeypatch):
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
     await create_watches(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))
@@ -69,7 +69,7 @@ async def test_client_that_pauses_gets_everything(etcd, stream, monkeypatch):
     assert seen == revisions
 
 
-async def test_client_that_pauses_beyond_the_history_is_cancelled_as_compacted(etcd, stream, monkeypatch):
+async def test_watcher_that_falls_behind_the_history_is_cancelled_as_compacted(etcd, stream, monkeypatch):
     monkeypatch.setattr(limits, "HTTP_WRITE_S_MAX", 0.01)
     await create_watches(stream, key=b"k")
     monkeypatch.setattr(limits, "WATCH_QUEUE_BYTES_MAX", len(VALUE))

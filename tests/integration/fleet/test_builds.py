@@ -50,7 +50,7 @@ def install_with_pip(tmp_path, folder) -> dict[str, str]:
 
 @needs_uv
 @pytest.mark.parametrize("from_git", [False, pytest.param(True, marks=pytest.mark.long)])
-async def test_workspace_member_gets_its_sibling_its_groups_and_the_locked_versions(tmp_path, index, from_git):
+async def test_workspace_member_is_installed_with_siblings_groups_and_locked_versions(tmp_path, index, from_git):
     more = '[tool.uv.sources]\ncommon = {workspace = true}\n[dependency-groups]\nprod = ["server"]\ndev = ["tester"]'
     files = package("packages/api", "api", "common", "tools", more=more) | package("packages/common", "common")
     root = write(tmp_path / "repository", files | {"pyproject.toml": '[tool.uv.workspace]\nmembers = ["packages/*"]'})

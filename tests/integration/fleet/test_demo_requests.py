@@ -12,7 +12,7 @@ RESPONSE_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\
 
 
 @pytest.mark.parametrize(("kill", "interrupted", "failed"), [("before", 0, 1), ("during", 1, 0), ("never", 0, 1)])
-async def test_broken_response_fails_unless_in_flight_at_the_kill(kill, interrupted, failed):
+async def test_truncated_response_is_a_failure_unless_its_instance_was_killed(kill, interrupted, failed):
     has_broken_off = False
 
     async def respond(reader, writer):

@@ -630,7 +630,7 @@ async def failed_instance_problems(client: AsyncClient, host: str) -> list[str]:
     return [] if entry is None else [task.problem for task in entry.row.tasks.values() if task.failed]
 
 
-async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hosts: Callable) -> None:
+async def test_release_avoids_instance_ids_of_locally_configured_services(client: AsyncClient, hosts: Callable) -> None:
     local = local_assignments({"shop-1": LocalService(command="exec sleep 1000")})
     one = await hosts("one", local=local)
     await eventually(lambda: one.pids().get("shop-1-1") is not None)
@@ -652,7 +652,9 @@ async def test_release_avoids_ids_used_by_the_host_file(client: AsyncClient, hos
     )
 
 
-async def test_host_file_service_avoids_ids_used_by_a_release(client: AsyncClient, hosts: Callable) -> None:
+async def test_locally_configured_service_avoids_instance_ids_of_a_release(
+    client: AsyncClient, hosts: Callable
+) -> None:
     one = await hosts("one")
     deployments = Deployments(client)
     assert (
@@ -704,7 +706,7 @@ def test_service_user_owns_the_secret_file_but_not_its_directory(tmp_path: Path)
     assert (path.parent.stat().st_uid, path.parent.stat().st_mode & 0o777) == (0, 0o711)
 
 
-async def test_a_host_runs_only_what_its_own_file_allows(client: AsyncClient, hosts: Callable) -> None:
+async def test_host_runs_only_the_services_that_its_settings_allow(client: AsyncClient, hosts: Callable) -> None:
     one, other = await hosts("one", ("news",)), await hosts("other", ())
     for host in (one, other):
         await host.controller.stop()  # it would remove assignments that it did not make

@@ -132,7 +132,7 @@ async def test_registry_works_when_the_store_refuses_events(
     assert (one.problems, stream_mock.await_count) == ({}, 1)
 
 
-async def test_more_instances_than_events_per_write_are_published(agents: Callable) -> None:
+async def test_instance_changes_are_published_beyond_the_event_limit_of_one_write(agents: Callable) -> None:
     one, other = await agents("one"), await agents("other")
     await asyncio.gather(*(one.register(instance("shop", 1 + each, check=Check())) for each in range(200)))
     await eventually(lambda: len(other.registry.service("shop").healthy) == 200)

@@ -65,7 +65,7 @@ async def service_port() -> AsyncIterator[int]:
     await runner.cleanup()
 
 
-async def test_a_program_registers_itself_and_finds_others(api_url: str, service_port: int) -> None:
+async def test_program_registers_itself_and_discovers_other_services(api_url: str, service_port: int) -> None:
     async with Fleet(api_url) as fleet, Fleet(api_url) as other:
         async with fleet.register("shop", port=service_port, http="/up", tags=["blue"]) as name:
             await eventually(lambda: len(other.healthy("shop")) == 1)

@@ -92,7 +92,9 @@ async def test_rollback_runs_release_command_only_for_a_never_completed_release(
 
 
 @pytest.mark.parametrize(("good", "change"), [(0, "first release, again"), (1, "no change")])
-async def test_the_retry_of_a_first_deployment_is_a_change(client: AsyncClient, good: int, change: str) -> None:
+async def test_redeploying_counts_as_a_change_if_the_first_deployment_failed(
+    client: AsyncClient, good: int, change: str
+) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     first = Deployment(1, "", SUCCESS if good else DeploymentStatus.FAILED, 0, 0)
@@ -129,7 +131,7 @@ async def test_release_unreadable_by_an_older_agent_is_refused(client: AsyncClie
         (ServiceSpec(command="serve 0"), False),
     ],
 )
-def test_a_port_is_exact_if_clients_or_the_command_depend_on_it(spec: ServiceSpec, exact: bool) -> None:
+def test_port_is_fixed_if_clients_or_the_command_depend_on_it(spec: ServiceSpec, exact: bool) -> None:
     assert spec.exact_port is exact
 
 
@@ -243,9 +245,7 @@ async def test_the_response_to_a_failed_check_is_published_without_secrets(
     assert restarted.redact(one.agent.instances[0], "hunter2-hunter2") == "fails its health check"
 
 
-async def test_a_save_that_is_cancelled_does_not_overwrite_the_next(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_cancelled_save_does_not_overwrite_a_later_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, slow_disk = StateFile(tmp_path), threading.Event()
     write = Mock(side_effect=lambda *_, **__: slow_disk.wait(60))
     monkeypatch.setattr("kvfleet.host.local_state.write_atomically", write)

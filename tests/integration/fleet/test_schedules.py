@@ -320,7 +320,7 @@ async def test_the_next_agent_adopts_a_running_command(
     assert trace.read_text().split() == ["start", "end"] * (1 + declared_lost)
 
 
-def test_macros_are_stored_as_five_fields() -> None:
+def test_cron_macros_are_stored_as_five_fields() -> None:
     assert validate_schedule(Schedule(cron="@daily", stream="s")).cron == "0 0 * * *"
     with pytest.raises(BadRequest, match="@hourly"):
         validate_schedule(Schedule(cron="@reboot", stream="s"))
@@ -340,7 +340,7 @@ def test_a_schedule_that_no_agent_runs_says_what_is_missing() -> None:
     assert no_runner_reason("backup", command, [old]) == ""
 
 
-def test_times_are_utc_without_a_zone() -> None:
+def test_schedule_without_a_time_zone_uses_utc() -> None:
     assert next_due_ms(Schedule(cron="0 3 * * *", stream="s"), epoch_ms("2026-01-01T00:00")) == epoch_ms(
         "2026-01-01T03:00"
     )

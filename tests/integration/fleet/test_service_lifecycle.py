@@ -99,7 +99,7 @@ async def test_replica_range_applies_only_once_its_release_is_complete(
         (0, DeploymentStatus.FAILED, False, True),
     ],
 )
-async def test_a_restart_skips_no_release_command_or_trial_that_is_due(
+async def test_restart_skips_no_pending_release_command_or_canary_phase(
     client: AsyncClient, good: int, status: DeploymentStatus | None, repeated: bool, promoted: bool
 ) -> None:
     deployments = Deployments(client)

@@ -42,7 +42,7 @@ async def test_same_env_file_changes_nothing_and_short_values_are_not_masked(cli
     assert [each for each in (await overview(client)).problems if "secrets" in each.detail] == []
 
 
-async def test_wait_for_a_superseded_change_follows_the_release_including_it(client) -> None:
+async def test_waiting_for_a_superseded_change_follows_the_release_that_includes_it(client) -> None:
     deployments = Deployments(client)
     await deployments.deploy("shop", SLEEPER)
     _, first = await deployments.configure("shop", {"A": Value("1")})

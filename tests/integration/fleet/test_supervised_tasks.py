@@ -151,7 +151,7 @@ def test_no_line_is_lost_during_log_rotation(supervisor: Supervisor) -> None:
     assert last_lines(supervisor.task_dir("a"), 30_000) == followed[-30_000:]
 
 
-def test_a_single_file_is_bounded_too(tmp_path: Path) -> None:
+def test_log_kept_in_a_single_file_is_size_limited(tmp_path: Path) -> None:
     log = shim.RotatingLog(str(tmp_path / "log"), 1000, 1)
     for number in range(100):
         log.write(b"%099d\n" % number)
@@ -193,7 +193,7 @@ def test_task_ignoring_the_stop_signal_is_killed_with_its_descendants(supervisor
     assert process is None or processes.state(process) == "dead"
 
 
-def test_a_task_with_a_lease_ends_with_it(supervisor: Supervisor) -> None:
+def test_task_stops_when_its_lease_ends(supervisor: Supervisor) -> None:
     import msgspec
 
     task = msgspec.structs.replace(

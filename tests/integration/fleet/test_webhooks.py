@@ -210,7 +210,7 @@ async def test_any_number_of_inherited_pending_events_precede_later_ones(
     assert receiver.ids == ids
 
 
-async def test_events_of_a_lost_response_precede_later_ones(
+async def test_events_from_a_lost_consume_response_are_delivered_before_later_ones(
     client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lost_first(self: AsyncClient, stream: str, group: str, consumer: str, **options: Any) -> list[Event]:
@@ -251,7 +251,7 @@ async def test_replayed_events_are_delivered_while_new_ones_keep_arriving(
     await sender.stop()
 
 
-async def test_dead_letter_without_room_is_kept_and_not_resent(
+async def test_dead_letter_that_cannot_be_stored_is_kept_and_not_resent(
     node: HttpFixture, client: AsyncClient, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(webhooks, "_RETRY_S", 0.02)
@@ -323,7 +323,7 @@ def test_link_local_addresses_are_excluded_by_default() -> None:
         AllowedNetworks(("everywhere",))
 
 
-async def test_problem_reveals_neither_secret_nor_address(client: AsyncClient) -> None:
+async def test_error_report_reveals_neither_secret_nor_address(client: AsyncClient) -> None:
     async def garble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/9.x nonsense\r\n\r\n")
@@ -439,7 +439,7 @@ async def test_retry_after_of_the_last_attempt_delays_the_next_event(
     assert requests_before_pause == [1]
 
 
-async def test_content_type_decides_that_a_cloud_event_is_structured(client: AsyncClient, node: HttpFixture) -> None:
+async def test_content_type_selects_the_structured_cloud_event_mode(client: AsyncClient, node: HttpFixture) -> None:
     attributes = {"specversion": "1.0", "id": "1", "source": "shop", "type": "ordered"}
     headers = [
         "Content-Type: application/cloudevents+json",

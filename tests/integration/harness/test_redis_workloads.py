@@ -87,7 +87,7 @@ async def test_write_fails_when_no_server_listens() -> None:
     assert (recording.last().outcome, recording.last().error) == ("fail", "CannotConnect")
 
 
-async def test_late_write_at_level_all_took_effect() -> None:
+async def test_level_not_met_reply_is_recorded_as_an_applied_write() -> None:
     async with recording_worker(OK, b"-LEVELNOTMET x\r\n", OK) as recording:
         await RedisRegister(recording.worker).write(KEY, 1, "all")
         assert (recording.last().outcome, recording.last().error) == ("ok", "timeout")
@@ -154,7 +154,7 @@ async def test_absent_key_is_created_by_set_nx_or_watch_and_exec() -> None:
     assert seen == {b"SET register/0 2 NX", b"WATCH register/0"}
 
 
-async def test_unexpectedly_present_or_absent_key_is_an_observation(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_precondition_is_recorded_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     async with recording_worker(NIL, b":0\r\n") as recording:
         monkeypatch.setattr(recording.worker.rng, "random", lambda: 0.0)
         await RedisRegister(recording.worker).cas(KEY, ReadResult(None), 2, "quorum")

@@ -33,7 +33,7 @@ def refusal(guard: CrossOrigin, route: Any, host: str, **headers: str) -> str | 
 
 
 @pytest.mark.parametrize("listen", [LOOPBACK, NON_LOOPBACK])
-def test_sec_fetch_site_decides_when_present(listen: Address) -> None:
+def test_sec_fetch_site_header_takes_precedence_when_present(listen: Address) -> None:
     guard = CrossOrigin(listen, (), ())
     for site, refused in (
         ("same-origin", False),

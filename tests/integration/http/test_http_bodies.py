@@ -169,7 +169,7 @@ async def test_stalled_upload_is_evicted_for_another_and_gets_the_reason(node: H
     assert "buffer_bytes_max" in refused.json["detail"]
 
 
-async def test_unread_response_is_charged_and_blocks_large_reads_until_evicted(node: HttpFixture) -> None:
+async def test_unread_response_holds_budget_and_blocks_large_reads_until_evicted(node: HttpFixture) -> None:
     await node.request("PUT", "/v1/kv/a", body=bytes(1_000_000))
     await node.request("PUT", "/v1/kv/small", body=b"v")
     budget, now = node.store.budget, [0.0]

@@ -59,7 +59,7 @@ async def test_connection_over_the_limit_gets_an_error(node: HttpFixture, monkey
     ],
     ids=["a header too long", "too many headers", "a name too long"],
 )
-async def test_oversized_head_is_refused(node: HttpFixture, head: bytes) -> None:
+async def test_oversized_request_headers_are_refused(node: HttpFixture, head: bytes) -> None:
     conn = await node.connect()
     await conn.send(b"PUT /v1/kv/a HTTP/1.1\r\nHost: x\r\n" + head + b"\r\nContent-Length: 1\r\n\r\nx")
     reply = await conn.reply()
@@ -68,7 +68,7 @@ async def test_oversized_head_is_refused(node: HttpFixture, head: bytes) -> None
     assert node.store.calls == []
 
 
-async def test_head_sent_byte_by_byte_times_out(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_headers_sent_byte_by_byte_time_out(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(connection._CONNECTION_BOUNDS, "keepalive_timeout", 0.3)
     conn = await node.connect()
 
@@ -135,7 +135,7 @@ async def test_pipelined_requests_are_answered_in_order(node: HttpFixture) -> No
     assert [(await conn.reply()).headers["X-Request-Id"] for _ in range(100)] == [f"r{i % 10}" for i in range(100)]
 
 
-async def test_an_old_client_may_keep_its_connection(node: HttpFixture) -> None:
+async def test_http_1_0_client_may_keep_its_connection_alive(node: HttpFixture) -> None:
     conn = await node.connect()
     for _ in range(2):
         await conn.send(b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")

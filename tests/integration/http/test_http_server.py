@@ -256,7 +256,7 @@ async def test_unsupported_condition_is_refused(node: HttpFixture, method: str, 
     assert node.store.calls == []
 
 
-async def test_level_deadline_and_min_revision_reach_the_store(node: HttpFixture) -> None:
+async def test_level_timeout_and_min_revision_are_passed_to_the_store(node: HttpFixture) -> None:
     conn = await node.connect()
     await conn.request("PUT", "/v1/kv/a?level=all&timeout_ms=1500", body=b"1")
     await conn.request("GET", "/v1/kv/a?level=one&min_revision=1")

@@ -80,7 +80,7 @@ async def test_a_stream_that_fails_midway_ends_as_a_truncated_body(
     assert not raw.endswith(b"0\r\n\r\n")
 
 
-async def test_an_old_client_gets_a_stream_without_chunks(node: HttpFixture) -> None:
+async def test_http_1_0_client_gets_a_stream_without_chunked_encoding(node: HttpFixture) -> None:
     await node.request("PUT", "/v1/kv/a", body=b"v")
     conn = await node.connect()
     await conn.send(b"GET /v1/kv HTTP/1.0\r\nConnection: keep-alive\r\nAccept: application/x-ndjson\r\n\r\n")

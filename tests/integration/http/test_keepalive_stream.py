@@ -36,7 +36,7 @@ async def next_line(conn: HttpConnection) -> Any:
     return json.loads(line) if size else None
 
 
-async def test_each_line_is_answered_as_it_comes(node: HttpFixture) -> None:
+async def test_each_keepalive_line_is_answered_on_arrival(node: HttpFixture) -> None:
     for _ in range(2):
         await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
     conn = await open_stream(node)
@@ -50,7 +50,7 @@ async def test_each_line_is_answered_as_it_comes(node: HttpFixture) -> None:
     assert await next_line(conn) is None
 
 
-async def test_line_after_a_failure_can_succeed(node: HttpFixture) -> None:
+async def test_keepalive_after_a_failed_one_can_succeed(node: HttpFixture) -> None:
     await node.request("POST", "/v1/leases", body=b'{"ttl_seconds": 30}')
     conn = await open_stream(node)
     node.store.fail = NoLeader("there is no leader")
@@ -84,7 +84,7 @@ async def test_a_line_above_the_bound_ends_the_stream(node: HttpFixture) -> None
     assert node.server.budget.used == 0
 
 
-async def test_silence_ends_the_stream(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_ends_when_the_client_stays_silent(node: HttpFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "KEEPALIVE_SILENCE_S_MAX", 0.05)
     conn = await open_stream(node)
     assert "no line arrived" in (await next_line(conn))["detail"]

@@ -37,7 +37,9 @@ async def fetch_page(client: AsyncClient, path: str, **parameters) -> dict:
     return json.loads((await client._send(request, None)).body)
 
 
-async def test_large_key_is_dumped_as_of_its_first_part(store: MemoryStore, client: AsyncClient) -> None:
+async def test_all_parts_of_a_large_key_are_dumped_at_the_same_revision(
+    store: MemoryStore, client: AsyncClient
+) -> None:
     fill(store, KeyPart(b"q", "list", ELEMENTS), KeyPart(b"r", "set", [b"x"]))
     parts = []
     async for part in client.dump():
@@ -51,7 +53,7 @@ async def test_large_key_is_dumped_as_of_its_first_part(store: MemoryStore, clie
 
 
 @pytest.mark.parametrize("kind", ["list", "stream"])
-async def test_another_node_continues_a_large_key_only_while_it_is_unchanged(
+async def test_another_node_continues_dumping_a_large_key_only_if_it_is_unchanged(
     store: MemoryStore, client: AsyncClient, kind: str
 ) -> None:
     elements = ELEMENTS if kind == "list" else [EVENT._replace(id=f"1-{number}") for number in range(25)]
@@ -137,15 +139,13 @@ async def test_keys_of_all_types_are_listed_and_deleted_in_parts(store: MemorySt
         (KeyPart(b"k", "set", [b"x" * (limits.VALUE_BYTES_MAX + 1)]), TooLarge),
     ],
 )
-async def test_an_invalid_part_writes_nothing(store: MemoryStore, client: AsyncClient, part: KeyPart, error) -> None:
+async def test_invalid_key_chunk_writes_nothing(store: MemoryStore, client: AsyncClient, part: KeyPart, error) -> None:
     with pytest.raises(error):
         await client.restore([KeyPart(b"valid", "list", [b"x"]), part])
     assert contents(store.machine) == {}
 
 
-async def test_a_part_that_fails_is_reported_and_the_others_are_written(
-    store: MemoryStore, client: AsyncClient
-) -> None:
+async def test_failed_key_chunk_is_reported_and_the_others_are_written(store: MemoryStore, client: AsyncClient) -> None:
     errors = await client.restore(
         [
             KeyPart(b"a", "stream", [EVENT, EVENT]),

@@ -21,7 +21,7 @@ async def test_replies_come_in_command_order() -> None:
     assert (server.connections, server.commands[0]) == (1, b"SET k v")
 
 
-async def test_error_takes_the_position_of_its_reply() -> None:
+async def test_error_reply_keeps_its_position_in_the_pipeline() -> None:
     server = ScriptedRedisServer(b"-NOQUORUM none\r\n", b"-UNKNOWNOUTCOME late\r\n", b"-NOQUORUM none\r\n", b"+OK\r\n")
     async with server.open() as client:
         *failed, ok = await client.request(SET, SET, GET, SET, timeout_s=5)

@@ -180,14 +180,14 @@ async def test_streams_are_keys_like_any_other(server, redis):
 
 
 @pytest.mark.parametrize("server", [6], indirect=True)
-async def test_a_renamed_key_keeps_the_lease_that_this_node_has_granted(server, redis):
+async def test_renamed_key_keeps_its_ttl_lease_when_the_old_name_is_reused(server, redis):
     server.store.has_older_member = True
     for command in ("SET a v EX 100", "RENAME a b", "SET a w EX 5", "PING", "GET a", "GET a"):
         await redis(command)
     assert await redis("TTL b") == 100
 
 
-async def test_set_replaces_a_collection_that_this_node_had_not_seen(server, redis):
+async def test_set_command_replaces_a_collection_that_this_node_had_not_seen(server, redis):
     def interfere(op):
         del server.store.apply_submitted
         server.store.apply(commands.atomic_batch((), [(steps.PUSH, (b"k",), 0, (b"a",), 0)]))
@@ -204,7 +204,7 @@ async def test_long_ttls_are_kept_and_the_limit_is_named(redis):
     assert [await redis(each) for each in ("EXPIREAT k 1", "SET k v EXAT 1", "EXISTS k")] == [1, "OK", 0]
 
 
-async def test_a_group_is_moved_to_either_end(redis):
+async def test_xgroup_setid_moves_a_group_to_the_start_of_its_stream(redis):
     for command in ("XADD s 1-1 f v", "XGROUP CREATE s g $", "XGROUP SETID s g -"):
         await redis(command)
     assert await redis("XREADGROUP GROUP g c STREAMS s >") == [["s", [["1-1", ["f", "v"]]]]]
@@ -247,7 +247,7 @@ async def test_databases_are_separate_and_flushed_in_steps(server, redis, monkey
 # Channels.
 
 
-async def test_a_message_reaches_channels_and_patterns_after_its_transaction(server, redis):
+async def test_published_message_reaches_subscribers_after_its_transaction_commits(server, redis):
     subscriber = await server.connect()
     assert [await subscriber("SUBSCRIBE news"), await subscriber("PSUBSCRIBE n*")] == [
         ["subscribe", "news", 1],
@@ -260,7 +260,7 @@ async def test_a_message_reaches_channels_and_patterns_after_its_transaction(ser
     assert await redis("PUBSUB NUMSUB news") == ["news", 0]
 
 
-async def test_subscribers_are_disconnected_when_a_snapshot_hides_messages(server, redis):
+async def test_subscribers_are_disconnected_when_a_snapshot_skips_messages(server, redis):
     await redis("SUBSCRIBE news")
     for listener in server.store.collections_listeners:
         listener(None, ())

@@ -74,7 +74,7 @@ async def test_repeatedly_conflicting_command_claims_its_key_and_others_resume_a
     assert await subscriber("PING") == ["pong", ""]
 
 
-async def test_the_claim_of_a_dead_node_ends(server, redis, monkeypatch):
+async def test_dead_nodes_claim_on_a_key_expires(server, redis, monkeypatch):
     monkeypatch.setattr(limits, "REDIS_CLAIM_S", 0.05)
     claims = server.server._services.changes._claims
     await claims._publish(1, [b"n"])
@@ -112,7 +112,7 @@ async def test_script_reruns_if_a_large_collection_changes_concurrently(server, 
     assert [await redis("EVAL", script, 0), await redis("LLEN list")] == ["149", 50]
 
 
-async def test_loop_steps_are_merged_in_order(redis, monkeypatch):
+async def test_writes_in_a_script_loop_are_merged_and_keep_their_order(redis, monkeypatch):
     pytest.importorskip("lupa")
     monkeypatch.setattr("kvstore.model.steps.ATOMIC_BATCH_STEPS_MAX", 12)
     script = """for i = 1, 90 do

@@ -158,7 +158,7 @@ async def test_write_only_transaction_is_sliced_and_applied_at_one_revision(serv
     assert {record.mod_revision for record in server.store.records.values()} == {server.store.revision}
 
 
-async def test_a_stored_union_is_computed_in_slices_and_again_if_a_set_changes(server, redis, small_slices):
+async def test_stored_union_is_computed_in_slices_and_recomputed_if_a_set_changes(server, redis, small_slices):
     await fill(redis)
     parts, in_turn, counts = sets._parts, [], []
 
@@ -197,7 +197,7 @@ async def test_spop_of_a_large_set_does_not_visit_every_member(redis):
     assert sorted(popped) == sorted(ELEMENTS + [name.upper() for name in ELEMENTS])
 
 
-async def test_scan_cursors_fit_a_double(redis):
+async def test_scan_cursors_survive_conversion_to_floating_point(redis):
     await fill(redis)
     for command in (["SCAN"], ["HSCAN", "hash"], ["SSCAN", "set"], ["ZSCAN", "ranked"]):
         cursor, seen, pages = "0", set(), 0
@@ -229,7 +229,7 @@ async def test_blocked_workers_pop_in_small_groups_and_all_get_jobs(server, redi
     assert [await worker.read() for worker in workers] == [["jobs", name] for name in ELEMENTS[:30]]
 
 
-async def test_refused_writes_keep_workers_blocked_and_give_others_loading(server, redis, monkeypatch):
+async def test_write_refusal_keeps_workers_blocked_and_gives_others_a_loading_error(server, redis, monkeypatch):
     await redis("RPUSH jobs a")
     write, refused = server.store.write, []
 
@@ -329,7 +329,7 @@ async def test_large_argument_waits_for_memory_before_it_is_refused(redis, budge
     assert await redis("GET k") == "y" * 100_000
 
 
-async def test_watched_keys_and_channels_are_charged_until_they_are_released(redis, budget):
+async def test_watched_keys_and_channels_count_against_the_budget_until_released(redis, budget):
     await redis("WATCH", *ELEMENTS)
     await eventually(lambda: budget.used > 400 * ELEMENT_COUNT)
     await redis("UNWATCH")
@@ -363,7 +363,7 @@ async def test_large_reads_wait_until_unread_replies_count_as_stalled(server, re
     assert budget.peak <= budget.bytes_max // 2 + MIB
 
 
-async def test_stuck_subscribers_are_evicted_and_a_prompt_one_gets_everything(server, redis, budget):
+async def test_stuck_subscribers_are_evicted_and_a_reading_one_gets_every_message(server, redis, budget):
     stuck = [await connect_without_reading(server) for _ in range(6)]
     prompt = await server.connect()
     for subscriber in (*stuck, prompt):

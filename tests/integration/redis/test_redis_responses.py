@@ -122,7 +122,7 @@ async def test_commands_work_at_level_one(node: RedisFixture) -> None:
     assert error_text(await conn.call("KV.LEVEL", "two")).startswith("ERR ")
 
 
-async def test_readonly_reads_at_level_one_and_writes_as_before(node: RedisFixture) -> None:
+async def test_readonly_mode_reads_at_level_one_and_keeps_the_write_level(node: RedisFixture) -> None:
     conn = await node.connect()
     assert await conn.call("READONLY") == b"OK"
     assert await conn.call("KV.LEVEL") == [b"quorum", b"one"]

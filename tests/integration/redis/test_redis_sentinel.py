@@ -64,7 +64,7 @@ async def test_node_names_itself_if_the_leader_advertises_no_redis_address(serve
     assert await client("SENTINEL get-master-addr-by-name mymaster") == ["127.0.0.1", str(server.server.address[1])]
 
 
-async def test_a_wildcard_is_replaced_by_the_address_that_the_client_reached(server, view, client):
+async def test_wildcard_address_is_replaced_by_the_one_that_the_client_connected_to(server, view, client):
     view.leader, sentinel = "n1", server.server.sentinel
     sentinel.address = sentinel.address._replace(host="0.0.0.0")
     assert (await client("SENTINEL get-master-addr-by-name mymaster"))[0] == "127.0.0.1"
@@ -104,7 +104,7 @@ async def test_unknown_names_and_subcommands_are_refused(client):
     assert (await client("SENTINEL CKQUORUM mymaster")).startswith("OK ")
 
 
-async def test_a_new_leader_is_published_under_each_name(server, view, client):
+async def test_new_leader_is_announced_under_each_master_name(server, view, client):
     await client("SUBSCRIBE +switch-master")
     view.leader = "n3"
     for name in ("mymaster", "Cache"):
@@ -141,7 +141,7 @@ async def test_paused_member_drops_commands_of_clients_that_have_disconnected(se
     assert await client("GET k") == value
 
 
-async def test_commands_of_a_disconnected_client_are_executed_without_a_pause(server):
+async def test_unpaused_member_executes_commands_of_a_disconnected_client(server):
     send_and_close(server, b"SET k v\r\n")
     await eventually(lambda: server.store.machine.get(b"k") is not None)
 

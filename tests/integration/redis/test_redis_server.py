@@ -79,7 +79,7 @@ async def test_one_failed_command_does_not_stop_the_next(node: RedisFixture) -> 
         b"*1\r\n$99999999999\r\n",
     ],
 )
-async def test_bad_bytes_end_the_connection_and_nothing_else(node: RedisFixture, data: bytes) -> None:
+async def test_protocol_error_closes_only_its_own_connection(node: RedisFixture, data: bytes) -> None:
     conn, other = await node.connect(), await node.connect()
     conn.writer.write(data)
     found = await conn.read()
@@ -166,7 +166,7 @@ async def test_client_that_does_not_read_is_disconnected(
     assert node.store.budget.used == 0
 
 
-async def test_a_client_that_hangs_up_is_answered_first(node: RedisFixture) -> None:
+async def test_client_that_half_closes_still_gets_its_replies(node: RedisFixture) -> None:
     conn = await node.connect()
     conn.write("SET", "k", 1)
     conn.write("GET", "k")

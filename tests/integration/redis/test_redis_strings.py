@@ -165,7 +165,7 @@ async def test_expire_honours_its_options(node: RedisFixture) -> None:
     assert error_text(await conn.call("EXPIRE", "k", 1 << 60)) == "ERR invalid expire time in 'expire' command"
 
 
-async def test_time_to_live_is_a_lease_while_a_member_is_older(node: RedisFixture) -> None:
+async def test_ttl_uses_a_lease_while_a_member_runs_an_older_version(node: RedisFixture) -> None:
     node.store.has_older_member = True
     leases, conn = node.store.machine.leases, await node.connect()
     for number in range(5):
@@ -183,7 +183,7 @@ async def test_time_to_live_is_a_lease_while_a_member_is_older(node: RedisFixtur
     assert await conn.call("PTTL", "list") == limits.LEASE_TTL_MS_MIN
 
 
-async def test_transaction_reads_the_deadlines_that_its_steps_have_moved(node: RedisFixture) -> None:
+async def test_transaction_sees_ttl_changes_made_by_its_earlier_commands(node: RedisFixture) -> None:
     conn = await node.connect()
     await conn.call("SET", "string", "v", "PX", 5_000)
     await conn.call("RPUSH", "list", "x")

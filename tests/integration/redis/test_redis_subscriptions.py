@@ -67,7 +67,7 @@ async def test_unsupported_channels_and_too_many_subscriptions_are_refused(node:
     assert await conn.call("GET", "k") is None
 
 
-async def test_subscriber_that_falls_behind_the_history_gets_lagged(node: RedisFixture) -> None:
+async def test_subscriber_that_falls_behind_the_history_gets_a_lagged_error(node: RedisFixture) -> None:
     conn, other = await node.connect(), await node.connect()
     await conn.call("SUBSCRIBE", "__keyspace@0__:k")
     (session,) = [each for each in node.server.sessions() if each.subscriptions]

@@ -77,7 +77,7 @@ async def test_watched_key_created_and_deleted_counts_as_changed(node: RedisFixt
 
 
 @pytest.mark.parametrize("upgraded", [True, False])
-async def test_watched_key_created_and_deleted_before_this_node_catches_up(node: RedisFixture, upgraded: bool) -> None:
+async def test_watch_detects_a_key_created_and_deleted_while_this_node_lags(node: RedisFixture, upgraded: bool) -> None:
     conn = await node.connect()
     await conn.call("WATCH", "k")
     await conn.call("MULTI")

@@ -61,7 +61,7 @@ async def redis(server, monkeypatch):
     ],
     ids=lambda queued: f"{queued[0]}, {queued[-1]}",
 )
-async def test_too_much_work_is_refused_as_a_whole(server, redis, queued):
+async def test_request_over_the_work_limit_is_refused_as_a_whole(server, redis, queued):
     machine = server.store.machine
     before = machine.collections.digest, machine.streams.digest, machine.revision
     assert (await redis.transaction("SET first 1", *queued, "RPUSH last x")).startswith(TOO_MUCH_WORK)

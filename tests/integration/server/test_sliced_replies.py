@@ -107,7 +107,7 @@ async def test_large_etcd_transaction_is_sliced(etcd):
     assert [kv.key for kv in (await sliced_reply(transact)).responses[0].response_range.kvs] == KEYS
 
 
-async def test_ranges_at_more_old_revisions_than_are_cached(etcd):
+async def test_ranges_work_at_more_past_revisions_than_the_cache_holds(etcd):
     for key in KEYS[::2]:
         etcd.store.apply(commands.delete(key))
     with TurnMeter() as meter:
@@ -119,7 +119,7 @@ async def test_ranges_at_more_old_revisions_than_are_cached(etcd):
 
 
 @pytest.mark.parametrize("route", ["keys", "usage", "dump"])
-async def test_concurrent_pages_of_the_keyspace_take_turns(node, route):
+async def test_concurrent_keyspace_pages_are_built_in_separate_loop_iterations(node, route):
     fill(node.store)
     with TurnMeter() as meter:
         replies = await asyncio.gather(*(node.request("GET", f"/v1/{route}?prefix=k") for _ in range(CLIENTS)))

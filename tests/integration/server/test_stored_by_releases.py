@@ -242,7 +242,7 @@ async def test_a_backup_is_verified_and_restored(
 
 
 @pytest.mark.parametrize("stored", [path for path in (*DIRECTORIES, *BACKUPS) if "expiring" in path.name], ids=case_id)
-async def test_running_times_to_live_are_kept_and_become_deadlines(stored, tmp_path, monkeypatch):
+async def test_unexpired_ttls_are_kept_and_converted_to_deadlines(stored, tmp_path, monkeypatch):
     recorded = recorded_contents(stored)
     if stored in BACKUPS:
         home = tmp_path / "nodes"

@@ -259,7 +259,7 @@ async def test_oversized_damaged_or_unknown_frame_ends_the_connection() -> None:
 
 
 @on_every_loop
-async def test_acceptor_sending_more_than_its_hello_is_disconnected() -> None:
+async def test_accepting_peer_that_sends_data_after_its_hello_is_disconnected() -> None:
     a = Node("a")
     async with raw_listener() as (address, accepted), started(a):
         a.transport.add_peer("b", address)
@@ -496,7 +496,7 @@ async def test_no_task_and_no_socket_is_left_when_close_returns() -> None:
 
 
 @on_every_loop
-async def test_a_node_without_a_port_dials_and_sends() -> None:
+async def test_node_without_a_listener_connects_and_sends() -> None:
     alone, b = Node("a", listen=None), Node("b")
     async with started(alone, b):
         assert alone.transport.address is None

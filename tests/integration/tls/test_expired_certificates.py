@@ -60,7 +60,7 @@ def test_running_node_raises_an_alarm_until_the_certificate_is_renewed():
     assert not node.alarms
 
 
-def test_a_valid_certificate_points_to_its_ca_and_damaged_ones_raise_nothing(tmp_path):
+def test_expiry_message_blames_the_ca_of_a_valid_certificate_and_tolerates_damage(tmp_path):
     pem = Pki(tmp_path).node("n2")[0].read_text()
     assert explain_pem(pem) == CA_EXPIRED
     der = ssl.PEM_cert_to_DER_cert(pem)

@@ -156,7 +156,7 @@ async def test_dialer_learns_of_certificate_refusal_after_its_handshake_complete
 
 
 @on_every_loop
-async def test_plain_and_tls_do_not_mix() -> None:
+async def test_plaintext_and_tls_peers_cannot_connect() -> None:
     async with tls_peers() as peers:
         a = peers.node("a", peers={"b": ("127.0.0.1", 1)})
         plain = Node("b", peers={"a": ("127.0.0.1", 1)})

@@ -181,7 +181,7 @@ async def test_either_stream_may_half_close_first() -> None:
 
 
 @on_every_loop
-async def test_data_after_the_handshake_does_not_count_toward_its_limit() -> None:
+async def test_application_data_does_not_count_toward_the_handshake_size_limit() -> None:
     original, limits.TLS_HANDSHAKE_BYTES_MAX = limits.TLS_HANDSHAKE_BYTES_MAX, 2_000  # type: ignore[misc]
     try:
         with TemporaryDirectory() as directory:

@@ -41,7 +41,7 @@ class TestPlan:
         assert all(key.startswith(one.stem.encode()) for key in one.key_names())
 
     @pytest.mark.parametrize("share", [0, 30, 100])
-    def test_gets_make_up_the_configured_share(self, share: int) -> None:
+    def test_share_of_gets_matches_the_configuration(self, share: int) -> None:
         operation = Plan("batch", ENDPOINT, reads_percent=share).operations(0)
         gets = Counter(operation() for _ in range(10_000))["get"]
         assert gets == pytest.approx(share * 100, abs=0 if share in (0, 100) else 250)
@@ -106,7 +106,7 @@ class TestTally:
             ("connection_lost", "unknown"): 1,
         }
 
-    def test_only_headline_operations_are_in_rate_and_total(self) -> None:
+    def test_rate_and_total_count_only_the_workloads_main_operations(self) -> None:
         tally = Tally(["event", "put"], headline=["event"])
         tally.record_success("put", 0.0, 0.01)
         for _ in range(3):
@@ -197,7 +197,7 @@ class TestCommand:
 
 
 @pytest.mark.parametrize(("protocol", "callers"), [("http", 2), ("batch", 2), ("redis", 5), ("etcd", 5)])
-def test_a_protocol_opens_a_caller_for_each_endpoint_or_for_each_client(protocol: str, callers: int) -> None:
+def test_each_protocol_opens_one_caller_per_endpoint_or_per_client(protocol: str, callers: int) -> None:
     assert {"http", "batch", "redis", "etcd"} == set(PROTOCOLS)
     plan = Plan(
         "put",

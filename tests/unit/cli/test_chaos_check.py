@@ -162,7 +162,7 @@ class TestWindow:
         assert "x" * 50 not in text
         assert windows.to_json(result)["witness"] == {"key_base64": "/wo=", "ops": [0]}
 
-    def test_formats_without_times_name_lines(self) -> None:
+    def test_formats_without_timestamps_are_reported_by_line_number(self) -> None:
         read = op("read", 1, (4, 5))
         read.t_ns = None
         window = windows.explain(history(read), check(history(read)))

@@ -34,7 +34,7 @@ def test_level_one_is_not_advised_where_it_does_not_work() -> None:
     assert describe([alone._replace(commit_index=1)])[1].startswith("start n2, n3: the first election")
 
 
-def test_members_that_refuse_a_node_are_not_called_down() -> None:
+def test_members_that_refuse_a_node_are_not_reported_as_down() -> None:
     alone = view("n1", None, "n1")
     members = [member._replace(refusal=None if member.reachable else "another cluster id") for member in alone.members]
     problem, remedy = describe([alone._replace(members=members)])
@@ -66,7 +66,7 @@ def test_down_minority_is_reported_with_the_leader() -> None:
     ]
 
 
-def test_a_learner_that_is_down_is_no_lost_vote() -> None:
+def test_down_learner_does_not_count_against_the_majority() -> None:
     assert describe([view("n1", "n1", "n1 n2 n3", names="n1 n2 n3 n9")]) == [
         "n1 is the leader; 1 of 4 nodes is down: n9"
     ]

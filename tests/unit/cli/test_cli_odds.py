@@ -69,7 +69,7 @@ def test_output_of_each_mode_matches_the_golden_file() -> None:
     assert GOLDEN.read_text(encoding="utf-8") == "".join(outputs)
 
 
-def test_the_document_has_the_exact_odds() -> None:
+def test_json_output_has_the_exact_odds() -> None:
     code, out, err = kv("--nodes", "1-6", "--p", "0.125", "-o", "json")
     document = json.loads(out)
     assert (code, err, list(document), document["p"]) == (0, "", ["p", "rows"], 0.125)
@@ -90,7 +90,7 @@ def test_the_document_has_the_exact_odds() -> None:
             assert row["downtime_s_per_year"][name] == pytest.approx(float(1 - probability) * YEAR_S, rel=1e-12)
 
 
-def test_zero_loss_has_no_nines() -> None:
+def test_zero_unavailability_has_no_count_of_nines() -> None:
     (row,) = json.loads(kv("--nodes", "3", "--p", "0", "-o", "json")[1])["rows"]
     assert set(row["nines"].values()) == {None}
     assert set(row["downtime_s_per_year"].values()) == {0}
@@ -194,7 +194,7 @@ class TestCells:
             (YEAR_S, "365d"),
         ],
     )
-    def test_durations_are_short(self, seconds: float, outputs: str) -> None:
+    def test_durations_are_printed_compactly(self, seconds: float, outputs: str) -> None:
         assert duration(seconds) == outputs
 
 
@@ -255,6 +255,6 @@ class TestPlot:
         assert "No such file or directory" in err
 
 
-def test_the_last_bit_does_not_change_how_a_probability_is_printed() -> None:
+def test_rounding_error_does_not_change_how_a_probability_is_printed() -> None:
     losses = math.nextafter(1e-4, 0), 1e-4, math.nextafter(1e-4, 1)
     assert {_percent(1 - loss, loss) for loss in losses} == {"99.99%"}

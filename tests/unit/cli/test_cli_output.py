@@ -194,7 +194,9 @@ class TestExitCodes:
             ("<&- 2>&-", "--version", 0, "kv ", ""),
         ],
     )
-    def test_outputs_and_inputs_may_be_closed(self, closed: str, arguments: str, code: int, out: str, err: str) -> None:
+    def test_closed_standard_streams_are_tolerated(
+        self, closed: str, arguments: str, code: int, out: str, err: str
+    ) -> None:
         line = f'exec "{sys.executable}" -m kvcli.main {arguments} {closed}'
         env = {**environment(), "KV_ENDPOINTS": "127.0.0.1:1"}
         done = subprocess.run(["sh", "-c", line], env=env, capture_output=True, text=True, check=False)
@@ -327,7 +329,7 @@ class TestValues:
     def test_unprintable_characters_are_escaped(self, data: bytes, expected: str) -> None:
         assert printable(data) == expected
 
-    def test_long_values_are_cut(self) -> None:
+    def test_long_values_are_truncated(self) -> None:
         assert printable(b"x" * 100, 10) == "xxxxxxxxx…"
         assert printable(b"x" * 10, 10) == "x" * 10
 

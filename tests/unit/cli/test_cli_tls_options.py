@@ -91,6 +91,6 @@ def test_with_certificates_the_default_endpoint_is_tls_and_a_plain_one_is_refuse
 
 
 @pytest.mark.parametrize("option", ["--cert", "--key"])
-def test_a_certificate_without_its_key_is_wrong_usage(option: str) -> None:
+def test_certificate_without_its_key_is_a_usage_error(option: str) -> None:
     with pytest.raises(click.UsageError, match="both cert and key"):
         resolved_settings(option, "x")

@@ -71,7 +71,9 @@ def test_stopped_cluster_is_named_however_its_endpoints_were_given(workdir: Path
     assert advice([topology.endpoints[0].replace("127.0.0.1", "localhost")]) == advice(topology.endpoints)
 
 
-def test_variable_identifies_the_cluster_without_port_records(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_identifies_the_cluster_without_port_records(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     topology = fake_cluster(workdir / "c")
     monkeypatch.setattr(tempfile, "tempdir", str(workdir / "c"))
     assert "kv serve" in advice(topology.endpoints)[0]

@@ -135,7 +135,7 @@ def test_error_messages_never_reveal_a_value(arguments: list[str], message: str,
         ("status n1", "One argument too many: kv status takes options only."),
     ],
 )
-def test_foreign_syntax_and_omitted_arguments_get_hints(line: str, suggestion: str, capsys: Captured) -> None:
+def test_syntax_of_other_tools_and_omitted_arguments_get_hints(line: str, suggestion: str, capsys: Captured) -> None:
     assert main.run(line.split()) == Exit.USAGE
     assert suggestion in capsys.readouterr().err.splitlines()[-1]
 

@@ -144,7 +144,9 @@ class TestProduction:
             ({"kv_backup_interval_seconds": None}, "no_backups"),
         ],
     )
-    def test_missing_safeguard_is_advice_but_fails_in_production(self, changes: dict[str, Any], code: str) -> None:
+    def test_missing_safeguard_is_advisory_but_fails_the_production_check(
+        self, changes: dict[str, Any], code: str
+    ) -> None:
         scrapes = cluster(dict.fromkeys(NAMES, metrics(**changes)))
         for production, exit_code in ((False, Exit.OK), (True, Exit.ABSENT)):
             report = examine(Evidence(scrapes, now_s=NOW_S, production=production))
@@ -213,7 +215,7 @@ class TestCluster:
         assert finding_codes(report)[0] == "no_member"
         assert "leader_not_agreed" not in finding_codes(report)
 
-    def test_unreachable_member_outside_the_given_endpoints_is_advice(self) -> None:
+    def test_unreachable_member_outside_the_given_endpoints_is_an_advisory_finding(self) -> None:
         report = diagnose(cluster()[0], unreachable_scrape(given=False))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["nodes_unseen"])
         assert "n2, n3" in report.findings[0].detail
@@ -233,12 +235,12 @@ class TestCluster:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n2", THREE_MEMBERS)))
         assert (report.exit_code, finding_codes(report)) == (Exit.INTERNAL, ["two_leaders"])
 
-    def test_even_size_is_advice(self) -> None:
+    def test_even_cluster_size_is_an_advisory_finding(self) -> None:
         four = [*THREE_MEMBERS, member("n4")]
         report = diagnose(*[scrape_of(view(name, "n1", four)) for name in (*NAMES, "n4")])
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["even_size"])
 
-    def test_a_single_node_is_advice(self) -> None:
+    def test_single_node_cluster_is_an_advisory_finding(self) -> None:
         report = diagnose(scrape_of(view("n1", "n1", [member("n1", "leader")])))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["single_node"])
 
@@ -253,7 +255,7 @@ class TestCluster:
         report = diagnose(*cluster()[::2], scrape_of(view("n2", "n1", THREE_MEMBERS, cluster_id="c2")))
         assert (report.exit_code, finding_codes(report)) == (Exit.ABSENT, ["different_clusters"])
 
-    def test_pending_handoff_writes_are_advice(self) -> None:
+    def test_pending_handoff_writes_are_an_advisory_finding(self) -> None:
         members = [member("n1", "leader"), member("n2")._replace(intents_pending=1_200), member("n3")]
         report = diagnose(*cluster(members=members))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["writes_pending"])
@@ -261,7 +263,7 @@ class TestCluster:
         assert "writes_pending" not in finding_codes(diagnose(*cluster(members=gone)))
 
     @pytest.mark.parametrize(("code", "expected"), [("divergence", Exit.INTERNAL), ("clock_drift", Exit.ABSENT)])
-    def test_an_alarm_is_a_problem(self, code: str, expected: Exit) -> None:
+    def test_alarm_is_reported_as_a_problem(self, code: str, expected: Exit) -> None:
         alarms = [{"code": code, "node": "n2", "detail": "so far"}]
         report = diagnose(*[scrape_of(view(name, "n1", THREE_MEMBERS, alarms=alarms)) for name in NAMES])
         assert (report.exit_code, finding_codes(report)) == (expected, ["alarm"])
@@ -314,7 +316,7 @@ class TestNodes:
         full = diagnose(*busy, leases_max=4_900)
         assert (finding_codes(full), full.exit_code) == (["bound_reached"], Exit.ABSENT)
 
-    def test_metrics_that_cannot_be_read_are_advice(self) -> None:
+    def test_unreadable_metrics_are_an_advisory_finding(self) -> None:
         private = errors.Unauthenticated("a token is needed", read=True)
         report = diagnose(*cluster()[:2], scrape_of(view("n3", "n1", THREE_MEMBERS), private))
         assert (report.exit_code, finding_codes(report)) == (Exit.OK, ["metrics_unreadable"])
@@ -377,7 +379,7 @@ def test_the_latest_syncs_count_rather_than_the_percentile_of_five_minutes() -> 
 @pytest.mark.parametrize(
     ("installed", "code", "exit_code"), [(0, "catching_up", Exit.OK), (1, "cannot_catch_up", Exit.ABSENT)]
 )
-def test_the_progress_of_a_snapshot_is_shown_and_a_second_one_is_a_problem(installed, code, exit_code) -> None:
+def test_snapshot_transfer_shows_progress_and_a_repeated_one_is_a_problem(installed, code, exit_code) -> None:
     catch_up = Backlog(100 << 20, 25 << 20, 3 << 20, installed)._asdict()
     report = diagnose(*cluster(members=[*THREE_MEMBERS[:2], THREE_MEMBERS[2]._replace(catch_up=catch_up)]))
     assert (report.exit_code, finding_codes(report)) == (exit_code, [code])

@@ -114,7 +114,7 @@ class TestScripts:
 
 
 class TestBuiltins:
-    def test_the_level_goes_to_commands_that_take_it(
+    def test_shell_level_is_passed_to_commands_that_accept_it(
         self, script: ScriptRunner, capsys: pytest.CaptureFixture[str]
     ) -> None:
         script(".level one\nget k\nlease list\ntxn\nbench put\n.level default\nget k\n")
@@ -189,7 +189,7 @@ class TestHistory:
             ("put app/SECRET x", False),
         ],
     )
-    def test_history_filters_lines(self, line: str, is_saved: bool) -> None:
+    def test_history_omits_lines_that_must_not_be_saved(self, line: str, is_saved: bool) -> None:
         assert history.worth_keeping(line) is is_saved
 
     def test_history_file_is_private_and_bounded(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -265,7 +265,7 @@ async def test_values_above_the_limit_are_named_or_skipped() -> None:
         ("A='a\n\nb'", "a\n\nb"),
     ],
 )
-async def test_variables_have_the_values_that_containers_give_them(line: str, value: str) -> None:
+async def test_env_file_values_are_parsed_as_container_tools_parse_them(line: str, value: str) -> None:
     assert await read(f"{line}\nB=1\n") == ({b"A": value.encode(), b"B": b"1"}, [])
 
 
@@ -280,7 +280,7 @@ async def test_variables_round_trip(value: str) -> None:
     ("value", "warning"),
     [("http://$HOST/x", "not expanded"), ("`date`", "not expanded"), ("\u201c1\u201d", "typographic quotes")],
 )
-async def test_import_and_config_keep_a_doubtful_value_and_warn(value, warning, capfd) -> None:
+async def test_import_and_config_keep_an_ambiguous_value_and_warn(value, warning, capfd) -> None:
     text, warnings = f"a.b=1\nURL={value}\n", []
     assert await read(text) == ({b"a.b": b"1", b"URL": value.encode()}, [])
     assert env_files.parse(text, "f", warnings.append) == {"a.b": "1", "URL": value}
@@ -387,7 +387,7 @@ class TestTree:
         assert values == {b"p/a/x.py": b"\x00x", b"p/y.txt": b"", b"p/\xff": b"z"}
         assert problems == []
 
-    async def test_include_takes_names_and_relative_paths(self, tmp_path: Path) -> None:
+    async def test_include_option_accepts_file_names_and_relative_paths(self, tmp_path: Path) -> None:
         (tmp_path / "a").mkdir()
         for name in ("a/x.py", "a/y.txt", "z.py"):
             (tmp_path / name).write_bytes(b"")

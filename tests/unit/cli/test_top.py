@@ -159,7 +159,7 @@ def test_lag_and_down_nodes_are_shown(second_frame: Frame) -> None:
     assert second_frame.silent == ["http://n3:1"]
 
 
-def test_a_first_frame_has_no_rates() -> None:
+def test_first_screen_shows_no_rates() -> None:
     found = frame([scrape("n1", 12.0, metrics(300, 150))], [])
     assert (found.seconds, list(found.loads), found.nodes[0].requests_hz) == (0.0, [], None)
 

@@ -35,7 +35,7 @@ def test_json_form_round_trips(compare, then, otherwise) -> None:
     assert parse_steps(json.loads(body(compare, then, otherwise))) == (compare, then, otherwise)
 
 
-def test_three_blocks_are_parsed() -> None:
+def test_comparison_success_and_failure_blocks_are_parsed() -> None:
     compare, then, otherwise = parse(
         """# who may paint
 value("color") = "dark blue"
@@ -155,12 +155,12 @@ def test_error_messages_never_reveal_a_value(text: str) -> None:
         {"compare": [{"key": "k", "target": "version", "to": "x"}]},
     ],
 )
-def test_json_that_is_no_transaction_is_refused(document) -> None:
+def test_json_that_is_not_a_transaction_is_refused(document) -> None:
     with pytest.raises(ValueError, match="must be|give|is unknown|is compared|is an object"):
         parse_steps(document)
 
 
-def test_comparisons_cannot_be_mistaken() -> None:
+def test_comparison_with_the_wrong_type_raises_type_error() -> None:
     with pytest.raises(TypeError):
         value(b"k") == 5  # noqa: B015
     with pytest.raises(TypeError):

@@ -51,7 +51,7 @@ async def test_drained_endpoint_is_used_only_when_all_others_fail() -> None:
     assert C in await visited_endpoints("weighted", 1, script, weights={C: 0})
 
 
-async def test_hash_is_sticky_per_address_and_spreads_addresses() -> None:
+async def test_hash_balancing_is_sticky_per_address_and_spreads_addresses() -> None:
     first_choices = Counter[str]()
     for number in range(60):
         seen = set(await visited_endpoints("hash", 3, always_succeed, address=f"192.0.2.{number}"))

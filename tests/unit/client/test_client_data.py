@@ -106,7 +106,7 @@ async def test_batch_rejects_a_transaction_step_by_name() -> None:
         await sent_requests(lambda client, data: client.batch([data]), txn.Put(b"k", b"v"))
 
 
-def test_endpoints_are_a_list_or_one_text() -> None:
+def test_endpoints_are_given_as_a_list_or_a_single_string() -> None:
     assert parse_endpoints(A) == parse_endpoints([A]) == (A,)
     assert parse_endpoints(f"{A}, {B},") == (A, B)
     assert AsyncClient(A, transport=ScriptedTransport(lambda *_: RECORD)).endpoints == (A,)

@@ -69,7 +69,7 @@ class TestWrites:
             await client(net).put(b"k", b"v")
         assert net.visited == [A]
 
-    async def test_a_silent_node_leaves_a_write_unknown(self) -> None:
+    async def test_silent_node_gives_a_write_an_unknown_outcome(self) -> None:
         with pytest.raises(DeadlineExceeded) as caught:
             await client(ScriptedTransport(by_endpoint(a=TimedOut("silence")))).delete(b"k")
         assert caught.value.outcome == "unknown"
@@ -104,7 +104,7 @@ class TestWrites:
         assert all(pause >= limits.RETRY_BACKOFF_S_MIN for pause in net.pauses[:-1])
 
     @pytest.mark.parametrize("error", [PreconditionFailed("no"), BadRequest("no"), TooLarge("no")])
-    async def test_a_refusal_of_the_request_itself_is_final(self, error: KvError) -> None:
+    async def test_request_refused_as_invalid_is_not_retried(self, error: KvError) -> None:
         net = ScriptedTransport(lambda endpoint, number: problem(error))
         with pytest.raises(type(error)):
             await client(net).put(b"k", b"v", if_revision=3)
@@ -124,7 +124,7 @@ class TestWrites:
         await client(net, A).put(b"k", b"v")
         assert net.pauses == [2.0]
 
-    async def test_one_write_omits_automatic_key_when_table_is_full(self) -> None:
+    async def test_level_one_write_omits_automatic_idempotency_key_when_table_is_full(self) -> None:
         full = Overloaded("too many names")
         full.names_full = True
         had_key: list[bool] = []
@@ -145,7 +145,7 @@ class TestWrites:
         with pytest.raises(Overloaded):  # an explicit key is never dropped
             await kv.put(b"k", b"v", level="one", idempotency_key="mine")
 
-    async def test_batch_omits_automatic_keys_when_table_is_full(self) -> None:
+    async def test_batch_omits_automatic_idempotency_keys_when_table_is_full(self) -> None:
         full = Overloaded("too many names")
         full.names_full = True
         sent: list[list[str]] = []
@@ -180,7 +180,7 @@ class TestWrites:
         assert caught.value.outcome == "unknown"
         assert net.visited == [A]
 
-    async def test_a_proxy_error_leaves_a_write_unknown(self) -> None:
+    async def test_proxy_error_gives_a_write_an_unknown_outcome(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: Reply(502, {"Content-Type": "text/html"}, b"<html>"))
         with pytest.raises(InternalError) as caught:
             await client(net).put(b"k", b"v")
@@ -212,7 +212,7 @@ class TestFailingEarly:
         await client(net).put(b"k", b"v")
         assert net.visited == [A, B]
 
-    async def test_election_among_refusals_keeps_the_client_waiting(self) -> None:
+    async def test_client_keeps_waiting_if_one_refusing_node_reports_an_election(self) -> None:
         def script(endpoint: str, number: int) -> Step:
             if endpoint == A:
                 return NotSent("connection refused")
@@ -270,7 +270,7 @@ class TestReads:
         net = ScriptedTransport(by_endpoint(a=problem(DeadlineExceeded("late", read=True)), b=RECORD))
         assert await client(net).get(b"k") is not None
 
-    async def test_an_absent_key_is_no_error(self) -> None:
+    async def test_absent_key_is_not_an_error(self) -> None:
         absent = Reply(404, {"Content-Type": "application/problem+json"}, b'{"code":"key_not_found","status":404}')
         assert await client(ScriptedTransport(by_endpoint(a=absent))).get(b"k") is None
 
@@ -296,7 +296,7 @@ class TestRequests:
     def test_keys_are_encoded_once(self, key: bytes, path: str) -> None:
         assert key_path(key) == f"/v1/kv/{path}"
 
-    def test_queries_take_any_bytes(self) -> None:
+    def test_query_parameters_accept_arbitrary_bytes(self) -> None:
         assert query([("prefix", b"\xff&="), ("limit", 3), ("end", None)]) == "prefix=%FF%26%3D&limit=3"
 
     async def test_invalid_request_is_never_sent(self) -> None:

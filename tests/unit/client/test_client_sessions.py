@@ -157,7 +157,7 @@ class TestEveryFailure:
     @pytest.mark.parametrize("name", IDEMPOTENT_WRITES)
     @pytest.mark.parametrize("final_error", FAILURES, ids=lambda error: type(error).__name__)
     @pytest.mark.parametrize("failure", UNKNOWN_OUTCOME_STEPS)
-    async def test_clusters_result_after_a_retry_is_final(self, name: str, final_error: KvError, failure: str) -> None:
+    async def test_definite_result_of_a_retry_is_final(self, name: str, final_error: KvError, failure: str) -> None:
         net = ScriptedTransport(in_order(UNKNOWN_OUTCOME_STEPS[failure](), problem(final_error)))
         with pytest.raises(type(final_error)) as caught:
             await IDEMPOTENT_WRITES[name](client(net))
@@ -227,7 +227,7 @@ class TestSessions:
         assert net.headers(SESSION) == [None, None, None]
         assert net.headers(KEY)[1:] == ["mine", None]
 
-    async def test_each_write_at_level_one_has_a_key_of_its_own(self) -> None:
+    async def test_each_level_one_write_has_its_own_idempotency_key(self) -> None:
         net = ScriptedTransport(in_order(PENDING))
         kv = client(net)
         results = [await kv.put(b"k", b"v", level="one"), await kv.delete(b"k", level="one")]
@@ -301,7 +301,7 @@ class TestSessions:
         assert (await kv.put(b"k", b"w")).revision == 7
         assert net.headers(SESSION) == ["1/1/1", "1/2/2", "2/1/1"]
 
-    async def test_expiry_after_an_unknown_attempt_is_unknown(self) -> None:
+    async def test_session_expiry_after_an_unknown_attempt_gives_an_unknown_outcome(self) -> None:
         net = ScriptedTransport(in_order(Broken("reset"), problem(IdempotencyExpired("expired")), WRITTEN))
         kv = client(net)
         with pytest.raises(IdempotencyExpired) as caught:
@@ -370,7 +370,7 @@ class TestSessions:
 
 
 class TestFloors:
-    async def test_floor_is_the_lowest_outstanding_sequence(self) -> None:
+    async def test_session_floor_is_the_lowest_outstanding_sequence_number(self) -> None:
         session = Session(9)
         first, second, third = [await session.take(1) for _ in range(3)]
         assert [session.header(each) for each in (first, second, third)] == ["9/1/1", "9/2/1", "9/3/1"]
@@ -383,7 +383,7 @@ class TestFloors:
         assert session.header(4) == "9/4/4"
 
     @pytest.mark.parametrize("seed", range(20))
-    async def test_floor_never_passes_an_outstanding_call(self, seed: int) -> None:
+    async def test_session_floor_never_passes_an_outstanding_call(self, seed: int) -> None:
         rng = random.Random(seed)
         session = Session(1)
         outstanding: set[int] = set()
@@ -401,7 +401,7 @@ class TestFloors:
         await asyncio.gather(*(call() for _ in range(200)))
         assert (session.outstanding, session.floor) == (0, 201)
 
-    async def test_floor_advances_past_a_call_with_unknown_outcome(self) -> None:
+    async def test_session_floor_advances_past_a_call_with_unknown_outcome(self) -> None:
         net = ScriptedTransport(lambda endpoint, number: WRITTEN if number > 3 else TimedOut("silence"))
         kv = client(net)
         with pytest.raises(DeadlineExceeded):
@@ -409,7 +409,7 @@ class TestFloors:
         await kv.put(b"k", b"v")
         assert net.headers(SESSION) == ["1/1/1"] * 3 + ["1/2/2"]
 
-    async def test_floor_advances_past_a_cancelled_call(self) -> None:
+    async def test_session_floor_advances_past_a_cancelled_call(self) -> None:
         net = HoldFirstWriteTransport(in_order(WRITTEN))
         kv = client(net)
         stuck = asyncio.create_task(kv.put(b"k", b"v"))
@@ -551,7 +551,7 @@ class TestStamps:
             await quiet.get_value(b"k")
         assert net.headers("KV-Stamp") == [None, None]
 
-    async def test_closing_reaches_the_transport(self) -> None:
+    async def test_closing_the_client_closes_its_transport(self) -> None:
         closed = []
 
         class CloseRecorder(ScriptedTransport):

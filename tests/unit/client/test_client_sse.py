@@ -38,7 +38,7 @@ def reference_parse(lines: list[bytes]) -> list[Event]:
 
 
 @given(st.lists(st.tuples(LINES, LINE_ENDINGS)), st.data())
-def test_any_chunks_give_the_same_events(lines: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
+def test_parsed_events_do_not_depend_on_chunking(lines: list[tuple[bytes, bytes]], data: st.DataObject) -> None:
     # A CR before an empty line that ends with LF would be one line end, not two.
     lines = (
         [(line, b"\n" if end == b"\r" else end) for line, end in lines]
@@ -54,13 +54,13 @@ def test_any_chunks_give_the_same_events(lines: list[tuple[bytes, bytes]], data:
     assert parse_chunks([whole[i : i + 1] for i in range(len(whole))]) == expected
 
 
-def test_nodes_event_stream_is_parsed() -> None:
+def test_event_stream_of_a_node_is_parsed() -> None:
     text = b': from revision 3 on\n\nevent: put\ndata: {"key":"a"}\n\nid: 3\nevent: delete\ndata: {"key":"b"}\n\n'
     assert parse_chunks([text]) == [Event("put", '{"key":"a"}', None), Event("delete", '{"key":"b"}', "3")]
 
 
 @pytest.mark.parametrize("text", [b"data: " + b"x" * 200, b"data: x\n" * 200, b"x" * 200])
-def test_an_event_without_end_is_refused(text: bytes) -> None:
+def test_endless_event_is_refused(text: bytes) -> None:
     parser = Parser(bytes_max=100)
     with pytest.raises(ValueError, match="longer"):
         parser.feed(text)

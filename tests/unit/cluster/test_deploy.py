@@ -149,7 +149,7 @@ def test_every_agent_alert_has_metric_runbook_and_unit_tests() -> None:
 # -- units, images, manifests
 
 
-def test_unit_uses_an_existing_command_and_settings() -> None:
+def test_systemd_unit_uses_an_existing_command_and_settings() -> None:
     unit = (DEPLOY / "systemd" / "kvstore@.service").read_text()
     assert re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE) == ["/opt/kvstore/bin/kv serve"]
     assert set(re.findall(r"^Environment=(\w+)=", unit, re.MULTILINE)) <= VARIABLES
@@ -162,7 +162,7 @@ def test_agent_interrupted_during_startup_is_not_a_failure() -> None:
     assert f"\nSuccessExitStatus={Exit.INTERRUPTED.value}\n" in (DEPLOY / "systemd" / "kv-agent.service").read_text()
 
 
-def test_unit_exposes_proc_files_that_metrics_need(tmp_path: Path) -> None:
+def test_systemd_unit_exposes_proc_files_that_metrics_need(tmp_path: Path) -> None:
     """systemd's ProcSubset=pid would hide /proc/stat, which the process metrics need."""
     (tmp_path / "self").symlink_to("/proc/self")
     assert list(ProcessCollector(proc=str(tmp_path), registry=None).collect()) == []

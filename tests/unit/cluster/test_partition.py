@@ -32,10 +32,10 @@ def test_partition_cuts_both_directions_only_between_groups() -> None:
     assert set(cut_pairs([["n1", "n2"], ["n3"]])) == {("n1", "n3"), ("n2", "n3"), ("n3", "n1"), ("n3", "n2")}
 
 
-def test_one_way_cuts_links_from_left_to_right() -> None:
+def test_one_way_partition_cuts_links_from_left_to_right() -> None:
     assert cut_pairs([["n1"], ["n2", "n3"]], one_way=True) == [("n1", "n2"), ("n1", "n3")]
     assert set(cut_pairs([["n1"], ["n2"], ["n3"]], one_way=True)) == {("n1", "n2"), ("n1", "n3"), ("n2", "n3")}
 
 
-def test_a_node_in_no_group_is_a_bridge() -> None:
+def test_node_in_no_group_stays_connected_to_all_groups() -> None:
     assert {name for pair in cut_pairs([["n1", "n2"], ["n4", "n5"]]) for name in pair} == {"n1", "n2", "n4", "n5"}

@@ -25,7 +25,7 @@ def identify(child: subprocess.Popen[bytes]) -> Process:
     return process
 
 
-def test_a_process_runs_is_paused_and_runs_again(child: subprocess.Popen[bytes]) -> None:
+def test_process_state_follows_pause_and_resume(child: subprocess.Popen[bytes]) -> None:
     process = identify(child)
     assert processes.state(process) == "running"
     assert processes.send(process, signal.SIGSTOP)

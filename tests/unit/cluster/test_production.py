@@ -49,7 +49,7 @@ def mode(path: str) -> int:
     return stat.S_IMODE(Path(path).stat().st_mode)
 
 
-def test_a_bundle_has_its_own_key_and_no_other(kv: Kv) -> None:
+def test_bundle_contains_only_its_own_private_key(kv: Kv) -> None:
     keys = {path.name: path.read_bytes() for path in Path("kv-production/ca").glob("*-key.pem")}
     assert len(keys) == 6
     for name in ("kv1", "kv2", "far"):
@@ -87,7 +87,7 @@ def test_a_dry_run_and_a_second_run_change_nothing(kv: Kv) -> None:
     assert files_below("host") == before
 
 
-def test_renew_and_set_each_change_only_their_own_files(kv: Kv) -> None:
+def test_renew_and_set_commands_change_only_their_own_files(kv: Kv) -> None:
     def changed_by(*command: str) -> set[str]:
         before = files_below("host")
         kv("cluster", *command)

@@ -88,7 +88,7 @@ def test_a_failed_save_leaves_the_file_as_it_was(tmp_path: Path, monkeypatch: py
     assert [path.name for path in tmp_path.iterdir()] == [topology.FILE_NAME]
 
 
-def test_a_directory_without_a_cluster_is_named(tmp_path: Path) -> None:
+def test_error_names_a_directory_that_holds_no_cluster(tmp_path: Path) -> None:
     with pytest.raises(BadClusterDirectory, match=f"{tmp_path} holds no cluster"):
         Topology.load(tmp_path)
 
@@ -129,7 +129,7 @@ def test_port_in_use_is_skipped(monkeypatch: pytest.MonkeyPatch, taken_port: int
     assert free_ports(1) == [spare]
 
 
-def test_stopped_clusters_ports_stay_reserved_until_it_is_deleted(
+def test_ports_of_a_stopped_cluster_stay_reserved_until_it_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stopped = Topology.create(tmp_path, 1)

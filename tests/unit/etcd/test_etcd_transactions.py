@@ -147,7 +147,7 @@ def test_nested_transaction_compares_against_the_prior_state() -> None:
     ],
 )
 @pytest.mark.parametrize("key_exists", [True, False])
-def test_comparisons_hold_for_etcds_numbers(target: str, member: str, present: int, key_exists: bool) -> None:
+def test_comparisons_use_etcds_numbering(target: str, member: str, present: int, key_exists: bool) -> None:
     """This includes numbers that no key can have: negative ones, and those between zero and the first valid one."""
     store = Store()
     if key_exists:
@@ -195,7 +195,7 @@ def test_both_branches_may_put_the_same_key() -> None:
     Plan(TxnRequest(success=[txn(put(b"a"), otherwise=[put(b"a")])], failure=[put(b"a")]))
 
 
-def test_each_branch_takes_128_requests() -> None:
+def test_each_branch_accepts_128_requests() -> None:
     keys = [b"%03d" % number for number in range(128)]
     absent = tuple(Compare(key=key, target="MOD", mod_revision=0) for key in keys)
     puts, reads, store = [put(key, prev_kv=True) for key in keys], [read(key) for key in keys], Store()

@@ -34,7 +34,7 @@ NOT_RUNNING = Mock(return_value=False)
 UNRESTRICTED_INSTANCE = ServiceInstance("shop-1-1", "shop", "127.0.0.1", 8002, 0)
 
 
-def test_callers_come_from_the_release_and_default_to_none() -> None:
+def test_allowed_callers_come_from_the_release_and_default_to_none() -> None:
     assert current_route(Mock(), DeployedService(Service(1, 1), Rollout(1), {1: Release(SPEC, 0)})).callers == (
         "billing",
     )
@@ -59,14 +59,14 @@ def test_a_token_is_valid_while_its_release_runs() -> None:
     assert valid(DeploymentStatus.FAILED, 1, 4) == ["1", "2"]
 
 
-def test_refusals_add_up_across_reloads() -> None:
+def test_refusal_counts_accumulate_across_haproxy_reloads() -> None:
     counts, line = RequestCounts(), "0x1: key=users/{} use=0 exp=0 http_req_cnt={}\n"
     for worker, count in (("1", 2), ("1", 3), ("2", 4)):
         counts.observe(worker, [], parse_refusals(line.format("", count) + line.format("web", 1)))
     assert counts.refusals == {("users", "anonymous"): 7, ("users", "web"): 2}
 
 
-def test_the_table_closes_only_the_given_ports() -> None:
+def test_firewall_table_closes_only_the_given_ports() -> None:
     assert [line.strip() for line in ruleset("t", [8001], ["10.0.0.9", "fd00::/8"]).splitlines() if "tcp" in line] == [
         'tcp dport { 8001 } iif "lo" accept',
         "tcp dport { 8001 } ip saddr 10.0.0.9/32 accept",
@@ -92,7 +92,9 @@ def loaded_rulesets(nft: AsyncMock) -> list[str]:
     return [call.kwargs["text"] for call in nft.await_args_list if call.kwargs]
 
 
-async def test_a_flushed_table_is_restored_and_a_silent_proxy_keeps_its_address(nft: AsyncMock, tmp_path: Path) -> None:
+async def test_flushed_firewall_table_is_restored_and_a_silent_proxy_stays_allowed(
+    nft: AsyncMock, tmp_path: Path
+) -> None:
     agent = agent_with(
         RESTRICTED_INSTANCE, UNRESTRICTED_INSTANCE, replace(RESTRICTED_INSTANCE, id="only-registered", port=22)
     )
@@ -112,7 +114,7 @@ async def test_a_flushed_table_is_restored_and_a_silent_proxy_keeps_its_address(
 
 
 @pytest.mark.parametrize(("allowed", "reason"), [([], "'firewall'"), (["10.0.0.9"], "not permitted"), (["*"], "")])
-async def test_a_host_that_cannot_close_ports_refuses_the_service(
+async def test_host_without_a_usable_firewall_refuses_a_restricted_service(
     nft: AsyncMock, tmp_path: Path, allowed: list[str], reason: str
 ) -> None:
     nft.side_effect = FirewallUnavailable("not permitted")
@@ -125,7 +127,9 @@ async def test_a_host_that_cannot_close_ports_refuses_the_service(
 
 
 @pytest.mark.parametrize("works", [True, False])
-async def test_a_process_starts_only_once_its_port_is_closed(nft: AsyncMock, tmp_path: Path, works: bool) -> None:
+async def test_process_starts_only_after_the_firewall_protects_its_port(
+    nft: AsyncMock, tmp_path: Path, works: bool
+) -> None:
     agent, closed_at_start = agent_with(), []
     agent.register = AsyncMock(side_effect=lambda instance, **_: agent.instances.append(instance) or instance)
     runner = Runner(agent, tmp_path)

@@ -133,7 +133,7 @@ def test_a_route_that_would_get_no_requests_is_not_deployed() -> None:
 
 
 @pytest.mark.skipif(HAPROXY is None, reason="needs haproxy")
-def test_haproxy_takes_every_kind_of_route(tmp_path: Path) -> None:
+def test_haproxy_accepts_every_kind_of_route(tmp_path: Path) -> None:
     backends = [
         Backend("all", Route((("", "/"),), callers=()), Probe("", "", 2.0)),
         Backend("api", Route((("", "/api"),), "leastconn", callers=("a", "b")), Probe("/up?deep=1", "localhost", 0.1)),
@@ -201,7 +201,7 @@ async def test_haproxy_not_running_is_not_logged_during_startup(
     ("route", "host"),
     [("Shop.example/api", "shop.example"), ("*.example", "www.example"), ("/api", "localhost"), ("", ""), ("a_b", "")],
 )
-def test_a_check_has_the_host_of_the_route(route: str, host: str) -> None:
+def test_health_check_sends_the_host_name_of_the_route(route: str, host: str) -> None:
     assert probe_for(instance_with_check(route, timeout_s=5.0)) == Probe("/up", host, 5.0)
 
 
@@ -245,7 +245,7 @@ async def test_an_instance_that_is_registered_by_name_gets_its_address() -> None
     await resolver.close()
 
 
-def test_a_result_of_haproxy_counts_only_for_the_instance_that_was_checked() -> None:
+def test_haproxy_check_result_applies_only_to_the_checked_instance() -> None:
     text = "# pxname,svname,check_status,check_code\nshop,s1,L7OK,200\nshop,s2,L7STS,400\nshop,s3,* L7OK,200\n\n"
     stats = parse_stats(text)
     assert stats[1] == Stats("shop", "s2", "status 400")
@@ -305,13 +305,13 @@ def test_a_certificate_is_replaced_only_by_one_that_works(tmp_path: Path) -> Non
     assert (certificates.refresh().digest != first.digest, certificates.problem) == (True, "")
 
 
-def test_a_wildcard_before_a_hyphen_is_no_flag_of_haproxy() -> None:
+def test_wildcard_before_a_hyphen_is_not_parsed_as_a_haproxy_flag() -> None:
     backend = Backend("shop", Route((("*-api.example", ""),)), Probe("", "", 2.0))
     text = render_config(Frontend(Address("127.0.0.1", 8080)), [backend], {"shop": [A]})
     assert "use_backend shop if { req.hdr(host),host_only,lower -m end -- -api.example }" in text
 
 
-def test_route_stays_without_instances_once_it_has_served() -> None:
+def test_route_that_has_served_is_kept_when_it_has_no_instances() -> None:
     spec = ServiceSpec(route="a.example/api")
     assert current_route(service(), deployed_service(1, spec)).label == "a.example/api"
     assert current_route(service(), deployed_service(0, spec)) is None

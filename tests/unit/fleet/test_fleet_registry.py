@@ -171,7 +171,7 @@ def test_dns_ignores_packets_that_are_not_queries(packet: bytes) -> None:
     assert DnsResponder(FakeFleet(1).registry, "consul").answer(packet, udp=True) is None
 
 
-def test_dns_knows_the_names_of_consul() -> None:
+def test_dns_resolves_consul_style_names() -> None:
     fleet = FakeFleet(1)
     named = ServiceInstance("db-1", "db", "db.example", 5432, 1, health_status=HEALTHY)
     fleet.hosts["web.example"] = host(9)
@@ -193,7 +193,7 @@ def test_dns_knows_the_names_of_consul() -> None:
     assert str(resolve(responder, "db.service.consul", "A").rr[0].rdata) == "db.example."
 
 
-def test_dns_fails_rather_than_deny_a_name_before_it_has_reached_the_store() -> None:
+def test_dns_fails_instead_of_denying_names_until_the_store_is_reached() -> None:
     responder = DnsResponder(FakeFleet(1).registry, "consul", has_registry=lambda: False)
     assert resolve(responder, "news.service.consul", "A").header.rcode == RCODE.SERVFAIL
     assert len(resolve(responder, "shop.service.consul", "A").rr) == 1
@@ -209,7 +209,7 @@ async def test_dns_responds_from_the_address_that_was_queried() -> None:
     assert sender == ("127.0.0.2", port)
 
 
-def test_agents_give_a_change_the_same_index_and_a_new_one_reuses_none() -> None:
+def test_agents_agree_on_change_indices_and_a_new_agent_reuses_none() -> None:
     own, other, new = (Registry(Clock()) for _ in range(3))
     hosts, placed = {"h1": host(1)}, {"h1": HostInstances((instance(1),))}
     for each in (own, other):

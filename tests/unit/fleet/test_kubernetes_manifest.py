@@ -55,7 +55,7 @@ def test_the_readiness_probe_sends_the_host_of_the_route() -> None:
     assert pod(port=9000)["containers"][0]["readinessProbe"]["tcpSocket"] == {"port": "http"}
 
 
-def test_the_strategy_is_mapped() -> None:
+def test_deployment_strategy_is_mapped_to_kubernetes() -> None:
     strategy = {"max_surge": 2, "max_unavailable": 1, "min_ready_s": 2.5, "deadline_s": 2}
     deployment = objects(strategy=strategy)["Deployment"]["spec"]
     assert deployment["strategy"]["rollingUpdate"] == {"maxSurge": 2, "maxUnavailable": 1}
@@ -63,7 +63,7 @@ def test_the_strategy_is_mapped() -> None:
     assert objects(strategy={"strategy_type": "recreate"})["Deployment"]["spec"]["strategy"] == {"type": "Recreate"}
 
 
-def test_settings_are_named_by_their_content() -> None:
+def test_settings_object_is_named_after_its_content() -> None:
     first, reordered, other = (
         objects(env=env) for env in ({"A": "1", "B": "2"}, {"B": "2", "A": "1"}, {"A": "1", "B": "3"})
     )
@@ -89,7 +89,7 @@ def test_a_command_reaches_the_shell_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize("text", ["{worker}", "cd / && {worker} | cat", "exec {worker}"])
-def test_text_command_gets_sigterm_as_process_1(text: str, tmp_path: Path) -> None:
+def test_shell_command_receives_sigterm_as_pid_1(text: str, tmp_path: Path) -> None:
     isolated = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child"]
     if shutil.which("unshare") is None or subprocess.run([*isolated, "true"], capture_output=True).returncode:
         pytest.skip("needs a PID namespace")
@@ -119,7 +119,7 @@ def test_deadline_limits_the_time_without_progress(monkeypatch: pytest.MonkeyPat
     assert (rollout(6), rollout(5)) == ("", "not ready within 12 s")
 
 
-def test_scaling_is_an_autoscaler_that_owns_the_number_of_replicas() -> None:
+def test_scaling_policy_becomes_an_autoscaler_that_owns_the_replica_count() -> None:
     scaling = {"min_replicas": 2, "max_replicas": 9, "cpus": 0.5}
     scaled = objects(scaling=scaling, memory_mib=64)
     autoscaler = scaled["HorizontalPodAutoscaler"]["spec"]
@@ -150,7 +150,7 @@ def test_service_that_no_pod_could_run_is_refused() -> None:
         render_objects("1shop", Workload(spec_of(port=80), "3.12"))
 
 
-def test_fields_without_a_counterpart_are_named() -> None:
+def test_fields_without_a_kubernetes_equivalent_are_reported() -> None:
     assert unmapped_fields(spec_of(health="/up", replicas=2, user="1000", image="shop:1", directory="/app")) == []
     spec = spec_of(user="www-data", directory="/app", hosts=["web-*"], single=True, check={"ttl_s": 5})
     assert sorted(unmapped_fields(spec)) == ["check.ttl_s", "directory", "hosts", "single", "user"]

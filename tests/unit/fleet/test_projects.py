@@ -152,7 +152,7 @@ async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None
      ("*", "3.11"), ("3.12", "3.12"), ("==3.12.*", "3.12"), ("~=3.12.1", "3.12"), ("3.9 || 3.13.*", "3.13"),
      (">=3.14", "3.14")],
 )  # fmt: skip
-def test_python_is_this_one_or_an_installed_one_or_the_oldest_that_fits(constraint, version, monkeypatch) -> None:
+def test_python_choice_prefers_current_then_installed_then_oldest_compatible(constraint, version, monkeypatch) -> None:
     monkeypatch.setattr(python_versions, "PYTHON", "3.11")
     monkeypatch.setattr(installers, "pythons", lambda: {"3.11": "python3.11", "3.13": "python3.13"})
     assert python_versions.choose("", [constraint]) == version
@@ -204,7 +204,7 @@ async def test_a_folder_is_shipped_with_its_local_wheels_and_without_its_secrets
     assert (await projects.build(str(folder))).bundle == code.bundle
 
 
-async def test_a_repository_is_shipped_at_its_reference_without_what_git_ignores(tmp_path: Path) -> None:
+async def test_repository_is_shipped_at_its_git_ref_without_ignored_files(tmp_path: Path) -> None:
     folder = write(tmp_path / "shop", {".gitignore": "*.key", "web/first.py": "", "tls.key": ""})
     for command in (["init"], ["add", "."], ["commit", "-m", "first"], ["tag", "v1"]):
         git(folder, *command)
@@ -238,7 +238,7 @@ def test_a_bundle_is_unpacked_only_into_its_folders(tmp_path: Path, name: str) -
         bundles.unpack(archive, tmp_path / "release", None)
 
 
-async def test_credentials_of_an_index_are_in_no_error() -> None:
+async def test_errors_never_reveal_package_index_credentials() -> None:
     with pytest.raises(CannotInstall, match=r"^error: https://\*\*\*@index.example/simple$"):
         await installers.run(["sh", "-c", "echo error: https://ann:hunter2@index.example/simple >&2; exit 1"])
     for package, message in (("git+https://x.example/a", "--from"), ("a @ https://u:p@x.example/a.whl", "credentials")):

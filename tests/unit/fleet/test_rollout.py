@@ -26,7 +26,7 @@ from tests.support.fleet.rollouts import FAILED, SUCCESS, SimulatedFleet
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("surge", [(1, 0), (0, 1), (3, 1)])
-def test_ten_updates_in_a_row_never_have_too_few_ready(seed: int, surge: tuple[int, int]) -> None:
+def test_ten_consecutive_updates_keep_enough_instances_ready(seed: int, surge: tuple[int, int]) -> None:
     strategy = DeploymentStrategy(max_surge=surge[0], max_unavailable=surge[1])
     fleet = SimulatedFleet(["a", "b", "c"], ServiceSpec(command="x", replicas=4, strategy=strategy), seed)
     fleet.deploy()
@@ -291,7 +291,7 @@ def test_singleton_stays_single_across_restarts_and_moves(seed: int) -> None:
     assert [len(fleet.runs[name].tasks) for name in (home, "ab".replace(home, ""))] == [1, 0]
 
 
-def test_recreate_ends_the_old_release_first_and_scale_changes_the_number() -> None:
+def test_recreate_strategy_stops_the_old_release_first_and_scaling_applies() -> None:
     strategy = DeploymentStrategy(strategy_type=StrategyType.RECREATE)
     fleet = SimulatedFleet(["a", "b"], ServiceSpec(command="x", replicas=2, strategy=strategy))
     fleet.deploy()
@@ -483,7 +483,7 @@ def test_the_only_host_keeps_its_instances_when_it_is_drained() -> None:
     assert [*fleet.runs["a"].tasks] == fleet.started
 
 
-def test_complete_service_rolls_back_with_its_application_at_any_time() -> None:
+def test_finished_service_is_rolled_back_with_its_application_at_any_time() -> None:
     fleet = deployed_fleet("a")
     fleet.deploy()
     fleet.run()

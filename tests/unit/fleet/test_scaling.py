@@ -74,17 +74,17 @@ def test_steady_load_converges_on_a_stable_instance_count() -> None:
     assert scaling_steps(2, lambda n: Load(n, min(1.0, 3.5 / n))) == [(0, 3), (30, 5)]
 
 
-def test_unknown_instances_count_as_idle_upwards_and_busy_downwards() -> None:
+def test_unreported_instances_count_as_idle_to_scale_up_and_busy_to_scale_down() -> None:
     assert scaling_steps(4, lambda _: Load(2, 1.0)) == []
     assert scaling_steps(10, lambda _: Load(2, 0.0)) == []
 
 
 @pytest.mark.parametrize("metrics", [{"response_ms": 3000.0, "requests_per_s": 50.0}, {"memory_mib": 90.0}])
-def test_a_step_that_did_not_help_is_not_repeated(metrics: dict[str, float]) -> None:
+def test_scaling_step_that_did_not_help_is_not_repeated(metrics: dict[str, float]) -> None:
     assert [step for step in scaling_steps(2, lambda n: Load(n, 0.1, **metrics)) if step[1] > 2] == [(0, 3)]
 
 
-def test_a_step_that_served_more_requests_is_repeated() -> None:
+def test_scaling_step_that_raised_throughput_is_repeated() -> None:
     assert [n for _, n in scaling_steps(2, lambda n: Load(n, 0.1, 0.0, 3000.0, 10.0 * n))] == [3, 5, 8, 10]
 
 
@@ -95,7 +95,7 @@ def test_dry_run_reports_each_decision_once() -> None:
     assert (event.fields["type"], event.fields["from"], event.fields["to"]) == ("deployment.would_scale", "2", "3")
 
 
-def test_a_gap_in_the_observations_starts_the_five_minutes_again() -> None:
+def test_gap_in_observations_restarts_the_scale_down_delay() -> None:
     history = DemandHistory()
     assert [history.peak(1.0, second) for second in range(0, 310, 10)][-2:] == [float("inf"), 1.0]
     assert history.peak(1.0, 400.0) == float("inf")
@@ -116,7 +116,7 @@ def test_some_conditions_block_scaling_down(blocker: str) -> None:
     assert desired_replicas(service, rollout) == (4 if blocker else 3)
 
 
-def test_a_deployment_leaves_the_number_alone_and_a_new_range_applies_at_once() -> None:
+def test_deployment_keeps_the_replica_count_and_a_new_range_applies_at_once() -> None:
     spec, rollout = ServiceSpec(replicas=3, scaling=POLICY), Rollout(scaled=Scaled(8))
     assert desired_replicas(service_row_for(1, spec, 0), Rollout()) == 3
     assert desired_replicas(service_row_for(2, spec, 5), Rollout()) == 5
@@ -151,7 +151,7 @@ def test_usage_is_read_from_the_kernel() -> None:
     assert min(read_usage(os.getpid(), True)) > 0
 
 
-def test_requests_add_up_across_reloads() -> None:
+def test_request_counts_accumulate_across_haproxy_reloads() -> None:
     counts = RequestCounts()
     for worker, good, failed in (("1", 5, 1), ("1", 7, 1), ("2", 10, 2)):
         tallies = counts.observe(

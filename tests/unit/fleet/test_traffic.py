@@ -62,7 +62,7 @@ def test_verdict_compares_the_new_release_with_the_old(
     assert bool(rejection_reason(RequestTally(*new), RequestTally(*old))) is rejected
 
 
-def test_a_rejected_candidate_gets_nothing_without_the_store_and_its_verdict_outlasts_the_watch() -> None:
+def test_rejected_canary_loses_its_traffic_without_the_store_and_stays_rejected() -> None:
     analyzer = CanaryAnalyzer()
     analyzer.update_traffic({"shop": Traffic(2, 0.1, phase=Phase.WATCHING)}, 0.0)
     assert not analyzer.observe([("shop", 1, RequestTally(90, 0)), ("shop", 2, RequestTally(10, 2))], 1.0)
@@ -73,7 +73,7 @@ def test_a_rejected_candidate_gets_nothing_without_the_store_and_its_verdict_out
     assert analyzer.trials()["shop"].verdict == "5 of 25 requests failed, against 0 of 90 of the old release"
 
 
-def test_blue_green_is_compared_with_the_time_before() -> None:
+def test_blue_green_release_is_compared_with_the_error_rate_before_the_switch() -> None:
     analyzer = CanaryAnalyzer()
     analyzer.update_traffic({"shop": Traffic(0)}, 0.0)
     analyzer.observe([("shop", 1, RequestTally(100, 10))], 1.0)
@@ -82,7 +82,7 @@ def test_blue_green_is_compared_with_the_time_before() -> None:
     assert analyzer.observe([("shop", 2, RequestTally(100, 60))], 41.0)
 
 
-def test_a_trial_needs_a_route() -> None:
+def test_canary_or_blue_green_deployment_needs_a_route() -> None:
     with pytest.raises(BadRequest, match="'canary' needs a 'route'"):
         validate_spec("shop", ServiceSpec(command="true", strategy=DeploymentStrategy(CANARY)))
 
@@ -116,7 +116,7 @@ class FleetWithNewRelease(SimulatedFleet):
 
 
 @pytest.mark.parametrize(("strategy", "share", "new"), [(CANARY, 0.1, 1), (BLUE_GREEN, 1.0, 4)])
-def test_the_old_release_stays_whole_for_a_watch_that_is_longer_than_the_deadline(
+def test_old_release_keeps_all_instances_during_observation_past_the_deadline(
     strategy: StrategyType, share: float, new: int
 ) -> None:
     fleet = FleetWithNewRelease(strategy)
@@ -137,14 +137,14 @@ def test_rejection_rolls_back_without_starting_instances(strategy: StrategyType)
     assert (fleet.releases_running(), fleet.rollout.traffic.is_idle(2)) == ([1] * 4, True)
 
 
-def test_promote_ends_the_watch() -> None:
+def test_promotion_ends_the_observation_period() -> None:
     fleet = FleetWithNewRelease(CANARY)
     fleet.add_proxy(shop=TrialReport(2))
     fleet.service = replace(fleet.service, promoted=2)
     assert (fleet.run(90), fleet.rollout.latest.reason) == (DeploymentStatus.SUCCESS, "")
 
 
-def test_watch_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
+def test_observation_pauses_until_the_deadline_while_a_proxy_is_silent() -> None:
     fleet = FleetWithNewRelease(CANARY)
     fleet.add_proxy()
     fleet.silent_since["lb"] = fleet.now_s

@@ -51,7 +51,7 @@ def close_to(exact: Fraction, rel: float = 1e-12) -> object:
 
 
 class TestSurvival:
-    def test_the_worked_example_of_the_document(self) -> None:
+    def test_formulas_reproduce_the_documented_worked_example(self) -> None:
         assert f"{documented_survival(4, 0.1):.15f}" == "0.996300000000000"
         assert f"{raft_survival(4, 0.1):.15f}" == "0.947700000000000"
         assert f"{overstatement(4, 0.1):.15f}" == "0.048600000000000"
@@ -143,12 +143,12 @@ class TestSurvival:
         with pytest.raises(ValueError, match="'two' is not one, quorum or all"):
             level_availability("two", 3, 0.1)
 
-    def test_nines_of_an_availability(self) -> None:
+    def test_nines_are_computed_from_an_availability(self) -> None:
         assert [nines(each) for each in (1, 0.1, 0.001, 0)] == [0, 1, 3, math.inf]
 
 
 class TestTime:
-    def test_uptime_ratio(self) -> None:
+    def test_uptime_ratio_is_computed(self) -> None:
         assert (uptime_ratio(0, 10), uptime_ratio(9, 10), uptime_ratio(10, 10)) == (0, 0.9, 1)
         for invalid in ((-1, 10), (11, 10), (0, 0), (1, math.inf), (math.nan, 1)):
             with pytest.raises(ValueError, match="uptime"):
@@ -197,7 +197,7 @@ class TestPercentiles:
         ("q", "documented", "nearest"),
         [(0, 10, 10), (25, 20, 10), (50, 30, 20), (75, 30, 30), (90, 40, 40), (99.9, 40, 40), (100, 40, 40)],
     )
-    def test_the_two_rules_differ(self, q: float, documented: float, nearest: float) -> None:
+    def test_documented_and_nearest_rank_percentiles_differ(self, q: float, documented: float, nearest: float) -> None:
         """The documented rule rounds the indices q/100 * 3: 0, 0.75, 1.5 (rounded up), 2.25, 2.7, 2.997 and 3.
 
         The nearest-rank rule uses the ranks 1, 1, 2, 3, 4, 4 and 4.
@@ -209,14 +209,14 @@ class TestPercentiles:
         assert documented_percentile(range(6), 50) == 3  # index 2.5; Python's round() says 2
         assert documented_percentile(range(2), 50) == 1
 
-    def test_ranks_are_exact_in_the_decimal(self) -> None:
+    def test_percentile_ranks_are_not_affected_by_floating_point_error(self) -> None:
         assert 29 / 100 * 50 < 14.5
         assert documented_percentile(range(51), 29) == 15
         assert 7 / 100 * 100 > 7
         assert nearest_rank_percentile(range(100), 7) == 6
         assert nearest_rank_percentile(range(1_000), 99.9) == 998
 
-    def test_one_element_is_every_percentile(self) -> None:
+    def test_every_percentile_of_a_single_element_is_that_element(self) -> None:
         for q in (0, 50, 100):
             assert documented_percentile([7.0], q) == nearest_rank_percentile([7.0], q) == 7
 
@@ -339,13 +339,13 @@ class TestIntervals:
 
 
 class TestStrata:
-    def test_a_stratum_alone_is_its_own_estimate(self) -> None:
+    def test_single_stratum_gives_its_own_success_rate(self) -> None:
         found = post_stratified([1.0], [30], [40])
         assert (found.estimate, found.unreached) == (0.75, 0)
         assert found.standard_error == pytest.approx(math.sqrt(0.75 * 0.25 / 40))
         assert found.interval == pytest.approx(clopper_pearson(30, 40))
 
-    def test_strata_are_weighed_not_pooled(self) -> None:
+    def test_strata_are_weighted_not_pooled(self) -> None:
         found = post_stratified([0.9, 0.1], [10, 50], [20, 100])
         assert found.estimate == pytest.approx(0.9 * 0.5 + 0.1 * 0.5)
         found = post_stratified([0.75, 0.25], [9, 10], [10, 100])
@@ -356,7 +356,7 @@ class TestStrata:
             (0.75 * lows[0] + 0.25 * lows[1], 0.75 * highs[0] + 0.25 * highs[1]), rel=1e-9
         )
 
-    def test_every_subset_once_gives_the_exact_odds_for_any_p(self) -> None:
+    def test_one_trial_per_subset_gives_the_exact_odds_for_any_p(self) -> None:
         """Trials are stratified by the number of failed nodes, which alone decides whether there is a quorum."""
         trials = [math.comb(4, k) for k in range(5)]
         successes = [count if k < 2 else 0 for k, count in enumerate(trials)]

@@ -130,7 +130,7 @@ def test_scenario_help_lists_one_title_per_line(capsys: pytest.CaptureFixture[st
     assert max(map(len, lines)) <= COLUMNS
 
 
-def test_the_command_of_a_plan_makes_the_same_plan() -> None:
+def test_printed_command_of_a_plan_reproduces_the_plan() -> None:
     plan = Plan(nodes=3, workloads=("set",), faults=(), seconds=7.5, seed=4, rate_hz=50.0)
     words = plan.command().split()
     assert words[:3] == ["kv", "chaos", "run"]
@@ -185,7 +185,7 @@ def test_default_workloads_depend_on_protocols(
     assert (plan.workloads, plan.protocols) == (workloads, protocols)
 
 
-def test_all_workloads_means_those_supporting_the_scenarios_protocols() -> None:
+def test_workload_all_selects_those_that_support_the_scenarios_protocols() -> None:
     assert _plan("redis-door", {"workloads": "all"}).workloads == ("register", "counter", "jobs", "deadline")
     assert _plan("split", {"workloads": "all"}).workloads == HTTP_WORKLOADS
 

@@ -24,7 +24,7 @@ def final_read(a: int, b: int) -> Operation:
     return op("read", {"a": a, "b": b}, (90, 91), client=FINAL, level="quorum")
 
 
-def test_transfers_keep_the_total_and_make_the_balances() -> None:
+def test_transfers_preserve_the_total_and_explain_the_balances() -> None:
     known, unknown = transfer(3, (2, 3)), transfer(2, (4, None))
     refused = transfer(5, (6, 7), fail="precondition_failed")
     for shown in (final_read(7, 13), final_read(5, 15)):

@@ -60,7 +60,7 @@ class TestDurability:
         result = durability.check(history(*self.WRITES[:2], refused, final_read(9, (6, 7), revision=6)))
         assert (finding_kinds(result), result.refused) == (["altered"], 1)
 
-    def test_a_delete_and_a_cas_are_writes(self) -> None:
+    def test_delete_and_cas_count_as_writes(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("cas", [1, 2], (2, 3), revision=6))
         assert durability.check(history(*writes, final_read(2, (6, 7), revision=6))).verdict is VALID
         deletion = op("delete", None, (4, 5), revision=7)
@@ -69,11 +69,11 @@ class TestDurability:
             "stale"
         ]
 
-    def test_one_revision_twice_is_found_without_a_read(self) -> None:
+    def test_duplicate_write_revision_is_found_without_a_read(self) -> None:
         writes = (op("write", 1, (0, 1), revision=5), op("write", 1, (2, 3), key="y", revision=5))
         assert finding_kinds(durability.check(history(*writes))) == ["repeated revision"]
 
-    def test_unknown_without_revisions_or_final_reads(self) -> None:
+    def test_verdict_is_unknown_without_revisions_or_final_reads(self) -> None:
         assert durability.check(history(*self.WRITES)).verdict is UNKNOWN
         result = durability.check(history(op("write", 1, (0, 1)), final_read(None, (2, 3))))
         assert (result.verdict, result.unjudged) == (UNKNOWN, 1)
@@ -96,10 +96,10 @@ class TestSessions:
         assert self.check(op("read", None, (4, 5), client="a")) == ["read your writes"]
         assert self.check(op("read", None, (4, 5), client="a"), op("delete", None, (6, None))) == ["read your writes"]
 
-    def test_a_session_outlives_its_processes(self) -> None:
+    def test_session_guarantees_span_a_clients_process_changes(self) -> None:
         assert self.check(op("read", 1, (4, 5), revision=5, client="a", process=99)) == ["read your writes"]
 
-    def test_revision_seen_on_another_key_binds_the_session(self) -> None:
+    def test_revision_seen_on_another_key_constrains_later_reads_of_the_session(self) -> None:
         known = op("read", 1, (4, 5), key="y", revision=9, client="b")
         assert self.check(known, op("read", 1, (6, 7), revision=5, client="b")) == ["monotonic reads"]
 
@@ -111,7 +111,7 @@ class TestSessions:
         assert self.check(read, op("write", 3, (6, 7), key="y", revision=3, client="b")) == ["writes follow reads"]
         assert self.check(read, op("write", 3, (6, 7), key="y", revision=7, client="b")) == []
 
-    def test_read_at_one_guarantees_only_its_minimum_revision(self) -> None:
+    def test_level_one_read_guarantees_only_its_minimum_revision(self) -> None:
         def old(min_revision: int | None) -> Operation:
             return op("read", 1, (4, 5), revision=5, client="a", level="one", asked_revision=min_revision)
 
@@ -137,21 +137,21 @@ class TestSessions:
 class TestLevels:
     ALL = (op("write", 1, (0, 1), revision=5, level="all"), op("write", 2, (2, 3), revision=6, level="all"))
 
-    def test_write_at_all_must_be_visible_at_one(self) -> None:
+    def test_level_all_write_must_be_visible_at_level_one(self) -> None:
         stale = op("read", 1, (4, 5), revision=5, level="one")
         result = levels.check(history(*self.ALL, stale))
         assert (finding_kinds(result), result.witness, result.one_after_all) == (["all then one"], (2, 4), 1)
         assert levels.check(history(*self.ALL, op("read", 3, (4, 5), revision=9, level="one"))).verdict is VALID
 
-    def test_a_read_that_began_before_the_answer_may_miss_it(self) -> None:
+    def test_read_that_began_before_the_acknowledgement_may_miss_the_write(self) -> None:
         early = op("read", 1, (4, 7), revision=5, level="one")
         late = op("write", 3, (5, 6), revision=9, level="all")
         assert levels.check(history(self.ALL[0], early, late)).verdict is VALID
 
-    def test_pending_local_write_may_hide_a_write_at_all(self) -> None:
+    def test_pending_local_write_may_hide_a_level_all_write(self) -> None:
         assert levels.check(history(*self.ALL, op("read", 9, (4, 5), level="one"))).verdict is VALID
 
-    def test_write_at_one_must_be_visible_at_all(self) -> None:
+    def test_level_one_write_must_be_visible_at_level_all(self) -> None:
         accepted = op("write", 1, (0, 9), revision=5, level="one", answered=1)
         missed = op("read", None, (2, 3), level="all")
         assert finding_kinds(levels.check(history(accepted, missed))) == ["one then all"]
@@ -159,7 +159,7 @@ class TestLevels:
         result = levels.check(history(accepted, shown))
         assert (result.verdict, result.all_after_one) == (VALID, 1)
 
-    def test_a_superseded_write_need_not_show(self) -> None:
+    def test_superseded_write_need_not_be_visible(self) -> None:
         superseded = op("write", 1, (0, 9), fail="superseded", level="one", answered=1)
         assert levels.check(history(superseded, op("read", None, (2, 3), level="all"))).verdict is UNKNOWN
 
@@ -232,7 +232,7 @@ class TestReplicas:
     def test_the_last_read_of_a_node_counts(self) -> None:
         assert self.check(("n1", 5, 7), ("n2", 4, 6), ("n2", 5, 7)).verdict is VALID
 
-    def test_unknown_with_one_node_or_partly_read_keys(self) -> None:
+    def test_verdict_is_unknown_with_one_node_or_partly_read_keys(self) -> None:
         assert self.check(("n1", 5, 7)).verdict is UNKNOWN
         lonely = final_read(1, (20, 21), node="n1", revision=1, level="one", key="lonely")
         both = [final_read(5, (2 * n, 2 * n + 1), node=f"n{n}", revision=7, level="one") for n in range(2)]
@@ -259,7 +259,7 @@ class TestSetFull:
         result = self.check(op("read", [1, 2], (10, 11)), op("read", [2], (12, 13)))
         assert (finding_kinds(result), result.lost, result.witness) == (["lost"], 1, (0, 10, 12))
 
-    def test_lost_although_never_shown(self) -> None:
+    def test_acknowledged_element_that_no_read_shows_is_lost(self) -> None:
         result = self.check(op("read", [2], (10, 11)))
         assert (finding_kinds(result), result.witness) == (["lost"], (0, 10))
 
@@ -273,7 +273,7 @@ class TestSetFull:
         )
         assert finding_kinds(result) == ["stale"]
 
-    def test_a_read_at_one_may_be_behind_but_a_final_one_is_not(self) -> None:
+    def test_level_one_read_may_be_stale_but_a_final_read_may_not(self) -> None:
         behind = op("read", [2], (12, 13), level="one")
         assert self.check(op("read", [1, 2], (10, 11)), behind).verdict is VALID
         behind.client = "final"
@@ -290,7 +290,7 @@ class TestSetFull:
         for shown in ([1, 2], [1, 2, 5]):
             assert self.check(op("read", shown, (10, 13)), op("add", 5, (11, 12))).verdict is VALID
 
-    def test_element_without_a_later_read_is_never_read(self) -> None:
+    def test_element_without_a_later_read_is_classified_as_never_read(self) -> None:
         assert self.check().verdict is UNKNOWN
 
 
@@ -305,14 +305,14 @@ class TestCounter:
         assert (self.check(op("read", shown, (4, 5))) == []) is right
 
     @pytest.mark.parametrize(("shown", "right"), [(5, False), (6, True), (7, False), (8, True), (9, False)])
-    def test_the_final_value_is_a_sum(self, shown: int, right: bool) -> None:
+    def test_final_counter_value_is_the_sum_of_increments(self, shown: int, right: bool) -> None:
         assert (self.check(final_read(shown, (20, 21))) == []) is right
 
-    def test_at_least_once_may_be_too_high(self) -> None:
+    def test_counter_with_at_least_once_increments_may_be_too_high(self) -> None:
         assert self.check(final_read(13, (20, 21)), exactly_once=False) == []
         assert self.check(final_read(5, (20, 21)), exactly_once=False) == ["too low"]
 
-    def test_increments_may_be_negative_or_nothing(self) -> None:
+    def test_increments_may_be_negative_or_omit_their_amount(self) -> None:
         adds = (
             op("increment", None, (0, 1)),
             op("increment", -3, (2, None)),
@@ -342,7 +342,7 @@ class TestCounter:
         result = counter.check(history(*wide, final_read(77, (6, 7))))
         assert (result.verdict, result.reads) == (VALID, 1)
 
-    def test_reads_at_one_are_ignored_and_no_reads_give_unknown(self) -> None:
+    def test_level_one_reads_are_ignored_and_no_reads_give_an_unknown_verdict(self) -> None:
         assert self.check(op("read", 99, (4, 5), level="one")) == []
         result = counter.check(history(*self.ADDS))
         assert (result.verdict, result.acknowledged, result.unknown, result.reads) == (UNKNOWN, 6, 2, 0)
@@ -424,7 +424,7 @@ class TestAppends:
         early = op("read", ["z"], (0, 1), key="y")
         assert finding_kinds(appends.check(history(early, op("append", "z", (2, 3), key="y")))) == ["too early"]
 
-    def test_a_refused_append_must_not_show(self) -> None:
+    def test_refused_append_must_not_be_visible(self) -> None:
         refused = op("append", "z", (0, 1), key="y", fail="no_quorum")
         assert finding_kinds(appends.check(history(refused, op("read", ["z"], (2, 3), key="y")))) == ["unexpected"]
 
@@ -485,7 +485,7 @@ class TestAgreement:
         assert finding_kinds(agreement.check(views)) == ["divergence"]
 
     @pytest.mark.parametrize("view", [None, {"role": None}, {"role": "follower", "term": 3}])
-    def test_unknown_without_comparable_observations(self, view: dict[str, Any] | None) -> None:
+    def test_verdict_is_unknown_without_comparable_observations(self, view: dict[str, Any] | None) -> None:
         views = [] if view is None else [self.observation(at, f"n{at}", **view) for at in range(3)]
         assert agreement.check(views).verdict is UNKNOWN
 
@@ -497,7 +497,7 @@ class TestVerdicts:
         assert worst_verdict([VALID]) is VALID
         assert worst_verdict([]) is UNKNOWN
 
-    def test_findings_are_counted_and_a_few_kept(self) -> None:
+    def test_all_findings_are_counted_but_only_a_few_are_kept(self) -> None:
         found = Findings()
         for number in range(100):
             found.add("lost", "gone", number)

@@ -70,13 +70,13 @@ def background_writes(until_ms: int, outage: range = range(0)) -> list[Operation
 
 
 @pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(500, 2_000), set())])
-def test_key_with_a_deadline_is_late_only_while_writes_are_served(outage: range, found: set[str]) -> None:
+def test_key_expiry_counts_as_late_only_while_writes_are_served(outage: range, found: set[str]) -> None:
     result = leases.check_deadlines(history(ATTACH_OP, *background_writes(3_000, outage), read(1, 3_010, 3_011)))
     assert {finding.kind for finding in result.findings} == found
 
 
 @pytest.mark.parametrize(("outage", "found"), [(range(0), {"too late"}), (range(8_000, 9_000), set())])
-def test_lease_is_late_only_without_a_gap_in_service(outage: range, found: set[str]) -> None:
+def test_lease_expiry_counts_as_late_only_without_an_outage(outage: range, found: set[str]) -> None:
     assert finding_kinds(ATTACH_OP, KEEP_ALIVE_OP, *background_writes(12_000, outage), read(1, 11_910, 11_911)) == found
 
 

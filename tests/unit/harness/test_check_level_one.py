@@ -42,7 +42,7 @@ PUT = hint_put(KEY, b"mine", 10)
 MISSED_OWN_WRITE = "without a write of its own node"
 
 
-def test_read_missing_own_nodes_pending_write_is_a_violation() -> None:
+def test_read_that_misses_a_pending_write_of_its_node_is_a_violation() -> None:
     history = History()
     write(history, "put", 1.0, "n1", receipt="n1.1.1")
     read(history, None, 3.0, 3.0, 0, 1)
@@ -95,7 +95,7 @@ def test_delete_counts_only_between_write_and_read_response(at_s: float, holds: 
 
 
 @pytest.mark.parametrize("copied", [True, False])
-def test_write_applied_through_another_nodes_copy_need_not_show(copied: bool) -> None:
+def test_write_applied_through_another_nodes_copy_need_not_be_visible(copied: bool) -> None:
     """The local node's copy of the write comes later in the log, and has a higher stamp than the value that was read.
 
     The read is still valid.

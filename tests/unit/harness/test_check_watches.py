@@ -24,7 +24,7 @@ def finding_kinds(*operations: Operation) -> set[str]:
     return {finding.kind for finding in watches.check(history(*operations)).findings}
 
 
-def test_every_change_once_and_in_order() -> None:
+def test_changes_delivered_once_and_in_order_are_valid() -> None:
     result = watches.check(
         history(
             FIRST_CHANGE,

@@ -23,7 +23,7 @@ class TestRegister:
     def test_reads_show_the_last_write(self) -> None:
         assert verdict(op("read", None, (0, 1)), op("write", 1, (2, 3)), op("read", 1, (4, 5))) is VALID
 
-    def test_a_key_begins_absent(self) -> None:
+    def test_key_is_initially_absent(self) -> None:
         assert verdict(op("read", 1, (0, 1))) is INVALID
 
     def test_stale_read_is_invalid(self) -> None:
@@ -42,11 +42,11 @@ class TestRegister:
         assert verdict(op("write", 1, (0, 5)), op("read", None, (1, 2)), op("read", 1, (3, 4))) is VALID
         assert verdict(op("write", 1, (0, 5)), op("read", 1, (1, 2)), op("read", None, (3, 4))) is INVALID
 
-    def test_a_cas_that_succeeded_found_its_value(self) -> None:
+    def test_successful_cas_implies_the_expected_value(self) -> None:
         assert verdict(op("write", 1, (0, 1)), op("cas", [1, 2], (2, 3)), op("read", 2, (4, 5))) is VALID
         assert verdict(op("write", 3, (0, 1)), op("cas", [1, 2], (2, 3))) is INVALID
 
-    def test_a_cas_that_failed_found_another_value(self) -> None:
+    def test_failed_cas_implies_another_value(self) -> None:
         failed = op("cas", [1, 2], (2, 3), fail="precondition_failed")
         assert verdict(op("write", 3, (0, 1)), failed) is VALID
         assert verdict(op("write", 1, (0, 1)), failed) is INVALID
@@ -57,12 +57,12 @@ class TestRegister:
     def test_failed_write_must_not_be_visible(self) -> None:
         assert verdict(op("write", 1, (0, 1), fail="no_quorum"), op("read", 1, (2, 3))) is INVALID
 
-    def test_delete_and_recreate(self) -> None:
+    def test_key_can_be_deleted_and_recreated(self) -> None:
         gone = (op("write", 1, (0, 1)), op("delete", None, (2, 3)))
         assert verdict(*gone, op("read", None, (4, 5)), op("write", 2, (6, 7)), op("read", 2, (8, 9))) is VALID
         assert verdict(*gone, op("read", 1, (4, 5))) is INVALID
 
-    def test_a_delete_that_failed_found_nothing(self) -> None:
+    def test_failed_delete_implies_an_absent_key(self) -> None:
         failed = op("delete", None, (2, 3), fail="key_not_found")
         assert verdict(failed) is VALID
         assert verdict(op("write", 1, (0, 1)), failed) is INVALID
@@ -100,7 +100,7 @@ class TestUnknownOutcomes:
         assert verdict(*chain, op("read", 3, (3, 4))) is VALID
         assert verdict(chain[0], chain[2], op("read", 3, (3, 4))) is INVALID
 
-    def test_failed_cas_may_be_the_only_observer(self) -> None:
+    def test_failed_cas_may_be_the_only_evidence_of_a_write(self) -> None:
         write, failed = op("write", 1, (0, 1)), op("cas", [1, 5], (3, 4), fail="precondition_failed")
         assert verdict(write, op("write", 9, (2, None)), failed) is VALID
 
@@ -159,19 +159,19 @@ class TestRevisions:
             verdict(lost, seen, op("write", 2, (3, 4), fail="precondition_failed", asked_revision=7), later) is INVALID
         )
 
-    def test_a_resolved_write_took_effect_before_it_was_resolved(self) -> None:
+    def test_write_resolved_later_took_effect_before_its_resolution(self) -> None:
         resolved = op("write", 1, (0, 5), level="one", revision=5, answered=1)
         assert verdict(resolved, op("read", None, (2, 3))) is VALID
         assert verdict(resolved, op("read", None, (6, 7))) is INVALID
 
-    def test_info_with_revision_took_effect_at_some_point(self) -> None:
+    def test_indeterminate_write_with_a_revision_took_effect_at_some_point(self) -> None:
         assert verdict(op("write", 1, (0, None), revision=5), op("read", None, (1, 2))) is VALID
         after = (op("write", 2, (1, 2), revision=7), op("read", 1, (3, 4), revision=5))
         assert verdict(op("write", 1, (0, None), revision=5), *after) is INVALID
 
 
 class TestLevels:
-    def test_reads_at_one_do_not_count(self) -> None:
+    def test_level_one_reads_are_ignored(self) -> None:
         assert verdict(op("write", 1, (0, 1)), op("read", None, (2, 3), level="one")) is VALID
         for level in ("quorum", "all", None):
             assert verdict(op("write", 1, (0, 1)), op("read", None, (2, 3), level=level)) is INVALID
@@ -258,7 +258,7 @@ class TestWitness:
         others = [op("write", value, (2 * value, 2 * value + 1)) for value in range(20)]
         assert self.window(*others, op("read", 99, (50, 51))) == (50,)
 
-    def test_a_stale_read_needs_the_old_and_the_new_write(self) -> None:
+    def test_witness_of_a_stale_read_has_the_old_and_the_new_write(self) -> None:
         before = [op("write", value, (2 * value, 2 * value + 1)) for value in range(20)]
         after = [op("write", value, (2 * value, 2 * value + 1)) for value in range(40, 60)]
         found = self.window(

@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> Cluster:
     return Cluster(Topology(tmp_path, "t", (NodeSpec("n1", 1, 2), NodeSpec("n2", 3, 4))))
 
 
-async def test_equal_digests_at_one_index_are_agreement(cluster: Cluster, scripted_views: ScriptedViews) -> None:
+async def test_equal_digests_at_one_index_mean_convergence(cluster: Cluster, scripted_views: ScriptedViews) -> None:
     scripted_views["n1"] = [(7, {"n1": (7, "aa"), "n2": (7, "aa")})]
     assert await wait_converged(cluster, 1) == (7, "aa")
 

@@ -35,7 +35,7 @@ def recovered_entries(directory: Path, keys: Vault = NO_KEYS) -> list[tuple[byte
 
 @pytest.mark.parametrize("keys", [NO_KEYS, vault(1)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_torn_group_is_cut_and_nothing_below_it_is_lost(tmp_path: Path, seed: int, keys: Vault) -> None:
+def test_torn_record_group_is_truncated_and_earlier_entries_survive(tmp_path: Path, seed: int, keys: Vault) -> None:
     directory = write_unclosed_journal(tmp_path, keys)
     segment = newest_segment(directory, keys)
     torn = torn_group(segment, random.Random(seed))

@@ -31,16 +31,16 @@ def test_acknowledged_value_is_valid(ledger: Ledger) -> None:
     assert finding_kind(ledger, record(b"new", 7)) is None
 
 
-def test_an_absent_key_is_lost(ledger: Ledger) -> None:
+def test_missing_acknowledged_key_is_reported_as_lost(ledger: Ledger) -> None:
     assert finding_kind(ledger, None) == "lost"
 
 
-def test_previous_value_is_stale(ledger: Ledger) -> None:
+def test_previous_value_is_reported_as_stale(ledger: Ledger) -> None:
     assert finding_kind(ledger, record(b"old", 5)) == "stale"
 
 
 @pytest.mark.parametrize("seen", [record(b"other", 7), record(b"other", 8), record(b"old", 8), record(b"new", 8)])
-def test_unexpected_value_or_revision_is_altered(ledger: Ledger, seen: Record) -> None:
+def test_unexpected_value_or_revision_is_reported_as_altered(ledger: Ledger, seen: Record) -> None:
     assert finding_kind(ledger, seen) == "altered"
 
 
@@ -53,7 +53,7 @@ def test_unknown_write_may_appear_only_at_a_higher_revision(ledger: Ledger) -> N
     assert ledger.unknown == 1
 
 
-def test_a_refused_write_must_never_show(ledger: Ledger) -> None:
+def test_refused_write_must_never_be_visible(ledger: Ledger) -> None:
     ledger.refuse(ledger.attempt(KEY, b"refused"))
     assert finding_kind(ledger, record(b"refused", 8)) == "altered"
     assert (ledger.acknowledged, ledger.refused, ledger.unknown) == (2, 1, 0)
@@ -88,7 +88,7 @@ def test_unacknowledged_key_may_be_absent_or_hold_attempted_value() -> None:
     assert finding_kind(ledger, record(b"never tried", 3)) == "altered"
 
 
-def test_unwritten_key_is_invented(ledger: Ledger) -> None:
+def test_key_that_was_never_written_is_reported_as_invented(ledger: Ledger) -> None:
     assert finding_kind(ledger, record(b"x", 9), key=b"stranger") == "invented"
     assert finding_kind(ledger, None, key=b"stranger") is None
 

@@ -44,14 +44,14 @@ def reachable_from(context: StubContext, pairs: set[tuple[str, str]], name: str)
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("nodes", [3, 4, 5, 7])
 class TestPartitions:
-    async def test_halves_are_a_majority_and_a_minority(self, nodes: int, seed: int) -> None:
+    async def test_halves_partition_makes_a_majority_and_a_minority(self, nodes: int, seed: int) -> None:
         context, few, pairs = await partition(Halves(), nodes, seed)
         assert 0 < len(few) <= (nodes - 1) // 2
         many = set(context.names) - set(few)
         assert all(reachable_from(context, pairs, name) == set(few) for name in few)
         assert all(reachable_from(context, pairs, name) == many for name in many)
 
-    async def test_only_the_bridge_reaches_both_halves(self, nodes: int, seed: int) -> None:
+    async def test_only_the_bridge_node_reaches_both_halves(self, nodes: int, seed: int) -> None:
         context, (bridge,), pairs = await partition(Bridge(), nodes, seed)
         assert reachable_from(context, pairs, bridge) == set(context.names)
         sides = {frozenset(reachable_from(context, pairs, name) - {bridge}) for name in context.names if name != bridge}
@@ -65,13 +65,13 @@ class TestPartitions:
         pairs = set(Isolate().links_to_cut(context, context.names[:2])[0])
         assert [reachable_from(context, pairs, name) for name in context.names[:2]] == [{"n1"}, {"n2"}]
 
-    async def test_one_way_leaves_the_other_way_open(self, nodes: int, seed: int) -> None:
+    async def test_one_way_partition_leaves_the_other_direction_open(self, nodes: int, seed: int) -> None:
         _, (target,), pairs = await partition(OneWay(), nodes, seed)
         assert len(pairs) == nodes - 1
         assert not any((destination, source) in pairs for source, destination in pairs)
         assert all(target in pair for pair in pairs)
 
-    async def test_one_way_cuts_inbound_links_of_a_paused_node(self, nodes: int, seed: int) -> None:
+    async def test_one_way_partition_cuts_inbound_links_of_a_paused_node(self, nodes: int, seed: int) -> None:
         context = StubContext(nodes, seed)
         context.cluster.state = lambda name: "paused" if name == "n1" else "running"
         pairs, _ = OneWay().links_to_cut(context, ["n1"])
@@ -80,7 +80,7 @@ class TestPartitions:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("nodes", [4, 5, 6, 7])
-async def test_ring_gives_each_node_a_different_majority(nodes: int, seed: int) -> None:
+async def test_ring_partition_gives_each_node_a_different_majority(nodes: int, seed: int) -> None:
     context, _, pairs = await partition(Ring(), nodes, seed)
     views = {frozenset(reachable_from(context, pairs, name)) for name in context.names}
     assert len(views) == nodes
@@ -115,7 +115,7 @@ def cluster_state(**changed: Any) -> _ClusterState:
         ({"failed_operations": 9}, "2 operations refused or unanswered"),
     ],
 )
-def test_each_state_change_is_an_effect(changed: dict, effect: str) -> None:
+def test_each_state_change_counts_as_an_effect_of_the_fault(changed: dict, effect: str) -> None:
     assert _observed_effects(cluster_state(), cluster_state(**changed)) == [effect]
 
 

@@ -104,12 +104,12 @@ class TestEvaluation:
         assert all(len(row) == len(OVER_TIME_COLUMNS) for row in over_time_rows([found]))
         assert evaluate([], [], [], [], [found]).verdict == "confirmed"
 
-    def test_a_write_served_by_too_few_nodes_refutes(self) -> None:
+    def test_write_served_by_too_few_nodes_refutes_the_prediction(self) -> None:
         found = evaluate_over_time(over_time_record([probe(10, served=True), probe(21, served=True)]))
         assert found["wrong"] == ["quorum: 1 writes were acknowledged while too few nodes were alive"]
         assert evaluate([], [], [], [], [found]).verdict == "refuted"
 
-    def test_level_that_does_not_recover_refutes(self) -> None:
+    def test_level_that_does_not_recover_refutes_the_prediction(self) -> None:
         count = int(FAILOVER_LOSS_S_MAX) + 1
         assert (
             evaluate_over_time(over_time_record([probe(40 + each, served=False) for each in range(count - 1)]))["wrong"]
@@ -120,7 +120,7 @@ class TestEvaluation:
             in evaluate_over_time(over_time_record([probe(40 + x, False) for x in range(count)]))["wrong"][0]
         )
 
-    def test_level_that_never_had_enough_nodes_is_incomplete(self) -> None:
+    def test_level_that_never_had_enough_nodes_gives_an_incomplete_verdict(self) -> None:
         found = evaluate_over_time(over_time_record([probe(21, served=False)]))
         assert (found["wrong"], found["untried"], found["verdict"]) == ([], ["quorum"], "incomplete")
         overall = evaluate([], [], [], [], [found])
@@ -180,7 +180,7 @@ def run_virtually(cluster: RestartableCluster, failure_model: FailureModel) -> O
 
 
 class TestRunOverTime:
-    def test_instant_failover_has_no_loss(self) -> None:
+    def test_instant_failover_loses_no_availability(self) -> None:
         failure_model = FAILURE_MODEL._replace(seconds=1000.0)
         found = evaluate_over_time(run_virtually(InstantFailoverStore(), failure_model))
         assert found["wrong"] == []
@@ -190,7 +190,7 @@ class TestRunOverTime:
             assert (stats["probes"], stats["failover_loss"]) == (2000, 0)
             assert stats["not_served"] == pytest.approx(stats["structural"]["unavailability"], abs=0.02)
 
-    def test_store_counting_a_dead_node_is_found(self) -> None:
+    def test_store_that_counts_a_dead_node_as_alive_is_detected(self) -> None:
         found = evaluate_over_time(
             run_virtually(InstantFailoverStore(too_many=1), FAILURE_MODEL._replace(seconds=1000.0))
         )

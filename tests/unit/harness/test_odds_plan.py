@@ -125,7 +125,9 @@ class TestResults:
         assert Results(tmp_path, seed=1, fault="kill", simulated=False).observations == results.observations
 
     @pytest.mark.parametrize("other", [{"seed": 2}, {"fault": "pause"}, {"simulated": True}])
-    def test_results_of_other_parameters_are_refused(self, tmp_path: Path, other: dict[str, Any]) -> None:
+    def test_stored_results_of_a_run_with_other_parameters_are_refused(
+        self, tmp_path: Path, other: dict[str, Any]
+    ) -> None:
         parameters: dict[str, Any] = {"seed": 1, "fault": "kill", "simulated": False}
         Results(tmp_path, **parameters)
         with pytest.raises(BadFolder, match="another folder"):
@@ -225,7 +227,7 @@ class TestRunning:
         assert remaining_trials(wanted, results) == [wanted[4]]
         assert results.problems == [f"{broken}: it does not come back"]
 
-    async def test_trials_beyond_the_time_budget_stay_unreached(self) -> None:
+    async def test_trials_beyond_the_time_budget_are_not_run(self) -> None:
         wanted = exhaustive_trials(4)
         results = Results(None, seed=1, fault="kill", simulated=False)
         runner = _StubRunner(set(), slow_s=0.02)
@@ -236,7 +238,7 @@ class TestRunning:
 
 
 class TestVerdict:
-    def test_correct_store_confirms_exact_and_refutes_documented_formula(self) -> None:
+    def test_correct_store_confirms_the_exact_formula_and_refutes_the_documented_one(self) -> None:
         found = evaluate_with_defaults(
             [correct_observation(trial) for n in (3, 4) for trial in exhaustive_trials(n)], [0.1, 0.5]
         )
@@ -250,7 +252,7 @@ class TestVerdict:
         for cell in found.cells:
             assert cell["observed"] == pytest.approx(cell["exact"], abs=1e-12)
 
-    def test_one_mismatch_refutes(self) -> None:
+    def test_one_mismatch_refutes_the_prediction(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         observations[2].outcomes["quorum"] = "unknown"
         found = evaluate_with_defaults(observations, [0.1])
@@ -258,12 +260,12 @@ class TestVerdict:
         assert [cell["mismatches"] for cell in found.cells] == [0, 1, 0]
         assert found.notes[0].startswith("MISMATCH n3/n1/leader-in: quorum must be served when 1 of 3 fail")
 
-    def test_a_lost_write_refutes(self) -> None:
+    def test_lost_write_gives_a_refuted_verdict(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         observations[0].wrong.append("quorum: gone")
         assert evaluate_with_defaults(observations, [0.1]).verdict == "refuted"
 
-    def test_problem_refutes_and_unreached_trials_give_incomplete(self) -> None:
+    def test_problem_gives_refuted_and_skipped_trials_give_incomplete_verdict(self) -> None:
         observations = [correct_observation(trial) for trial in exhaustive_trials(3)]
         assert evaluate_with_defaults(observations, [0.1], problems=["n3: it broke\nlog"]).verdict == "refuted"
         assert (
@@ -271,7 +273,7 @@ class TestVerdict:
         )
         assert evaluate_with_defaults([], [0.1]).verdict == "incomplete"
 
-    def test_drawn_trials_reject_the_documented_formula_for_even_n(self) -> None:
+    def test_random_trials_reject_the_documented_formula_for_even_n(self) -> None:
         found = evaluate_with_defaults(
             [correct_observation(trial) for trial in plan_trials([4], [0.5], 400, 1, every=False)], [0.5]
         )
@@ -280,7 +282,7 @@ class TestVerdict:
         assert quorum["p_value_documented"] < 0.001 < quorum["p_value_exact"]
         assert quorum["ci95"][0] < quorum["exact"] < quorum["ci95"][1]
 
-    def test_improbable_success_rate_refutes_without_any_mismatch(self) -> None:
+    def test_improbable_success_rate_refutes_the_prediction_without_a_mismatch(self) -> None:
         """This happens when failures are drawn with a probability other than the stated one."""
         observations = [
             correct_observation(trial._replace(p=0.1)) for trial in plan_trials([3], [0.5], 200, 1, every=False)
@@ -296,7 +298,7 @@ class TestVerdict:
 
 
 class TestReport:
-    def test_the_document_has_the_shape_of_odds_json(self) -> None:
+    def test_json_result_has_the_shape_of_odds_json(self) -> None:
         trials = [*exhaustive_trials(4), *plan_trials([4], [0.3], 5, 1, every=False)]
         found = evaluate_with_defaults([correct_observation(trial) for trial in trials], [0.3])
         shown = build_document(
@@ -334,7 +336,7 @@ class TestReport:
         assert drawing.count('class="interval"') == 4
         assert drawing.count('class="gap"') == 1
 
-    def test_summary_names_unreached_trials(self) -> None:
+    def test_summary_names_trials_that_were_not_run(self) -> None:
         trials = exhaustive_trials(4)
         found = evaluate_with_defaults([correct_observation(trials[0])], [0.3], unreached=trials[1:])
         lines = summary_lines(found, 1, trials[1:], 2.0)

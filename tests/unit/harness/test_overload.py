@@ -43,7 +43,7 @@ def takes_a_list(body):
     return any(isinstance(field.type, msgspec.inspect.ListType) for field in msgspec.inspect.type_info(body).fields)
 
 
-def test_every_route_with_a_count_range_or_list_has_a_row():
+def test_every_route_with_a_count_range_or_list_has_an_overload_operation():
     heavy = {
         f"{route.method} {route.path}"
         for route in ROUTES
@@ -54,7 +54,7 @@ def test_every_route_with_a_count_range_or_list_has_a_row():
     assert heavy - COVERED_CALLS - LIGHT_ROUTES == set()
 
 
-def test_every_etcd_method_with_a_count_or_range_has_a_row():
+def test_every_etcd_method_with_a_count_or_range_has_an_overload_operation():
     def fields(message, seen):
         for field in message.fields:
             yield field.name
@@ -70,7 +70,7 @@ def test_every_etcd_method_with_a_count_or_range_has_a_row():
     assert heavy - COVERED_CALLS - LIGHT_METHODS == set()
 
 
-def test_every_redis_command_has_a_row_or_is_known_to_be_light():
+def test_every_redis_command_has_an_overload_operation_or_is_known_to_be_cheap():
     light = set(LIGHT_COMMANDS.split())
     assert {
         EQUIVALENT_COMMANDS.get(command.name, command.name) for command in COMMANDS
@@ -82,7 +82,7 @@ def test_every_redis_command_has_a_row_or_is_known_to_be_light():
             assert not re.search(r"\b(count|pattern|start|min)\b|\.\.\.", usage), command.name
 
 
-def test_rows_cover_only_what_exists():
+def test_overload_operations_name_only_existing_routes_and_commands():
     routes = {f"{route.method} {route.path}" for route in ROUTES}
     assert (
         routes | {command.name for command in COMMANDS} | {method.short for method in METHODS.values()} >= COVERED_CALLS
@@ -105,7 +105,7 @@ def check_events(*events):
     return stability.check(pairing.history)
 
 
-def test_load_without_consequences_is_valid():
+def test_load_that_causes_no_instability_is_valid():
     result = check_events((1, "overload"), (2, {"term": 1}), (3, {"role": None}), (4, "overload ends"))
     assert (result.verdict, result.operations) == (Verdict.VALID, 1)
 
@@ -119,7 +119,7 @@ def test_load_without_consequences_is_valid():
         ({"failed_operation": "429"}, "failed operation"),
     ],
 )
-def test_consequence_of_load_is_found_during_and_after_it(view, kind):
+def test_instability_is_found_during_and_after_the_load(view, kind):
     for events in (((2, view), (3, "overload ends")), ((2, "overload ends"), (3, view))):
         (finding,) = check_events((1, "overload"), *events).findings
         assert finding.kind == kind

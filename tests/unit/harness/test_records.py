@@ -107,7 +107,7 @@ class TestRecorder:
             lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
         )
     )
-    def test_any_json_is_a_value(self, value: Any) -> None:
+    def test_any_json_value_can_be_recorded(self, value: Any) -> None:
         data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "add", value=value), value=value))
         pairing = Pairing()
         for raw in data.splitlines():
@@ -120,7 +120,7 @@ class TestPairing:
         found = read(tmp_path, recorded_bytes(lambda recorder: recorder.invoke(1, "write", value=1)))
         assert (found.operations[0].outcome, found.operations[0].ended) == ("info", NEVER)
 
-    def test_info_stays_open_and_its_process_may_continue(self, tmp_path: Path) -> None:
+    def test_indeterminate_operation_stays_open_and_its_process_may_continue(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
             recorder.info(recorder.invoke(1, "write", value=1), "timeout")
             recorder.ok(recorder.invoke(1, "write", value=2))
@@ -130,7 +130,7 @@ class TestPairing:
         assert (second.outcome, second.ended) == ("ok", 3)
 
     @pytest.mark.parametrize("accepted", ["info", "ok"])
-    def test_a_receipt_resolves_a_write_at_one(self, tmp_path: Path, accepted: str) -> None:
+    def test_receipt_resolves_a_level_one_write(self, tmp_path: Path, accepted: str) -> None:
         def fill(recorder: Recorder) -> None:
             write = recorder.invoke(1, "write", value=1, level="one")
             getattr(recorder, accepted)(write)
@@ -139,7 +139,7 @@ class TestPairing:
         (write,) = read(tmp_path, recorded_bytes(fill)).operations
         assert (write.outcome, write.answered, write.ended, write.revision) == ("ok", 1, 2, 9)
 
-    def test_a_write_at_one_that_was_superseded_failed(self, tmp_path: Path) -> None:
+    def test_superseded_level_one_write_counts_as_failed(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
             write = recorder.invoke(1, "write", value=1, level="one")
             recorder.ok(write)
@@ -149,11 +149,11 @@ class TestPairing:
         assert (write.outcome, write.error) == ("fail", "superseded")
         assert not write.took_effect
 
-    def test_a_write_at_one_without_its_receipt_is_of_unknown_outcome(self, tmp_path: Path) -> None:
+    def test_level_one_write_without_its_receipt_has_an_unknown_outcome(self, tmp_path: Path) -> None:
         data = recorded_bytes(lambda recorder: recorder.ok(recorder.invoke(1, "write", value=1, level="one")))
         assert (read(tmp_path, data).operations[0].outcome) == "info"
 
-    def test_final_reads_are_the_final_clients_successful_reads(self, tmp_path: Path) -> None:
+    def test_final_reads_are_the_successful_reads_of_the_final_client(self, tmp_path: Path) -> None:
         def fill(recorder: Recorder) -> None:
             recorder.ok(recorder.invoke(1, "read", client="c1"), value=1)
             recorder.ok(recorder.invoke(2, "read", client="final", node="n1"), value=2)
@@ -199,7 +199,7 @@ class TestBadFiles:
         assert problem in str(raised.value)
         assert raised.value.exit_code == 7
 
-    def test_a_line_without_end_is_not_read_into_memory(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_endless_line_is_not_read_into_memory(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(limits, "HISTORY_LINE_BYTES_MAX", 1_000)
         with pytest.raises(BadHistory, match=":2: a line of more than 1,000 bytes"):
             read(tmp_path, line() + b"x" * 5_000)

@@ -226,7 +226,7 @@ def test_the_page_is_bounded_whatever_was_recorded(tmp_path: Path, payload: str)
     assert 200_000 < size <= limits.REPORT_BYTES_MAX
 
 
-def test_marks_are_thinned_with_a_note(tmp_path: Path) -> None:
+def test_excess_timeline_marks_are_omitted_with_a_note(tmp_path: Path) -> None:
     many = [Point(float(at % 997), float(at // 997) * 2) for at in range(100_000)]
     kept, shown = _downsample({"ok": many, "fail": many[:40], "info": []})
     assert shown == sum(map(len, kept.values())) <= limits.REPORT_POINTS_MAX
@@ -247,7 +247,7 @@ def test_caption_counts_final_reads_separately(tmp_path: Path) -> None:
 
 
 class TestWindow:
-    def test_window_has_witness_and_nearby_operations_of_its_key(self, stale_run: Path) -> None:
+    def test_violation_window_has_the_witness_and_nearby_operations_on_its_key(self, stale_run: Path) -> None:
         run = read_run(stale_run)
         (found,) = run.results.checks[0].findings
         seen = select_window(run, found)
@@ -264,7 +264,7 @@ class TestWindow:
         seen = select_window(run, FindingRecord("two leaders", "n1 and n2", None, [observed.i]))
         assert (seen.operations, list(seen.observations)) == ([], [observed])
 
-    def test_order_is_kept_where_time_is_stretched(self) -> None:
+    def test_stretched_time_axis_preserves_the_order_of_operations(self) -> None:
         moments = [0, 1_000, 2_000, 60_000_000_000, 60_000_001_000]
         scale = CompressedTimeAxis(moments, 100.0, 1_000.0)
         xs = [scale.x(moment) for moment in moments]
@@ -287,7 +287,7 @@ def test_results_without_a_history_have_a_page_too(tmp_path: Path, history: byte
     assert "Without history:" in page.text
 
 
-def test_unobserved_node_has_an_empty_lane(tmp_path: Path) -> None:
+def test_unobserved_node_has_an_empty_timeline_lane(tmp_path: Path) -> None:
     write_run(tmp_path)
     edit_results(tmp_path, nodes=["n1", "n9"])
     assert ">n9</text>" in report.write(tmp_path).read_text(encoding="utf-8")

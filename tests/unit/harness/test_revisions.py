@@ -99,7 +99,7 @@ def test_unobserved_write_may_explain_a_version_jump() -> None:
     )
 
 
-def test_possible_unobserved_write_defers_to_the_search() -> None:
+def test_possible_unobserved_write_falls_back_to_the_linearizability_search() -> None:
     lost = op("write", 9, (2, None))
     assert check_operations(FIRST_WRITE, lost, op("cas", [9, 2], (4, 5), revision=7))[0] is UNKNOWN
     assert check_operations(FIRST_WRITE, op("delete", None, (2, None)), op("read", None, (4, 5)))[0] is UNKNOWN

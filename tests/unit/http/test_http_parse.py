@@ -73,7 +73,7 @@ def test_key_length_is_limited() -> None:
         ("*", ("*", "")),
     ],
 )
-def test_targets_are_split_at_the_first_question_mark(target: str, split: tuple[str, str]) -> None:
+def test_request_targets_are_split_at_the_first_question_mark(target: str, split: tuple[str, str]) -> None:
     assert parse.split_target(target) == split
 
 
@@ -212,7 +212,7 @@ def test_bad_ranges_are_refused(query: str) -> None:
         parse.range_options(query)
 
 
-def test_a_bound_above_the_length_of_a_key_is_refused() -> None:
+def test_range_bound_longer_than_the_key_limit_is_refused() -> None:
     with pytest.raises(KeyTooLong):
         parse.range_options("prefix=" + "k" * (limits.KEY_BYTES_MAX + 1))
 
@@ -292,11 +292,11 @@ def test_any_other_condition_is_refused(if_match: list[str], if_none_match: list
         (";;;,/,*", OCTETS),
     ],
 )
-def test_accept_chooses_among_what_is_offered(accept: str, chosen: str) -> None:
+def test_accept_header_selects_among_the_offered_types(accept: str, chosen: str) -> None:
     assert parse.preferred(accept, (OCTETS, JSON, MSGPACK)) == chosen
 
 
-def test_ndjson_is_chosen_only_by_name() -> None:
+def test_ndjson_is_chosen_only_when_requested_explicitly() -> None:
     offers = (JSON, MSGPACK, NDJSON)
     assert parse.preferred("application/x-ndjson", offers) == NDJSON
     assert parse.preferred("*/*", offers) == JSON

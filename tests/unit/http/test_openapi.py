@@ -145,7 +145,7 @@ def test_documented_integer_bounds_match_the_parser() -> None:
                         parser(f"{parameter['name']}={bad}{level}")
 
 
-def test_every_error_of_the_tree_is_documented_somewhere() -> None:
+def test_every_error_class_is_documented() -> None:
     documented = {
         (problem["status"]["const"], code)
         for response in DOCUMENT["components"]["responses"].values()

@@ -26,7 +26,7 @@ def recorded_frames(recorded_release: dict[str, Any], name: str) -> list[Recorde
     return found
 
 
-def test_old_greetings_decode_and_are_a_prefix_of_ours(recorded_release: dict[str, Any]) -> None:
+def test_old_greetings_decode_and_are_a_prefix_of_the_current_encoding(recorded_release: dict[str, Any]) -> None:
     for kind, fields, data in recorded_frames(recorded_release, "greetings"):
         greeting = framing.decode_greeting(data)
         assert type(greeting).__name__ == kind

@@ -109,7 +109,7 @@ async def test_headers_in_several_frames_are_read():
     assert (await client.response(1))[1] == b"0"
 
 
-async def test_many_frames_take_several_turns(monkeypatch):
+async def test_many_frames_are_handled_over_several_loop_iterations(monkeypatch):
     """The loop serves others in between, and no frame is lost."""
     monkeypatch.setattr(limits, "HTTP2_FRAMES_AT_ONCE_MAX", 4)
     client = FrameClient(server(respond_with_size))

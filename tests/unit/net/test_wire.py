@@ -126,7 +126,7 @@ def test_frames_before_a_bad_one_are_still_read() -> None:
         decoder.next_payload()
 
 
-def test_a_bound_can_be_widened_between_two_frames() -> None:
+def test_size_limit_can_be_raised_between_two_frames() -> None:
     decoder = framing.FrameDecoder(10)
     decoder.feed(frame(b"123456789") + frame(b"1234567890"))
     assert decoder.next_payload() == b"123456789"
@@ -134,7 +134,7 @@ def test_a_bound_can_be_widened_between_two_frames() -> None:
     assert decoder.next_payload() == b"1234567890"
 
 
-def test_a_claimed_length_costs_nothing_until_bytes_arrive() -> None:
+def test_declared_frame_length_allocates_nothing_until_bytes_arrive() -> None:
     decoder = framing.FrameDecoder()
     tracemalloc.start()
     decoder.feed(struct.pack(">II", limits.FRAME_BYTES_MAX, 0))

@@ -22,13 +22,13 @@ def failure_times(*deadlines_s: float) -> list[float]:
     return [failed_s[future] for future in futures]
 
 
-def test_each_waiter_fails_within_one_bucket_of_its_deadline() -> None:
+def test_each_waiter_fails_within_one_timer_interval_of_its_deadline() -> None:
     deadlines_s = (70.0, 10.52, 12.3, 10.11, 10.52)
     for at, failed_s in zip(deadlines_s, failure_times(*deadlines_s), strict=True):
         assert at <= failed_s < at + 0.06
 
 
-def test_a_waiter_that_is_overdue_already_gets_one_bucket() -> None:
+def test_already_overdue_waiter_fails_after_one_timer_interval() -> None:
     (failed_s,) = failure_times(9.0)
     assert 10.05 <= failed_s < 10.06
 

@@ -44,7 +44,7 @@ def features(machine: Machine, **peers: int | None) -> Features:
 SET_SETTING: Op = set_setting("history_revisions_max", 500)
 
 
-def test_first_operation_that_needs_a_level_raises_it_once() -> None:
+def test_first_operation_that_needs_a_feature_level_raises_it_once() -> None:
     machine = Machine()
     assert machine.feature_level == 1
     assert features(machine, n2=2, n3=LEVEL).level_change_for(put(b"k", b"v")) is None
@@ -55,7 +55,7 @@ def test_first_operation_that_needs_a_level_raises_it_once() -> None:
     assert features(machine, n2=1, n3=None).level_change_for(SET_SETTING) is None
 
 
-def test_comparison_in_any_position_may_require_a_level() -> None:
+def test_comparison_in_any_position_may_require_a_feature_level() -> None:
     old, new = (TARGET_MOD_REVISION, b"k", EQUAL, 0), (TARGET_CHANGE, b"k", LESS, 1)
     assert required_level(transaction([old], [(OP_DELETE, b"k")], ())) == 1
     assert required_level(transaction([old, new], (), ())) == 4
@@ -64,7 +64,9 @@ def test_comparison_in_any_position_may_require_a_level() -> None:
 
 
 @pytest.mark.parametrize(("peers", "missing"), [({"n2": 1, "n3": 2}, ("n2",)), ({"n2": None, "n3": 1}, ("n3", "n2"))])
-def test_an_old_or_silent_member_is_named(peers: dict[str, int | None], missing: tuple[str, ...]) -> None:
+def test_refusal_names_the_outdated_or_unreachable_member(
+    peers: dict[str, int | None], missing: tuple[str, ...]
+) -> None:
     with pytest.raises(UpgradeIncomplete) as raised:
         features(Machine(), **peers).level_change_for(SET_SETTING)
     assert raised.value.missing == missing
@@ -72,7 +74,7 @@ def test_an_old_or_silent_member_is_named(peers: dict[str, int | None], missing:
     assert isinstance(from_problem(raised.value.to_problem()), UpgradeIncomplete)
 
 
-def test_user_operations_raise_the_level_once_all_members_support_it() -> None:
+def test_user_operations_raise_the_feature_level_once_all_members_support_it() -> None:
     machine, grant, owned = (
         Machine(),
         checked(auth(USER_ADD, "ann", b""), 1),
@@ -97,7 +99,7 @@ def test_old_leader_is_not_sent_unsupported_operations() -> None:
         mixed.check_leader("n2", SET_SETTING)
 
 
-def test_level_never_falls_and_an_unsupported_level_stops_the_node() -> None:
+def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> None:
     machine = Machine()
     apply(machine, set_setting(FEATURE_LEVEL, 2), set_setting(FEATURE_LEVEL, 1))
     assert machine.feature_level == 2
@@ -132,7 +134,7 @@ def test_lowering_the_history_limit_trims_it_at_once() -> None:
     assert (machine.compacted, machine.revision) == (200, 300)
 
 
-def test_handshake_without_a_level_means_an_old_version() -> None:
+def test_handshake_without_a_feature_level_means_an_old_version() -> None:
     hello = framing.decode_greeting(framing._pack(OLD_HELLO))
     assert isinstance(hello, framing.Hello)
     assert hello.features == 1

@@ -34,7 +34,7 @@ def write(lab: Lab, count: int, command: bytes = PUT) -> list[list[object]]:
     return outcomes
 
 
-def test_one_full_follower_is_left_behind_and_catches_up_when_it_has_room(lab: Lab) -> None:
+def test_follower_with_a_full_disk_lags_and_catches_up_when_space_returns(lab: Lab) -> None:
     leader = lab.elect()
     full = other_nodes(lab, leader)[0]
     fill_disk(full)
@@ -48,7 +48,7 @@ def test_one_full_follower_is_left_behind_and_catches_up_when_it_has_room(lab: L
     assert full.log == leader.log
 
 
-def test_a_full_leader_hands_over_to_one_with_room(lab: Lab) -> None:
+def test_leader_with_a_full_disk_hands_over_to_a_node_with_space(lab: Lab) -> None:
     leader = lab.elect()
     fill_disk(leader)
     write(lab, 60)
@@ -58,7 +58,7 @@ def test_a_full_leader_hands_over_to_one_with_room(lab: Lab) -> None:
     assert len(new.log) >= 55, "only what waited at the moment of the change may be missing"
 
 
-def test_full_majority_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
+def test_majority_with_full_disks_accepts_only_deletes_until_space_returns(lab: Lab) -> None:
     leader = lab.elect()
     for node in other_nodes(lab, leader):
         fill_disk(node)
@@ -168,7 +168,7 @@ def test_follower_with_an_exhausted_reserve_does_not_block_deletes(lab: Lab) -> 
     assert leader.journal.commit_index == leader.journal.entries[-1][1], "nothing is left that cannot be committed"
 
 
-def test_group_larger_than_a_segment_needs_free_disk_space(lab: Lab) -> None:
+def test_record_group_larger_than_a_segment_needs_free_disk_space(lab: Lab) -> None:
     node = lab.elect()
     size = 2 * SEGMENT_BYTES
     fill_disk(node)

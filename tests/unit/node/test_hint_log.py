@@ -33,7 +33,7 @@ def fill_disk(disk: SimDisk) -> None:
 # -- acknowledging
 
 
-def test_acknowledgements_wait_for_one_shared_fsync_per_turn() -> None:
+def test_acknowledgements_share_one_fsync_per_loop_iteration() -> None:
     disk = node_disk()
     node = HintLogFixture(disk, segment_bytes=64_000)
     node.add(b"first")
@@ -176,7 +176,7 @@ def test_a_failed_fsync_acknowledges_nothing_and_stops_the_node() -> None:
 # -- idempotency keys
 
 
-def test_pending_key_returns_its_receipt_or_conflicts_with_another_request() -> None:
+def test_pending_idempotency_key_returns_its_receipt_or_a_conflict() -> None:
     node = HintLogFixture(node_disk())
     first = node.add(b"k", b"v", b"once")
     assert node.submit(b"k", b"v", b"once").result() is first
@@ -187,7 +187,7 @@ def test_pending_key_returns_its_receipt_or_conflicts_with_another_request() -> 
     assert node.add(b"k", b"v", b"another").sequence == 2
 
 
-def test_pending_key_survives_restart_and_is_forgotten_once_applied() -> None:
+def test_pending_idempotency_key_survives_restart_and_is_forgotten_once_applied() -> None:
     disk = node_disk()
     deleted = HintLogFixture(disk).add(b"k", None, b"once")
     restarted = HintLogFixture(disk.after_crash(LOST), incarnation=2)
@@ -199,7 +199,7 @@ def test_pending_key_survives_restart_and_is_forgotten_once_applied() -> None:
 # -- handing over
 
 
-def test_a_batch_is_of_one_epoch_in_order_and_bounded(monkeypatch) -> None:
+def test_handoff_batch_is_ordered_bounded_and_from_a_single_epoch(monkeypatch) -> None:
     disk = node_disk()
     first = HintLogFixture(disk)
     older = [first.add(b"%d" % number) for number in range(4)]
@@ -220,7 +220,7 @@ def test_a_batch_is_of_one_epoch_in_order_and_bounded(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("covered", range(8))
-def test_settling_prunes_exactly_what_is_covered_and_the_overlay_follows(covered) -> None:
+def test_applied_hints_are_dropped_from_the_log_and_the_overlay(covered) -> None:
     disk = node_disk()
     first = HintLogFixture(disk)
     for number in range(4):
@@ -264,7 +264,7 @@ def test_settled_hints_are_not_pending_after_a_clean_restart() -> None:
     assert HintLogFixture(disk, incarnation=2).pending() == hints[4:]
 
 
-def test_drain_waits_for_the_last_hint_not_a_clock_record(monkeypatch) -> None:
+def test_waiting_for_handoff_ignores_a_trailing_clock_record(monkeypatch) -> None:
     """A clock record is not a write, so a wait for it to be applied would never end."""
     monkeypatch.setattr(limits, "HINT_SEGMENT_BYTES", 500)
     node = HintLogFixture(node_disk())
@@ -401,7 +401,7 @@ def started_copy() -> tuple[HintLogFixture, list, list, int]:
     return copy, before, after, foreign
 
 
-def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
+def test_copied_node_renumbers_its_hints_above_the_originals_epoch() -> None:
     copy, before, after, foreign = started_copy()
     future = copy.submit(b"unsynced", b"v")
     copy.settle(foreign, 3)
@@ -421,7 +421,7 @@ def test_copy_moves_its_own_hints_above_the_other_process_epoch() -> None:
     assert copy.add(b"next").sequence == 5
 
 
-def test_moved_hints_are_durable_and_moved_once() -> None:
+def test_renumbered_hints_are_durable_and_renumbered_once() -> None:
     disk = node_disk()
     copy = HintLogFixture(disk)
     acknowledged = [copy.add(b"%d" % number) for number in range(3)]
@@ -435,7 +435,7 @@ def test_moved_hints_are_durable_and_moved_once() -> None:
         assert restarted.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
 
 
-def test_a_receipt_is_found_although_its_write_was_moved_more_than_once() -> None:
+def test_receipt_is_found_after_its_hint_was_renumbered_repeatedly() -> None:
     copy, _, after, foreign = started_copy()
     copy.settle(foreign, 1)
     copy.settle(copy.log.epoch + (5 << 32), 1)
@@ -445,7 +445,7 @@ def test_a_receipt_is_found_although_its_write_was_moved_more_than_once() -> Non
         assert copy.log.current_id(old.epoch, old.sequence) == (new.epoch, new.sequence)
 
 
-def test_the_same_epoch_or_a_lower_one_in_the_state_moves_nothing() -> None:
+def test_hints_are_not_renumbered_unless_a_higher_epoch_is_seen() -> None:
     copy, _, after, _ = started_copy()
     epoch = copy.log.epoch
     copy.settle(epoch, 1)
@@ -454,14 +454,14 @@ def test_the_same_epoch_or_a_lower_one_in_the_state_moves_nothing() -> None:
     assert copy.pending() == after[1:]
 
 
-def test_hint_applied_under_its_old_id_is_not_moved() -> None:
+def test_hint_applied_under_its_old_id_is_not_renumbered() -> None:
     copy, _, after, foreign = started_copy()
     copy.machine.applied.add((after[0].epoch, after[0].sequence))
     copy.settle(foreign, 3)
     assert [key_and_value(hint.op) for hint in copy.pending()] == [key_and_value(hint.op) for hint in after[1:]]
 
 
-def test_forgotten_node_starts_anew_with_its_pending_hints() -> None:
+def test_node_forgotten_by_the_cluster_moves_pending_hints_to_a_new_epoch() -> None:
     node = HintLogFixture(node_disk())
     acknowledged = [node.add(b"%d" % number) for number in range(4)]
     node.settle(acknowledged[0].epoch, 2)
@@ -492,7 +492,7 @@ def test_duplicate_of_a_remembered_write_is_not_visible() -> None:
     assert len(node.pending()) == 1
 
 
-def test_keyed_writes_are_refused_while_too_many_keys_are_remembered() -> None:
+def test_writes_with_idempotency_keys_are_refused_while_the_key_table_is_full() -> None:
     node = HintLogFixture(node_disk())
     node.machine.hint_idempotency_keys_full = True
     with pytest.raises(Overloaded, match="idempotency keys"):
@@ -544,7 +544,7 @@ def test_unknown_record_stops_the_start_with_exit_code_7(content) -> None:
     assert raised.value.advice
 
 
-def test_the_records_of_this_build_are_read_back() -> None:
+def test_records_in_the_current_format_are_read_back() -> None:
     disk = disk_with_record(
         node_disk(),
         [1 << 32, 1, [OP_PUT, b"k", b"v", 5, 0, None]],

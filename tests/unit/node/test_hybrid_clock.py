@@ -31,7 +31,7 @@ def test_clock_does_not_follow_wall_time_backwards() -> None:
     assert clock.highest() == Stamp(1_000, 1, "n1", 0)
 
 
-def test_clock_passes_applied_stamps_however_far_ahead() -> None:
+def test_clock_advances_past_applied_stamps_however_far_ahead() -> None:
     clock, _ = new_clock()
     clock.resume(1_000_000, 5)
     assert clock.next() == Stamp(1_000_000, 6, "n1", 0)

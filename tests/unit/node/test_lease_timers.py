@@ -53,7 +53,7 @@ def timers_of(machine: Machine, loop: ManualLoop, due: list[int]) -> LeaseTimers
     return timers
 
 
-async def test_lease_gains_only_the_length_of_a_stall() -> None:
+async def test_stall_extends_a_lease_only_by_its_own_duration() -> None:
     machine, loop, due = Machine(), ManualLoop(), []
     timers = timers_of(machine, loop, due)
     apply(machine, grant(2_000), grant(3_000), grant(60_000))

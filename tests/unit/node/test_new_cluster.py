@@ -92,7 +92,7 @@ def test_backup_saved_by_etcdctl_is_accepted(tmp_path: Path, more: int) -> None:
     assert verify(BackupDisk(), str(path))[0] == inspect(BackupDisk(), str(path)) == plain
 
 
-def test_restored_cluster_keeps_the_state_and_skips_far_ahead(tmp_path: Path) -> None:
+def test_restored_cluster_keeps_the_state_and_skips_its_counters_ahead(tmp_path: Path) -> None:
     machine = busy_machine()
     restore_into(write_backup(machine, tmp_path / "snapshots"), tmp_path / "new")
     state = open_restored(tmp_path / "new", "n1").machine
@@ -153,7 +153,7 @@ def test_restored_log_term_is_at_least_the_last_entry_term(tmp_path: Path) -> No
     assert open_restored(tmp_path / "new", "n1").journal.term == 4
 
 
-def test_members_of_one_restore_agree_on_a_new_cluster(tmp_path: Path) -> None:
+def test_members_restored_together_form_the_same_new_cluster(tmp_path: Path) -> None:
     path = write_backup(busy_machine(), tmp_path / "snapshots")
     for number, name in enumerate(MEMBERS):
         restore_into(path, tmp_path / name, name, seed=number)

@@ -50,7 +50,7 @@ def machine():
         (transactions.transaction((), (), [(OP_DELETE_RANGE, b"m", b"n")]), 3),
     ],
 )
-async def test_three_operations_share_an_entry_only_if_they_change_little(machine, monkeypatch, op, entries):
+async def test_operations_share_a_log_entry_only_if_they_are_cheap(machine, monkeypatch, op, entries):
     monkeypatch.setattr(limits, "ENTRY_OPS_MAX", 50)
     engine, loop = SimpleNamespace(notify_proposals=lambda: None), asyncio.get_running_loop()
     proposals = Proposals(

@@ -93,7 +93,7 @@ def test_other_writes_are_refused_at_the_limit_even_during_a_job(store, op):
     assert "'data_bytes_max'" in store.refusal(op)
 
 
-def test_job_is_recorded_only_after_a_pop_and_pops_end_with_the_reserve(store):
+def test_full_store_admits_job_records_after_a_pop_and_pops_within_a_reserve(store):
     assert store.refusal(record_job(b"0")) is not None
     taken = 0
     while (refused := store.refusal(batch_op(POP))) is None:

@@ -41,11 +41,11 @@ def test_refusal_names_the_setting(setting, counted, first, second):
     assert error.detail == f"there are too many {counted} ({setting})"
 
 
-def test_refusal_by_an_older_leader_names_the_candidates():
+def test_refusal_by_an_older_leader_names_the_limits_that_may_be_reached():
     assert "leases, sessions" in refusal(OpResult(FULL, 0, 0), Level.QUORUM, None).detail
 
 
-def test_result_of_a_step_stays_as_older_members_store_it():
+def test_batch_step_result_keeps_the_format_that_older_members_store():
     machine = with_settings(Machine(), streams_max=1)
     apply(machine, commands.stream(STREAM_ADD, b"a", *EVENT_ARGUMENTS))
     (result,) = apply(machine, commands.atomic_batch((), [(steps.STREAM, (b"b",), STREAM_BOUND, (1, 0, 0, 0))]))

@@ -99,7 +99,7 @@ async def test_new_watches_cannot_keep_an_older_one_from_catching_up(monkeypatch
     assert {events[0].revision for events in await asyncio.gather(first, *later)} == {101}
 
 
-async def test_compaction_in_the_same_turn_does_not_end_a_synced_watch():
+async def test_compaction_in_the_same_loop_iteration_does_not_end_a_synced_watch():
     store = WatchedStore()
     watch = await store.synced_watch(WatchTarget(b"k", False))
     store.apply(put(b"k", b""))
@@ -145,7 +145,7 @@ async def test_unread_queues_stay_within_the_memory_budget_and_eviction_loses_no
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_every_change_arrives_once_and_progress_never_overtakes(seed, monkeypatch):
+async def test_every_change_arrives_once_and_before_later_progress_reports(seed, monkeypatch):
     """With tiny limits, watches pause, catch up from the history and rejoin at every possible point of the dispatch."""
     rng, store = random.Random(seed), WatchedStore()
     for name in ("TURN_ITEMS", "SLICE_ITEMS", "WATCH_QUEUE_CHANGES", "WATCH_SLICE_CHANGES", "WATCH_BACKLOG_CHANGES"):

@@ -165,7 +165,7 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     assert from_problem(refused.to_problem()).retry_after_s == 1.0
 
 
-async def test_batch_refuses_only_operations_that_an_old_member_lacks() -> None:
+async def test_batch_refuses_only_operations_that_an_old_member_does_not_support() -> None:
     writes, _ = stalled_writes()
     old = SimpleNamespace(features=3)
     members = (*_StalledEngine.configuration.members, Member("n2", "", "", True, ""))

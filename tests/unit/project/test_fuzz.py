@@ -55,7 +55,7 @@ def test_conversations_are_deterministic_and_cover_every_ending() -> None:
     assert sum(count for _, count, _ in made) > 5 * len(made)
 
 
-def test_no_generated_message_is_dangerous() -> None:
+def test_no_generated_message_can_change_a_nodes_state() -> None:
     received = [message for _, _, data in conversations(400) for message in predict_outcome(data, TARGET)[1]]
     assert len(received) > 1_000
     assert not [message for message in received if can_change_state(message, TARGET.min_term)]
@@ -82,7 +82,7 @@ def test_conversation_ending_is_predicted() -> None:
     assert predict_outcome(valid + message + flipped, TARGET) == (BAD, [RECORDED_MESSAGES[0]])
 
 
-def test_damage_leaves_markers_whole() -> None:
+def test_mutations_leave_key_markers_intact() -> None:
     rng = random.Random(1)
     data = b"PUT /v1/kv/Zfuzz7/1 HTTP/1.1\r\nHost: x\r\n\r\nZfuzz7"
     made = [damaged(rng, data, [b"Zfuzz7", b"/v1/kv/Zfuzz7"]) for _ in range(2_000)]
@@ -141,7 +141,7 @@ def test_only_a_key_with_a_lease_may_be_deleted_after_its_phase() -> None:
         assert ledger.unrequested_count == unrequested
 
 
-def test_a_run_is_a_success_only_if_all_is_well() -> None:
+def test_campaign_passes_only_if_every_check_passes() -> None:
     progress = {"anomaly_count": 0, "anomalies": [], "ends": {"bad": 3}}
     load = {"changes_unrequested": 0, "acknowledged_and_lost": 0, "writes_acknowledged": 9, "longest_gap_s": 0.1}
     valid = {

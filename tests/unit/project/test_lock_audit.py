@@ -99,11 +99,11 @@ def test_unresponsive_index_is_not_queried_forever() -> None:
     assert result.exit_code == INCOMPLETE
 
 
-def test_an_empty_lock_is_no_success() -> None:
+def test_audit_of_an_empty_lock_file_does_not_pass() -> None:
     assert audit([], fake_index({})).exit_code == INCOMPLETE
 
 
-def test_every_version_in_both_locks_is_queried() -> None:
+def test_every_version_in_both_lock_files_is_queried() -> None:
     texts = [(ROOT / name).read_text() for name in LOCKS]
     found = pins(texts)
     for text in texts:

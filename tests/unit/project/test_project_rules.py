@@ -158,7 +158,7 @@ def test_files_named_on_the_dependencies_page_exist():
 
 
 @pytest.mark.parametrize("lock", ["requirements.lock", "requirements-image.lock", "requirements-dev.lock"])
-def test_locks_hold_every_dependency_with_hashes_and_no_address(project, lock):
+def test_lock_files_pin_every_dependency_with_hashes_and_no_urls(project, lock):
     text = (ROOT / lock).read_text(encoding="utf-8")
     pinned = {_distribution(line) for line in text.splitlines() if re.match(r"[a-z0-9][\w.-]*==", line)}
     required = (
@@ -174,7 +174,7 @@ def test_locks_hold_every_dependency_with_hashes_and_no_address(project, lock):
     assert re.findall(r"://|--(?:index|extra-index|find-links|trusted)", text) == []
 
 
-def test_the_locks_pin_the_same_versions():
+def test_lock_files_pin_the_same_versions():
     pins = [
         dict(re.findall(r"(?m)^([a-z0-9][\w.-]*)==(\S+)", (ROOT / lock).read_text(encoding="utf-8")))
         for lock in ("requirements.lock", "requirements-image.lock", "requirements-dev.lock")

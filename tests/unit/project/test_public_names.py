@@ -151,7 +151,7 @@ def test_more_permissive_signature_is_compatible(before: str, now: str) -> None:
     assert signature_breaks(before, now) == []
 
 
-def test_names_and_words_are_compared() -> None:
+def test_comparison_detects_incompatible_changes_to_names_and_options() -> None:
     before = parse("kv put\nkv put --level | default quorum | takes all | takes one\nkv put argument 1 | required\n")
     assert incompatibilities(before, before) == []
     more = "kv get\nkv get argument 1 | required\nkv put --new\nkv put --level | takes two\n"
@@ -225,7 +225,7 @@ def test_entry_point_modules_can_be_started(
     assert output in capfd.readouterr().out
 
 
-def test_every_module_that_the_manual_imports_or_runs_is_guarded() -> None:
+def test_every_module_that_the_manual_uses_is_checked_for_compatibility() -> None:
     examples = [path.read_text(encoding="utf-8") for path in (ROOT / "docs/examples").rglob("*.py")]
     manual = "\n".join([*map(pages.read, pages.names()), *examples])
     imported = set(re.findall(r"(?m)^(?:>>> |\s*)(?:from|import) (kv[a-z]+[\w.]*)", manual))

@@ -77,7 +77,7 @@ def test_forwarding_follower_gets_one_notice_and_sends_no_reply(lab: Lab) -> Non
     assert not lab.wires[follower.name, leader.name]
 
 
-def test_a_notice_commits_nothing_at_a_follower_that_lacks_the_entry(lab: Lab) -> None:
+def test_commit_notice_commits_nothing_at_a_follower_that_lacks_the_entry(lab: Lab) -> None:
     leader = lab.elect()
     lab.advance(1.0)
     leader.propose(b"before")

@@ -19,7 +19,7 @@ def test_recent_slow_syncs_count_despite_many_fast_ones():
     assert disk.longest_recent_sync_s(10.0) == 0.0
 
 
-def test_a_sync_that_has_not_ended_counts():
+def test_sync_in_progress_counts_toward_the_longest_sync():
     disk = DiskSpeed(0.05, 0.3)
     disk.syncing_since_s = 10.0
     assert disk.longest_recent_sync_s(1_000.0) == 990.0

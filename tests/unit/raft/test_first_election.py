@@ -40,7 +40,7 @@ def test_incomplete_start_skips_missing_peers_but_not_those_with_logs() -> None:
     assert election.waits_for == ("n2",)
 
 
-def test_entries_of_a_leader_end_the_waiting() -> None:
+def test_entries_from_a_leader_end_the_wait_for_the_first_election() -> None:
     node, election = empty_node()
     node.journal.set_term(1, None)
     node.journal.append(b"\x01", 2, 1)

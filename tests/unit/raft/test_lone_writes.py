@@ -117,7 +117,7 @@ def test_a_write_after_a_pause_goes_to_all_followers(lab):
     assert entries_in_flight(lab, leader, batched) == 1
 
 
-def test_five_voters_get_each_write_on_three():
+def test_write_is_sent_at_once_to_only_a_majority_of_five_voters():
     lab = Lab("n1", "n2", "n3", "n4", "n5")
     leader = lab.elect()
     lab.advance(1.0)
@@ -136,7 +136,7 @@ def test_a_deferred_commit_index_does_not_make_a_follower_look_fresh(lab):
     assert prompt.member.staleness_s() >= lab.now - acknowledged_s
 
 
-def test_a_voter_campaigns_at_once_in_place_of_one_with_a_shorter_log(lab):
+def test_voter_campaigns_at_once_when_a_candidate_has_a_shorter_log(lab):
     leader, prompt, batched = start_writing(lab)
     write(lab, leader, b"x")
     for follower in (prompt, batched):

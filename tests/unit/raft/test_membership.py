@@ -54,7 +54,7 @@ def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
     assert "at least one voter" in str(objection(members()))
 
 
-def test_identities_are_bound_once() -> None:
+def test_member_identity_is_bound_only_once() -> None:
     bound = membership.with_identities(THREE_VOTERS, {"a": "1", "b": "2"})
     assert [member.identity for member in bound] == ["1", "2", ""]
     assert membership.with_identities(Configuration(2, bound), {"a": "9", "c": "3"})[0].identity == "1"
@@ -69,7 +69,7 @@ def change(node: LabNode, new: tuple[Member, ...]) -> list[object]:
     return outcome
 
 
-def test_new_members_lag_is_measured_from_its_addition(lab: Lab) -> None:
+def test_lag_of_a_new_member_is_measured_from_its_addition(lab: Lab) -> None:
     leader = lab.elect()
     leader.propose(b"before")
     lab.settle()

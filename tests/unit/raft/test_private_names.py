@@ -44,7 +44,7 @@ def names_used_by_adapter() -> set[str]:
     return {f"__{name}" for name in re.findall(rf"{MANGLING_PREFIX}__(\w+)", source)}
 
 
-def test_lists_name_every_private_name_the_adapter_uses() -> None:
+def test_every_private_name_that_the_adapter_uses_is_listed() -> None:
     assert names_used_by_adapter() == {*core.PRIVATE_NAMES, *core.PRIVATE_METHODS}, (
         "bring PRIVATE_NAMES and PRIVATE_METHODS up to date"
     )

@@ -37,7 +37,7 @@ def confirm_first_round(lab):
     return leader, first, second
 
 
-def test_rounds_go_to_the_last_majority_and_to_all_voters_once_in_a_heartbeat_interval(lab):
+def test_read_rounds_go_to_the_last_majority_and_to_all_voters_once_per_heartbeat(lab):
     leader, first, second = confirm_first_round(lab)
     outcome = start_read(leader)
     assert (recipients(lab, leader), outcome) == ({first}, [])

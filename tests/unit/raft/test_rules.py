@@ -143,7 +143,7 @@ def test_vote_is_repeated_only_for_same_candidate_and_term() -> None:
     assert not rules.repeats_vote(5, None, "a", 5)
 
 
-def test_reject_hint_before_the_log_is_clamped() -> None:
+def test_next_index_after_a_rejection_is_clamped_to_the_start_of_the_log() -> None:
     assert rules.next_after_reject(log(0, 1, 1), 0, 0, 0) == 2
 
 
@@ -163,7 +163,7 @@ def test_a_leader_commits_what_a_majority_has_on_its_disk(durable: list[int], in
     assert rules.committed(log, 1, 1, durable) == index
 
 
-def test_a_leader_commits_no_entry_of_an_older_term_by_counting() -> None:
+def test_leader_commits_no_older_term_entry_by_counting_replicas() -> None:
     log = [(b"", 1, 0), (b"", 2, 1), (b"", 3, 1), (b"", 4, 3)]
     assert rules.committed(log, 1, 3, [4, 3, 3]) == 1
     assert rules.committed(log, 1, 3, [4, 4, 3]) == 4

@@ -38,7 +38,7 @@ async def test_overlapping_keys_in_any_order_do_not_deadlock() -> None:
     assert len(queue) == 0
 
 
-async def test_timed_out_waiter_gets_contended_and_holds_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timed_out_waiter_gets_a_contended_error_and_holds_no_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REDIS_COMMAND_S_MAX", 0.05)
     queue = KeyQueue(asyncio.get_running_loop())
     async with queue.hold([b"b"]):

@@ -44,7 +44,7 @@ async def test_previous_lease_is_revoked_unless_it_has_a_key():
     assert batcher.revoked == [1, 3]
 
 
-async def test_failed_grant_revokes_the_others_and_reports_not_applied():
+async def test_failed_grant_revokes_the_other_leases_and_reports_not_applied():
     batcher = FakeBatcher(grants_max=1)
     leases = KeyLeases(asyncio.get_running_loop(), batcher, has_keys=lambda _: False)
     with pytest.raises(KvError) as raised:

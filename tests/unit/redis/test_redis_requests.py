@@ -89,7 +89,7 @@ def test_damaged_command_parses_the_same_whole_and_bytewise(
         (b'a"', None),
     ],
 )
-def test_words_and_quotes_are_those_of_redis(line: bytes, words: list[bytes] | None) -> None:
+def test_inline_arguments_and_quotes_are_parsed_as_in_redis(line: bytes, words: list[bytes] | None) -> None:
     (found,) = Requests(always_has_room).take(line + b"\r\n")
     assert (None if isinstance(found, ProtocolError) else found) == words
 
@@ -126,7 +126,7 @@ def random_element(rng: random.Random, depth: int) -> bytes:
     return mark.encode() + rng.choice([b"", b"1", b"t", b"inf", b"x", b"1" * 30]) + b"\r\n"
 
 
-def test_replies_in_the_place_of_commands_are_refused() -> None:
+def test_resp_reply_types_sent_as_commands_are_refused() -> None:
     rng = random.Random(5)
     for _ in range(5_000):
         reader = Requests(always_has_room)

@@ -210,7 +210,7 @@ def test_verified_credentials_are_cached(auth_fixture: AuthFixture, monkeypatch:
     assert len(calls) == 2
 
 
-def test_cache_is_bounded_and_invalidated_by_time_key_password_user(
+def test_cache_is_bounded_and_invalidated_by_expiry_and_credential_changes(
     auth_fixture: AuthFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TOKENS_CACHED_MAX", 3)

@@ -46,19 +46,19 @@ def node():
     return Node()
 
 
-def test_short_turns_send_no_keepalive(node):
+def test_short_loop_iterations_send_no_keepalive(node):
     for _ in range(100):
         node.work(HEARTBEAT_S / 2)
         node.turn()
     assert node.sent == 0
 
 
-def test_a_long_turn_sends_two_for_each_heartbeat(node):
+def test_long_loop_iteration_sends_two_keepalives_per_heartbeat_interval(node):
     node.work(40 * HEARTBEAT_S)
     assert node.sent == 79
 
 
-def test_an_endless_turn_stops_sending(node):
+def test_endless_loop_iteration_eventually_stops_sending_keepalives(node):
     node.work(limits.BUSY_TURN_S_MAX + 1)
     sent = node.sent
     node.work(10)

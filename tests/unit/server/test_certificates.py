@@ -68,7 +68,7 @@ def test_certificates_have_the_requested_names_usages_and_lifetimes(tmp_path: Pa
     assert decode_certificate(node)["issuer"] == decode_certificate(pki.ca)["subject"]
 
 
-def test_a_certificate_never_outlives_its_ca_and_an_expired_ca_makes_none(tmp_path: Path) -> None:
+def test_certificate_never_outlives_its_ca_and_an_expired_ca_issues_none(tmp_path: Path) -> None:
     with issued_days_ago(1_700):
         pki = Pki(tmp_path)
     node, _ = pki.node("n1")

@@ -41,7 +41,7 @@ def test_default_is_a_single_node_on_loopback():
     assert (config.log_level, config.log_format) == ("info", "auto")
 
 
-def test_every_row_of_the_table_is_a_field_and_every_field_a_row():
+def test_settings_table_and_config_fields_match_one_to_one():
     assert [row.name for row in SETTINGS] == [each.name for each in dataclasses.fields(ServerConfig)]
 
 
@@ -146,14 +146,14 @@ def test_local_only_addresses_are_recognized(host, loopback):
 
 
 @pytest.mark.parametrize("setting", ["listen", "listen_redis", "listen_etcd", "listen_peer"])
-def test_an_address_that_others_can_reach_needs_insecure_bind(setting):
+def test_publicly_reachable_address_needs_insecure_bind(setting):
     with pytest.raises(ConfigError, match=rf"^{setting}: 0\.0\.0\.0:9 can be reached .* without TLS .*insecure_bind"):
         load({setting: "0.0.0.0:9"})
     assert getattr(load({setting: "0.0.0.0:9", "insecure_bind": True}), setting) == ("0.0.0.0", 9)
     assert getattr(load({setting: "0.0.0.0:9", **TLS}), setting) == ("0.0.0.0", 9)
 
 
-def test_refused_public_address_error_gives_reason_and_remedies():
+def test_error_for_a_public_address_gives_reason_and_remedies():
     with pytest.raises(ConfigError) as raised:
         load({"listen": "0.0.0.0:9"})
     for word in ("read and change every key", "loopback", "tls_cert", "kv cert", "--insecure-bind"):
@@ -201,7 +201,7 @@ def test_redis_listener_is_off_by_default():
     assert str(load({}, {"KV_LISTEN_REDIS": "[::1]:0"}).listen_redis) == "[::1]:0"
 
 
-def test_peers_may_be_anywhere_because_they_are_only_dialled():
+def test_peer_addresses_need_no_insecure_bind():
     assert load({"peers": ["n2=10.0.0.2:1"]}).peers["n2"].host == "10.0.0.2"
 
 

@@ -27,7 +27,7 @@ class DispatcherFixture:
 
 
 @pytest.mark.parametrize(("workers", "shares"), [(1, [3, 3]), (2, [0, 3, 3]), (3, [0, 2, 2, 2])])
-async def test_main_process_takes_connections_only_with_a_single_worker(workers: int, shares: list[int]) -> None:
+async def test_main_process_serves_clients_only_if_there_is_just_one_worker(workers: int, shares: list[int]) -> None:
     assert DispatcherFixture(workers).connect(6) == shares
 
 
@@ -46,7 +46,7 @@ async def test_a_connection_that_cannot_be_passed_is_served_by_the_main_process(
     assert node.dispatcher.connections(node.workers[0]) == 0
 
 
-async def test_redis_client_stays_with_its_process_while_that_process_accepts() -> None:
+async def test_redis_client_stays_with_its_process_while_it_accepts_connections() -> None:
     node = DispatcherFixture(2)
     assert [node.connect(3, "redis", address) for address in ("a", "b", "a")] == [[0, 3, 0], [0, 0, 3], [0, 3, 0]]
     node.dispatcher.remove(node.workers[0])

@@ -9,7 +9,9 @@ from kvstore.runtime import early_imports
 
 
 @pytest.mark.parametrize("configured", [None, "/etc/company.pem"])
-def test_rich_and_the_ca_file_are_hidden_only_during_the_imports(configured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rich_library_and_ca_file_are_hidden_only_during_the_imports(
+    configured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     seen = {}
 
     def record(name: str) -> None:

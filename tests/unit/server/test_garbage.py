@@ -63,12 +63,12 @@ def test_growing_and_shrinking_data_is_scanned_once(process):
     assert process.grow(1, data=-1_000) == 1
 
 
-def test_a_few_new_objects_wait_for_more(process, monkeypatch):
+def test_collection_waits_for_a_minimum_number_of_new_objects(process, monkeypatch):
     monkeypatch.setattr(limits, "GC_NEW_OBJECTS_MIN", 250)
     assert [process.grow(100) for _ in range(3)] == [0, 0, 300]
 
 
-def test_growth_without_data_causes_one_full_collection(process):
+def test_memory_growth_without_new_data_causes_one_full_collection(process):
     assert [process.grow(100, resident=100) for _ in range(4)] == [100, 100, 300, 100]
 
 

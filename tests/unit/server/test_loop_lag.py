@@ -8,7 +8,7 @@ from kvstore.telemetry.metrics import Metrics
 from kvstore.testing.loop import SimLoop, VirtualTime
 
 
-def test_long_turn_is_counted_and_stays_the_maximum_for_five_minutes():
+def test_long_loop_iteration_is_counted_and_stays_the_maximum_for_five_minutes():
     time, metrics = VirtualTime(), Metrics()
     loop, value = SimLoop(time), metrics.registry.get_sample_value
     LoopLag(loop, metrics).start()

@@ -24,7 +24,7 @@ MIB = 1 << 20
         ("4:memory:/", {"memory/memory.limit_in_bytes": 9223372036854771712}, None),
     ],
 )
-def test_the_lowest_limit_of_the_control_groups_counts(tmp_path, cgroup, files, expected):
+def test_lowest_cgroup_memory_limit_applies(tmp_path, cgroup, files, expected):
     machine = memory_bytes(tmp_path)
     for name, text in {"proc/self/cgroup": cgroup, **{f"sys/fs/cgroup/{k}": v for k, v in files.items()}}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -42,12 +42,12 @@ async def bound_at_start(directory, data_bytes, memory=400 * MIB):
     return node.quota.bytes_max
 
 
-async def test_a_restart_at_the_bound_does_not_raise_it(tmp_path):
+async def test_restart_of_a_full_store_does_not_raise_its_data_limit(tmp_path):
     assert await bound_at_start(tmp_path, 0) == 100 * MIB
     assert await bound_at_start(tmp_path, 101 * MIB) == 100 * MIB
 
 
-async def test_a_store_that_is_larger_at_its_upgrade_has_room_to_grow(tmp_path):
+async def test_store_above_the_default_limit_at_upgrade_gets_room_to_grow(tmp_path):
     assert await bound_at_start(tmp_path, 200 * MIB) == 250 * MIB
     assert await bound_at_start(tmp_path, 250 * MIB) == 250 * MIB
     assert await bound_at_start(tmp_path, 250 * MIB, memory=4_000 * MIB) == 1_000 * MIB

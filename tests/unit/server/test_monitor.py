@@ -65,7 +65,7 @@ def advance(monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
         monitored_node[0]._check()
 
 
-def test_stall_is_reported_once_and_so_is_its_end(
+def test_start_and_end_of_a_commit_stall_are_each_reported_once(
     monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
 ) -> None:
     monitor, engine, _, trace = monitored_node
@@ -115,7 +115,7 @@ async def test_the_leader_compares_the_members_and_a_follower_checks_its_members
     assert calls == ["removal", "compare", "compare"]
 
 
-def test_peers_are_checked_one_check_at_a_time(
+def test_peer_checks_do_not_overlap(
     monitored_node: tuple[Monitor, FakeEngine, FakeLoop, ProtocolTrace],
 ) -> None:
     advance(monitored_node, 40)

@@ -131,7 +131,7 @@ async def test_a_write_gives_up_when_roles_change_in_every_round(node: MemorySto
     assert (len(node.calls), node.records) == (1 + limits.AUTH_ROUNDS_MAX, {})
 
 
-async def test_cached_rights_end_with_the_token(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cached_permissions_expire_with_the_token(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     store = service.store(Caller("alice", "token", expires_s=10.0))
     now_s = 9.9
     for clock in ("now_s", "monotonic"):

@@ -13,7 +13,7 @@ from kvstore.server import _explained
     "error",
     [OSError(errno.ENOSPC, "No space left on device"), OSError(errno.EDQUOT, "Quota exceeded"), StorageFull("no room")],
 )
-def test_a_full_disk_is_named(error: OSError | StorageFull) -> None:
+def test_startup_error_names_a_full_disk(error: OSError | StorageFull) -> None:
     message = _explained(error, "/var/lib/kv")
     assert "df -h /var/lib/kv" in message
     assert "start the node again" in message

@@ -61,7 +61,7 @@ def test_every_metric_that_the_page_draws_is_kept() -> None:
     assert {name.removesuffix("_total").removesuffix("_count") for name in charted} == CHARTED
 
 
-def test_watched_values_are_read_at_each_scrape() -> None:
+def test_gauge_callbacks_are_read_at_each_scrape() -> None:
     metrics = Metrics()
     term = 3.0
     metrics.watch("kv_raft_term", lambda: term)
@@ -190,7 +190,7 @@ def test_the_trace_is_bounded_and_numbered() -> None:
 
 
 @pytest.mark.usefixtures("restored_logging")
-def test_logs_are_json_lines_off_a_terminal() -> None:
+def test_logs_are_json_lines_when_not_on_a_terminal() -> None:
     out = io.StringIO()
     set_up(stream=out)
     try:
@@ -216,7 +216,7 @@ def test_console_logs_are_human_readable() -> None:
 
 
 @pytest.mark.usefixtures("restored_logging")
-def test_logged_text_cannot_control_a_console() -> None:
+def test_logged_text_cannot_inject_terminal_control_codes() -> None:
     out = io.StringIO()
     set_up(stream=out, format="console")
     structlog.get_logger("kvstore.x").info("odd", key="a\x7f\x9b2J\x1b]0;title\x07\b", text="ü")

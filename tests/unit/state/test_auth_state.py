@@ -78,7 +78,7 @@ def test_rights_are_the_union_of_all_roles() -> None:
     assert not machine.auth.rights("nobody").anywhere(READ)
 
 
-def test_operation_applies_only_at_its_checked_auth_revision() -> None:
+def test_operation_applies_only_at_the_auth_revision_that_authorized_it() -> None:
     machine = auth_machine()
     seen = machine.auth.revision
     assert apply(machine, checked(put(b"a/1", b"v"), seen))[0].status == APPLIED
@@ -93,14 +93,14 @@ def test_operation_applies_only_at_its_checked_auth_revision() -> None:
 
 
 @pytest.mark.parametrize("op", [put(b"a/1", b"v"), put(b"a/1", b"v", 0), grant(1_000), compact(1)])
-def test_unchecked_operation_is_refused_while_auth_is_enabled(op: Op) -> None:
+def test_operation_without_an_auth_check_is_refused_while_auth_is_enabled(op: Op) -> None:
     machine = auth_machine()
     assert apply(machine, op)[0].status == AUTH_OLD
     change(machine, AUTH_DISABLE)
     assert apply(machine, put(b"a/1", b"v"))[0].status == APPLIED
 
 
-def test_leaders_internal_operations_need_no_authorization() -> None:
+def test_internal_operations_of_the_leader_need_no_authorization() -> None:
     machine = auth_machine()
     lease = apply(machine, checked(grant(1_000), machine.auth.revision))[0].revision
     assert apply(machine, set_setting(FEATURE_LEVEL, LEVEL), expire(machine.applied_term, [lease]))[1].status == APPLIED
@@ -179,7 +179,7 @@ def test_recreating_user_or_changing_password_invalidates_tokens() -> None:
     assert since < again < machine.auth.users["app"].since
 
 
-def test_at_most_two_signing_keys_with_rising_numbers() -> None:
+def test_at_most_two_signing_keys_are_kept_with_rising_numbers() -> None:
     machine = auth_machine()
     (first,) = machine.auth.keys
     change(machine, KEY_ADD, bytes(32), 0)
@@ -190,7 +190,7 @@ def test_at_most_two_signing_keys_with_rising_numbers() -> None:
     assert machine.auth.keys == [(8, b"\x02" * 32)]
 
 
-def test_bounds_are_replicated_settings() -> None:
+def test_auth_limits_are_replicated_settings() -> None:
     bounds = {"auth_users_max": 2, "auth_roles_max": 1, "auth_user_roles_max": 1, "auth_role_ranges_max": 1}
     machine = with_settings(auth_machine(), **bounds)
     assert change(machine, USER_ADD, "third", b"").status == AUTH_REFUSED
@@ -248,7 +248,7 @@ def test_digest_covers_users() -> None:
     assert one.digest != other.digest
 
 
-def test_new_cluster_keeps_users_drops_keys_and_may_disable_auth() -> None:
+def test_restored_cluster_keeps_users_drops_signing_keys_and_may_disable_auth() -> None:
     for disable_auth in (False, True):
         machine = auth_machine()
         since, revision = machine.auth.users["app"].since, machine.auth.revision
@@ -289,7 +289,7 @@ def test_malformed_auth_operations_are_rejected(op: Any) -> None:
         apply(Machine(), op)
 
 
-def test_checked_wrapper_preserves_operation_properties() -> None:
+def test_wrapping_an_operation_with_its_auth_revision_preserves_its_properties() -> None:
     op = checked(put(b"k", b"v", idempotency_token=b"name"), 7)
     assert is_well_formed(op)
     assert commands.has_token(op)

@@ -33,7 +33,7 @@ def observable_state(container):
 
 @pytest.mark.parametrize("kind", [Hash, SortedSet])
 @pytest.mark.parametrize("count", [20, 1_200, 4_000])
-def test_puts_and_removals_equal_single_ones(kind, count):
+def test_bulk_changes_give_the_same_state_as_single_changes(kind, count):
     rng, bulk, singly = random.Random(count), filled_collection(kind), filled_collection(kind)
     added = items(kind, rng.sample(range(3 * ITEM_COUNT), count))
     removed = rng.choices(list(items(kind, range(3 * ITEM_COUNT))), k=count)
@@ -46,7 +46,7 @@ def test_puts_and_removals_equal_single_ones(kind, count):
 
 
 @pytest.mark.parametrize("ranks", [range(5, 9), range(700), range(100, 1_400), range(800), range(ITEM_COUNT)])
-def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(ranks):
+def test_range_removal_matches_single_removals_and_hashes_only_the_smaller_part(ranks):
     bulk, singly = filled_collection(SortedSet), filled_collection(SortedSet)
     for _, member in singly.slice(ranks):
         singly.discard_all([member])
@@ -56,7 +56,7 @@ def test_a_range_is_removed_like_its_members_and_the_smaller_part_is_hashed(rank
     assert hashed.call_count == min(len(ranks), ITEM_COUNT - len(ranks))
 
 
-def test_the_scan_index_is_not_searched_for_each_of_many_members():
+def test_bulk_change_does_not_search_the_scan_index_for_each_member():
     with mock.patch.object(scan_index, "insort") as inserted, mock.patch.object(scan_index, "bisect_left") as searched:
         filled_collection(Hash).discard_all(items(Hash, range(ITEM_COUNT // 2)))
     assert inserted.call_count == searched.call_count == 0

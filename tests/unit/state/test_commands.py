@@ -56,7 +56,7 @@ def test_hints_round_trip(ops: list[commands.Op], stamp: Stamp, first: int) -> N
 
 
 @pytest.mark.parametrize("origin", [7, (), ("n2", 7, 0), ("n2", 7, 0, 1, 1, 1)])
-def test_an_origin_of_another_shape_is_refused(origin: Any) -> None:
+def test_malformed_origin_is_refused(origin: Any) -> None:
     with pytest.raises(UnknownCommand):
         commands.decode(pack_fields(1, 1, [], tuple(STAMP), None, origin))
 
@@ -117,13 +117,13 @@ def test_an_unknown_version_or_kind_is_refused(version: Any, kind: Any) -> None:
         b"\x91" * 5000,
     ],
 )
-def test_bytes_that_are_no_envelope_are_refused(data: bytes) -> None:
+def test_bytes_that_are_not_a_command_envelope_are_refused(data: bytes) -> None:
     with pytest.raises(UnknownCommand):
         commands.decode(data)
 
 
 @pytest.mark.parametrize("stamp", [None, 7, (), (1, 2, "n1"), (1, 2, "n1", 0, 0)])
-def test_a_stamp_of_another_shape_is_refused(stamp: Any) -> None:
+def test_malformed_stamp_is_refused(stamp: Any) -> None:
     with pytest.raises(UnknownCommand):
         commands.decode(pack_fields(1, 0, [], stamp, None, None))
 
@@ -136,12 +136,12 @@ def test_every_truncation_of_an_envelope_is_refused() -> None:
 
 
 @given(ops=st.lists(OPS, min_size=1, max_size=20))
-def test_op_bytes_bounds_encoded_size_of_operations(ops: list[commands.Op]) -> None:
+def test_op_bytes_is_an_upper_bound_on_the_encoded_size_of_operations(ops: list[commands.Op]) -> None:
     envelope = len(commands.encode([], STAMP)) + 4
     assert len(commands.encode(ops, STAMP)) <= envelope + sum(op_bytes(op) for op in ops)
 
 
 @given(ops=st.lists(HINTS, min_size=1, max_size=20))
-def test_op_bytes_bounds_encoded_size_of_hints(ops: list[commands.Op]) -> None:
+def test_op_bytes_is_an_upper_bound_on_the_encoded_size_of_hints(ops: list[commands.Op]) -> None:
     envelope = len(commands.encode_hints([], STAMP, ORIGIN)) + 4
     assert len(commands.encode_hints(ops, STAMP, ORIGIN)) <= envelope + sum(op_bytes(op) for op in ops)

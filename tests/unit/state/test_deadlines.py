@@ -81,7 +81,7 @@ def test_key_of_any_type_expires_even_after_rename(kind):
         *((kind, batch_op(put_step(b"other", 0), (steps.RENAME, (b"other", b"k"), 0))) for kind in CREATE_STEPS),
     ],
 )
-def test_deadline_is_removed(kind, op):
+def test_operation_that_clears_a_ttl_removes_its_deadline(kind, op):
     machine = Machine()
     apply(machine, batch_op(CREATE_STEPS[kind], expire_step(b"k", 300)), clock_ms=0)
     apply(machine, op, clock_ms=1)
@@ -106,7 +106,7 @@ def test_string_and_stream_of_one_name_have_their_own_deadlines():
     assert (machine.kind_of(b"k"), machine.streams.get(b"k")) == (steps.STRING, None)
 
 
-def test_expiry_is_bounded_and_takes_the_nearest_deadlines_at_one_revision():
+def test_expiry_removes_a_bounded_number_of_earliest_keys_at_one_revision():
     machine = Machine()
     apply(machine, batch_op(*(put_step(b"%d" % number, 100 - number) for number in range(10))), clock_ms=0)
     assert expire_due(machine, 200, count=4) == 4
@@ -138,7 +138,7 @@ def test_deadline_takes_at_most_100_bytes_and_is_counted():
     assert volatile_counted - plain_counted == DEADLINE_BYTES * 5_000
 
 
-def test_snapshot_has_the_deadlines_of_its_beginning():
+def test_snapshot_has_the_deadlines_as_of_its_start():
     machine = Machine()
     apply(machine, batch_op(put_step(b"a", 100), put_step(b"b", 200)), clock_ms=0)
     digest, frames = machine.digest, machine.snapshot()
@@ -147,7 +147,7 @@ def test_snapshot_has_the_deadlines_of_its_beginning():
     assert (copy.digest, copy.remaining_ms(b"a"), copy.remaining_ms(b"b")) == (digest, 100, 200)
 
 
-def test_snapshot_has_format_4_only_once_the_clock_runs():
+def test_snapshot_uses_format_4_only_once_the_expiry_clock_runs():
     machine = Machine()
     apply(machine, batch_op(put_step(b"k", 5_000)))
     assert (header_of(list(machine.snapshot()))["format"], len(machine.leases)) == (3, 1)
@@ -175,7 +175,7 @@ def test_snapshot_with_wrong_deadlines_is_corrupt(rows):
 
 
 @pytest.mark.parametrize("reading", [ClockReading("1"), ClockReading(1, 1)])
-def test_malformed_reading_is_an_unknown_command(reading):
+def test_malformed_clock_reading_is_an_unknown_command(reading):
     with pytest.raises(UnknownCommand):
         Machine().apply(2, 1, Command(KIND_OPS, [], Stamp(1, 0, "n1", 0), clock=reading))
 
@@ -188,7 +188,7 @@ def apply_with_resumed_clock(machine, *ops, at, clock_ms):
     machine.apply(machine.applied_index + 1, machine.applied_term + 1, command)
 
 
-def test_downtime_is_credited_after_ten_minutes_and_only_to_earlier_deadlines():
+def test_downtime_is_deducted_after_ten_minutes_and_only_from_older_ttls():
     machine, delay = Machine(), DOWNTIME_CREDIT_DELAY_MS
     apply(machine, batch_op(put_step(b"old", 10 * HOUR_MS)), commands.grant(10 * HOUR_MS), at=1_000, clock_ms=1_000)
     apply_with_resumed_clock(machine, batch_op(put_step(b"new", HOUR_MS)), at=2 * HOUR_MS, clock_ms=1_000)
@@ -217,7 +217,7 @@ def test_downtimes_in_quick_succession_add_up():
 # -- leases
 
 
-def test_only_long_leases_have_checkpoints_and_those_end_with_them():
+def test_only_long_leases_have_checkpoints_which_end_with_the_lease():
     machine = Machine()
     apply(machine, commands.grant(60_000), commands.grant(HOUR_MS), clock_ms=0)
     apply(machine, commands.checkpoint(2, [(2, 5)]), clock_ms=1_000)  # of another term
@@ -237,7 +237,7 @@ def test_leases_count_as_stored_data_from_the_upgrade_on():
     assert machine.data_bytes == 0
 
 
-def test_upgrade_converts_only_leases_that_are_certainly_of_redis_keys():
+def test_upgrade_converts_only_leases_that_certainly_belong_to_redis_keys():
     machine, cached, shared, renewed = Machine(), b"__db1__:cached", b"__db1__:shared", b"__db1__:renewed"
     names = (cached, shared, renewed, b"database 0")
     apply(

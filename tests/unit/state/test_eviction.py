@@ -58,7 +58,7 @@ def test_sizes_of_databases_add_up_and_survive_a_snapshot():
             assert [load(machine.snapshot()).database_bytes(database) for database in (1, 12)] == sizes
 
 
-def test_nearest_deadlines_are_evicted_until_the_database_is_below_its_bound():
+def test_keys_closest_to_expiry_are_evicted_until_the_database_fits():
     machine = load(bounded_machine(6_000).snapshot())
     write(machine, put_step(b"__db1__:other", 1), put_step(b"__db2__:persistent"), put_step(b"__db2__:a", 3_000))
     write(machine, (steps.PUSH, (b"__db2__:list",), 1, (bytes(600),), 0), (steps.EXPIRE, (b"__db2__:list",), 1_000, 0))
@@ -81,7 +81,7 @@ def test_lock_is_never_evicted_even_after_it_was_extended():
     assert stored_keys(machine) == []
 
 
-def test_lowered_bound_is_reached_in_bounded_entries(monkeypatch):
+def test_lowered_size_limit_evicts_in_bounded_log_entries(monkeypatch):
     monkeypatch.setattr(expiry, "_KEYS_EVICTED_AT_ONCE_MAX", 4)
     machine = bounded_machine(1_000, evict=0)
     write(machine, *(put_step(b"__db2__:%d" % number, 1_000) for number in range(10)))

@@ -29,7 +29,7 @@ def hand_off(machine: Machine, *ops: Op, at: int = 0, node: str = "n2", wall_ms:
     return apply_hints(machine, Origin(node, 7, 0, mark + 1, wall_ms), *ops, at=at)
 
 
-def test_a_hint_carries_its_nodes_stamp_and_its_own_number() -> None:
+def test_applied_hint_keeps_its_nodes_stamp_and_its_sequence_number() -> None:
     machine = Machine()
     apply(machine, put(b"other", b""), at=5_000)
     results = hand_off(machine, hint_put(b"a", b"1", 4_990, 3), hint_put(b"b", b"2", 5_600, 0), at=5_001)
@@ -152,7 +152,7 @@ def test_tombstones_of_hints_are_bounded_like_others() -> None:
     assert machine.stamp_floor == Stamp(1_006, 0, "n2", 7)
 
 
-def test_a_stamp_is_at_most_the_drift_ahead_of_its_entry() -> None:
+def test_hint_stamp_is_ahead_of_its_entry_by_at_most_the_drift_limit() -> None:
     machine = Machine()
     for ms, bounded in ((5_999, 5_999), (6_000, 6_000), (6_001, 6_000), (2**60, 6_000)):
         fresh = Machine()
@@ -162,7 +162,7 @@ def test_a_stamp_is_at_most_the_drift_ahead_of_its_entry() -> None:
     assert machine.stamp_of(b"past") == Stamp(1, 0, "n2", 1)
 
 
-def test_hint_stamp_is_capped_at_entry_when_log_time_leads() -> None:
+def test_hint_stamp_is_capped_at_its_entry_when_log_time_is_ahead_of_the_clock() -> None:
     machine = Machine()
     apply(machine, at=9_000)
     hand_off(machine, hint_put(b"k", b"v", 20_000), at=5_000, wall_ms=5_000)
@@ -218,7 +218,7 @@ def test_superseded_hint_raises_stamp_but_duplicate_does_not() -> None:
     assert machine.last_stamp == entry
 
 
-def test_a_mixed_batch_applies_supersedes_and_skips() -> None:
+def test_one_batch_can_hold_applied_superseded_and_duplicate_hints() -> None:
     machine = Machine()
     apply(machine, put(b"new", b"x"), put(b"old", b"x"), at=1_000)
     first = [hint_put(b"a", b"1", 1_001), hint_put(b"a", b"2", 1_002)]

@@ -47,7 +47,7 @@ def test_repeated_request_executes_once_with_the_same_result() -> None:
     assert (machine.revision, machine.digest) == before
 
 
-def test_another_request_under_a_key_is_a_conflict() -> None:
+def test_reusing_an_idempotency_key_for_another_request_is_a_conflict() -> None:
     machine = Machine()
     apply(machine, put(b"k", b"v", None, b"once"))
     others = [
@@ -93,7 +93,7 @@ def test_full_table_refuses_new_keys_and_keeps_old_ones() -> None:
     assert machine.answers_kept == 1
 
 
-def test_keys_and_sessions_have_bounds_of_their_own() -> None:
+def test_idempotency_keys_and_sessions_have_separate_limits() -> None:
     machine = small_machine(idempotency_keys_max=1, answers_max=1)
     apply(machine, (2,))
     results = apply(machine, put(b"k", b"v", None, b"once"), put(b"k", b"w", None, (1, 1, 1)))
@@ -101,7 +101,7 @@ def test_keys_and_sessions_have_bounds_of_their_own() -> None:
     assert machine.answers_kept == 2
 
 
-def test_a_hint_is_remembered_above_the_bound() -> None:
+def test_idempotency_key_of_a_hint_is_stored_even_when_the_table_is_full() -> None:
     machine = small_machine(idempotency_keys_max=1)
     apply(machine, put(b"k", b"1", None, b"1"), at=1_000)
     hints = [hint_put(b"k", b"2", 1_001, 0, b"2"), hint_delete(b"k", 1_002, 0, b"3")]
@@ -114,7 +114,7 @@ def test_a_hint_is_remembered_above_the_bound() -> None:
     ]
 
 
-def test_two_nodes_that_hold_one_key_execute_it_once() -> None:
+def test_write_held_by_two_nodes_under_one_idempotency_key_is_applied_once() -> None:
     machine = Machine()
     one = apply_hints(machine, Origin("n2", 7, 0, 1), hint_put(b"k", b"v", 1_000, 0, b"once"), at=1_000)
     other = apply_hints(machine, Origin("n3", 8, 0, 1), hint_put(b"k", b"v", 1_005, 3, b"once"), at=1_010)
@@ -127,7 +127,7 @@ def test_two_nodes_that_hold_one_key_execute_it_once() -> None:
     assert machine.revision == 1
 
 
-def test_a_hint_and_a_clients_write_share_their_keys() -> None:
+def test_hints_and_client_writes_share_idempotency_keys() -> None:
     machine = Machine()
     apply(machine, delete(b"absent", None, b"gone"), put(b"k", b"v", 0, b"conditional"), at=1_000)
     results = apply_hints(
@@ -143,7 +143,7 @@ def test_a_hint_and_a_clients_write_share_their_keys() -> None:
     assert machine.hint_result("n2", 7, 1) == OpResult(NOT_FOUND, 0, 0)
 
 
-def test_a_superseded_hint_stays_superseded_under_its_key() -> None:
+def test_retry_of_a_superseded_hint_is_still_superseded() -> None:
     machine = Machine()
     apply(machine, put(b"k", b"new"), at=1_000)
     assert apply_hints(machine, origin(), hint_put(b"k", b"old", 900, 0, b"once"), at=1_000) == [
@@ -153,7 +153,7 @@ def test_a_superseded_hint_stays_superseded_under_its_key() -> None:
     assert machine.revision == 1
 
 
-def test_keys_of_hints_expire_by_the_time_of_their_entry() -> None:
+def test_idempotency_keys_of_hints_expire_by_the_time_of_their_log_entry() -> None:
     machine = small_machine(idempotency_window_ms=100, clock_drift_ms_max=1_000)
     apply_hints(machine, origin(), hint_put(b"k", b"v", 400, 0, b"once"), at=1_000)
     apply(machine, at=1_099)

@@ -36,7 +36,7 @@ def test_packed_record_round_trips(key, value, revisions, stamp) -> None:
     assert_round_trips(key, value, (revisions[1], revisions[1], 1, 0), (*stamp[:3], 0))
 
 
-def test_nodes_beyond_the_number_table_are_stored_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_names_are_stored_in_full_once_the_name_table_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "_NODES_MAX", len(records._NODE_NAMES) + 1)
     for name in ("the last with a number", "one too many", "another"):
         assert_round_trips(b"k", b"v", (5, 5, 1, 0), (1, 0, name, 0))

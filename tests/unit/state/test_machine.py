@@ -80,7 +80,7 @@ def test_a_key_that_was_deleted_starts_again_at_version_1() -> None:
     assert machine.tombstone_count == 0
 
 
-def test_changed_at_is_known_for_deleted_keys() -> None:
+def test_last_change_revision_is_known_for_deleted_keys() -> None:
     machine = small_machine(tombstones_max=2)
     apply(machine, put(b"k", b"a"), put(b"other", b"b"))
     assert [machine.changed_at(key) for key in (b"k", b"other", b"never")] == [1, 2, 0]

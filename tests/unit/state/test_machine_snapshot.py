@@ -50,7 +50,7 @@ def test_restored_machine_equals_the_original(count: int, deleted: int) -> None:
     assert restored.digest == machine.digest
 
 
-def test_header_counts_the_contents() -> None:
+def test_snapshot_header_counts_the_contents() -> None:
     header = header_of(list(filled_machine(3, deleted=2).snapshot()))
     assert header["format"] == 3
     assert (header["records"], header["tombstones"], header["revision"]) == (3, 2, 7)
@@ -84,7 +84,7 @@ def test_oversized_record_gets_its_own_frame() -> None:
     assert load(frames).digest == machine.digest
 
 
-def test_snapshot_is_unaffected_by_writes_while_draining() -> None:
+def test_snapshot_is_unaffected_by_concurrent_writes() -> None:
     machine = filled_machine(2000, deleted=600)
     expected = list(filled_machine(2000, deleted=600).snapshot())
     frames = machine.snapshot()
@@ -132,7 +132,7 @@ def test_abandoned_snapshot_allows_the_next(abandon: Callable[[Machine], None]) 
     assert load(machine.snapshot()).digest == machine.digest
 
 
-def test_a_walk_keeps_old_values_only_until_it_has_passed_them() -> None:
+def test_snapshot_iterator_keeps_old_values_only_until_it_has_passed_them() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     for number in range(100):
         keyspace.put(b"%02d" % number, b"old")
@@ -153,7 +153,7 @@ def test_a_walk_keeps_old_values_only_until_it_has_passed_them() -> None:
     assert not keyspace.has_open_iteration
 
 
-def test_a_key_that_changes_often_during_a_walk_is_kept_once() -> None:
+def test_snapshot_iterator_keeps_one_old_value_of_a_frequently_changed_key() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     keyspace.put(b"k", b"old")
     walk = keyspace.iterate_frozen()
@@ -165,7 +165,7 @@ def test_a_key_that_changes_often_during_a_walk_is_kept_once() -> None:
     assert walk.saved_count == 0
 
 
-def test_a_walk_resumes_at_the_very_next_key() -> None:
+def test_snapshot_iterator_resumes_at_the_next_key() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     for key in (b"", b"a", b"a\x00", b"a\x00\x00"):
         keyspace.put(key, b"old")
@@ -178,7 +178,7 @@ def test_a_walk_resumes_at_the_very_next_key() -> None:
     assert seen == [(key, b"old") for key in (b"", b"a", b"a\x00", b"a\x00\x00")]
 
 
-def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
+def test_snapshot_iterator_does_not_retain_a_key_created_and_deleted_meanwhile() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     walk = keyspace.iterate_frozen()
     for number in range(50):
@@ -189,7 +189,7 @@ def test_key_created_and_deleted_during_walk_is_not_retained() -> None:
     assert walk.done
 
 
-def test_skipping_keys_created_during_a_walk_is_bounded_work() -> None:
+def test_snapshot_iterator_skips_new_keys_in_bounded_steps() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     keyspace.put(b"z", b"old")
     walk = keyspace.iterate_frozen()
@@ -201,7 +201,7 @@ def test_skipping_keys_created_during_a_walk_is_bounded_work() -> None:
     assert steps == [[], [], [(b"z", b"old")]]
 
 
-def test_a_second_walk_over_one_map_is_refused() -> None:
+def test_second_snapshot_iterator_over_one_map_is_refused() -> None:
     keyspace: Keyspace[bytes] = Keyspace()
     walk = keyspace.iterate_frozen()
     with pytest.raises(RuntimeError):
@@ -303,7 +303,7 @@ def test_settings_of_a_newer_build_are_kept() -> None:
     assert load(restored.snapshot()).settings == newer
 
 
-def test_dropping_tombstones_at_the_limit_raises_the_floor() -> None:
+def test_dropping_tombstones_at_the_limit_raises_the_stamp_floor() -> None:
     machine = with_settings(filled_machine(6), tombstones_max=2)
     for number in (3, 5, 1):
         apply(machine, delete(b"%06d" % number))

@@ -13,7 +13,7 @@ from kvstore.state import operations as effects
 ROOT = SimpleNamespace(user="root")
 
 
-def test_every_kind_has_a_layout_a_row_and_an_effect() -> None:
+def test_every_operation_kind_has_a_layout_a_table_entry_and_a_handler() -> None:
     kinds = {value for name, value in vars(commands).items() if name.startswith("OP_")}
     assert kinds == OPERATIONS.keys() == commands.FIELDS.keys() == {*effects._EFFECTS, commands.OP_CHECKED}
 

@@ -20,7 +20,7 @@ def statuses(results: list[OpResult]) -> list[int]:
     return [each.status for each in results]
 
 
-def test_hints_apply_in_sequence_and_advance_the_mark() -> None:
+def test_hints_apply_in_sequence_and_advance_the_high_water_mark() -> None:
     machine = Machine()
     assert machine.mark("n2") == (0, 0)
     assert apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(2)) == [
@@ -49,7 +49,7 @@ def test_duplicates_are_skipped_and_rest_of_batch_applied() -> None:
 
 
 @pytest.mark.parametrize("first", [5, 6, 2**63])
-def test_batch_after_a_gap_is_refused_with_the_mark(first: int) -> None:
+def test_batch_after_a_sequence_gap_is_refused_with_the_last_applied_number(first: int) -> None:
     machine = Machine()
     apply_hints(machine, Origin("n2", 7, 0, 1), *hint_puts(3))
     before = (machine.revision, machine.digest, machine.mark("n2"))
@@ -134,7 +134,7 @@ def test_results_are_kept_for_each_hint() -> None:
             assert each.hint_result(node, epoch, sequence) is None
 
 
-def test_successive_results_of_one_kind_are_one_run() -> None:
+def test_consecutive_results_of_one_kind_are_stored_as_one_run() -> None:
     machine = Machine()
     for first in range(1, 301, 100):
         apply_hints(machine, Origin("n2", 7, 0, first), *hint_puts(100, first))
@@ -165,7 +165,7 @@ def test_receipts_survive_a_hundred_restarts_before_handoff() -> None:
         assert known == [OpResult(APPLIED, 3 * epoch - 1, 0) for epoch in range(1, 101)]
 
 
-def test_runs_are_counted_over_all_epochs_also_on_a_restored_replica() -> None:
+def test_result_limit_spans_all_epochs_also_on_a_restored_replica() -> None:
     machine = small_machine(receipt_runs_max=50)
     for epoch in range(1, 101):
         apply(machine, put(b"between", b"x"), at=10_000 * epoch)
@@ -179,7 +179,7 @@ def test_runs_are_counted_over_all_epochs_also_on_a_restored_replica() -> None:
     assert list(machine.snapshot()) == list(restored.snapshot())
 
 
-def test_the_oldest_runs_are_forgotten_and_marks_are_not() -> None:
+def test_oldest_results_are_forgotten_but_high_water_marks_are_kept() -> None:
     machine = small_machine(receipt_runs_max=10)
     for number in range(1, 101):
         apply(machine, put(b"between", b"x"), at=1_000 + number)
@@ -249,7 +249,7 @@ def test_reused_epoch_becomes_newest_even_after_restore() -> None:
     assert list(restored.snapshot()) == list(machine.snapshot())
 
 
-def test_oldest_epoch_separates_forgotten_from_never_applied() -> None:
+def test_oldest_epoch_distinguishes_forgotten_hints_from_unapplied_ones() -> None:
     machine = small_machine(receipt_runs_max=2)
     assert machine.oldest_epoch("n2") == 0
     for index, epoch in enumerate((7, 9, 12)):

@@ -17,7 +17,7 @@ def key(number):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_pages_equal_those_that_were_read_then(seed, monkeypatch):
+def test_pages_at_a_past_revision_equal_those_read_at_that_time(seed, monkeypatch):
     monkeypatch.setattr(keyspace, "_CHUNK_KEYS", 3)
     chance, machine = random.Random(seed), Machine()
     apply(machine, *(commands.put(key(number), b"old") for number in chance.sample(range(300), 25)))
@@ -37,7 +37,7 @@ def test_pages_equal_those_that_were_read_then(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_few_of_the_new_keys_are_examined(reverse):
+def test_past_range_examines_few_of_the_keys_created_since(reverse):
     machine = Machine()
     apply(machine, *(commands.put(key(number), b"") for number in (0, 2_500, 5_000)))
     apply(machine, *(commands.put(key(number), b"") for number in range(5_000)))

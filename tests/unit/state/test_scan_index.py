@@ -55,7 +55,7 @@ def test_a_large_page_takes_whole_buckets_without_examining_them():
     assert examined.call_count <= 512
 
 
-def test_removed_ranges_leave_the_index_but_not_its_copy():
+def test_range_removal_updates_the_index_but_not_its_copy():
     ranking = filled_collection(SortedSet, 3_000)
     copied = ranking.copy()
     ranking.delete_range(range(600, 3_000))

@@ -120,7 +120,7 @@ def test_retry_within_one_entry_is_deduplicated() -> None:
     assert machine.revision == 1
 
 
-def test_another_request_under_a_sequence_is_a_conflict() -> None:
+def test_reusing_a_sequence_number_for_another_request_is_a_conflict() -> None:
     machine = Machine()
     session = new_session(machine)
     name = (session, 1, 1)
@@ -148,7 +148,7 @@ def test_sessions_do_not_share_sequences() -> None:
     ]
 
 
-def test_sequences_may_come_in_any_order_above_the_floor() -> None:
+def test_sequence_numbers_above_the_session_floor_may_arrive_in_any_order() -> None:
     machine = Machine()
     session = new_session(machine)
     results = [
@@ -158,7 +158,7 @@ def test_sequences_may_come_in_any_order_above_the_floor() -> None:
 
 
 @pytest.mark.parametrize("result_count", [3, 40])
-def test_sequence_below_the_floor_is_forgotten_and_never_executed(result_count: int) -> None:
+def test_sequence_number_below_the_session_floor_is_never_executed(result_count: int) -> None:
     machine = Machine()
     session = new_session(machine)
     for sequence in range(1, result_count + 1):
@@ -176,7 +176,7 @@ def test_sequence_below_the_floor_is_forgotten_and_never_executed(result_count: 
     assert machine.revision == result_count
 
 
-def test_a_write_below_its_own_floor_is_not_executed() -> None:
+def test_write_below_the_session_floor_that_it_declares_is_not_executed() -> None:
     machine = Machine()
     session = new_session(machine)
     assert apply(machine, put(b"k", b"v", idempotency_token=(session, 4, 5))) == EXPIRED_RESULTS
@@ -231,7 +231,7 @@ def test_unused_session_is_evicted_for_a_new_one() -> None:
     assert apply(machine, put(b"k", b"v", idempotency_token=(used, 2, 2)))[0].status == APPLIED
 
 
-def test_few_sessions_cannot_starve_the_others() -> None:
+def test_greedy_sessions_cannot_use_up_the_shared_result_limit() -> None:
     machine = small_machine(answers_max=64, session_answers_max=32)
     greedy = new_session(machine)
     held = [apply(machine, put(b"k", b"v", idempotency_token=(greedy, number, 1)))[0].status for number in range(1, 41)]
@@ -342,7 +342,7 @@ def test_results_of_idle_sessions_do_not_restrict_an_active_one() -> None:
     assert {result.status for result in results} == {APPLIED}
 
 
-def test_no_session_is_evicted_below_its_feature_level() -> None:
+def test_no_session_is_evicted_before_the_feature_level_allows_it() -> None:
     machine = small_machine(sessions_max=1)
     apply(machine, put(b"k", b"v", idempotency_token=(new_session(machine, at=1_000), 1, 1)))
     assert apply(machine, open_session(), at=60_000) == [bound_reached("sessions_max")]

@@ -155,7 +155,7 @@ def test_frames_of_each_kind_are_bounded() -> None:
     assert list(load(frames).snapshot()) == frames
 
 
-def test_snapshot_is_unaffected_by_changes_while_draining() -> None:
+def test_snapshot_is_unaffected_by_concurrent_changes() -> None:
     expected = list(populated_machine(40).snapshot())
     machine = populated_machine(40)
     frames = machine.snapshot()

@@ -83,7 +83,7 @@ def machine_with_group(*values: bytes, **bounds: int) -> Machine:
     return machine
 
 
-def test_ids_are_log_time_and_only_rise() -> None:
+def test_event_ids_follow_log_time_and_strictly_increase() -> None:
     machine = Machine()
     results = [show_id(apply_op(machine, add_op(), at).detail) for at in (50, 50, 70, 60)]
     assert results == ["50-0", "50-1", "70-0", "70-1"]
@@ -173,7 +173,7 @@ def test_replies_are_bounded_in_bytes_but_never_empty() -> None:
     assert event_ids(result) == ["1-0"]
 
 
-def test_a_full_stream_refuses_while_a_group_needs_the_oldest() -> None:
+def test_full_stream_refuses_events_while_a_group_needs_its_oldest_event() -> None:
     machine = machine_with_group(b"a", b"b", events=2)
     assert apply_op(machine, add_op(event_id="3")).status == STREAM_FULL
     consume_new(machine, count=1)
@@ -194,7 +194,7 @@ def test_discarding_is_opt_in_and_counts_missed_events() -> None:
     assert consume_new(machine) == ["3-0", "4-0"]
 
 
-def test_bytes_are_bounded_for_a_stream_and_for_all() -> None:
+def test_bytes_are_limited_per_stream_and_across_all_streams() -> None:
     machine = machine_with_group(b"x" * 1_000, size=3_000)
     assert apply_op(machine, add_op(b"x" * 5_000)).status == TOO_LARGE
     assert [apply_op(machine, add_op(b"x" * 900)).status for _ in range(3)] == [APPLIED, STREAM_FULL, STREAM_FULL]
@@ -206,7 +206,7 @@ def test_bytes_are_bounded_for_a_stream_and_for_all() -> None:
     assert (len(machine.streams), machine.streams.bytes, machine.streams.digest) == (0, 0, 0)
 
 
-def test_events_age_by_log_time_on_any_write() -> None:
+def test_any_write_expires_old_events_by_log_time() -> None:
     machine = Machine()
     apply_op(machine, stream(STREAM_BOUND, STREAM, 0, 0, 5_000, 0))
     for at in (10_000, 12_000, 14_000):

@@ -118,7 +118,7 @@ def test_bit_flip_below_the_durable_mark_is_reported_with_position() -> None:
             assert raised.value.offset == max(start for start in starts if start <= offset)
 
 
-def test_a_torn_group_is_cut_as_a_whole_wherever_it_was_torn() -> None:
+def test_torn_record_group_is_discarded_entirely_wherever_it_was_torn() -> None:
     disk, journal = write_journal(vault(1))
     data = disk.read(FIRST_SEGMENT)
     last, end = group_offsets(data)[-1], list(record_starts(data))[-1][0]
@@ -156,7 +156,7 @@ def test_swapped_groups_are_refused() -> None:
         open_journal(rewrite(disk, FIRST_SEGMENT, swapped), vault(1))
 
 
-def test_records_in_clear_are_refused_in_an_encrypted_segment() -> None:
+def test_plaintext_records_are_refused_in_an_encrypted_segment() -> None:
     disk, journal = write_journal(vault(1))
     data = disk.read(FIRST_SEGMENT)
     end = list(record_starts(data))[-1][0]
@@ -185,7 +185,7 @@ def test_tampered_header_with_a_valid_checksum_is_refused() -> None:
             open_journal(rewrite(disk, FIRST_SEGMENT, bytes(head)), vault(1))
 
 
-def test_new_active_key_starts_a_segment_and_old_segments_need_theirs() -> None:
+def test_new_active_key_starts_a_segment_and_old_segments_need_the_old_key() -> None:
     keys = vault(1, 2)
     disk, journal = write_journal(keys)
     keys.replace(ring(2, 1))
@@ -258,7 +258,7 @@ def test_snapshot_of_the_same_entry_under_another_key_replaces_it() -> None:
 
 
 @pytest.mark.parametrize(("sender_key", "receiver_key"), [(1, 2), (1, None), (None, 2)])
-def test_snapshot_is_sent_in_clear_and_encrypted_by_the_receiver(
+def test_snapshot_is_sent_decrypted_and_encrypted_again_by_the_receiver(
     sender_key: int | None, receiver_key: int | None
 ) -> None:
     from_disk, disk = node_disk(), node_disk()

@@ -35,7 +35,7 @@ def test_the_first_line_is_the_active_key(tmp_path: Path) -> None:
     assert dict(found.keys) == {7: key(7), 3: key(3)}
 
 
-def test_plain_as_first_key_writes_in_clear_and_keeps_keys(tmp_path: Path) -> None:
+def test_plain_as_the_first_line_disables_encryption_but_keeps_old_keys(tmp_path: Path) -> None:
     found = load_keys(tmp_path, "plain\n" + line(3))
     assert (found.active, list(found.keys)) == (0, [3])
 
@@ -116,7 +116,7 @@ def test_key_ring_text_never_contains_a_key() -> None:
     assert repr(ring(2, 1)) == "KeyRing(active=2, numbers=[1, 2])"
 
 
-def test_a_command_prints_keys_and_gets_its_arguments_without_a_shell(tmp_path: Path) -> None:
+def test_key_command_supplies_keys_and_runs_without_a_shell(tmp_path: Path) -> None:
     program = "import sys; assert sys.argv[1:] == ['a b', '$HOME;']; print(open(sys.argv[0] and 'KEYS').read())"
     program = program.replace("KEYS", key_file(tmp_path, line(4)))
     found = KeySource(command=f'{sys.executable} -c "{program}" "a b" "$HOME;"').load()

@@ -101,7 +101,7 @@ def test_commit_index_is_written_with_the_next_group_unless_forced() -> None:
     assert journal.durable_commit == 3
 
 
-def test_a_group_is_one_write_and_one_sync() -> None:
+def test_group_commit_takes_one_write_and_one_sync() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     journal.set_term(1, "n1")
@@ -253,7 +253,7 @@ def test_compaction_never_drops_entries_beyond_the_snapshot() -> None:
         assert open_journal(disk.after_crash(KEPT)).entries[0][1] == journal.entries[0][1] <= covered
 
 
-def test_truncation_below_a_segment_start_lowers_its_base_too() -> None:
+def test_truncation_below_a_segment_start_lowers_the_segments_base_index() -> None:
     """Compaction drops the earlier segment, so only the truncation record says where the remaining log begins."""
     disk = node_disk()
     journal = open_journal(disk)

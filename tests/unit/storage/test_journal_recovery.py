@@ -234,7 +234,7 @@ def test_records_that_were_cut_off_never_come_back() -> None:
     assert open_journal(disk.after_crash(LOST)).entries == journal.entries
 
 
-def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
+def test_lost_unsynced_durability_marker_is_not_treated_as_corruption() -> None:
     """Opening the journal appends a marker record without syncing it.
 
     A crash loses the marker's sector, but keeps the group of records after it.
@@ -257,7 +257,7 @@ def test_lost_unacknowledged_mark_is_not_treated_as_corruption() -> None:
     assert open_journal(found).entries == synced
 
 
-def test_a_value_that_looks_like_a_group_is_not_taken_for_one() -> None:
+def test_value_that_imitates_a_group_header_is_not_mistaken_for_one() -> None:
     """A value cannot imitate the group header that recovery looks for after a torn record, because it lacks the
     segment's salt.
     """

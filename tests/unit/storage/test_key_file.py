@@ -39,7 +39,7 @@ def test_default_key_number_is_the_date_or_the_next_number(tmp_path: Path, monke
     assert len(set(KeySource(path).load().keys.values())) == 3
 
 
-def test_mode_owner_and_links_stay(keys: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_editing_preserves_mode_owner_and_links(keys: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "link").symlink_to("keys")
     Path(keys).chmod(0o400)
     given: list[tuple[int, int]] = []
@@ -51,7 +51,7 @@ def test_mode_owner_and_links_stay(keys: str, tmp_path: Path, monkeypatch: pytes
     assert (tmp_path / "link").is_symlink()
 
 
-def test_a_key_turns_encryption_on_again(tmp_path: Path) -> None:
+def test_adding_a_key_turns_encryption_on_again(tmp_path: Path) -> None:
     path = tmp_path / "keys"
     path.write_text(f"plain\n{line(1)}")
     path.chmod(0o600)

@@ -47,7 +47,7 @@ def test_stalled_consumer_is_evicted_before_a_larger_one_that_makes_progress(cli
     assert clients.evicted == ["stalled"]
 
 
-def test_second_half_admits_only_small_consumers(clients):
+def test_only_small_consumers_are_admitted_once_half_the_budget_is_used(clients):
     clients.account_holding("first", 8)
     late = clients.budget.account("requests")
     late.reserve(limits.BUFFER_SMALL_BYTES)
@@ -66,7 +66,7 @@ def test_stalled_consumers_make_room_for_admission(clients):
     assert clients.evicted == ["most stalled"]
 
 
-def test_account_without_evict_is_never_evicted(clients):
+def test_account_without_an_eviction_callback_is_never_evicted(clients):
     with clients.budget.account("requests") as executing:
         executing.add(15 * MIB)
         clients.account_holding("other", 2)

@@ -55,7 +55,7 @@ def test_invalid_context_from_a_peer_is_dropped() -> None:
         assert context_from_peer(request_id, parent) is None
 
 
-def test_traced_call_is_a_call_and_round_trips() -> None:
+def test_traced_call_round_trips_and_counts_as_a_call_message() -> None:
     message = TracedCall(7, "write", [b"a", 1], "r-1", TRACEPARENT)
     assert isinstance(message, Call)
     decoder = FrameDecoder()

@@ -57,7 +57,7 @@ async def test_work_that_costs_more_than_announced_postpones_the_rest_in_order()
     assert turns.longest() == TURN_ITEMS
 
 
-async def test_bytes_count_as_items():
+async def test_bytes_count_against_the_item_budget():
     value = bytes(SLICE_ITEMS * limits.SLICE_ITEM_BYTES // 2)
     with TurnMeter() as meter:
         parts = [len(part) async for part in slices.split([value] * 21, size=len)]
@@ -70,7 +70,7 @@ async def test_element_larger_than_the_budget_still_runs():
     assert await slices.each(str, [1, 2], weight=10 * TURN_ITEMS) == ["1", "2"]
 
 
-async def test_small_work_passes_the_queue():
+async def test_small_work_bypasses_queued_large_work():
     large = [asyncio.ensure_future(slices.take(TURN_ITEMS)) for _ in range(50)]
     for _ in range(3):
         await asyncio.sleep(0)
