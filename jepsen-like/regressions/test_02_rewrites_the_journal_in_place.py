@@ -12,7 +12,7 @@ from kvstore.testing.disk import KEPT, LOST, PowerLoss, SimDisk
 from regressions.published import run_on_published_engine
 
 SEGMENT_BYTES = 16 << 10
-ENTRIES = 200
+ENTRY_COUNT = 200
 SNAPSHOT_INDEX = 150
 
 
@@ -31,7 +31,7 @@ def compact_with_crash(disk: SimDisk, crash_after: int | None) -> bool:
     Return whether the power loss happened.
     """
     journal = Journal.open(disk, "/journal", segment_bytes=SEGMENT_BYTES)
-    for index in range(2, ENTRIES + 1):
+    for index in range(2, ENTRY_COUNT + 1):
         journal.append(b"\0%d" % index + bytes(500), index, 1)
         journal.set_commit(index)
         journal.sync()
@@ -59,6 +59,6 @@ def test_kvstore_loses_nothing_in_a_crash_at_any_point() -> None:
         for fate in (LOST, KEPT):
             journal = Journal.open(disk.after_crash(fate), "/journal", segment_bytes=SEGMENT_BYTES)
             assert journal.entries[0][1] <= SNAPSHOT_INDEX
-            assert journal.entries[-1][1] == ENTRIES
+            assert journal.entries[-1][1] == ENTRY_COUNT
             assert all(command.startswith(b"\0%d" % index) for command, index, _ in journal.entries[1:])
     assert crashes > 5

@@ -1,7 +1,7 @@
 """The longest turn of a node's event loop under each heavy operation: `python -m tests.bench.stalls [PATTERN...]`.
 
-Each row of `kvjepsen.overload` runs against a node of its own, at its usual size and at its largest. Times are CPU time
-of the loop's thread, so other load on the machine matters little. The exit code is 1 if a row misses a goal.
+Each operation of `kvjepsen.overload` runs on a new node, at its usual size and at its largest. Times are the CPU time
+of the loop's thread, so other load on the machine matters little. The exit code is 1 if a goal is missed.
 """
 
 import argparse

@@ -13,7 +13,7 @@ from tests.support.web_page import MonitoredPage
 
 KEYS = 100_000
 EVENTS = 10_000
-BATCH = 5_000
+BATCH_SIZE = 5_000
 # The longest allowed main-thread task, in CPU milliseconds. 100 ms feels instant; test machines are slow.
 BLOCKED_MS_MAX = 500
 
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.long
 
 
 def put_keys(kv: Client, prefix: str, count: int) -> None:
-    for start in range(0, count, BATCH):
-        ops = [Put(f"{prefix}{at:06d}".encode(), b"%d" % at) for at in range(start, min(start + BATCH, count))]
+    for start in range(0, count, BATCH_SIZE):
+        ops = [Put(f"{prefix}{at:06d}".encode(), b"%d" % at) for at in range(start, min(start + BATCH_SIZE, count))]
         assert all(hasattr(result, "revision") for result in kv.batch(ops))
 
 
@@ -76,12 +76,12 @@ def test_watch_stays_responsive_with_10_000_events(browser: Any, page: Monitored
     tab = page.go("watch?prefix=burst")
     tab.get_by_text("Watching the prefix").wait_for()
     with assert_responsive(browser):
-        writing = threading.Thread(target=put_keys, args=(kv, "burst/", EVENTS + BATCH))
+        writing = threading.Thread(target=put_keys, args=(kv, "burst/", EVENTS + BATCH_SIZE))
         writing.start()
-        tab.get_by_text(f"{EVENTS + BATCH:,} changes, the newest {EVENTS:,} are kept").wait_for(timeout=120_000)
+        tab.get_by_text(f"{EVENTS + BATCH_SIZE:,} changes, the newest {EVENTS:,} are kept").wait_for(timeout=120_000)
         writing.join()
         assert tab.get_by_role("log").locator(".event").count() < 100
     log = tab.get_by_role("log")
     log.evaluate("log => { log.scrollTop = log.scrollHeight }")
-    log.get_by_text(f"burst/{BATCH:06d}", exact=True).wait_for()
+    log.get_by_text(f"burst/{BATCH_SIZE:06d}", exact=True).wait_for()
     assert tab.get_by_role("log").locator(".event").count() < 100

@@ -16,7 +16,7 @@ from kvstore.errors import KvError, LocalError
 
 PREFIX: Final = b"load/"
 KEYS: Final = 200
-BARRIER: Final = PREFIX + b"barrier"
+BARRIER_KEY: Final = PREFIX + b"barrier"
 WATCH_WAIT_S_MAX: Final = 60.0
 
 KeyPredicate = Callable[[bytes], bool]
@@ -125,7 +125,7 @@ class Load:
         value = b"barrier %d" % len(self.ledger.requested)
         self.ledger.requested.add(value)
         async with self._client(self._endpoints) as client:
-            await client.put(BARRIER, value, level="all", timeout_s=WATCH_WAIT_S_MAX)
+            await client.put(BARRIER_KEY, value, level="all", timeout_s=WATCH_WAIT_S_MAX)
         self.ledger.acknowledged.add(value)
         async with asyncio.timeout(WATCH_WAIT_S_MAX), self._barrier_seen:
             await self._barrier_seen.wait_for(lambda: value in self.ledger.seen)
@@ -135,7 +135,7 @@ class Load:
             established.set()
             async for event in watch:
                 self.ledger.record_event(event)
-                if event.key == BARRIER:
+                if event.key == BARRIER_KEY:
                     async with self._barrier_seen:
                         self._barrier_seen.notify_all()
 

@@ -24,7 +24,7 @@ from kvjepsen.records import NEVER, Operation
 from tests.support.harness.oracle import is_linearizable
 from tests.support.harness.random_histories import random_history
 
-KV = MODELS["kv"]
+KV_MODEL = MODELS["kv"]
 
 
 def format_operations(operations: list[Operation]) -> str:
@@ -41,7 +41,7 @@ def compare_with_oracle(seeds: range) -> None:
         versions = seed % 2 == 1
         operations = random_history(seed, ops_max=7 if seed % 20 < 2 else 6, versions=versions)
         expected = is_linearizable(operations)
-        found = search(to_calls(operations, KV)).verdict
+        found = search(to_calls(operations, KV_MODEL)).verdict
         assert found is (Verdict.VALID if expected else Verdict.INVALID), (
             f"seed {seed}:\n{format_operations(operations)}"
         )
@@ -86,7 +86,7 @@ def plain_search(calls: list[Call]) -> bool:
 @given(st.randoms(use_true_random=False), st.integers(5, 13), st.booleans())
 def test_search_pruning_does_not_change_the_verdict(rng: random.Random, ops_max: int, versions: bool) -> None:
     operations = random_history(rng, ops_max=ops_max, versions=versions)
-    calls = to_calls(operations, KV)
+    calls = to_calls(operations, KV_MODEL)
     expected = Verdict.VALID if plain_search(calls) else Verdict.INVALID
     assert search(calls).verdict is expected, format_operations(operations)
 
@@ -95,7 +95,7 @@ def test_search_pruning_does_not_change_the_verdict(rng: random.Random, ops_max:
 @given(st.randoms(use_true_random=False), st.integers(1, 25))
 def test_the_two_checkers_agree(rng: random.Random, ops_max: int) -> None:
     operations = random_history(rng, ops_max=ops_max, versions=True)
-    first, second = search(to_calls(operations, KV)).verdict, check_key(operations).verdict
+    first, second = search(to_calls(operations, KV_MODEL)).verdict, check_key(operations).verdict
     assert first is not Verdict.UNKNOWN
     assert second in (first, Verdict.UNKNOWN), format_operations(operations)
 
@@ -104,7 +104,7 @@ def test_the_two_checkers_agree(rng: random.Random, ops_max: int) -> None:
 @given(st.randoms(use_true_random=False), st.booleans())
 def test_violation_window_fails_alone_and_is_minimal(rng: random.Random, versions: bool) -> None:
     operations = random_history(rng, ops_max=12, versions=versions)
-    calls = to_calls(operations, KV)
+    calls = to_calls(operations, KV_MODEL)
     outcome = search(calls)
     if outcome.verdict is Verdict.VALID:
         return
@@ -131,16 +131,16 @@ def test_violation_window_fails_alone_and_is_minimal(rng: random.Random, version
 def test_less_information_never_creates_a_violation(rng: random.Random, versions: bool) -> None:
     """A linearizable history stays linearizable when a response is removed or the history is truncated."""
     operations = random_history(rng, ops_max=12, versions=versions)
-    if search(to_calls(operations, KV)).verdict is Verdict.INVALID:
+    if search(to_calls(operations, KV_MODEL)).verdict is Verdict.INVALID:
         return
     forgotten = rng.choice(operations)
     if forgotten.outcome == "ok":
         forgotten.outcome, forgotten.ended = "info", NEVER
         forgotten.revision = forgotten.version = None
-    assert search(to_calls(operations, KV)).verdict is Verdict.VALID
+    assert search(to_calls(operations, KV_MODEL)).verdict is Verdict.VALID
     cut_at = rng.randint(0, 30)
     known = [op for op in operations if op.i <= cut_at]
     for op in known:
         if op.ended > cut_at:
             op.outcome, op.ended, op.revision, op.version = "info", NEVER, None, None
-    assert search(to_calls(known, KV)).verdict is Verdict.VALID
+    assert search(to_calls(known, KV_MODEL)).verdict is Verdict.VALID

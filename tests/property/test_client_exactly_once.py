@@ -69,7 +69,7 @@ FAULTS: Final = (
     "in part",
 )
 KEYS: Final = (b"x", b"y")
-JSON: Final = {"Content-Type": "application/json"}
+JSON_HEADERS: Final = {"Content-Type": "application/json"}
 
 
 class FaultyTransport:
@@ -210,7 +210,7 @@ class FaultyTransport:
             **{name: getattr(record, name) for name in ("create_revision", "mod_revision", "version", "lease")},
             "stamp": str(record.stamp),
         }
-        return Reply(200, JSON, json.dumps(body).encode())
+        return Reply(200, JSON_HEADERS, json.dumps(body).encode())
 
 
 def _key(request: Request) -> bytes:
@@ -251,21 +251,21 @@ _REFUSALS: Final[dict[int, Callable[[], KvError]]] = {
 
 def _reply(op: Op, result: OpResult) -> Reply:
     if op[0] == commands.OP_OPEN_SESSION:
-        return Reply(201, JSON, b'{"session":%d}' % result.revision)
+        return Reply(201, JSON_HEADERS, b'{"session":%d}' % result.revision)
     if op[0] == commands.OP_CLOSE_SESSION:
-        return Reply(200, JSON, b'{"session":%d}' % op[1])
+        return Reply(200, JSON_HEADERS, b'{"session":%d}' % op[1])
     if result.status in _REFUSALS:
         return _problem(_REFUSALS[result.status]())
     assert result.status == APPLIED
     body = {"revision": result.revision, "version": result.version, "level": "quorum", "required": 2, "acked": 2}
-    return Reply(200, JSON, json.dumps(body | {"outcome": "committed"}).encode())
+    return Reply(200, JSON_HEADERS, json.dumps(body | {"outcome": "committed"}).encode())
 
 
 def _problem(error: KvError) -> Reply:
-    return Reply(error.status, JSON, json.dumps(error.to_problem()).encode())
+    return Reply(error.status, JSON_HEADERS, json.dumps(error.to_problem()).encode())
 
 
-class Run:
+class CounterRun:
     """Clients that increment counters, and the reported outcome of each write."""
 
     def __init__(self, transport: FaultyTransport, *, keyed: bool, batching: bool) -> None:
@@ -347,14 +347,14 @@ class Run:
             assert (0 if record is None else int(record.value.split()[0])) == applied
 
 
-def run(faults: list[str], seed: int, *, keyed: bool = False, batching: bool = False) -> Run:
+def run(faults: list[str], seed: int, *, keyed: bool = False, batching: bool = False) -> CounterRun:
     """Run two clients with three tasks each under `faults`, and check the outcome.
 
     With `keyed`, log time does not jump, because idempotency keys are remembered only for a limited time.
     """
     if keyed:
         faults = [fault for fault in faults if fault != "expired"]
-    done = Run(FaultyTransport(faults, random.Random(seed)), keyed=keyed, batching=batching)
+    done = CounterRun(FaultyTransport(faults, random.Random(seed)), keyed=keyed, batching=batching)
     asyncio.run(done.run_clients(clients=2, tasks=3, increments=6))
     done.check()
     return done

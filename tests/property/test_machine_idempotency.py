@@ -54,7 +54,7 @@ SMALL_LIMITS = {
 }
 RECEIPT_RUNS_SLACK = 1  # a fifth of receipt_runs_max
 EPOCHS_KEPT = 3
-SCARCE_SHARE = 2
+RESULTS_PER_SESSION_WHEN_SCARCE = 2
 NODES = ["n1", "n2", "n3", "n4"]
 FORGING_NODE = "n4"
 """The node that goes back to old epochs. Whoever can name the present one is believed, so that it has no promise."""
@@ -134,7 +134,7 @@ class Model:
             return result if first == request else OpResult(IDEMPOTENCY_CONFLICT, 0, 0)
         share = SMALL_LIMITS["session_answers_max"]
         if 2 * self.stored_result_count() >= SMALL_LIMITS["answers_max"]:
-            share = SCARCE_SHARE
+            share = RESULTS_PER_SESSION_WHEN_SCARCE
         if len(session["answers"]) >= share or self.stored_result_count() == SMALL_LIMITS["answers_max"]:
             own = len(session["answers"]) >= SMALL_LIMITS["session_answers_max"]
             return OpResult(FULL, 0, 0, b"session_answers_max" if own else b"answers_max")
@@ -347,7 +347,7 @@ class IdempotencyMachine(RuleBasedStateMachine):
         self.patches = [
             mock.patch.object(snapshot_module, "SNAPSHOT_FRAME_RECORDS", 20),
             mock.patch.object(origins_module, "_HINT_EPOCHS_KEPT", EPOCHS_KEPT),
-            mock.patch.object(sessions_module, "_SESSION_ANSWERS_NEAR_LIMIT_MAX", SCARCE_SHARE),
+            mock.patch.object(sessions_module, "_SESSION_ANSWERS_NEAR_LIMIT_MAX", RESULTS_PER_SESSION_WHEN_SCARCE),
         ]
         for each in self.patches:
             each.start()

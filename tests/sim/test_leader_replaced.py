@@ -24,7 +24,7 @@ from tests.support.store.sim_levels import (
 
 DEADLINE_S = 5.0
 ELECTION_S = 1.5
-SESSION = (1, 1, 1)
+SESSION_TOKEN = (1, 1, 1)
 
 LeaderFault = Callable[[SimCluster, str, str], None]
 
@@ -53,7 +53,7 @@ def test_idempotent_write_is_retried_at_next_leader_and_applied_once(
     leader, follower, _ = leader_and_followers(cluster)
     if named == "session":
         cluster.run(cluster.call(leader, lambda node: node.open_session(timeout_s=1.0)))
-    idempotency_token: Any = SESSION if named == "session" else b"name"
+    idempotency_token: Any = SESSION_TOKEN if named == "session" else b"name"
     began = cluster.time.now
     pending = start_write(cluster, follower, b"k", b"v", idempotency_token=idempotency_token, timeout_s=DEADLINE_S)
     cluster.run_for(0.0001)

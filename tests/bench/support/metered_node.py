@@ -30,7 +30,7 @@ REPORT_VARIABLE = "STALLS_REPORT"
 
 _TICK_S = 0.001
 _SAMPLE_S = 0.005
-_PRODUCT = str(Path(kvstore.__file__).parent) + os.sep
+_KVSTORE_DIRECTORY = str(Path(kvstore.__file__).parent) + os.sep
 
 
 class Longest(NamedTuple):
@@ -99,11 +99,11 @@ class Meter:
 
     def sample(self, _signal, frame):
         """Attributes the CPU time since the last sample to the innermost kvstore function on the stack."""
-        while frame is not None and not frame.f_code.co_filename.startswith(_PRODUCT):
+        while frame is not None and not frame.f_code.co_filename.startswith(_KVSTORE_DIRECTORY):
             frame = frame.f_back
         now_s = time.thread_time()
         if frame is not None:
-            module = frame.f_code.co_filename.removeprefix(_PRODUCT).removesuffix(".py")
+            module = frame.f_code.co_filename.removeprefix(_KVSTORE_DIRECTORY).removesuffix(".py")
             self._places_s[f"{module}:{frame.f_code.co_qualname}"] += now_s - self._sampled_s
         self._sampled_s = now_s
 

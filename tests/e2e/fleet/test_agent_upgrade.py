@@ -11,7 +11,7 @@ from tests.support.commands import ROOT
 from tests.support.fleet.proxied import ProxiedHost, needs_haproxy, running_agent, steady_requests
 from tests.support.steady import wait_for
 
-RELEASE = "e9e411e"
+OLD_RELEASE_COMMIT = "e9e411e"
 
 pytestmark = [pytest.mark.long, needs_haproxy]
 
@@ -22,7 +22,7 @@ def running_pids(host):
 
 
 def test_services_keep_running_while_their_agent_is_upgraded(kv_cluster, tmp_path):
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE], capture_output=True, check=False)
+    archive = subprocess.run(["git", "-C", ROOT, "archive", OLD_RELEASE_COMMIT], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip("the history of this checkout does not reach back to the last release")
     (old := tmp_path / "old").mkdir()

@@ -5,7 +5,7 @@ import pytest
 from kvjepsen.overload import OPERATIONS, Target
 from kvjepsen.run.access import NO_CREDENTIALS, secure_cluster
 
-SIZE = 16
+OPERATION_SIZE = 16
 
 
 @pytest.mark.long
@@ -15,7 +15,7 @@ async def test_every_operation_is_served_and_leaves_no_data(steady_cluster, seal
     (node,) = cluster.topology.nodes
     target = Target(node.http, node.redis, node.etcd, secure_cluster(cluster) if sealed else NO_CREDENTIALS)
     for operation in OPERATIONS.values():
-        async with operation.load(target, SIZE) as run:
+        async with operation.load(target, OPERATION_SIZE) as run:
             await run()
     async with target.client() as client:
         metrics = (await client.metrics()).splitlines()

@@ -29,7 +29,7 @@ from tests.support.programs.kubernetes import (
 
 pytestmark = pytest.mark.long
 
-SECRETS = "/api/v1/namespaces/default/secrets"
+SECRETS_PATH = "/api/v1/namespaces/default/secrets"
 
 
 def store_for_kubernetes(kv_cluster: ClusterFactory, tmp_path: Path) -> tuple[Cluster, list[str]]:
@@ -172,7 +172,7 @@ def test_nothing_acknowledged_is_lost_and_no_event_is_missed_while_nodes_die(
         FakeKubelet(plane),
         closing(plane.api()) as api,
         Workload(plane, CONFIG_MAPS) as cached,
-        Workload(plane, SECRETS) as direct,
+        Workload(plane, SECRETS_PATH) as direct,
     ):
 
         def await_writes() -> None:

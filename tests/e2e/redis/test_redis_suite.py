@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.skipif(not REDIS_SOURCE or not shutil.which("tclsh"), reason="needs tclsh and KV_TEST_REDIS_SOURCE"),
 ]
 
-UNITS = ["type/list", "type/hash", "type/set", "type/zset", "multi", "pubsub", "scripting"]
+SUITE_UNITS = ["type/list", "type/hash", "type/set", "type/zset", "multi", "pubsub", "scripting"]
 
 # Between tests the suite tunes encodings, resets statistics and measures memory. Those commands are skipped.
 SKIP_TUNING_SCRIPT = """
@@ -101,7 +101,7 @@ def copy_suite(tests: Path) -> None:
     lists.write_text(text)
 
 
-@pytest.mark.parametrize("unit", UNITS)
+@pytest.mark.parametrize("unit", SUITE_UNITS)
 def test_unit_of_redis_own_test_suite_passes(unit, address, tmp_path):
     copy_suite(tmp_path / "tests")
     skips = [

@@ -28,7 +28,7 @@ from tests.support.cluster.load import load
 from tests.support.steady import put_everywhere
 
 KEY = "paused"
-READS = 8
+READ_COUNT = 8
 ISOLATION_S = 0.15
 RESPONSE_S_MAX = 15.0
 
@@ -69,20 +69,20 @@ async def read_from_resumed_leader(
     port, request = topology.node(paused).http_port, f"/v1/kv/{KEY}?level={level}"
     async with AsyncClient([topology.node(name).http for name in others]) as client:
         # Half of the connections were accepted before the pause; the others wait in the kernel's backlog.
-        reads = [await Connection.open(port) for _ in range(READS // 2)]
+        reads = [await Connection.open(port) for _ in range(READ_COUNT // 2)]
         await asyncio.to_thread(cluster.pause, paused)
         try:
             if isolated:
                 await asyncio.to_thread(partition, topology, f"{','.join(others)}|{paused}", one_way=True)
             await wait_for_leader(client, others)
             await put_until_acknowledged(client, new)
-            reads += [await Connection.open(port) for _ in range(READS // 2)]
+            reads += [await Connection.open(port) for _ in range(READ_COUNT // 2)]
             for read in reads:
                 read.send("GET", request)
         finally:
             await asyncio.to_thread(cluster.resume, paused)
         responses = [asyncio.create_task(read_response(read)) for read in reads]
-        for _ in range(READS):
+        for _ in range(READ_COUNT):
             read = await Connection.open(port)
             read.send("GET", request)
             responses.append(asyncio.create_task(read_response(read)))

@@ -23,7 +23,7 @@ from tests.support.commands import environment
 from tests.support.fork_server import ForkServer
 from tests.support.servers.memory_store import MemoryStore
 
-MODES = ("simple", "table", "json", "raw")
+OUTPUT_MODES = ("simple", "table", "json", "raw")
 
 
 class CommandResult(NamedTuple):
@@ -101,7 +101,7 @@ async def test_output_of_each_command_in_each_mode(kv: Kv, store: MemoryStore, m
 
 
 def in_each_mode(commands: list[list[str | bytes]]) -> list[list[str | bytes]]:
-    return [[*command, "-o", mode] for mode in MODES for command in commands]
+    return [[*command, "-o", mode] for mode in OUTPUT_MODES for command in commands]
 
 
 async def transcript(command: list[str | bytes], code: int = 0) -> str:

@@ -139,8 +139,8 @@ watches = st.tuples(
 
 # The servers.
 
-_REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision"}
-_LEASES = {"lease", "ID"}
+_REVISION_FIELDS = {"revision", "create_revision", "mod_revision", "compact_revision"}
+_LEASE_FIELDS = {"lease", "ID"}
 _NO_LEASE = 77
 
 
@@ -188,9 +188,9 @@ class ServerUnderTest:
             return {name: self.normalize(member, name) for name, member in response.items()}
         if isinstance(response, list):
             return [self.normalize(each) for each in response]
-        if name in _REVISIONS:
+        if name in _REVISION_FIELDS:
             return int(response) - self.start_revision
-        if name in _LEASES:
+        if name in _LEASE_FIELDS:
             return self.leases.index(int(response)) if int(response) in self.leases else "none"
         return response
 

@@ -39,7 +39,7 @@ from tests.support.steady import eventually
 __all__ = ["client", "hosts"]
 
 SUCCESS = DeploymentStatus.SUCCESS
-ENDED = Status("ended")
+ENDED_STATUS = Status("ended")
 
 
 async def record_as_complete(client: AsyncClient, *numbers: int) -> None:
@@ -141,16 +141,18 @@ def test_no_process_is_started_on_an_occupied_port(tmp_path) -> None:
     with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener:
         port = listener.getsockname()[1]
         exact, before = Assignment("shop", Program(), port), ServiceInstance("shop-2-1", "shop", "127.0.0.1", port, 0)
-        assert runner._choose_port("shop-2-1", replace(exact, exact_port=False), None, ENDED) > port
-        assert runner._choose_port("shop-2-1", replace(exact, port=0), before, ENDED) != port  # after a power cut
+        assert runner._choose_port("shop-2-1", replace(exact, exact_port=False), None, ENDED_STATUS) > port
+        assert (
+            runner._choose_port("shop-2-1", replace(exact, port=0), before, ENDED_STATUS) != port
+        )  # after a power cut
         assert runner._choose_port("shop-2-1", replace(exact, port=0), before, Status("running")) == port
         with pytest.raises(PortInUse, match=f"port {port} is in use by another program"):
-            runner._choose_port("shop-2-1", exact, before, ENDED)
+            runner._choose_port("shop-2-1", exact, before, ENDED_STATUS)
         runner.supervisor.status = lambda _: Status("waiting")
         assert runner._has_lost_port(before, Status("waiting"))
         agent.instances = [replace(before, id="shop-1-1")]
         with pytest.raises(PortInUse, match="in use by shop-1-1"):
-            runner._choose_port("shop-2-1", exact, None, ENDED)
+            runner._choose_port("shop-2-1", exact, None, ENDED_STATUS)
         assert runner.blocked == {"shop-2-1": "shop-1-1"}
 
 

@@ -11,7 +11,7 @@ from kvstore.transport import framing
 from kvstore.transport.interfaces import Peer
 from kvstore.transport.peers import PeerTransport
 
-CLUSTER = "c" * 32
+CLUSTER_ID = "c" * 32
 
 
 class IgnoredEvents:
@@ -21,7 +21,7 @@ class IgnoredEvents:
 
 async def greet(port: int, name: str) -> framing.Greeting:
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    writer.write(framing.encode_greeting(framing.Hello(1, CLUSTER, name, f"id of {name}", 1, "", "127.0.0.1:1")))
+    writer.write(framing.encode_greeting(framing.Hello(1, CLUSTER_ID, name, f"id of {name}", 1, "", "127.0.0.1:1")))
     decoder = framing.FrameDecoder()
     async with asyncio.timeout(10):
         while (payload := decoder.next_payload()) is None:
@@ -46,7 +46,7 @@ async def test_peer_using_the_nodes_own_name_is_refused_and_counted() -> None:
     )
     transport = PeerTransport(
         hello=Peer("n1", "id of n1", 1, "", "127.0.0.1:1"),
-        cluster_id=CLUSTER,
+        cluster_id=CLUSTER_ID,
         events=IgnoredEvents(),
         authorize=connections.authorize,
         admits_unknown=connections.accept_non_member,

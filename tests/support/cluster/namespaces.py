@@ -34,7 +34,7 @@ print("up", flush=True)
 while True:
     signal.pause()
 """
-_BOOT: Final = """
+_BOOT_SCRIPT: Final = """
 set -e
 echo "$1" > /proc/sys/kernel/hostname
 mount --bind "$2" /etc/hosts
@@ -109,7 +109,7 @@ class Host:
             _INIT_PROGRAM,
         ]
         with (self.directory / "boot.log").open("ab") as log:
-            command = [*_unshare_command(), "sh", "-c", _BOOT, "boot", *arguments]
+            command = [*_unshare_command(), "sh", "-c", _BOOT_SCRIPT, "boot", *arguments]
             self._init = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log)
         assert self._init.stdout is not None
         assert self._init.stdout.readline() == b"up\n"

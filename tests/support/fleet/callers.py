@@ -15,7 +15,7 @@ import aiohttp
 
 Outcomes = collections.Counter[tuple[str, str]]
 
-_BIG: Final = 10_000_000
+_LARGE_BODY_BYTES: Final = 10_000_000
 _LONG_S: Final = 3.0
 
 
@@ -47,7 +47,7 @@ async def send_requests(url: str, stop: asyncio.Event) -> Outcomes:
         await asyncio.gather(
             *(send_repeatedly(session, "GET", "/kb", 1_000, 0.1) for _ in range(8)),
             *(send_repeatedly(session, "GET", "/slow", 1_000, 0.1) for _ in range(4)),
-            *(send_repeatedly(session, "GET", "/big", _BIG, 1.0) for _ in range(2)),
+            *(send_repeatedly(session, "GET", "/big", _LARGE_BODY_BYTES, 1.0) for _ in range(2)),
             *(send_repeatedly(session, "POST", "/", 1_000, 0.1) for _ in range(4)),
         )
     return outcomes

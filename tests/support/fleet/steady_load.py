@@ -16,7 +16,7 @@ from collections import Counter
 
 import aiohttp
 
-RATE = 30
+REQUESTS_PER_S = 30
 
 
 async def get(session: aiohttp.ClientSession, url: str, outcomes: Counter[str]) -> None:
@@ -52,7 +52,7 @@ async def main(urls: list[str], stream_url: str | None) -> None:
         streaming = requests.create_task(stream(session, stream_url, outcomes) if stream_url else asyncio.sleep(0))
         began = time.monotonic()
         for number, url in enumerate(itertools.cycle(urls)):
-            await asyncio.sleep(began + number / RATE - time.monotonic())
+            await asyncio.sleep(began + number / REQUESTS_PER_S - time.monotonic())
             if stop.is_set():
                 break
             requests.create_task(get(session, url, outcomes))

@@ -15,7 +15,7 @@ PATIENCE_S = 60.0
 SYSTEMD: Final = "/lib/systemd/systemd"
 _NAMESPACES: Final = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
 # `$1` is a work directory. /proc/sys is read-only, because the kernel's settings are shared with this machine.
-_BOOT: Final = """
+_BOOT_SCRIPT: Final = """
 set -e
 mount -t tmpfs tmpfs "$1"
 mkdir "$1/upper" "$1/work" "$1/root"
@@ -79,7 +79,7 @@ class Machine:
         (self._directory / "root").mkdir()
         join_cgroup = 'echo $$ > "$0/cgroup.procs"; exec "$@"'
         command = ["sh", "-c", join_cgroup, str(self._cgroup), "setpriv", "--pdeathsig=KILL", "unshare", *_NAMESPACES]
-        command += ["--kill-child", "sh", "-c", _BOOT, "boot", str(self._directory / "root"), SYSTEMD]
+        command += ["--kill-child", "sh", "-c", _BOOT_SCRIPT, "boot", str(self._directory / "root"), SYSTEMD]
         with (self._directory / "boot.log").open("wb") as log:
             self._init_process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         deadline = time.monotonic() + PATIENCE_S

@@ -15,7 +15,7 @@ from kvstore.client.watch import AsyncWatch, WatchEvent
 from kvstore.errors import BadRequest, Compacted, InternalError, KvError, NoQuorum, Overloaded
 
 A, B = "http://a:1", "http://b:1"
-END = b""
+END_OF_STREAM = b""
 
 Chunk = bytes | AttemptFailed
 Script = KvError | AttemptFailed | Sequence[Chunk]
@@ -31,7 +31,7 @@ class FakeStream:
         self.closed = False
 
     async def read(self) -> bytes:
-        chunk = self._chunks.popleft() if self._chunks else END
+        chunk = self._chunks.popleft() if self._chunks else END_OF_STREAM
         if isinstance(chunk, AttemptFailed):
             raise chunk
         return chunk
@@ -114,7 +114,7 @@ async def test_watch_resumes_elsewhere_after_last_delivered_revision() -> None:
 
 async def test_partial_revision_is_dropped_and_received_again() -> None:
     net = WatchTransport(
-        [put_event("a", 5, last=False), put_event("b", 5, last=False), END],
+        [put_event("a", 5, last=False), put_event("b", 5, last=False), END_OF_STREAM],
         [put_event("a", 5, last=False), put_event("b", 5)],
     )
     assert await take_events(net.watch(), 2) == [("a", 5), ("b", 5)]
@@ -122,7 +122,7 @@ async def test_partial_revision_is_dropped_and_received_again() -> None:
 
 
 async def test_duplicate_event_is_delivered_once() -> None:
-    net = WatchTransport([put_event("a", 5), END], [put_event("a", 5), put_event("b", 6)])
+    net = WatchTransport([put_event("a", 5), END_OF_STREAM], [put_event("a", 5), put_event("b", 6)])
     assert await take_events(net.watch(), 2) == [("a", 5), ("b", 6)]
 
 
@@ -136,7 +136,7 @@ async def test_revision_advances_only_when_fully_delivered() -> None:
 
 
 async def test_progress_advances_the_resume_revision() -> None:
-    net = WatchTransport([control_event("progress", 90), END], [put_event("a", 91)])
+    net = WatchTransport([control_event("progress", 90), END_OF_STREAM], [put_event("a", 91)])
     assert await take_events(net.watch(start=5), 1) == [("a", 91)]
     assert net.connections == [(A, 5), (B, 91)]
 
@@ -183,9 +183,9 @@ async def test_bad_request_ends_the_watch() -> None:
 async def test_only_an_established_watch_retries_indefinitely() -> None:
     with pytest.raises(NoQuorum):
         await anext(WatchTransport(NoQuorum("lost")).watch())
-    patient = WatchTransport([put_event("a", 5), END], *[NoQuorum("lost")] * 500, [put_event("b", 6)])
+    patient = WatchTransport([put_event("a", 5), END_OF_STREAM], *[NoQuorum("lost")] * 500, [put_event("b", 6)])
     assert await take_events(patient.watch(), 2) == [("a", 5), ("b", 6)]
-    impatient = WatchTransport([put_event("a", 5), END], NoQuorum("lost"))
+    impatient = WatchTransport([put_event("a", 5), END_OF_STREAM], NoQuorum("lost"))
     watch = impatient.watch(patience_s=3.0)
     await anext(watch)
     with pytest.raises(NoQuorum):
@@ -194,7 +194,7 @@ async def test_only_an_established_watch_retries_indefinitely() -> None:
 
 
 async def test_empty_connections_are_retried_with_backoff() -> None:
-    net = WatchTransport(*[[END]] * 40, [put_event("a", 5)])
+    net = WatchTransport(*[[END_OF_STREAM]] * 40, [put_event("a", 5)])
     assert await take_events(net.watch(), 1) == [("a", 5)]
     assert net.pauses >= 19
 

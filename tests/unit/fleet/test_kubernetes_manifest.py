@@ -23,7 +23,7 @@ from kvfleet.process import shim
 from kvstore.errors import BadRequest
 from tests.support.steady import PATIENCE_S, wait_for
 
-LOCKED = "shop==1.4 --hash=sha256:00\n"
+LOCKED_REQUIREMENTS = "shop==1.4 --hash=sha256:00\n"
 
 
 def spec_of(**table: Any) -> ServiceSpec:
@@ -74,11 +74,11 @@ def test_settings_object_is_named_after_its_content() -> None:
 
 
 def test_locked_versions_are_installed_unless_there_is_an_image() -> None:
-    assert objects(LOCKED)["ConfigMap"]["data"] == {"requirements.txt": LOCKED}
-    (installer,) = pod(LOCKED)["initContainers"]
-    assert installer["image"] == pod(LOCKED)["containers"][0]["image"] == "python:3.12-slim"
+    assert objects(LOCKED_REQUIREMENTS)["ConfigMap"]["data"] == {"requirements.txt": LOCKED_REQUIREMENTS}
+    (installer,) = pod(LOCKED_REQUIREMENTS)["initContainers"]
+    assert installer["image"] == pod(LOCKED_REQUIREMENTS)["containers"][0]["image"] == "python:3.12-slim"
     assert "--require-hashes" in installer["command"][-1]
-    with_image = pod(LOCKED, image="shop:1", command="")
+    with_image = pod(LOCKED_REQUIREMENTS, image="shop:1", command="")
     assert "initContainers" not in with_image
     assert "command" not in with_image["containers"][0]
 

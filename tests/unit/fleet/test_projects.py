@@ -18,7 +18,7 @@ from kvstore.errors import BadRequest
 from tests.support.fleet import wheels
 from tests.support.fleet.package_index import git, make_wheel, write
 
-POETRY = """
+POETRY_LOCK = """
 [[package]]
 name = "django"
 version = "5.2.1"
@@ -77,7 +77,7 @@ def archived_names(code: projects.Code) -> list[str]:
     ("files", "lines", "locked"),
     [
         (
-            {"poetry.lock": POETRY, "requirements.txt": "ignored"},
+            {"poetry.lock": POETRY_LOCK, "requirements.txt": "ignored"},
             [
                 "django==5.2.1 --hash=sha256:aa --hash=sha256:bb",
                 'tzdata==2025.2 ; sys_platform == "win32" --hash=sha256:cc',
@@ -133,7 +133,7 @@ async def test_a_lock_file_that_cannot_be_used_is_refused(tmp_path: Path, name: 
 
 
 async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None:
-    project = Project.load(write(tmp_path / "poetry", {"poetry.lock": POETRY}))
+    project = Project.load(write(tmp_path / "poetry", {"poetry.lock": POETRY_LOCK}))
     lines = (await lock_files.read(project, ["dev"])).lines
     assert lines[1:3] == [
         'tzdata==2025.2 ; (sys_platform == "win32") or (os_name == "nt") --hash=sha256:cc',

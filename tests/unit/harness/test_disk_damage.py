@@ -12,7 +12,7 @@ from kvstore.storage.disk import OsDisk
 from kvstore.storage.journal import Journal
 from tests.support.store.vaults import vault
 
-ENTRIES = 8
+ENTRY_COUNT = 8
 
 
 def write_unclosed_journal(data: Path, keys: Vault = NO_KEYS) -> Path:
@@ -21,7 +21,7 @@ def write_unclosed_journal(data: Path, keys: Vault = NO_KEYS) -> Path:
     directory.mkdir(parents=True)
     journal = Journal.open(OsDisk(), str(directory), vault=keys)
     journal.set_term(3, "n1")
-    for index in range(1, ENTRIES + 1):
+    for index in range(1, ENTRY_COUNT + 1):
         journal.append(b"x" * (10 * index), journal.entries[-1][1] + 1, 3)
         journal.sync()
     return directory
@@ -43,8 +43,8 @@ def test_torn_record_group_is_truncated_and_earlier_entries_survive(tmp_path: Pa
         file.seek(segment.end)
         file.write(torn)
     entries = recovered_entries(directory, keys)
-    assert len(entries) == ENTRIES + 1
-    assert entries[-1] == (b"x" * 10 * ENTRIES, entries[0][1] + ENTRIES, 3)
+    assert len(entries) == ENTRY_COUNT + 1
+    assert entries[-1] == (b"x" * 10 * ENTRY_COUNT, entries[0][1] + ENTRY_COUNT, 3)
     assert segment.path.read_bytes()[segment.end : segment.end + len(torn)] != torn
 
 
@@ -63,4 +63,4 @@ def test_newest_segment_reports_the_log_position(tmp_path: Path) -> None:
     segment = newest_segment(write_unclosed_journal(tmp_path))
     assert segment.last_term == 3
     assert segment.mark < segment.end < segment.size
-    assert segment.last_index - ENTRIES in (0, 1)
+    assert segment.last_index - ENTRY_COUNT in (0, 1)

@@ -385,7 +385,7 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
 # -- a copy of the directory
 
 
-def started_copy() -> tuple[HintLogFixture, list, list, int]:
+def start_copied_hint_log() -> tuple[HintLogFixture, list, list, int]:
     """Start a hint log on a copy of a node's directory.
 
     Returns the log, its hints from before and after the start, and a higher epoch that the original node has used but
@@ -402,7 +402,7 @@ def started_copy() -> tuple[HintLogFixture, list, list, int]:
 
 
 def test_copied_node_renumbers_its_hints_above_the_originals_epoch() -> None:
-    copy, before, after, foreign = started_copy()
+    copy, before, after, foreign = start_copied_hint_log()
     future = copy.submit(b"unsynced", b"v")
     copy.settle(foreign, 3)
     after.append(future.result())
@@ -436,7 +436,7 @@ def test_renumbered_hints_are_durable_and_renumbered_once() -> None:
 
 
 def test_receipt_is_found_after_its_hint_was_renumbered_repeatedly() -> None:
-    copy, _, after, foreign = started_copy()
+    copy, _, after, foreign = start_copied_hint_log()
     copy.settle(foreign, 1)
     copy.settle(copy.log.epoch + (5 << 32), 1)
     moved = copy.pending()
@@ -446,7 +446,7 @@ def test_receipt_is_found_after_its_hint_was_renumbered_repeatedly() -> None:
 
 
 def test_hints_are_not_renumbered_unless_a_higher_epoch_is_seen() -> None:
-    copy, _, after, _ = started_copy()
+    copy, _, after, _ = start_copied_hint_log()
     epoch = copy.log.epoch
     copy.settle(epoch, 1)
     copy.settle(epoch, 1)
@@ -455,7 +455,7 @@ def test_hints_are_not_renumbered_unless_a_higher_epoch_is_seen() -> None:
 
 
 def test_hint_applied_under_its_old_id_is_not_renumbered() -> None:
-    copy, _, after, foreign = started_copy()
+    copy, _, after, foreign = start_copied_hint_log()
     copy.machine.applied.add((after[0].epoch, after[0].sequence))
     copy.settle(foreign, 3)
     assert [key_and_value(hint.op) for hint in copy.pending()] == [key_and_value(hint.op) for hint in after[1:]]

@@ -1,4 +1,4 @@
-"""Writes of one sequential client: which followers get them at once."""
+"""Writes of one sequential client: which followers get them at once, and which get them in batches."""
 
 import pytest
 

@@ -11,7 +11,7 @@ from kvstore.runtime.keepalives import BusyKeepalives, is_interruptible
 HEARTBEAT_S = 1 / 16
 
 
-def stack(*modules):
+def fake_call_stack(*modules):
     """Build a fake call stack through `modules`, outermost first, and return its innermost frame."""
     frame = None
     for module in modules:
@@ -19,10 +19,12 @@ def stack(*modules):
     return frame
 
 
-APPLYING_FRAME = stack("kvstore.server", "kvstore.raft.node", "kvstore.state.collection", "sortedcontainers.sortedlist")
+APPLYING_FRAME = fake_call_stack(
+    "kvstore.server", "kvstore.raft.node", "kvstore.state.collection", "sortedcontainers.sortedlist"
+)
 
 
-class Node:
+class FakeNode:
     """A fake node that counts its keepalives. The test drives its clock and its event loop."""
 
     def __init__(self):
@@ -43,7 +45,7 @@ class Node:
 
 @pytest.fixture
 def node():
-    return Node()
+    return FakeNode()
 
 
 def test_short_loop_iterations_send_no_keepalive(node):
@@ -66,7 +68,7 @@ def test_endless_loop_iteration_eventually_stops_sending_keepalives(node):
 
 
 def test_no_keepalive_is_sent_in_the_middle_of_another_message(node):
-    node.work(1, stack("kvstore.redis.connection", "kvstore.transport.peers", "kvstore.tls.stream", "ssl"))
+    node.work(1, fake_call_stack("kvstore.redis.connection", "kvstore.transport.peers", "kvstore.tls.stream", "ssl"))
     assert node.sent == 0
     node.work(1 / 64)
     assert node.sent == 1
@@ -74,4 +76,4 @@ def test_no_keepalive_is_sent_in_the_middle_of_another_message(node):
 
 @pytest.mark.parametrize("modules", [(), ("asyncio.runners",), ("kvstore.server", "uvloop")])
 def test_the_event_loop_itself_is_not_interrupted(modules):
-    assert not is_interruptible(stack(*modules))
+    assert not is_interruptible(fake_call_stack(*modules))

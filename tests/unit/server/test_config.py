@@ -18,7 +18,7 @@ from kvstore.config import (
     render_markdown,
 )
 
-TLS = {"tls_cert": "cert.pem", "tls_key": "key.pem", "tls_ca": "ca.pem"}
+TLS_SETTINGS = {"tls_cert": "cert.pem", "tls_key": "key.pem", "tls_ca": "ca.pem"}
 
 
 @pytest.fixture
@@ -150,7 +150,7 @@ def test_publicly_reachable_address_needs_insecure_bind(setting):
     with pytest.raises(ConfigError, match=rf"^{setting}: 0\.0\.0\.0:9 can be reached .* without TLS .*insecure_bind"):
         load({setting: "0.0.0.0:9"})
     assert getattr(load({setting: "0.0.0.0:9", "insecure_bind": True}), setting) == ("0.0.0.0", 9)
-    assert getattr(load({setting: "0.0.0.0:9", **TLS}), setting) == ("0.0.0.0", 9)
+    assert getattr(load({setting: "0.0.0.0:9", **TLS_SETTINGS}), setting) == ("0.0.0.0", 9)
 
 
 def test_error_for_a_public_address_gives_reason_and_remedies():
@@ -162,22 +162,22 @@ def test_error_for_a_public_address_gives_reason_and_remedies():
 
 @pytest.mark.parametrize("missing", ["tls_cert", "tls_key", "tls_ca"])
 def test_tls_takes_certificate_key_and_ca_together(missing):
-    assert load(TLS).tls
+    assert load(TLS_SETTINGS).tls
     assert not load().tls
     with pytest.raises(ConfigError, match=f"^{missing}: is missing"):
-        load({name: path for name, path in TLS.items() if name != missing})
+        load({name: path for name, path in TLS_SETTINGS.items() if name != missing})
 
 
 def test_ineffective_or_contradictory_tls_settings_are_refused():
     with pytest.raises(ConfigError, match="^tls_client_ca: has no effect without"):
         load({"tls_client_ca": "ca.pem"})
     with pytest.raises(ConfigError, match="^join: http://a:1 does not use TLS"):
-        load({**TLS, "join": "http://a:1"})
+        load({**TLS_SETTINGS, "join": "http://a:1"})
     with pytest.raises(ConfigError, match="tls_client_auth"):
-        load({**TLS, "tls_client_auth": "maybe"})
+        load({**TLS_SETTINGS, "tls_client_auth": "maybe"})
     with pytest.raises(ConfigError, match="tls_version_min"):
-        load({**TLS, "tls_version_min": "1.1"})
-    assert load(TLS).tls_version_min == "1.3"
+        load({**TLS_SETTINGS, "tls_version_min": "1.1"})
+    assert load(TLS_SETTINGS).tls_version_min == "1.3"
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_ineffective_or_contradictory_tls_settings_are_refused():
     ],
 )
 def test_remote_access_without_a_client_certificate_is_detected(given, open_to_all):
-    assert load({**TLS, **given}).open_to_all is open_to_all
+    assert load({**TLS_SETTINGS, **given}).open_to_all is open_to_all
 
 
 def test_redis_listener_is_off_by_default():

@@ -20,7 +20,7 @@ from kvstore.telemetry.page import page as metrics_page
 from kvstore.telemetry.protocol_trace import ProtocolTrace
 from kvstore.telemetry.slow_requests import SlowRequests
 
-UI = Path(__file__).resolve().parents[3] / "kvstore/ui"
+UI_DIRECTORY = Path(__file__).resolve().parents[3] / "kvstore/ui"
 
 
 @pytest.fixture
@@ -57,7 +57,9 @@ def test_recent_history_of_charted_metrics_is_kept(monkeypatch: pytest.MonkeyPat
 
 
 def test_every_metric_that_the_page_draws_is_kept() -> None:
-    charted = set(re.findall(r'"(kv_\w+|process_\w+)"', (UI / "views/activity.js").read_text(encoding="utf-8")))
+    charted = set(
+        re.findall(r'"(kv_\w+|process_\w+)"', (UI_DIRECTORY / "views/activity.js").read_text(encoding="utf-8"))
+    )
     assert {name.removesuffix("_total").removesuffix("_count") for name in charted} == CHARTED
 
 
