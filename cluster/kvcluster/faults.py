@@ -28,13 +28,17 @@ _GROUP_SEPARATOR: Final = "|"
 
 
 class BadPartition(LocalError):
-    """Invalid groups: fewer than two, an empty one, or a node in two groups."""
+    """The description of a partition is invalid: it has fewer than two groups of nodes, an empty group, or a node that
+    is in two groups.
+    """
 
     exit_code = 2
 
 
 def parse_groups(text: str, resolve: Callable[[str], str] = lambda name: name) -> list[list[str]]:
-    """Parse the groups in `text`. `resolve` maps each word to a node name, or raises. Raises BadPartition."""
+    """Parse a partition such as "n1,n2|n3" into its groups of node names. `resolve` converts each word of `text` to a
+    node name, and may raise an error for an unknown node. Raises BadPartition.
+    """
     groups = [[word.strip() for word in part.split(",")] for part in text.split(_GROUP_SEPARATOR)]
     if len(groups) < 2 or not all(all(group) for group in groups):
         raise BadPartition(f"{text!r} does not name two groups of nodes; expected something like 'n1,n2|n3'")
@@ -47,8 +51,8 @@ def parse_groups(text: str, resolve: Callable[[str], str] = lambda name: name) -
 
 
 def cut_pairs(groups: Sequence[Sequence[str]], *, one_way: bool = False) -> list[Pair]:
-    """All (source, target) pairs of nodes that are in different groups. With `one_way`, only the pairs whose source is
-    in an earlier group than their target.
+    """The directed links that a partition cuts: all (source, target) pairs of nodes that are in different `groups`.
+    With `one_way`, a pair is included only if the source's group comes before the target's group.
     """
     return [
         (source, target)
@@ -77,11 +81,11 @@ def partition(
     reset: bool = False,
     resolve: Callable[[str], str] = lambda name: name,
 ) -> list[Pair]:
-    """Cut the nodes of each group off from those of the others, and return the links that were cut.
+    """Partition the network into groups of nodes, such as "n1,n2|n3", and return the links that were cut.
 
-    The links are stalled: connections stay up, and data sent meanwhile arrives after healing. `reset`: connections are
-    reset and refused instead. `one_way`: cut only the links from a group to the groups on its right. For `groups` and
-    `resolve` see `parse_groups`. Raises BadPartition, UnknownNode, NoProxies.
+    By default the links are stalled: connections stay up, and data sent meanwhile arrives after healing. With `reset`,
+    connections are reset and refused instead. With `one_way`, only the links from a group to the groups listed after it
+    are cut. For `groups` and `resolve` see `parse_groups`. Raises BadPartition, UnknownNode, NoProxies.
     """
     pairs = cut_pairs(parse_groups(groups, lambda word: topology.node(resolve(word)).name), one_way=one_way)
     _send_command(topology, "reset" if reset else "stall", pairs)
@@ -104,7 +108,9 @@ def heal(topology: Topology) -> None:
 
 
 def faulty_links(topology: Topology) -> list[dict[str, Any]]:
-    """The links that have a fault: `from`, `to`, `state`, `delay_ms`. Raises NoProxies."""
+    """The links that are stalled, reset or delayed, each as a dict with the keys `from`, `to`, `state` and `delay_ms`.
+    Raises NoProxies.
+    """
     links = _send_command(topology, "show", None)
     return [
         {name: link[name] for name in ("from", "to", "state", "delay_ms")}
@@ -114,7 +120,9 @@ def faulty_links(topology: Topology) -> list[dict[str, Any]]:
 
 
 def link_counts(topology: Topology) -> dict[str, int]:
-    """The counters of all links since their start: `resets_total`, `held_bytes_total`. Raises NoProxies."""
+    """The counters `resets_total` and `held_bytes_total`, summed over all links since the proxies started. Raises
+    NoProxies.
+    """
     links = _send_command(topology, "show", None)
     return {name: sum(link[name] for link in links) for name in ("resets_total", "held_bytes_total")}
 

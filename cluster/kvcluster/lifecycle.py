@@ -36,10 +36,11 @@ def bring_up(
 ) -> Cluster:
     """Start the cluster in `directory`, creating it if necessary, and wait until it is ready.
 
-    `nodes` is the size of a new cluster (3 if None); for an existing one it must match or be None. A new cluster gets
-    link proxies with `proxy`, listeners for `redis` and `etcd`, and a CA and certificates with `tls`; these cannot be
-    added later. `env` has the nodes' settings as variables; for `program` see Cluster. Raises NotReady, NodeExited,
-    BadClusterDirectory, CertError; processes that were started keep running.
+    `nodes` is the size of a new cluster (3 if None); for an existing cluster it must be the actual size, or None.
+    `proxy` adds link proxies, `redis` and `etcd` add listeners for those protocols, and `tls` adds a CA and
+    certificates. None of these can be added to an existing cluster. `env` has the nodes' settings as environment
+    variables; for `program` see Cluster. Raises NotReady, NodeExited, BadClusterDirectory, CertError. After an error,
+    the processes that were started keep running.
     """
     directory.mkdir(parents=True, exist_ok=True)
     for _ in range(_START_ATTEMPTS - 1):

@@ -1,4 +1,4 @@
-"""The bounds that local clusters enforce, each with its unit last in the name."""
+"""The limits that local clusters enforce. The name of each constant includes its unit."""
 
 from typing import Final
 

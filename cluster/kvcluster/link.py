@@ -35,7 +35,7 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 class Link:
-    """The proxy of one link, on the running event loop."""
+    """The TCP proxy for one directed link between two nodes. It runs on the current event loop."""
 
     def __init__(self, listen: Address, target: Address, cut_after: Callable[[], float] = lambda: math.inf) -> None:
         """Create a link that forwards connections from `listen` to `target`.
@@ -69,7 +69,7 @@ class Link:
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
-        """Stop listening and end every connection."""
+        """Stop listening, and abort all connections."""
         if self._server is not None:
             self._server.close()
         for pipe in list(self.pipes):
@@ -87,7 +87,7 @@ class Link:
             pipe.abort()
 
     def delay(self, seconds: float) -> None:
-        """Delay all data from now on. On a stalled link the delay applies after the stall."""
+        """Delay all data by `seconds` from now on. A stalled link remains stalled."""
         self.delay_s = seconds
 
     def reserve(self, size: int, now: float) -> float:
@@ -125,7 +125,9 @@ class _ProxiedConnection:
             self.release()
 
     def release(self) -> None:
-        """If the link is open, dial the target if necessary, and forward the waiting data."""
+        """Forward the queued data, provided that the link is open. If there is no connection to the target node yet,
+        open it first.
+        """
         if self.link.state == "open" and self._dialing is None:
             self._dialing = asyncio.get_running_loop().create_task(self._dial())
         self.client.flow.pump()
@@ -138,7 +140,7 @@ class _ProxiedConnection:
             self.abort()
 
     def abort(self) -> None:
-        """Reset both sides."""
+        """Reset both sockets of the connection, and discard the queued data."""
         if self._dialing is not None:
             self._dialing.cancel()
         for end in (self.client, self.upstream):
@@ -147,7 +149,7 @@ class _ProxiedConnection:
         self.link.pipes.discard(self)
 
     def cut(self) -> None:
-        """Reset the connection, which has reached its byte limit."""
+        """Reset the connection because it has forwarded the number of bytes that `Link.cut_after` allows."""
         self.link.cuts_total += 1
         self.abort()
 
@@ -216,7 +218,9 @@ class _Endpoint(asyncio.Protocol):
 
 
 class _Flow:
-    """The data in flight in one direction, in order, each chunk with its due time."""
+    """The queue of data in flight in one direction of a connection. Each chunk is queued with the time at which it
+    should be forwarded.
+    """
 
     def __init__(self, pipe: _ProxiedConnection, source: _Endpoint, target: _Endpoint) -> None:
         self._pipe = pipe
@@ -246,7 +250,7 @@ class _Flow:
             self._source.set_reading_paused(True)
 
     def pump(self) -> None:
-        """Forward the chunks that are due."""
+        """Forward the queued chunks whose delay has passed."""
         loop = asyncio.get_running_loop()
         while self._chunks and self._link.state == "open" and not self._target.write_paused:
             if self._link.bytes_per_s < math.inf and not self._reserved:

@@ -1,4 +1,4 @@
-"""Faults that need root: file system images, and packet loss."""
+"""Fault injection that needs root privileges: disk images for simulating a power loss, and packet loss."""
 
 import os
 import shutil
@@ -18,7 +18,7 @@ _POLL_S: Final = 0.05
 
 
 class MountFailed(LocalError):
-    """The image cannot be made, mounted or unmounted."""
+    """A disk image cannot be created, mounted or unmounted."""
 
     exit_code = 4
 
@@ -64,7 +64,7 @@ class DiskImage:
         return DiskImage(path, self._size)
 
     def remove(self) -> None:
-        """Delete the file."""
+        """Delete the image file."""
         self.path.unlink(missing_ok=True)
 
 
@@ -92,8 +92,8 @@ class NftFailed(LocalError):
 
 
 class PacketLoss:
-    """Packet loss: between `start` and `stop`, drops `percent` of the loopback packets to and from `ports`. Each
-    process uses its own nftables table.
+    """Simulates packet loss. Between the calls of `start` and `stop`, it drops `percent` percent of the loopback
+    packets to and from `ports`. Each process uses its own nftables table.
     """
 
     def __init__(self, ports: Sequence[int], percent: int) -> None:
@@ -113,7 +113,9 @@ class PacketLoss:
         _nft("-f", "-", rules="\n".join(rules) + "\n")
 
     def stop(self) -> int:
-        """Stop dropping packets, and return how many were dropped, from the rules' counters. Raises NftFailed."""
+        """Stop dropping packets, and return how many were dropped according to the nftables counters. Raises
+        NftFailed.
+        """
         words = _nft("list", "table", "inet", self._table).split()
         _nft("delete", "table", "inet", self._table)
         return sum(int(words[at + 1]) for at, word in enumerate(words[:-1]) if word == "packets")

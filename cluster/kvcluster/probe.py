@@ -1,4 +1,4 @@
-"""HTTP probes of a node, with the standard library alone and a short timeout."""
+"""HTTP requests that check the state of a node. They use only the standard library, and have a short timeout."""
 
 import http.client
 import json
@@ -34,7 +34,7 @@ def readiness_error(node: NodeSpec, addresses: Collection[str]) -> str | None:
 
 
 def cluster_view(node: NodeSpec) -> dict[str, Any] | None:
-    """The node's response to GET /v1/cluster, or None."""
+    """The node's response to GET /v1/cluster; None if the request fails."""
     status, body = _get(node, "/v1/cluster")
     if status != 200:
         return None
@@ -53,7 +53,7 @@ def metric(node: NodeSpec, name: str) -> float | None:
 
 
 def own_member_entry(view: dict[str, Any] | None) -> dict[str, Any] | None:
-    """The member entry that describes the responding node itself in `view`, a result of `cluster_view`."""
+    """Find the responding node itself in the list of members of `view`, which is a result of `cluster_view`."""
     if view is None:
         return None
     members: list[dict[str, Any]] = view["members"]

@@ -1,8 +1,9 @@
 """Process identities that survive the reuse of pids.
 
 The kernel reuses pids. Together with the boot id and the start time (field 22 of /proc/PID/stat), a pid identifies one
-process for ever, so a reused pid is never signalled. Signals go through a pidfd that is opened before the check, which
-closes the race; without pidfds they are sent right after the check. Linux only.
+process for ever, so a reused pid is never signalled. Signals go through a pidfd that is opened before the identity is
+checked, so the pid cannot be reused in between. Where pidfds are unavailable, signals are sent right after the check.
+Linux only.
 """
 
 import errno
@@ -30,7 +31,7 @@ class Process(NamedTuple):
 
 
 def identify(pid: int) -> Process | None:
-    """The process that has `pid` now, or None."""
+    """The identity of the process that currently has `pid`; None if there is no such process."""
     stat = _read_stat(pid)
     return None if stat is None else Process(pid, stat[1], _boot_id())
 
@@ -44,7 +45,9 @@ def state(process: Process) -> State:
 
 
 def send(process: Process, signum: signal.Signals) -> bool:
-    """Send `signum`. False if the process has ended; a new process with its pid is not signalled."""
+    """Send the signal `signum` to `process`. Returns False if the process has ended. A new process that has reused its
+    pid is not signalled.
+    """
     if not _has_pidfds():
         try:
             if alive := state(process) != "dead":

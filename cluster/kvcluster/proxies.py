@@ -30,7 +30,7 @@ _EXIT_CANNOT_LISTEN: Final = 3
 
 
 class Proxies:
-    """All links of one cluster, by source and target."""
+    """The link proxies of one cluster: one for each (source, target) pair of nodes."""
 
     def __init__(self, topology: Topology) -> None:
         self._links = {
@@ -131,7 +131,7 @@ async def run(directory: Path) -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The entry point. Exit code 3 when a port is taken."""
+    """The entry point of the proxies' process. Returns the exit code, which is 3 if a port is in use."""
     parser = argparse.ArgumentParser(prog="python -m kvcluster.proxies", description="Link proxies of one cluster.")
     parser.add_argument("--dir", type=Path, required=True, help="Directory of the cluster.")
     directory: Path = parser.parse_args(arguments).dir

@@ -1,12 +1,12 @@
-"""Fixtures for the tests of applications.
+"""Pytest fixtures for testing applications that use kvstore.
 
     kv_store            an empty InProcessStore for one test; `Client.from_env()` connects to it
     kv_cluster          starts real clusters for one test
     kv_session_cluster  starts real clusters that last for the whole session
 
 Enable them with `pytest_plugins = ["kvcluster.pytest_plugin"]` in the conftest.py at the root of your tests, or with
-`pytest -p kvcluster.pytest_plugin`. They are not enabled by being installed: other tests should not have to load them.
-docs/guides/testing.md describes them.
+`pytest -p kvcluster.pytest_plugin`. Installing kvstore does not enable them, so that unrelated test suites do not have
+to load them. docs/guides/testing.md describes them.
 """
 
 import shutil
@@ -29,7 +29,8 @@ _TEST_FAILED_KEY = pytest.StashKey[bool]()
 
 
 class ClusterFactory(Protocol):
-    """Starts another cluster and waits until it is ready. `env` has its nodes' settings, as `KV_*` variables.
+    """A function that starts a new cluster on each call, and waits until the cluster is ready. `env` has the nodes'
+    settings, as `KV_*` environment variables.
 
     `proxy` adds link proxies (kvcluster.faults). `redis` and `etcd` add those listeners to each node. `tls` enables TLS
     on all listeners (`Cluster.tls`). For `program` see kvcluster.supervisor.Cluster.
@@ -72,7 +73,9 @@ def kv_store(monkeypatch: pytest.MonkeyPatch) -> "Iterator[InProcessStore]":
 
 @pytest.fixture
 def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterFactory]:
-    """A function that starts clusters. After the test they are killed; their files are kept only if it has failed."""
+    """A function that starts clusters. The clusters are killed after the test, and their files are kept only if the
+    test has failed.
+    """
     with _cluster_factory(tmp_path, lambda: request.node.stash.get(_TEST_FAILED_KEY, False)) as start:
         yield start
 
@@ -81,7 +84,7 @@ def kv_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Clust
 def kv_session_cluster(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[ClusterFactory]:
-    """As `kv_cluster`, for fixtures of any scope. The clusters run until the end of the session."""
+    """Like `kv_cluster`, but fixtures of any scope can use it. The clusters run until the end of the test session."""
     with _cluster_factory(tmp_path_factory.mktemp("kv-clusters"), lambda: request.session.testsfailed > 0) as start:
         yield start
 

@@ -1,8 +1,8 @@
 """The ports that existing clusters have reserved.
 
 The port of a dead node looks free. So each cluster records its ports in a folder shared by all clusters of this user,
-and new clusters avoid them. A record counts only while the cluster's file exists and lists the port, so stale records
-need no cleanup.
+and new clusters avoid them. A reservation is valid only while the cluster's cluster.json exists and lists the port, so
+stale records need no cleanup.
 """
 
 import os
@@ -38,7 +38,7 @@ def is_reserved(port: int) -> bool:
 
 
 def reserved_by(port: int) -> Path | None:
-    """The file of the existing cluster that has reserved the port, or None."""
+    """The path of the cluster.json of the cluster that has reserved `port`; None if the port is not reserved."""
     try:
         if _reservations_dir().stat().st_uid != os.getuid():
             return None

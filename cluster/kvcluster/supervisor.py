@@ -3,8 +3,8 @@
 The link proxies, if any, are one more process, called PROXIES_PROCESS, which starts with the first node.
 
 A node is `kv serve` in its own session, so it outlives its parent and does not receive the parent's Ctrl-C. Every call
-rereads the recorded processes, so several programs can manage one directory, also concurrently. Calls that start or
-remove processes lock the directory.
+reads the pid files again, so several programs can manage one directory, also concurrently. Calls that start or remove
+processes lock the directory.
 """
 
 import importlib.util
@@ -81,8 +81,9 @@ class Cluster:
         env: Mapping[str, str] = NO_ENV,
         program: str = PROGRAM,
     ) -> None:
-        """`env` has the settings of the nodes that this object starts, as `KV_*` variables. `program` is the module
-        that is run as `kv`; a wrapper can inject faults. It may also be the absolute path of another release's `kv`.
+        """`env` has the settings of the nodes that this object starts, as `KV_*` variables. `program` is the Python
+        module that is run as the `kv` command, for example a wrapper that injects faults. It may also be the absolute
+        path of the `kv` executable of another release.
         """
         self.topology = topology
         self._env = dict(env)
@@ -98,7 +99,7 @@ class Cluster:
         env: Mapping[str, str] = NO_ENV,
         program: str = PROGRAM,
     ) -> "Cluster":
-        """The cluster in `directory`, running or not. Raises BadClusterDirectory."""
+        """Open the existing cluster in `directory`, whether or not it is running. Raises BadClusterDirectory."""
         return cls(Topology.load(directory), progress, env, program)
 
     # -- queries
@@ -115,7 +116,7 @@ class Cluster:
         return None if files is None else Tls(str(files.ca), *map(str, files.client))
 
     def process(self, name: str) -> Process | None:
-        """The process recorded for `name`, alive or not."""
+        """The process in the pid file of the node `name`, which may have exited; None if there is no pid file."""
         if name != PROXIES_PROCESS:
             self.topology.node(name)
         try:
@@ -135,7 +136,9 @@ class Cluster:
         return "stopped" if self.process(name) is None else self.state(name)
 
     def describe(self) -> dict[str, Any]:
-        """Directory, endpoints and nodes with their pids (null when dead), as `kv cluster up` prints them."""
+        """A description of the cluster, as `kv cluster up` prints it: the directory, the endpoints, and the nodes with
+        their pids. The pid of a dead node is None.
+        """
         return self._describe(self.views())
 
     def status(self) -> dict[str, Any]:
@@ -200,7 +203,7 @@ class Cluster:
         self.wait_ready(self.topology.names, timeout_s)
 
     def start(self, name: str) -> None:
-        """Start one node unless it runs, without waiting for it. Raises PortTaken."""
+        """Start a node unless it is already running. Does not wait until it is ready. Raises PortTaken."""
         with lock_directory(self.topology.directory):
             self._start(name)
 
@@ -230,19 +233,21 @@ class Cluster:
         self.wait_ready([name], timeout_s)
 
     def stop(self, name: str) -> None:
-        """Send SIGTERM to one node, kill it after a timeout, and wait for its end."""
+        """Stop a node with SIGTERM, and wait until it has exited. It is killed if it does not exit in time."""
         with lock_directory(self.topology.directory):
             self._stop([name])
 
     def down(self) -> bool:
-        """Send SIGTERM to every node, kill them after a timeout, and wait for their end. False if no node was
-        running.
+        """Shut down the whole cluster with SIGTERM, and wait until all processes have exited. A process is killed if it
+        does not exit in time. Returns False if no node was running.
         """
         with lock_directory(self.topology.directory):
             return bool(set(self._stop(self.topology.processes)) & set(self.topology.names))
 
     def wait_ready(self, names: Iterable[str], timeout_s: float) -> None:
-        """Wait until each of `names` is ready. Raises NodeExited at once if one has died, NotReady at the deadline."""
+        """Wait until all nodes in `names` are ready. Raises NodeExited as soon as one of them has died, and NotReady
+        after `timeout_s`.
+        """
         deadline = time.monotonic() + timeout_s
         names = list(names)
         waiting = list(names)
@@ -319,7 +324,9 @@ class Cluster:
         return description
 
     def views(self) -> dict[str, dict[str, Any] | None]:
-        """The cluster view of each running node; None for one that does not respond."""
+        """Each running node's response to GET /v1/cluster, by node name. The value is None if the node does not
+        respond.
+        """
         running = [node for node in self.topology.nodes if self.state(node.name) == "running"]
         if not running:
             return {}
@@ -381,7 +388,9 @@ class Cluster:
         return command
 
     def _stop(self, names: list[str]) -> list[str]:
-        """Stop these processes and remove their records. Returns those that were running or paused."""
+        """Stop the processes in `names`, and delete their pid files. Returns the names of those that were running or
+        paused.
+        """
         signalled = []
         for name in names:
             process = self.process(name)
@@ -426,9 +435,9 @@ class Cluster:
 def _environment(module: str | None) -> dict[str, str]:
     """The environment for a node: that of this process, without KV_PEERS and KV_CLUSTER_TOKEN_FILE.
 
-    The node starts in its own directory, so paths in settings and in PYTHONPATH are made absolute. PYTHONPATH also gets
-    the roots of `module` and of this project. `module` is None for the executable of another release, which has its own
-    packages.
+    The node starts in its own directory, so paths in settings and in PYTHONPATH are made absolute. The directories that
+    contain `module` and kvstore's own packages are added to PYTHONPATH. They are not added if `module` is None, which
+    means that the node runs another release with its own packages.
     """
     roots = [os.path.abspath(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     for package in () if module is None else (*_PACKAGES, module.partition(".")[0]):

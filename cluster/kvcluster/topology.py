@@ -7,7 +7,7 @@
     DIR/tls/            CA and certificates, in a cluster that uses TLS
     DIR/proxies/        log, pid and control socket of the link proxies, in a cluster that has them
 
-Paths inside are relative, so that a stopped cluster can be moved.
+The files contain no absolute paths, so a stopped cluster can be moved.
 """
 
 import fcntl
@@ -44,7 +44,9 @@ _PORT_MAX: Final = 65_535
 
 
 class BadClusterDirectory(LocalError):
-    """The directory holds no cluster, a different one than requested, or an unreadable file."""
+    """The directory contains no cluster, contains a different cluster than was requested, or has an unreadable
+    cluster.json.
+    """
 
     exit_code = 2
 
@@ -57,7 +59,9 @@ class UnknownNode(LocalError):
 
 @dataclass(frozen=True)
 class Certificates:
-    """The paths of a cluster's certificates, as `kv cert` makes them, including a client called `admin`."""
+    """The paths of a cluster's certificate files, which are named as by `kv cert`. There is one client certificate, for
+    the user `admin`.
+    """
 
     directory: Path
 
@@ -114,7 +118,7 @@ class NodeSpec:
 
     @property
     def ports(self) -> list[int]:
-        """All its ports."""
+        """All ports that the node listens on."""
         return [port for port in (self.http_port, self.peer_port, self.redis_port, self.etcd_port) if port is not None]
 
 
@@ -129,7 +133,8 @@ class LinkSpec:
 
 @dataclass(frozen=True)
 class Topology:
-    """The nodes of one cluster and the paths of their files. `token` keeps clusters apart when ports are reused.
+    """The nodes of one cluster and the paths of their files. `token` is the cluster token, which prevents nodes of
+    different clusters from talking to each other when a port is reused.
 
     `links` has one link for each directed pair of nodes; if it is empty, the nodes dial each other directly.
     """
@@ -175,7 +180,7 @@ class Topology:
 
     @classmethod
     def load(cls, directory: Path) -> "Topology":
-        """The cluster in `directory`. Raises BadClusterDirectory."""
+        """Read the topology of the cluster in `directory`. Raises BadClusterDirectory."""
         path = directory / FILE_NAME
         try:
             document = json.loads(path.read_bytes())
@@ -253,11 +258,13 @@ class Topology:
         return self.home(name) / "data"
 
     def log_path(self, name: str) -> Path:
-        """Where the process's stderr goes."""
+        """The path of the log file of the process `name`."""
         return self.home(name) / LOG_FILE
 
     def pid_path(self, name: str) -> Path:
-        """The file that records the process; it is removed when the process is stopped on purpose."""
+        """The path of the pid file of the process `name`. The file is deleted when the process is stopped on
+        purpose.
+        """
         return self.home(name) / "pid"
 
 

@@ -8,8 +8,7 @@ async with Fleet() as fleet, fleet.register("shop", port=8000, http="/up"):
 
 1. A `Fleet` receives every service once at the start, and each change from then on. While the agent is unreachable it
    answers from its local copy, and `age_s` says how old that copy is.
-2. A registration is repeated until the agent accepts it, and again after each loss of the agent: a service that starts
-   before its agent, or outlives the agent's disk, can still be discovered.
+2. A registration is repeated periodically, so a service can still be discovered after its agent has lost its data.
 """
 
 import asyncio
@@ -55,7 +54,8 @@ class FoundInstance(ServiceInstance, frozen=True):
 
 class AgentClient(Calls):
     """A client for an agent's HTTP API (`kvfleet.agent.api`), with the retries and errors of the store's client.
-    `agent`: its address, by default KV_AGENT or http://127.0.0.1:8490. `token`: the token of the user who deploys.
+    `agent` is the agent's URL; the default is the environment variable KV_AGENT, or else http://127.0.0.1:8490. `token`
+    authenticates the caller in deployment requests.
     """
 
     _default_port = 8490
@@ -99,7 +99,9 @@ class AgentClient(Calls):
         return msgspec.convert(document, ServiceInstance)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:
-        """Send a heartbeat, or report a `problem`. Raises NotFound, BadRequest."""
+        """Send a heartbeat for an instance that has a TTL check. If `problem` is given, report it as a failed check
+        instead. Raises NotFound, BadRequest.
+        """
         await self.request("POST", f"{_instance_path(instance_id)}/heartbeat", {"problem": problem})
 
     async def service(self, name: str) -> list[FoundInstance]:
@@ -108,7 +110,7 @@ class AgentClient(Calls):
         return msgspec.convert(document["instances"], list[FoundInstance])
 
     async def watch(self) -> Stream:
-        """Open the event stream of all services. Raises AttemptFailed, KvError."""
+        """Open a stream of events that reports every change to any service. Raises AttemptFailed, KvError."""
         request = Request("GET", "/v1/watch", "", {"Accept": "text/event-stream"}, None, write=False, timed=False)
         stream = await self._transport.open(
             self.endpoints[0], request, begin_s=self._timeout_s, idle_s=_STREAM_IDLE_TIMEOUT_S
@@ -128,7 +130,8 @@ def _instance_path(instance_id: str) -> str:
 class Fleet:
     """A client for service discovery and registration, which keeps a local copy of the registry up to date.
 
-    Use it as an async context manager. `agent` and `timeout_s` have the same meaning as for AgentClient.
+    Use it as an async context manager. `agent` is the URL of this host's agent (see AgentClient for the default).
+    `timeout_s` limits each request to the agent, and the initial load of the registry.
     """
 
     def __init__(self, agent: str | None = None, *, timeout_s: float = 5.0) -> None:
@@ -166,7 +169,7 @@ class Fleet:
         return sorted(self._services)
 
     def instances(self, service: str) -> list[FoundInstance]:
-        """All instances, in the order of their ids."""
+        """All instances of `service`, healthy or not, sorted by id."""
         return list(self._services.get(service, ()))
 
     def healthy(self, service: str, *, tag: str | None = None) -> list[FoundInstance]:
@@ -194,7 +197,8 @@ class Fleet:
 
     async def _apply_events(self, stream: Stream) -> None:
         """Apply the events of a watch stream to the local copy of the registry. A stream begins by sending every
-        service, so a service that it has not sent by the first progress event is removed.
+        service, followed by a progress event. Any service that was not sent before that event is removed from the local
+        copy.
         """
         parser, received = Parser(), set[str]()
         while chunk := await stream.read():
@@ -265,11 +269,13 @@ class Fleet:
                 await self.agent.deregister(name)
 
     async def beat(self, instance_id: str, problem: str | None = None) -> None:
-        """Send a heartbeat, or report a `problem`."""
+        """Send a heartbeat for an instance that has a TTL check. If `problem` is given, report it as a failed check
+        instead.
+        """
         await self.agent.beat(instance_id, problem)
 
     async def _keep_registered(self, name: str, registration: Any) -> None:
-        """Repeat the registration periodically, in case the agent has lost it. A repetition changes nothing."""
+        """Repeat the registration periodically, in case the agent has lost it. Registering is idempotent."""
         while True:
             await asyncio.sleep(limits.FLEET_LEASE_S)
             with suppress(KvError, LocalError):

@@ -38,7 +38,7 @@ class ElectedWorker(ABC):
         """
         self.is_leader = False
         self.problem = ""
-        """Why it cannot stand for election."""
+        """Why this agent cannot stand for election or act as the leader; "" if there is no problem."""
         self._client = client
         self._election = election
         self._host = host
@@ -106,7 +106,7 @@ class ElectedWorker(ABC):
         return not logged
 
     async def _wait_for_change(self, timeout_s: float) -> bool:
-        """Wait up to `timeout_s` for `_changed`; return whether it is set."""
+        """Wait up to `timeout_s` until one of the caches changes. Returns False on timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
@@ -118,4 +118,4 @@ class ElectedWorker(ABC):
 
     @abstractmethod
     def _log_problem(self, problem: str) -> None:
-        """Log why this agent cannot lead."""
+        """Log why this agent cannot act as the leader."""

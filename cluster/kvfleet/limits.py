@@ -1,4 +1,4 @@
-"""The bounds that the platform enforces, each with its unit last in the name."""
+"""The limits that the platform enforces. A constant that has a unit includes it in its name."""
 
 from typing import TYPE_CHECKING, Final
 

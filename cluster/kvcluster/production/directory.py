@@ -49,7 +49,9 @@ scrape_configs:
 
 
 class Directory:
-    """The operator's directory at `path`. To change it, change `plan` and then call `write`."""
+    """The directory in which the operator keeps a cluster's plan, CA and bundles. To update the files, modify `plan`
+    and then call `write`.
+    """
 
     def __init__(self, path: Path, plan: Plan) -> None:
         self.path, self.plan = path, plan
@@ -89,7 +91,7 @@ class Directory:
         return self.path / f"{name}{bundle.SUFFIX}"
 
     def client(self, timeout_s: float) -> AsyncClient:
-        """A client of this cluster, as root."""
+        """Create a client that connects to this cluster as the user root."""
         certificate, key = authority.paths(self._ca, f"client-{ROOT}")
         tls = Tls(str(self._ca / "ca.pem"), str(certificate), str(key))
         return AsyncClient(self.plan.endpoints(), tls=tls, timeout_s=timeout_s, sessions=False)
@@ -109,8 +111,8 @@ class Directory:
         self._write_prometheus()
 
     def prepare_restore(self, backup: Path, hosts: Sequence[str]) -> Path:
-        """Write bundles that start a new cluster from `backup`, on `hosts` if any are given. Returns the path of a copy
-        of the previous plan file.
+        """Write bundles that start a new cluster from `backup`. The new cluster runs on `hosts`, or on the current
+        hosts if `hosts` is empty. The previous plan file is copied, and the path of that copy is returned.
         """
         former = self.plan.members
         self.plan.start_from_backup(hosts)

@@ -9,7 +9,7 @@ This module is copied into every bundle and runs before kvstore is installed, so
     /etc/systemd/system/kvstore@.service and a drop-in for NAME
 
 Each step first checks whether it is needed, so a run can be repeated, also after an interruption. Data is never
-deleted: the directory of an earlier member is renamed, and only on request.
+deleted. With --replace-data, the data directory of an earlier member is renamed.
 """
 
 import argparse
@@ -60,8 +60,8 @@ _PATHS_HIDDEN_BY_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp
 
 
 class InstallError(Exception):
-    """The installation has failed; the message has the cause and a remedy. `exit_code` is as for `kv`: 4 if refused or
-    not ready, 2 for wrong usage.
+    """The installation has failed; the message gives the cause and a remedy. `exit_code` follows the exit codes of
+    `kv`: 4 if the installation was refused or the node is not ready, 2 for wrong usage.
     """
 
     def __init__(self, message: str, exit_code: int = 4) -> None:
@@ -70,8 +70,8 @@ class InstallError(Exception):
 
 
 class Manifest(NamedTuple):
-    """Describes the node that a bundle installs. `origin` and `data_id`: see `plan.Member`. `wheel` is a file in the
-    bundle.
+    """Describes the node that a bundle installs. `origin` and `data_id`: see `plan.Member`. `wheel` is the name of the
+    wheel file in the bundle.
     """
 
     name: str
@@ -84,8 +84,8 @@ class Manifest(NamedTuple):
 
 
 class Options(NamedTuple):
-    """The installer's options. `kv`: the command that runs an already installed kvstore, which is then used instead of
-    the one in the bundle.
+    """The installer's options. If `kv` is set, it is the command that runs an existing installation of kvstore, and the
+    bundle's wheel is not installed.
     """
 
     dry_run: bool = False
@@ -112,7 +112,9 @@ def main(bundle: str, arguments: Sequence[str]) -> int:
 
 
 def install(bundle: Path, options: Options, report: Callable[[str], None]) -> None:
-    """Install and start the node of `bundle`; `report` gets a line for each step. Raises InstallError."""
+    """Install and start the node of `bundle`. `report` is called with a line of text for each step. Raises
+    InstallError.
+    """
     try:
         with zipfile.ZipFile(bundle) as archive:
             if (damaged := archive.testzip()) is not None:
@@ -323,8 +325,8 @@ class _Installation:
     # -- the service
 
     def _start(self, digest: str) -> None:
-        """Start the service, or restart it if `digest` has changed. The digest covers everything whose change needs a
-        restart; the node reloads certificates by itself.
+        """Start the service, or restart it if `digest` has changed. `digest` is a hash of the settings, the unit files
+        and the software. It omits the certificates, because the node reloads them without a restart.
         """
         stamp = self._etc / "started-with"
         running = _succeeds("systemctl", "is-active", self._service)
@@ -385,7 +387,9 @@ def _read_if_exists(path: Path) -> bytes | None:
 
 
 def _write_atomically(path: Path, content: bytes, mode: int, group: int = -1) -> None:
-    """Replace a file atomically. `kvstore.util.atomic_file` does the same, but is not installed yet."""
+    """Replace a file atomically. `kvstore.util.atomic_file` does the same, but cannot be imported before kvstore is
+    installed.
+    """
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
@@ -417,8 +421,8 @@ def _succeeds(*command: str) -> bool:
 
 
 def _run(command: Sequence[str], advice: str = "", owner: tuple[int, int] = (-1, -1)) -> None:
-    """Run `command`, as the user and group `owner` if that is given. The operator's KV_ variables are not passed on,
-    because they are not meant for the node.
+    """Run `command`. `owner`, if given, is the (uid, gid) to run it as. The operator's KV_* environment variables are
+    not passed on, because they are not meant for the node.
     """
     user: dict[str, Any] = {} if owner[0] < 0 else {"user": owner[0], "group": owner[1], "extra_groups": []}
     env = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}

@@ -14,7 +14,9 @@ from kvstore.errors import MembershipRefused
 
 
 async def add(directory: Directory, client: AsyncClient, member_spec: str) -> str:
-    """Add the member HOST or NAME=HOST as a learner, and return its name. Raises PlanError, KvError, LocalError."""
+    """Add a member to the cluster as a learner, and return its name. `member_spec` is HOST or NAME=HOST. Raises
+    PlanError, KvError, LocalError.
+    """
     name = directory.plan.add(member_spec, "join")
     directory.plan.check()
     await _add_to_cluster(directory, client, name)

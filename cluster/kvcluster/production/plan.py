@@ -41,12 +41,12 @@ def _random_id() -> str:
 
 
 class Member(msgspec.Struct, forbid_unknown_fields=True):
-    """A member of the plan.
+    """One cluster member, as the plan describes it.
 
     `origin`: whether it founds the cluster, joins it, or is restored from a backup.
     `data_id`: identifies its data directory, so that the installer does not confuse it with the directory of an earlier
         member of the same name.
-    `settings`: override the settings of the plan.
+    `settings`: node settings for this member only, which override those of the plan.
     """
 
     host: str
@@ -56,8 +56,8 @@ class Member(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Plan(msgspec.Struct, forbid_unknown_fields=True):
-    """The desired configuration of a cluster. `ports`: by protocol, the same on every host. `settings`: the operator's
-    settings for all members.
+    """The desired configuration of a cluster. `ports` maps each protocol to its port, which is the same on every host.
+    `settings` are the node settings that the operator has chosen for all members.
     """
 
     ports: dict[str, int]
@@ -75,7 +75,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return [f"https://{self.address(name, 'http')}" for name in self.members if name != without]
 
     def add(self, member_spec: str, origin: Origin) -> str:
-        """Add the member HOST or NAME=HOST, and return its name. Raises PlanError."""
+        """Add a member to the plan, and return its name. `member_spec` is HOST or NAME=HOST. Raises PlanError."""
         name, host = self._parse_member(member_spec)
         if name in self.members:
             raise PlanError(f"there is a member {name} already; give another name as NAME={host}")
@@ -87,8 +87,8 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return name
 
     def _parse_member(self, member_spec: str) -> tuple[str, str]:
-        """Name and host of HOST or NAME=HOST. The default name is the first label of a host name, and n1, n2, ... for
-        an IP address. Raises PlanError.
+        """Parse HOST or NAME=HOST into (name, host). If NAME is omitted, the name is the first label of the host name,
+        or n1, n2, ... if HOST is an IP address. Raises PlanError.
         """
         name, _, host = member_spec.lower().rpartition("=")
         host = host.strip("[]")
@@ -116,7 +116,9 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
         return self.members[name]
 
     def assign(self, assignments: Sequence[str]) -> None:
-        """Apply SETTING=VALUE or MEMBER:SETTING=VALUE; an empty value restores the default. Raises PlanError."""
+        """Change node settings. Each assignment is SETTING=VALUE for all members, or MEMBER:SETTING=VALUE for one
+        member. An empty value restores the default. Raises PlanError.
+        """
         known = {setting.name: setting for setting in SETTINGS}
         for assignment in assignments:
             target, equals, value = assignment.partition("=")
@@ -137,8 +139,8 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
                 settings.pop(name, None)
 
     def start_from_backup(self, hosts: Sequence[str]) -> None:
-        """Turn this into the plan of a new cluster whose members all restore the same backup. They run on `hosts`, or
-        on the current hosts if that is empty.
+        """Change this plan so that it describes a new cluster, in which every member is restored from the same backup.
+        The members run on `hosts`, or on the current hosts if `hosts` is empty.
         """
         former, self.members, self.token = self.members, {}, _random_id()
         for member_spec in hosts or [f"{name}={member.host}" for name, member in former.items()]:
@@ -199,8 +201,8 @@ def _ip_version(host: str) -> int | None:
 def _listen_host(host: str) -> str:
     """The address that a node on `host` listens on: the wildcard address, unless `host` is a loopback address.
 
-    Binding `host` itself could fail: a name may resolve to loopback on its own machine, and an address may belong to a
-    NAT.
+    Binding `host` itself could fail: a host name may resolve to a loopback address on that host, and an IP address may
+    belong to a NAT gateway.
     """
     if Address(host, 0).is_loopback:
         return host

@@ -1,6 +1,6 @@
 """The users and roles of a fleet, for a store with auth: what `kv agent admit` and `kv deploy grant` set up.
 
-Every function here is idempotent, and adds only what is missing. The caller needs the permission `admin`.
+Every function in this module is idempotent, and adds only what is missing. The caller needs the permission `admin`.
 """
 
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from kvfleet.registry.rows import HOSTS_PREFIX, INSTANCES_PREFIX, validate_host_
 from kvstore.client import AsyncClient
 
 Permissions = dict[str, tuple[str, ...]]
-"""Verbs by key, or by prefix if that ends in a slash."""
+"""The permitted actions for each key. A key that ends in a slash is a prefix."""
 
 _READ_PERMISSIONS: Final[Permissions] = {"fleet/": ("read", "watch")}
 _WRITE_ACTIONS: Final = ("write", "delete")
@@ -27,7 +27,7 @@ _PUBLISH_ACTIONS: Final = ("read", "write")
 
 
 def agent_user(host: str) -> str:
-    """The name of the user of a host's agent. Raises BadRequest."""
+    """The user name with which the agent on `host` logs in to the store. Raises BadRequest."""
     return f"agent-{validate_host_name(host)}"
 
 
@@ -37,9 +37,9 @@ async def has_user(client: AsyncClient, name: str) -> bool:
 
 
 async def admit(client: AsyncClient, host: str, password: str | None, *, controller: bool) -> list[str]:
-    """Grant the agent of `host` the roles to register and run services, and return these roles. With `controller` it
-    may also lead deployments and schedules. `password` is needed to create the agent's user; pass None if the user
-    exists.
+    """Grant the agent of `host` the roles to register and run services, and return these roles. With `controller`, the
+    agent may also be elected to manage deployments and to start schedules. `password` is needed to create the agent's
+    user; pass None if the user exists.
     """
     roles = {
         "agents": _READ_PERMISSIONS | {SERVICE_EVENTS: _PUBLISH_ACTIONS},

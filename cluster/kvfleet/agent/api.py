@@ -1,4 +1,5 @@
-"""The HTTP API of an agent: what runs on its host, and every service of the fleet from the agent's memory.
+"""The HTTP API of an agent. It manages the instances on the agent's host, and answers queries about all services from
+the agent's in-memory copy of the registry.
 
     GET    /v1/services                        names, with how many instances each has
     GET    /v1/services/NAME                   its instances; ?healthy=true, ?tag=TAG
@@ -60,7 +61,7 @@ T = TypeVar("T")
 
 
 class Registration(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of a PUT of an instance. `host` defaults to the agent's address."""
+    """The body of a PUT request that registers an instance. `host` defaults to the agent's address."""
 
     service_name: str
     port: int
@@ -132,8 +133,8 @@ def _is_allowed_host(host: str, allowed_names: set[str]) -> bool:
 
 
 async def wait_for_registry(agent: Agent) -> None:
-    """Give an agent that has just started a moment to reach the store. Raises Unavailable if it never has: clients
-    would treat an empty response as authoritative, and drop the instances that they know.
+    """Wait briefly until the agent has loaded the registry. Raises Unavailable if the agent has never reached the
+    store, because clients would treat an empty response as authoritative and drop the instances that they know.
     """
     deadline = asyncio.get_running_loop().time() + limits.FLEET_FIRST_CONTACT_S
     while not agent.has_registry:
@@ -207,7 +208,9 @@ class AgentApi:
         return self._respond(body, registry.index)
 
     async def _get_targets(self, request: web.Request) -> web.Response:
-        """Prometheus targets. Unhealthy instances are included, so that monitoring shows that they are down."""
+        """List the instances as Prometheus scrape targets. Unhealthy instances are included, so that monitoring shows
+        that they are down.
+        """
         await wait_for_registry(self._agent)
         wanted, tag = request.query.get("service"), request.query.get("tag")
         registry = self._agent.registry
@@ -228,8 +231,8 @@ class AgentApi:
         return self._respond(body, registry.index)
 
     async def _get_watch(self, request: web.Request) -> web.StreamResponse:
-        """Stream changes. A `service` event has all instances of one service; `progress` has the
-        registry's staleness.
+        """Stream the registry's changes as server-sent events. A `service` event lists all instances of one service. A
+        `progress` event reports how stale the agent's copy of the registry may be.
         """
         registry = self._agent.registry
         with self._count_blocking_request():
@@ -301,7 +304,9 @@ class AgentApi:
         return json_response(body, {"KV-Index": str(index), "KV-Age-Ms": str(self._age_ms())})
 
     async def _block_on_index(self, request: web.Request, name: str, index: int) -> None:
-        """A blocking query: if the client already has `index`, wait until it changes or the `wait` time is over."""
+        """Implement a blocking query. If the request's `index` parameter equals the current `index`, wait until the
+        index changes or the request's `wait` time has passed.
+        """
         if "index" not in request.query or _int_parameter(request, "index") != index:
             return
         with self._count_blocking_request():
@@ -310,7 +315,9 @@ class AgentApi:
 
     @contextmanager
     def _count_blocking_request(self) -> Iterator[None]:
-        """Count a waiting request while the block runs. Raises Overloaded if too many are waiting."""
+        """Count the current request as a blocking query for the duration of the `with` block. Raises Overloaded if
+        there are too many blocking queries.
+        """
         if self._blocking_requests >= limits.FLEET_BLOCKING_REQUESTS_MAX:
             raise Overloaded(
                 f"{limits.FLEET_BLOCKING_REQUESTS_MAX:,} blocking requests are already waiting at this agent", read=True
@@ -348,9 +355,7 @@ def _age_ms(agent: Agent) -> int:
 
 
 def instance_to_json(registered: RegisteredInstance, service: Service) -> dict[str, Any]:
-    """An instance as the API returns it. The field `healthy` says whether the registry considers it fit for
-    requests.
-    """
+    """An instance as the API returns it. The field `healthy` says whether the instance should receive requests."""
     return {
         **row_to_dict(registered.instance),
         "host_name": registered.host_name,
@@ -378,7 +383,7 @@ def _problem_response(error: KvError, request: web.Request) -> web.Response:
 
 
 async def parse_body(request: web.Request, kind: type[T]) -> T:
-    """The body of a request. Raises BadRequest."""
+    """Decode the JSON body of a request as the type `kind`. Raises BadRequest."""
     try:
         return msgspec.json.decode(await request.read(), type=kind)
     except msgspec.DecodeError as error:

@@ -1,4 +1,5 @@
-"""Consul's read API, for programs that discover services with it: agent, catalog and health, with blocking queries.
+"""The read-only part of Consul's HTTP API, for programs that use Consul for service discovery. It covers the agent,
+catalog and health endpoints, with blocking queries.
 
 Writes (registrations, checks, keys, sessions) are not supported: register with the agent's own API. An unsupported
 parameter that would change the result is rejected with an error.
@@ -105,8 +106,9 @@ class ConsulApi:
         return self._respond(body, service.index)
 
     async def _get_service_health(self, request: web.Request) -> web.Response:
-        """The instances of a service with their checks. `passing` selects those that should get requests, which also
-        depends on maintenance and on the liveness of their hosts.
+        """List the instances of a service with their health checks. The query parameter `passing` selects only the
+        instances that should get requests. That depends not only on their checks, but also on maintenance and on
+        whether their hosts are alive.
         """
         service = await self._query_service(request)
         passing = _BOOLEANS.get(request.query.get("passing", "false").lower())
@@ -240,7 +242,9 @@ def _consul_index(index: int) -> int:
 
 
 def parse_duration_s(text: str) -> float:
-    """A duration as Go writes it, such as 5m0s or 1.5s, or a number of seconds. Raises BadRequest."""
+    """Parse a duration into seconds. `text` is in Go's format, such as 5m0s or 1.5s, or is a plain number of seconds.
+    Raises BadRequest.
+    """
     if text.isascii() and text.isdecimal():
         text += "s"
     if _DURATION_PART.sub("", text):

@@ -1,5 +1,5 @@
-"""`kv demo`: keeps a service under load during an upgrade, a failed deployment, and crashes of an instance and the
-store. It leaves nothing behind.
+"""`kv demo`: sends requests to a service while it goes through an upgrade, a failed deployment, the crash of an
+instance, and the crash of the store. All processes and files are removed afterwards.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ _WAIT_AFTER_FAULT_S: Final = 3.0
 
 
 class LoadGenerator:
-    """Clients that continuously send requests to one address while `running` is active.
+    """Clients that continuously send requests to one address inside the context manager `running`.
 
     `interrupted` counts the responses that were cut short because `kill` killed their instance. A proxy cannot retry a
     request whose response has begun, so the client retries it.
@@ -51,7 +51,7 @@ class LoadGenerator:
         self._kills = 0
 
     def kill(self, pid: int) -> None:
-        """Kill an instance."""
+        """Kill the service instance whose process id is `pid`."""
         os.kill(pid, signal.SIGKILL)
         self._kills += 1
 

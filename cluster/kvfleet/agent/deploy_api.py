@@ -9,8 +9,8 @@
     DELETE /v1/deployments/NAME                removes the service for good; returns before its instances end
     DELETE /v1/hosts/NAME                      forgets a host that is gone for good; returns what ran there
 
-The store is read and written as the caller, with the request's `Authorization`: the agent never lends its own
-permissions.
+The agent accesses the store with the credentials in the request's `Authorization` header, never with its own
+credentials.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -60,8 +60,8 @@ class DeployApi:
         user: str,
         client_for_token: Callable[[str | None], AsyncClient],
     ) -> None:
-        """`client_for_token`: makes a client of the store from a caller's token. `user`: the user that resolves
-        packages.
+        """`client_for_token` creates a store client from a caller's token. `user` is the default system user that runs
+        the package resolver (uv or pip).
         """
         self._runner = runner
         self._assignments = assignments

@@ -1,4 +1,6 @@
-"""`kv agent --dev`: a store, an agent and two example services on this machine, to try it out. Nothing is kept."""
+"""`kv agent --dev`: runs a store, an agent and two example services on this machine, for trying out the platform. All
+data is deleted on exit.
+"""
 
 import subprocess
 import sys
@@ -22,9 +24,9 @@ _EXAMPLE_SERVICES: Final = ("shop", "news")
 
 
 async def run(settings: Settings, services: dict[str, LocalService], write: Callable[..., None]) -> None:
-    """Run until SIGINT or SIGTERM; `write` receives instructions for reaching the services. `settings` apply as for a
-    normal agent, except for its directory; the DNS and Consul listeners default to Consul's ports. Raises
-    InvalidSettings.
+    """Run the store, the agent and the example services until SIGINT or SIGTERM. `write` is called with instructions
+    for reaching the services. `settings` apply as for a normal agent, except that the data directory is temporary, and
+    the DNS and Consul listeners default to Consul's ports. Raises InvalidSettings.
     """
     with (
         TemporaryDirectory(prefix="kv-agent-") as directory,
@@ -75,7 +77,7 @@ def _run_store(directory: Path) -> Iterator[str]:
 
 @contextmanager
 def _run_example_server(directory: Path, port: int) -> Iterator[None]:
-    """A web server with one page."""
+    """Run a web server that serves a single page, for the duration of the `with` block."""
     directory.mkdir()
     (directory / "index.html").write_text(f"<!doctype html><title>{directory.name}</title>This is {directory.name}.\n")
     command = [sys.executable, "-m", "http.server", str(port), "--bind", _LOOPBACK, "--directory", str(directory)]

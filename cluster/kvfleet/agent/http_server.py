@@ -1,4 +1,6 @@
-"""The HTTP server of an agent: an aiohttp application behind the listener that the store's protocols use."""
+"""The HTTP server of an agent. It serves an aiohttp application through the same `Listener` class that store nodes
+use.
+"""
 
 import asyncio
 from typing import cast
@@ -32,7 +34,7 @@ class HttpServer:
         self._drain_s = drain_s
 
     async def start(self) -> None:
-        """Listens. Raises OSError if the address cannot be bound."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         await self._runner.setup()
         manager = self._runner.server
         assert manager is not None
@@ -58,8 +60,8 @@ class HttpServer:
         )
 
     def not_tls(self) -> bytes:
-        """Required by `kvstore.net.listener.Refusals`, for a client that does not use TLS on a TLS port. An agent's API
-        has no TLS.
+        """The response to a client that connects to a TLS port without TLS. It is empty, because an agent's API never
+        uses TLS; the method exists only because `kvstore.net.listener.Refusals` requires it.
         """
         return b""
 

@@ -15,7 +15,9 @@ MetricReader = Callable[[], Value | Histograms]
 
 
 def metric_readers(agent: Agent) -> dict[str, MetricReader]:
-    """A reader for each metric, by name. The metrics of components that this agent lacks are omitted."""
+    """Map the name of each metric to a function that returns its current value. The metrics of components that this
+    agent lacks are omitted.
+    """
     registry = agent.registry
     readers: dict[str, MetricReader] = {
         "fleet_agent_age_seconds": lambda: -1.0 if agent.age_s() == float("inf") else agent.age_s(),

@@ -207,7 +207,9 @@ async def _start_event_components(
 
 
 async def stop(directory: Path) -> list[str]:
-    """Stop the agent of a data directory, if it runs, and all its tasks; return the ids of those that were running."""
+    """Stop the agent that uses the data directory `directory`, if it is running, and stop all its tasks. Returns the
+    ids of the tasks that were running.
+    """
     supervisor, agent = Supervisor(directory / TASKS_DIR), _read_pid_file(directory)
     running = [task_id for task_id, status in supervisor.statuses().items() if status.state != "ended"]
     if agent is not None and processes.send(agent, signal.SIGQUIT):
@@ -247,8 +249,8 @@ def _read_pid_file(directory: Path) -> processes.Process | None:
 
 
 async def _register_configured(agent: Agent, settings: Settings, services: dict[str, LocalService]) -> None:
-    """Register the services in the configuration file that have no command, and deregister those that the file no
-    longer lists.
+    """Register the externally managed services: those in the configuration file that have no `command`. Deregister any
+    that have been removed from the file.
     """
     external = {name: service for name, service in services.items() if not service.command}
     wanted = {

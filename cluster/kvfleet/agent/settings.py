@@ -36,8 +36,9 @@ _DEFAULT_LISTEN: Final = "127.0.0.1:8490"
 
 
 class LocalService(Program, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A service that is defined in the agent's configuration file. Its check may be a command. If it has a `command`,
-    the agent starts `replicas` instances of it, on consecutive ports from `port`; 0 means any free ports.
+    """A service that is defined in the agent's configuration file. Unlike a service registered through the API, it may
+    have a health check that runs a command. If `command` is set, the agent starts `replicas` instances on consecutive
+    ports, beginning at `port`. If `port` is 0, any free ports are used.
     """
 
     port: int = 0
@@ -51,23 +52,19 @@ class LocalService(Program, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The [agent] table of the configuration file. Listeners are HOST:PORT, or "" for none.
+    """The [agent] table of the configuration file. Each `listen*` setting is HOST:PORT, or "" to disable that listener.
 
-    `dns_domain`, `datacenter`: as in Consul.
-    `user`: the default user that programs run as.
-    `services`: name patterns of the services that the store may assign to this host.
-    `controller`: whether this agent may be elected controller. By default it may if it runs services.
-    `events`: whether this agent may be elected to send webhooks and start schedules.
-    `webhook_networks`: the networks that it may send webhooks to.
-    `schedules`: name patterns of the schedules whose commands it runs.
-    `allowed_hosts`: patterns of additional host names that clients may use for its HTTP listeners.
-    `listen_proxy`: where HAProxy accepts requests for services that have a route.
-    `listen_proxy_tls`: where HAProxy accepts HTTPS, using the files of `proxy_certificate`.
-    `proxy_client_ca`: the CA that signs the certificates of callers.
-    `proxy_trusted`: the networks of proxies whose X-Forwarded headers are kept.
-    `proxy_acme`: where certbot or lego listens for ACME challenges.
-    `proxy_idle_s`: how long HAProxy keeps a client's connection open between requests.
-    `firewall`: the hosts and networks that may connect to the instances of services with `callers`.
+    `dns_domain`, `datacenter`: as in Consul. `user`: the default user that programs run as. `services`: name patterns
+    of the services that the store may assign to this host. `controller`: whether this agent may be elected controller.
+    The default is true if `services` is not empty. `events`: whether this agent may be elected to send webhooks and
+    start schedules. `webhook_networks`: the networks that this agent may send webhooks to. `schedules`: name patterns
+    of the schedules whose commands this agent runs. `allowed_hosts`: patterns of additional host names that clients may
+    use for its HTTP listeners. `listen_proxy`: where HAProxy accepts requests for services that have a route.
+    `listen_proxy_tls`: where HAProxy accepts HTTPS, using the files of `proxy_certificate`. `proxy_client_ca`: the CA
+    that HAProxy verifies client certificates with. `proxy_trusted`: the networks of proxies whose X-Forwarded headers
+    are kept. `proxy_acme`: where certbot or lego listens for ACME challenges. `proxy_idle_s`: how long HAProxy keeps a
+    client's connection open between requests. `firewall`: the hosts and networks that may connect to the instances of
+    services that restrict their `callers`.
     """
 
     name: str = ""
@@ -103,7 +100,9 @@ class _ConfigFile(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def load(path: str | None, flags: dict[str, Any]) -> tuple[Settings, dict[str, LocalService]]:
-    """Load the file, if given, and override its settings with the `flags` that are not None. Raises InvalidSettings."""
+    """Load the configuration file at `path`, if given, and override its settings with the command-line `flags` that are
+    not None. Raises InvalidSettings.
+    """
     file = _ConfigFile()
     if path is not None:
         try:
@@ -128,7 +127,9 @@ def _with_home_expanded(settings: Settings) -> Settings:
 
 
 def local_assignments(services: dict[str, LocalService]) -> dict[str, Assignment]:
-    """The instances that this host is to start, by their ids. Raises InvalidSettings."""
+    """The instances that this host must start for the `services` of its configuration file, by instance id. Raises
+    InvalidSettings.
+    """
     assignments = {}
     for name, service in services.items():
         if not service.command and not service.port:
@@ -198,8 +199,8 @@ def services_from_commands(path: str | None, commands: Iterable[str]) -> dict[st
 
 
 def local_address_for(endpoint: str) -> str:
-    """This host's address on the route to the store node `endpoint`, which is the network that other hosts use too. No
-    packet is sent.
+    """The local IP address that this host would use to connect to the store node `endpoint`. Other hosts are assumed to
+    reach this host on the same network. No packet is sent.
     """
     parts = urlsplit(endpoint)
     try:
@@ -242,7 +243,7 @@ def frontend_settings(settings: Settings) -> Frontend | None:
 
 
 def configured_instance(name: str, service: LocalService, settings: Settings) -> ServiceInstance:
-    """The instance that a [service.NAME] table describes."""
+    """Build the instance to register for a [service.NAME] section of the configuration file."""
     return ServiceInstance(
         f"{name}-{service.port}",
         name,

@@ -1,4 +1,4 @@
-"""Builds: a project's bundle, its locked packages, and the environment that they are installed in.
+"""Builds a release: packs a project into a bundle, locks its dependencies, and installs them in a virtual environment.
 
 May import `process`.
 """

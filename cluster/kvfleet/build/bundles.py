@@ -1,4 +1,5 @@
-"""Bundles: the files of a project and the wheels built from it, as a zip archive that reaches hosts through the store.
+"""Bundles. A bundle is a zip archive of a project's files and the wheels built from them. It is uploaded to the store,
+and hosts download it from there.
 
     fleet/bundle/NAME/index/DIGEST    empty; written first, so that an interrupted upload is found and deleted too
     fleet/bundle/NAME/DIGEST/N        the archive, in parts
@@ -45,7 +46,7 @@ class Bundle(msgspec.Struct, frozen=True, omit_defaults=True):
     def from_archive(
         cls, archive: bytes, label: str, groups: Sequence[str] = (), include: Sequence[str] = ()
     ) -> "Bundle":
-        """The description of `archive`."""
+        """Create the Bundle that describes `archive`, by computing its digest and size."""
         return cls(hashlib.sha256(archive).hexdigest(), len(archive), label, tuple(groups), tuple(include))
 
 
@@ -125,8 +126,8 @@ async def download(client: AsyncClient, name: str, bundle: Bundle) -> bytes:
 
 
 async def deletion_steps(client: AsyncClient, name: str, kept: Container[str]) -> list[txn.Step]:
-    """Transaction steps that delete a service's bundles, except those with the `kept` digests. One call deletes at most
-    FLEET_BUNDLES_KEPT.
+    """Transaction steps that delete the bundles of the service `name`, except those whose digests are in `kept`. The
+    steps cover at most FLEET_BUNDLES_KEPT bundles.
     """
     stored = [key.decode().rpartition("/")[2] async for key, _ in client.scan(prefix=_index_key(name, ""))]
     steps: list[txn.Step] = []

@@ -1,4 +1,5 @@
-"""Locks the packages of a release with their hashes, and installs exactly those in a virtual environment on each host.
+"""Locks a release's packages to exact versions and hashes, and installs the locked packages in a virtual environment on
+each host.
 
 Both steps use `uv` if it is installed, and otherwise pip. These tools read their own configuration to find the package
 indexes.
@@ -23,7 +24,7 @@ from kvfleet.process.program import User
 __all__ = ["BUNDLE_URL_PREFIX", "PYTHON", "CannotInstall", "Environment", "Environments", "lock", "resolve"]
 
 BUNDLE_URL_PREFIX: Final = "bundle:"
-"""In requirements, in place of the URL of the folder with the wheels of a release's bundle."""
+"""A placeholder in requirement lines. Each host replaces it with the URL of its copy of the bundle's wheels."""
 
 # As pip does. By default uv takes a package only from the first index that has its name.
 _SEARCH_ALL_INDEXES_FLAG: Final = "--index-strategy=unsafe-best-match"
@@ -92,7 +93,7 @@ class Environment(NamedTuple):
 
 
 class Environments:
-    """The environments of one host, below one directory."""
+    """Creates and deletes the virtual environments of one host, which are all kept in one directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.absolute()
@@ -112,8 +113,9 @@ class Environments:
     async def make(
         self, environment: Environment, wheels: Path | None = None, indexes: Mapping[str, str] | None = None
     ) -> Path:
-        """Build the environment unless it is complete, and return its `bin` directory; an incomplete one is rebuilt.
-        `wheels`: the folder of the bundle's wheels. `indexes`: variables for the installer. Raises CannotInstall.
+        """Build the virtual environment unless it is already complete, and return its `bin` directory. An incomplete
+        environment is rebuilt. `wheels` is the folder with the bundle's wheels. `indexes` has the environment variables
+        that configure package indexes for pip or uv. Raises CannotInstall.
         """
         async with self._lock:  # one at a time: concurrent builds would compete for disk and network
             venv = self.path(environment)
@@ -165,7 +167,9 @@ class Environments:
         await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))
 
     async def _create(self, venv: Path, environment: Environment, env: dict[str, str]) -> None:
-        """Create an empty environment. For a Python other than the agent's, uv finds or downloads it."""
+        """Create an empty virtual environment. If it needs another Python version than the agent's, and uv is
+        installed, uv finds or downloads that version.
+        """
         _, user, python = environment
         installed, uv = installers.pythons(), installers.uv()
         if python != PYTHON and uv:

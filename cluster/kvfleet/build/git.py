@@ -1,4 +1,6 @@
-"""What a build needs from git: clones, the current revision, and the files that are not ignored."""
+"""The git operations that builds need: cloning, reading the current revision, and listing the files that are not
+ignored.
+"""
 
 from pathlib import Path
 from tempfile import mkdtemp
@@ -28,7 +30,9 @@ async def top_level(folder: Path) -> Path | None:
 
 
 async def listed_files(folder: Path) -> list[str]:
-    """The paths in a work tree that git does not ignore, relative to `folder`. A submodule is one path."""
+    """The paths in a work tree that git does not ignore, relative to `folder`. A submodule is listed as a single path,
+    without its files.
+    """
     listed = await git(folder, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     return [name.rstrip("/") for name in listed.split("\0") if name]
 

@@ -37,7 +37,7 @@ def uv() -> str | None:
 
 
 def pip(python: str = sys.executable) -> list[str]:
-    """The command that runs this installation's pip for the interpreter `python`."""
+    """The command line that runs kvstore's own copy of pip, with the interpreter `python` as its target."""
     return [sys.executable, "-I", "-m", "pip", *(() if python == sys.executable else ("--python", python))]
 
 
@@ -71,8 +71,9 @@ async def run(
     env: Mapping[str, str] | None = None,
     inherit: bool = True,
 ) -> str:
-    """Run a command, and return its standard output. `inherit`: it gets this process's variables in addition to `env`.
-    Raises CannotInstall with the end of its standard error.
+    """Run a command, and return its standard output. With `inherit`, the command gets this process's environment
+    variables (except KV_*) in addition to `env`. If the command fails, raises CannotInstall with the last lines of its
+    standard error.
     """
     # The installer needs its own variables, but not ours: they may be secret, and a package's build would see them.
     inherited = {name: value for name, value in os.environ.items() if inherit and not name.startswith("KV_")}

@@ -1,4 +1,4 @@
-"""The dependencies of a project, from whichever lock file it has, as lines of a requirements file."""
+"""Reads a project's dependencies from its lock file, and converts them to the lines of a requirements file."""
 
 import json
 import re
@@ -19,8 +19,8 @@ _GROUP_MARKER: Final = re.compile(r"""["']([^"']+)["']\s+(not\s+)?in\s+(dependen
 class Dependencies(NamedTuple):
     """A project's dependencies, as requirement lines. Paths in them are relative to the project's root.
 
-    `origin`: the name of the lock file, "" for none. `locked`: the lines pin every package, with its hashes unless it
-    comes from a folder or from git; otherwise they still have to be resolved.
+    `origin`: the name of the lock file, "" for none. `locked`: True if the lines pin every package, False if they still
+        have to be resolved. Pinned packages have hashes, except those from a folder or from git.
     `requires_python`: the versions of Python that the file was locked for, "" for any.
     """
 
@@ -31,8 +31,8 @@ class Dependencies(NamedTuple):
 
 
 async def read(project: Project, groups: Sequence[str] = ()) -> Dependencies:
-    """The main dependencies and those of `groups`, from the first of LOCK_FILE_NAMES that exists. Raises
-    CannotInstall.
+    """Read the project's main dependencies, and those of the dependency groups `groups`. They come from the first file
+    in LOCK_FILE_NAMES that exists. Raises CannotInstall.
     """
     candidates = LOCK_FILE_NAMES if project.root == project.folder else LOCK_FILE_NAMES[:1]
     name = next((each for each in candidates if (project.root / each).is_file()), "")
@@ -164,8 +164,8 @@ def _read_pylock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str
 
 
 def _read_pipfile_lock(lock: Mapping[str, Any], groups: Sequence[str]) -> Iterator[str]:
-    """Read Pipfile.lock, whose categories serve as groups. A package that is in several categories gets its version
-    from the category "default".
+    """Read Pipfile.lock, treating its package categories as dependency groups. A package that is in several categories
+    gets its version from the category "default".
     """
     _check_groups(groups, lock.keys() - {"_meta"})
     packages = {name: package for group in (*groups, "default") for name, package in lock.get(group, {}).items()}

@@ -9,8 +9,8 @@ from kvstore.util.text_files import NotText, text_of
 
 
 class Project(NamedTuple):
-    """A Python project in `folder`. `root`, which has the lock files, is the root of its uv workspace, or else
-    `folder`.
+    """A Python project in `folder`. `root` is the folder that contains the lock files: the root of the project's uv
+    workspace, or `folder` itself if there is no workspace.
     """
 
     folder: Path
@@ -19,18 +19,22 @@ class Project(NamedTuple):
 
     @classmethod
     def load(cls, folder: Path) -> "Project":
-        """The project in the resolved path `folder`. Raises CannotInstall, OSError."""
+        """Load the project in `folder`, which must be an absolute path without symbolic links. Raises CannotInstall,
+        OSError.
+        """
         pyproject = _pyproject(folder)
         workspaces = (parent for parent in folder.parents if pyproject and _is_workspace_member(folder, parent))
         return cls(folder, next(workspaces, folder), pyproject)
 
     def table(self, *names: str) -> dict[str, Any]:
-        """A table of `pyproject.toml`, such as ("tool", "uv"); empty if there is none."""
+        """The TOML table of `pyproject.toml` at the path `names`; for example, ("tool", "uv") gives [tool.uv]. A
+        missing table gives an empty dict.
+        """
         return _table(self.pyproject, *names)
 
     @property
     def is_package(self) -> bool:
-        """Whether the project itself is built and installed."""
+        """Whether the project itself is built and installed as a package, in addition to its dependencies."""
         declared = self.table("tool", "uv").get("package", self.table("tool", "poetry").get("package-mode"))
         if declared is not None:
             return bool(declared)

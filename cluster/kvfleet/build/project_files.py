@@ -1,4 +1,6 @@
-"""The files of a project: those that a release ships, and the clean copy in which its wheel is built."""
+"""Selects the files of a project that go into a release, and makes the clean copy of the project in which its wheel is
+built.
+"""
 
 import os
 import re
@@ -61,9 +63,9 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
 async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Path] = ()) -> Path:
     """Copy a project into the new directory `target` for a build, and return the project's folder in the copy.
 
-    The copy omits the output of earlier builds, and ignored files other than `extra`. In a repository, the whole
-    repository is copied with its history, because build backends read versions from it. Otherwise `root`, which
-    contains `folder`, is copied.
+    The copy omits the output of earlier builds. It also omits the files that git ignores, except those in `extra`. If
+    the project is in a git repository, the whole repository is copied with its history, because build backends read
+    versions from it. Otherwise `root`, which contains `folder`, is copied.
     """
     top = await git.top_level(folder)
     if top is not None and await git.listed_files(folder):

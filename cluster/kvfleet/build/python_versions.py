@@ -17,7 +17,9 @@ _PATCH_VERSIONS: Final = range(40)
 
 
 async def pinned_version(folder: Path) -> str:
-    """The version in the nearest `.python-version`, up to the root of the repository; "" if there is none."""
+    """The Python version in the nearest `.python-version` file; "" if there is none. The search goes from `folder`
+    upwards, and stops at the root of the git repository.
+    """
     top = await git.top_level(folder)
     for directory in (folder, *folder.parents):
         if (file := directory / ".python-version").is_file():

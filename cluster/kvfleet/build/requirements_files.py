@@ -15,8 +15,8 @@ _VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
 
 
 def read(path: Path, including: tuple[Path, ...] = ()) -> list[str]:
-    """The lines of a requirements file and of the files that it includes. Lines that refer to a constraints file get
-    its absolute path.
+    """The lines of a requirements file and of the files that it includes. The path of a constraints file (-c) is made
+    absolute.
 
     Variables are left for the caller to expand, since their values may be secret. Raises CannotInstall, OSError.
     """

@@ -1,4 +1,6 @@
-"""The wheels of one bundle: a wheel for each requirement that hosts cannot get from an index."""
+"""Builds the wheels of a bundle. A wheel is built for each requirement that hosts cannot download from a package
+index.
+"""
 
 import hashlib
 import re
@@ -115,7 +117,7 @@ class Wheels:
 
 
 def required_python(wheel: Path) -> str:
-    """The Requires-Python of a wheel, "" for none. Raises CannotInstall, OSError."""
+    """The Requires-Python field of a wheel's metadata; "" if the field is missing. Raises CannotInstall, OSError."""
     try:
         with zipfile.ZipFile(wheel) as archive:
             (name,) = (each for each in archive.namelist() if re.fullmatch(r"[^/]+\.dist-info/METADATA", each))

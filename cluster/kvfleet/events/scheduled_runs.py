@@ -1,8 +1,8 @@
-"""Claims the due runs of schedules (`kvfleet.events.schedules`) and executes their commands on this host. Each run is
-started at most once.
+"""Executes scheduled commands (`kvfleet.events.schedules`) on this host. When a run is due, the host first claims it in
+the store, so that each run is started at most once.
 
-A command outlives the agent (`kvfleet.process.job`). The next agent adopts it: it waits for the command to exit and
-reports the outcome, and starts no other run of that schedule meanwhile.
+A command keeps running if the agent exits (`kvfleet.process.job`). After a restart, the agent waits for the command to
+exit and reports the outcome. Meanwhile it starts no other run of that schedule.
 """
 
 import asyncio
@@ -76,7 +76,7 @@ class RunFiles:
             await process.communicate(json.dumps(task_to_json(task)).encode())
 
     def is_running(self) -> bool:
-        """Whether a command of the schedule runs here now."""
+        """Whether the schedule's command is currently running on this host."""
         try:
             with open(self._record) as record:
                 if record.read().count("\n") < 2:
@@ -117,8 +117,8 @@ class ScheduledRuns:
         task_in_release: Callable[[str, str | Sequence[str]], Task | None] = lambda *_: None,
     ) -> None:
         """`agent_id` returns the id of this host's agent. `user` is the default user that commands run as.
-        `task_in_release` builds the task for a command in a service's release; it returns None if this host has no such
-        release.
+        `task_in_release(service, command)` builds a task that runs the command in the environment of the service's
+        deployed release; it returns None if this host has no such release.
         """
         self.problem = ""
         """Why this host runs no schedules; "" if it does."""
@@ -143,7 +143,7 @@ class ScheduledRuns:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Stop starting runs; running commands continue. Idempotent."""
+        """Stop watching for due runs. Commands that have already started keep running. Idempotent."""
         tasks = [*self._running.values(), *([self._task] if self._task is not None else [])]
         for task in tasks:
             task.cancel()
@@ -196,7 +196,9 @@ class ScheduledRuns:
                 self._running[name] = asyncio.create_task(self._supervise(name, claimed, schedule.row))
 
     async def _supervise(self, name: str, entry: Entry[Run] | None, schedule: Schedule | None) -> None:
-        """Start the command of `schedule`, if given, wait for it to exit, and report the outcome in `entry`'s row."""
+        """Wait for the command of the schedule `name` to exit. If `schedule` is given, start the command first. If
+        `entry` (the run's record in the store) is given, write the outcome to that record.
+        """
         files, failure = RunFiles(self._directory, name), ""
         try:
             if entry is not None and schedule is not None:

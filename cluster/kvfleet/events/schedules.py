@@ -61,11 +61,11 @@ _LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
 class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """A cron expression in `timezone`, and the action to take at each due time: publish an event with `fields` to
-    `stream`, or run `program`.
+    """A recurring action, whose due times are given by the expression `cron` in `timezone`. The action is either to
+    publish an event with `fields` to `stream`, or to run `program`.
 
     `retry`: how many times a lost or failed run is retried.
-    `service`: if set, the program runs in this service's release.
+    `service`: if set, the program runs in the environment of this service's deployed release.
     """
 
     cron: str
@@ -89,7 +89,9 @@ class RunState(StrEnum):
 
 
 class Run(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The last run of a schedule. `due_ms`: its due time. `attempt`: 1 for the first."""
+    """The most recent run of a schedule. `due_ms` is the time at which it was due. `attempt` starts at 1, and increases
+    with each retry.
+    """
 
     due_ms: int
     state: RunState = RunState.DUE
@@ -137,8 +139,8 @@ def validate_schedule(schedule: Schedule) -> Schedule:
 
 
 def no_runner_reason(name: str, schedule: Schedule, hosts: Iterable[Host]) -> str:
-    """Why no live agent can run a schedule. Returns "" if an agent can, or if an agent is too old to
-    publish its roles.
+    """Explain why none of the live agents can run a schedule. Returns "" if an agent can run it. Also returns "" if
+    this cannot be determined, because an agent's version is too old to publish its roles.
     """
     roles = [host.roles for host in hosts]
     if None in roles:
@@ -175,7 +177,9 @@ def next_due_ms(schedule: Schedule, ms: int) -> int:
 
 
 def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
-    """The last due time after `after_ms` and up to `now_ms`; None if there is none within SCHEDULE_LATE_S_MAX."""
+    """The latest due time that is after `after_ms` and not after `now_ms`. Returns None if there is no such time, or if
+    it lies more than SCHEDULE_LATE_S_MAX in the past.
+    """
     begin = max(after_ms, now_ms - _LATE_MS_MAX)
     due_ms = None
     while (due := next_due_ms(schedule, begin)) <= now_ms:
@@ -184,7 +188,7 @@ def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
 
 
 class Scheduler(ElectedWorker):
-    """Starts the runs that are due, while this host is the elected leader."""
+    """Starts each schedule at its due times. It is active only while this agent is the elected scheduler."""
 
     def __init__(self, client: AsyncClient, host: str, now_ms: Callable[[], int] = wall_ms) -> None:
         self._writer = EventWriter(client, SCHEDULES_STREAM)
@@ -229,8 +233,8 @@ class Scheduler(ElectedWorker):
             await self._wait_for_change(max(next_ms - self._now_ms(), 1) / 1_000)
 
     async def _try_step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
-        """Call `_step` for one schedule, and record any error that concerns only this schedule. Returns the time of the
-        schedule's next step.
+        """Call `_step` for one schedule. An error that affects only this schedule is recorded instead of raised.
+        Returns the time at which to look at the schedule again.
         """
         try:
             next_ms = await self._step(name, schedule, election, now_ms)
@@ -260,7 +264,9 @@ class Scheduler(ElectedWorker):
             raise LocalError(f"the clock of this host is {ahead_s:,.0f} s ahead of the store's")
 
     async def _step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
-        """Declare a schedule's run lost, retry it or start a new one, as needed; return the time of its next step."""
+        """Take the next action for one schedule, if any: mark its last run as lost, retry that run, or start a new run.
+        Returns the time at which to look at the schedule again.
+        """
         last = self._runs.get(name)
         if last is not None and last.row.state is RunState.RUNNING:
             if lost := self._lost_reason(last.row):
@@ -299,7 +305,9 @@ class Scheduler(ElectedWorker):
         return now_ms + 1
 
     def _lost_reason(self, run: Run) -> str:
-        """Why a run is lost, if it is."""
+        """The reason to consider a run lost: its host is unresponsive, or has a different agent now. Returns "" if the
+        run is not lost.
+        """
         host = self._hosts.get(run.host)
         if host is not None:
             self._silent_since.pop(run.host, None)
@@ -317,8 +325,9 @@ class Scheduler(ElectedWorker):
         *steps: txn.Step,
         lost: Run | None = None,
     ) -> None:
-        """Write a run to the store, provided that this host still leads and the row is unchanged. Then wait until the
-        cache has the write. `lost`: a lost run that `run` replaces, for which an event is published.
+        """Write `run` to the store as the schedule's last run, and wait until the local cache shows it. Nothing is
+        written unless this host is still the leader and the stored run is still `known`. If `run` replaces a lost run,
+        pass that as `lost`, so that an event is published for it.
         """
         table = last_runs_table(self._client)
         unchanged = txn.mod_revision(table.key(name)) == (0 if known is None else known.revision)
@@ -349,7 +358,7 @@ def finished_run(run: Run, state: RunState, reason: str, now_ms: int) -> Run:
 
 
 def outcome_event(name: str, run: Run) -> txn.Append:
-    """The event for the end of a run."""
+    """A transaction step that publishes the outcome of a finished run as an event."""
     due = datetime.fromtimestamp(run.due_ms / 1_000, UTC)
     fields = {"type": f"schedule.{run.state}", "subject": name, "due": due.isoformat(), "host": run.host}
     return txn.Append(SCHEDULES_STREAM, {**fields, "attempt": str(run.attempt), "reason": run.reason or "none"})

@@ -124,10 +124,11 @@ def validate_webhook(webhook: Webhook) -> Webhook:
 
 
 async def set_webhook(client: AsyncClient, name: str, webhook: Webhook, after: str | datetime | None = None) -> Webhook:
-    """Add or change a webhook, and return the stored row.
+    """Add or change a webhook, and return it as stored.
 
-    Delivery starts after the position `after`. If that is None, a new webhook starts with the next event, and an
-    existing webhook keeps its position. If the secret is empty or unchanged, the stored secret is kept.
+    Delivery starts after the stream position `after` (an event id or a time). If that is None, a new webhook starts
+    with the next event, and an existing webhook keeps its position. If the secret is empty or unchanged, the stored
+    secret is kept.
     """
     webhooks, before = webhooks_table(client), await webhooks_table(client).get(name)
     try:
@@ -155,7 +156,7 @@ def _is_base64(secret: str) -> bool:
 
 
 class ReceiverGone(Exception):
-    """The receiver has responded with 410."""
+    """The webhook's receiver has responded with the HTTP status 410 (Gone)."""
 
 
 class DeliveryFailed(Exception):
@@ -199,7 +200,7 @@ class WebhookDispatcher(ElectedWorker):
 
     def __init__(self, client: AsyncClient, host: str, networks: AllowedNetworks | None = None) -> None:
         self.problems: dict[str, str] = {}
-        """Why events of a webhook do not arrive."""
+        """By webhook name, the reason why its events cannot be delivered."""
         self._networks = networks or AllowedNetworks()
         self._webhooks: Cache[Webhook] = webhooks_table(client).cache()
         super().__init__(client, ELECTION_KEY, host, self._webhooks)
@@ -236,7 +237,9 @@ class WebhookDispatcher(ElectedWorker):
                 self.problem = ""
 
     def _valid_webhooks(self) -> dict[str, Entry[Webhook]]:
-        """The webhooks, without invalid ones."""
+        """The webhooks that pass validation, by name. For each invalid webhook, the error is recorded as its
+        problem.
+        """
         usable = {}
         for name in self.problems.keys() - self._webhooks.keys():
             self._set_problem(name, "")
@@ -322,7 +325,7 @@ class WebhookSender:
 
     async def _next_batch(self) -> list[Event]:
         """The next events to send, oldest first. Events that were fetched but never acknowledged come first: a previous
-        leader may have left them, or the store's response to this leader may have been lost.
+        leader may have fetched them, or the store's response to an earlier fetch may have been lost.
         """
         stream = self._webhook.stream
         consume = partial(self._client.consume, stream, self._group, self._host, limit=_BATCH_SIZE, idle_s=0.0)
@@ -369,12 +372,14 @@ class WebhookSender:
         await self._acknowledge(accepted)
 
     async def _acknowledge(self, ids: list[str]) -> None:
-        """Acknowledge events, provided that this agent still leads."""
+        """Acknowledge events, provided that this agent is still the leader."""
         if ids:
             await self._commit_as_leader([txn.Acknowledge(self._webhook.stream, self._group, ids)])
 
     async def _dead_letter(self, event: Event, reason: str, tries: int) -> None:
-        """Append a dead letter for an event, and acknowledge the event in the same transaction."""
+        """Append an undeliverable event to the dead-letter stream, and acknowledge the event in the same
+        transaction.
+        """
         if not self._dead_letters_bounded:
             with suppress(Forbidden, StreamFull):  # appending the dead letter then reports the error
                 await ensure_bounded_stream(self._client, self._webhook.stream + DEAD_LETTER_SUFFIX)
@@ -445,7 +450,9 @@ def signature_headers(secret: str, event_id: str, body: bytes, now_s: int) -> di
 
 
 def retry_after_s(header: str, now_s: float) -> float:
-    """The pause that Retry-After asks for, in seconds or as a date (RFC 9110, 10.2.3); 0 if it is neither."""
+    """Parse a Retry-After header into the number of seconds to wait. The header is either a number of seconds or a date
+    (RFC 9110, 10.2.3); any other value gives 0.
+    """
     if header.isascii() and header.isdecimal():
         return float(header)
     try:

@@ -1,4 +1,5 @@
-"""The wrapper process of a scheduled command. It outlives the agent, bounds the log, and records the outcome.
+"""The wrapper process of a scheduled command. It keeps running if the agent exits, limits the size of the command's
+log, and records the outcome.
 
     python -I -S job.py RECORD LOCK_FD < TASK > LOG
 
@@ -44,7 +45,9 @@ def run(task: dict[str, Any], lock: int) -> str:
 
 
 def truncate_log(log: int, bytes_max: int) -> None:
-    """Truncate a log that has grown past `bytes_max`. Its writer must be in append mode."""
+    """Empty the log file with the descriptor `log` if it is larger than `bytes_max`. The process that writes the log
+    must have opened it in append mode.
+    """
     if os.fstat(log).st_size > bytes_max:
         os.ftruncate(log, 0)
 

@@ -9,8 +9,8 @@ _CHUNK_BYTES: Final = 1 << 16
 
 
 class LogReader:
-    """Reads a task's log from its current end, or from its beginning with `from_start`. Opening and reading may raise
-    PermissionError.
+    """Follows a task's log, like `tail -f`. Reading starts at the current end of the log, or at its beginning if
+    `from_start` is set. Opening and reading may raise PermissionError.
     """
 
     def __init__(self, task_dir: Path, *, from_start: bool = False) -> None:
@@ -20,7 +20,9 @@ class LogReader:
         self._start_offset = 0 if self._file is None or from_start else self._file.seek(0, os.SEEK_END)
 
     def last(self, count: int) -> list[bytes]:
-        """Up to `count` lines before the reader's starting position."""
+        """The last `count` lines that precede the position at which this reader started; fewer if the log is
+        shorter.
+        """
         data = b""
         if self._file is None or not count:
             return []

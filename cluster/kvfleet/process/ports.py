@@ -25,8 +25,8 @@ def choose(wanted: int, exact: bool, previous: int, is_usable: Callable[[int], b
     """Choose the port for a new process. Raises PortInUse.
 
     With `exact`, the port must be `wanted`. Otherwise the instance's `previous` port is preferred, and then the first
-    usable port from `wanted` upwards. If `wanted` is 0, a random port outside the kernel's ephemeral range is used
-    instead.
+    usable port from `wanted` upwards. If `wanted` is 0 and `previous` is not usable, a random port outside the kernel's
+    ephemeral range is chosen.
     """
     if wanted and exact:
         if not is_usable(wanted):

@@ -28,9 +28,9 @@ class ReleaseFailed(LocalError):
 
 
 async def run_release(program: Program, others: Iterable[str], directory: Path, user: str) -> None:
-    """Run the Procfile's release command, `program`, and wait for it to exit. It is skipped if one of the tasks
-    `others` is already running, because then only the agent has restarted. `directory` is the agent's directory. Raises
-    ReleaseFailed, BadRequest.
+    """Run the Procfile's release command, `program`, and wait for it to exit. `others` are the ids of the Procfile's
+    other tasks. If one of them is already running, the command is skipped: the agent has merely been restarted, and the
+    release has not changed. `directory` is the agent's directory. Raises ReleaseFailed, BadRequest.
     """
     if any(Supervisor(directory / TASKS_DIR).status(task_id).state != "ended" for task_id in others):
         return

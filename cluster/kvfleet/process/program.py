@@ -58,8 +58,9 @@ class User(msgspec.Struct, frozen=True):
 
 
 class Task(msgspec.Struct, frozen=True):
-    """A program as its shim receives it. `digest` is a hash of its configuration: while that is unchanged, a running
-    process is left alone. `once`: it is not restarted after it exits.
+    """A program with all its settings resolved for this host, as it is passed to the shim (its supervising process).
+    `digest` is a hash of the configuration; a running process is replaced only if the digest changes. With `once`, the
+    program is not restarted after it exits.
     """
 
     digest: str
@@ -104,8 +105,8 @@ def build_task(
 ) -> Task:
     """Build the task that runs `program` on this host with the environment `variables`. Raises BadRequest.
 
-    `user` applies unless the program names its own user. `path` is put first in PATH. `version` is included in the
-    task's digest.
+    `user` applies unless the program names its own user. The directory `path` is prepended to PATH. `version` is
+    included in the task's digest.
     """
     validate_program(program)
     account = _account(program.user or user)
@@ -145,8 +146,8 @@ def resolve_user(program: Program, user: str) -> User | None:
 
 
 def _account(name: str) -> pwd.struct_passwd:
-    """The system account called `name`. An empty name means the agent's own account, which is refused if that is root.
-    Raises BadRequest.
+    """The system account called `name`. An empty name means the agent's own account; this is an error if the agent runs
+    as root. Raises BadRequest.
     """
     if not name and os.geteuid() == 0:
         raise BadRequest('this agent runs as root, so programs need an explicit user: set user = "NAME"')

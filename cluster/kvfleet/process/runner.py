@@ -1,10 +1,11 @@
-"""Reconciles this host's processes with its assignments: starts and stops them, and keeps the registry in step.
+"""Starts and stops this host's processes so that they match its assignments (the instances that it should run), and
+updates the registry accordingly.
 
-1. An instance gets its directory, is then registered with its port, and only then is its process started. So a
-   restarted agent finds every instance that was partly started.
+1. An instance is started in three steps: its directory is created, it is registered with its port, and its process is
+   started. So a restarted agent finds every instance that was partly started.
 2. A process whose assignment is unchanged is left alone, even if an earlier agent started it.
 3. Before an instance is stopped it is drained: it gets no new requests, and has time to finish those in flight.
-4. A process is started only on a free port, so that its check reaches no other process.
+4. A process is started only on a free port, so that its health check cannot reach another process.
 """
 
 import asyncio
@@ -47,8 +48,9 @@ class Assignment(msgspec.Struct, frozen=True):
     `drain_s`: how long the instance may take to finish its requests when it is stopped.
     `path`: the directory of its release's executables.
     `version`: identifies the release.
-    `lease`: it runs only until the time set by `Supervisor.set_lease_deadline`.
-    `extra_ports`: names of additional free ports, which are listed in its metadata as port_NAME.
+    `lease`: if True, the instance runs only until the time set by `Supervisor.set_lease_deadline`.
+    `extra_ports`: names for additional ports. A free port is chosen for each NAME, and listed in the instance's
+        metadata as port_NAME.
     """
 
     service_name: str
@@ -68,8 +70,8 @@ class Assignment(msgspec.Struct, frozen=True):
 
 
 class Runner:
-    """Reconciles this host's tasks between `start` and `stop`. The processes that it has started keep running
-    afterwards.
+    """Keeps this host's tasks in line with its assignments, from the call of `start` until the call of `stop`. The
+    processes that it has started keep running after `stop`.
     """
 
     def __init__(self, agent: Agent, directory: Path, *, user: str = "") -> None:
@@ -108,7 +110,9 @@ class Runner:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def stop_all_tasks(self) -> None:
-        """Stop all processes. If the store is reachable, also wait until it has been updated."""
+        """Stop all processes. If the store is reachable, also wait until their instances have been removed from the
+        store.
+        """
         self.set_desired({})
         while self._actions or any(status.state != "ended" or instance for status, instance in self.tasks().values()):
             await asyncio.sleep(_POLL_S)
@@ -123,7 +127,7 @@ class Runner:
         self._wakeup.set()
 
     def is_running(self, task_id: str) -> bool:
-        """Whether the task's shim is alive."""
+        """Whether the task's shim (its supervising process) is alive."""
         return self.supervisor.status(task_id).state != "ended"
 
     def tasks(self) -> dict[str, tuple[Status, ServiceInstance | None]]:
@@ -171,7 +175,9 @@ class Runner:
         self._prune_exited(tasks)
 
     def _start_action(self, task_id: str, action: Callable[[], Awaitable[None]]) -> None:
-        """Start `action` unless one is already in progress for this task; a later pass picks up the remaining work."""
+        """Run `action` in the background, unless another action is in progress for the same task. In that case, a later
+        reconciliation does whatever is still needed.
+        """
         if task_id in self._actions:
             return
 
@@ -192,7 +198,9 @@ class Runner:
         self._actions[task_id] = asyncio.create_task(run_action())
 
     async def _ensure_running(self, task_id: str, assignment: Assignment) -> None:
-        """Create the task's directory, register it, then start its process. Keep a process whose task is unchanged."""
+        """Create the task's directory, register its instance, and then start its process. A running process is kept if
+        its configuration is unchanged.
+        """
         registered = next((each for each in self._agent.instances if each.id == task_id), None)
         status = self.supervisor.status(task_id)
         try:
@@ -250,7 +258,9 @@ class Runner:
     def _extra_ports(
         self, assignment: Assignment, port: int, registered: ServiceInstance | None, status: Status
     ) -> dict[str, str]:
-        """The instance's extra ports, by their metadata keys. A running process keeps its ports."""
+        """Choose the instance's extra ports, and return them as metadata: {"port_NAME": port}. A running process keeps
+        the ports that it has.
+        """
         names, known = (
             [f"port_{name}" for name in assignment.extra_ports],
             {} if registered is None else registered.metadata,

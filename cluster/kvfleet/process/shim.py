@@ -111,7 +111,9 @@ class RotatingLog:
 
 
 class Shim:
-    """Supervises one task, from `run` until the shim exits."""
+    """Supervises the process of one task: starts it, logs its output, restarts it and stops it. The entry point is
+    `run`.
+    """
 
     def __init__(self, directory: str, task: dict[str, Any]) -> None:
         self._directory = directory
@@ -214,7 +216,9 @@ class Shim:
             self._kill_at = time.monotonic() + self._task["stop_s"]
 
     def _kill_all(self) -> None:
-        """Kill the service and its descendants. Repeated until none is left, since a process may fork meanwhile."""
+        """Kill the service and its descendants. This is called repeatedly until no process is left, since a process may
+        fork meanwhile.
+        """
         signal_group(self._pid, signal.SIGKILL)
         for pid in descendants(os.getpid())[1:]:
             signal_process(pid, signal.SIGKILL)
@@ -295,7 +299,9 @@ class Shim:
             self._write_status()
 
     def _copy_output(self) -> None:
-        """Copy at most one pipeful of output to the log, so that endless output cannot block supervision."""
+        """Copy the service's output from the pipe to the log. One call copies at most the pipe's capacity, so that
+        endless output cannot block supervision.
+        """
         for _ in range(16):
             try:
                 self._log.write(os.read(self._output, _PIPE_BYTES // 16))
@@ -303,9 +309,9 @@ class Shim:
                 return
 
     def _write_status(self) -> bool:
-        """Write the status file. No fsync: after a power loss its content would be stale anyway. Returns False if the
-        write fails. The service must then not start, because an unrecorded process could later be started twice; the
-        forked child that is waiting to start exits on its own.
+        """Write the status file, and return False if that fails. In that case the service must not be started, because
+        a process that is not recorded could later be started a second time. The forked child that is waiting to start
+        then exits by itself. There is no fsync, because the status would be stale after a power loss anyway.
         """
         path = os.path.join(self._directory, _STATUS_FILE)
         try:
@@ -380,8 +386,8 @@ def process_identity(pid: int) -> list[Any] | None:
 
 
 def memory_bytes(pid: int, limit: int) -> int:
-    """The memory use of a process and its descendants. Shared pages are counted once (PSS) only if the sum of RSS
-    exceeds `limit`, because the kernel is slow to compute PSS.
+    """The memory use of a process and its descendants. This is the sum of their RSS, which is fast to read but counts
+    shared pages repeatedly. Only if that sum exceeds `limit` is the slower, more exact PSS used instead.
     """
     pids = descendants(pid)
     rss = sum(rss_bytes(each) for each in pids)

@@ -1,8 +1,8 @@
 """The supervised tasks of this host: one directory and one shim (`kvfleet.process.shim`) for each task.
 
-All state is read from the directories, so a restarted agent resumes from what it finds there: the shims own the
-processes, their restarts and their logs. A task is identified by its id. If it is unknown whether a shim was started,
-starting another one is harmless.
+The shims start and restart the processes, and write their logs. The agent reads all state from the task directories, so
+it can resume after a restart. A task is identified by its id. If it is unknown whether a shim was started, starting
+another one is harmless.
 """
 
 import asyncio
@@ -61,7 +61,7 @@ class _StatusFile(msgspec.Struct):
 
 
 class Supervisor:
-    """Starts, stops and inspects the tasks whose directories are below one directory."""
+    """Starts, stops and inspects tasks. Each task has a subdirectory of `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory.absolute()
@@ -135,14 +135,18 @@ class Supervisor:
             await asyncio.to_thread(shim.kill_leftovers, str(self.task_dir(task_id)), time.sleep)
 
     def orphan(self, task_id: str) -> Process | None:
-        """The process of a task whose shim was killed, if it still runs."""
+        """The task's process, if it is still running although its shim (the supervising process) has died; otherwise
+        None.
+        """
         status_file = self._read_status_file(task_id)
         if status_file is None or status_file.process is None or processes.state(status_file.shim) != "dead":
             return None
         return None if processes.state(status_file.process) == "dead" else status_file.process
 
     def remove(self, task_id: str) -> bool:
-        """Remove the directory of an ended task, including its logs. False if a shim holds its lock."""
+        """Remove the directory of an ended task, including its logs. Returns False, and removes nothing, if a shim
+        still holds the directory's lock.
+        """
         try:
             lock = os.open(self.task_dir(task_id) / _LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         except FileNotFoundError:
@@ -164,7 +168,7 @@ class Supervisor:
         write_atomically(path, repr(boot_s), durable=False)
 
     def task_dir(self, task_id: str) -> Path:
-        """The directory of a task, with its logs."""
+        """The path of a task's directory, which contains its logs."""
         return self._directory / task_id
 
     def _task_ids(self) -> list[str]:

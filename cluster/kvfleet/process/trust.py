@@ -1,5 +1,5 @@
-"""Safety checks that the store cannot override: a host runs nothing for a store that anyone may write to, and nothing
-as root unless the host's own configuration file allows it.
+"""Safety checks for commands that a host receives from the store. A host runs no such command if anyone may write to
+the store. It runs none as root unless its own configuration file allows that.
 """
 
 import ipaddress

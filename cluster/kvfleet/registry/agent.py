@@ -2,11 +2,11 @@
 
 1. A registration or deregistration is acknowledged once it is on this host's disk. As soon as the store is reachable,
    the current state is published; intermediate states are not.
-2. The host's row is written only if it has changed, at most five times a second, and on two conditions: this agent
-   holds the host's lease, and the row is unchanged since this agent's last write. So a replaced or paused agent
-   overwrites nothing.
-3. If the row differs, it was edited while this agent was down: instances missing from it stay deregistered, and its
-   maintenance marks apply.
+2. The host's list of instances is written to the store only if it has changed, and at most five times a second. The
+   write has two conditions: this agent holds the host's lease, and the stored list is unchanged since this agent's last
+   write. So a replaced or paused agent overwrites nothing.
+3. If another client has edited the stored list, the agent adopts the edits: instances that were removed stay
+   deregistered, and changes to maintenance are applied.
 4. The lease outlives the agent: an agent that restarts in time keeps it, without any change in the store.
 """
 
@@ -55,8 +55,8 @@ _RETRY_S: Final = 1.0
 
 
 class LastWrite(msgspec.Struct, frozen=True):
-    """A summary of this agent's last write of its host's row: the row's revision, and each instance's creation time and
-    maintenance reason.
+    """A summary of the list of instances that this agent last wrote to the store: the revision of the write, and each
+    instance's creation time and maintenance reason.
     """
 
     revision: int = 0
@@ -64,7 +64,7 @@ class LastWrite(msgspec.Struct, frozen=True):
 
     @classmethod
     def from_row(cls, revision: int, row: HostInstances) -> "LastWrite":
-        """Summarize a row that was written at `revision`."""
+        """Summarize a host's list of instances that was written to the store at `revision`."""
         return cls(revision, {each.id: (each.created_at_ms, each.maintenance) for each in row.instances})
 
 
@@ -208,12 +208,13 @@ class Agent:
 
     @property
     def is_published(self) -> bool:
-        """Whether the store has the instances that are registered now."""
+        """Whether the instances that were last written to the store are the ones currently registered on this host."""
         return self._state.published.instances.keys() == self._state.instances.keys()
 
     async def register(self, instance: ServiceInstance, *, trusted: bool = False) -> ServiceInstance:
-        """Register an instance, replacing any with the same id, and return it as registered. `trusted`: it comes from
-        this host's own configuration, so its check may be a command. Raises BadRequest, Overloaded.
+        """Register an instance, replacing any with the same id, and return it as registered. `trusted` means that the
+        instance comes from this host's own configuration; only then may its health check run a command. Raises
+        BadRequest, Overloaded.
         """
         validate_instance(instance)
         if self.name_conflict and not trusted:
@@ -267,7 +268,9 @@ class Agent:
         return next(each for each in self.instances if each.id == instance_id)
 
     def beat(self, instance_id: str, problem: str | None = None) -> None:
-        """Record a heartbeat or a self-reported problem for a TTL check. Raises NotFound, BadRequest."""
+        """Record a heartbeat of an instance that has a TTL check. If `problem` is given, record a failed check instead.
+        Raises NotFound, BadRequest.
+        """
         instance = self._state.instances.get(instance_id)
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
@@ -288,8 +291,8 @@ class Agent:
         self._changed.set()
 
     def _start_check(self, instance: ServiceInstance, *, replaced: bool = False) -> None:
-        """Start checking an instance's health. `replaced`: the instance had a different check before, so the first
-        success of this one makes it healthy.
+        """Start checking an instance's health. `replaced` means that this check replaces an earlier check; a single
+        success is then enough to make the instance healthy.
         """
         health = self._health[instance.id] = HealthTracker(
             instance.check, instance.health_status, wall_ms, replaced=replaced
@@ -336,7 +339,9 @@ class Agent:
     # -- publishing
 
     async def _renew_lease(self) -> None:
-        """Renew the host's lease or get a new one, and keep the row that marks this agent as alive up to date."""
+        """Renew the host's lease, or get a new lease if it has expired. Also update the host's record in the store,
+        which is attached to the lease and shows that this agent is alive.
+        """
         table, lease = hosts_table(self._client), self._state.lease
         sent_s = time.clock_gettime(time.CLOCK_BOOTTIME)
         lease_alive = lease in (await self._client.keep_alive([lease])).leases if lease else False
@@ -365,15 +370,17 @@ class Agent:
             self._changed.set()
 
     def _is_current(self, entry: Entry[Host] | None) -> bool:
-        """Whether the host's row in the store matches this agent. It may not after a restart, if the agent's version or
-        roles have changed.
+        """Whether `entry`, the host's record in the store, has this agent's current lease and settings. The record can
+        be outdated if the agent was restarted with a different version or different roles.
         """
         if entry is None or entry.lease != self._state.lease:
             return False
         return msgspec.structs.replace(entry.row, started_at_ms=self._started_ms) == self._host_row()
 
     async def _publish(self) -> None:
-        """Write the host's row if it has changed, provided this agent holds the lease and was the row's last writer."""
+        """Write this host's list of instances to the store if it has changed. The write succeeds only if this agent
+        holds the host's lease, and the stored list is unchanged since this agent last wrote it.
+        """
         await self._changed.wait()
         self._changed.clear()
         self._update_registry({}, {}, {self.name})
@@ -410,8 +417,9 @@ class Agent:
         return HostInstances(tuple(sorted(self.instances, key=lambda each: each.id)))
 
     async def _apply_external_edits(self) -> None:
-        """Apply the deregistrations and maintenance marks that others have written to this host's row. A row that is
-        missing, or older than the last write, means that the store was restored: nothing was deregistered.
+        """Apply the changes that other clients have made to this host's instances in the store: deregistrations and
+        maintenance. If the stored list is missing, or is older than this agent's last write, the store was restored
+        from a backup; in that case no instance is deregistered.
         """
         entry = await instances_table(self._client).get(self.name)
         published, row = self._state.published, HostInstances(()) if entry is None else entry.row
@@ -483,7 +491,7 @@ class Agent:
     # -- persistence
 
     async def _save(self) -> None:
-        """Write the state to disk, and return once it is there."""
+        """Write the agent's state to disk, and wait until the write has finished."""
         self._state.instances = {each.id: each for each in self.instances}
         self._unsaved = True
         await self._write(_STATE_FILE, self._state)
@@ -507,14 +515,17 @@ class Agent:
 
 
 def _default_redaction(instance: ServiceInstance, problem: str) -> str:
-    """Replace the check failure message of a deployed instance with a generic one. After a restart, checks resume
-    before the instance's secrets are loaded, so the secrets could not be masked in the message.
+    """Replace the check failure message of a deployed instance with a generic one. The original message might contain
+    secrets. They cannot be masked yet, because after a restart of the agent, health checks resume before the secrets
+    are loaded.
     """
     return "fails its health check" if {"release", "version"} <= instance.metadata.keys() else problem
 
 
 def _is_same_registration(before: ServiceInstance, now: ServiceInstance) -> bool:
-    """Whether a registration repeats the current one. If so, its state is kept and nothing is published."""
+    """Whether the new registration `now` is a repetition of the existing registration `before`. The fields that the
+    agent maintains itself, such as the health status, are ignored.
+    """
     same = msgspec.structs.replace(
         now, created_at_ms=before.created_at_ms, health_status=before.health_status, maintenance=before.maintenance
     )

@@ -45,9 +45,9 @@ class Probe(NamedTuple):
 def probe_for(instance: ServiceInstance) -> Probe:
     """The health check probe for an instance.
 
-    Its Host header is taken from the first route, because applications refuse unknown hosts (Django's ALLOWED_HOSTS).
-    The route "*.example" gives "www.example", and a route that is only a path gives "localhost". Without a route the
-    host is "", which stands for the instance's address.
+    The probe's Host header is taken from the instance's first route, because applications refuse unknown hosts
+    (Django's ALLOWED_HOSTS). The route "*.example" gives "www.example", and a route that is only a path gives
+    "localhost". Without a route the host is "", which stands for the instance's address.
     """
     host = ""
     if route := instance.metadata.get("route"):
@@ -61,8 +61,8 @@ class HealthTracker:
     """The health state of one instance.
 
     While an instance is starting, one failure makes it unhealthy and one success makes it healthy. After that it takes
-    `fall` consecutive failures or `rise` consecutive successes. An instance whose check was replaced (`replaced`) keeps
-    its state until the new check has a result; here too the first success is enough.
+    `fall` consecutive failures or `rise` consecutive successes. If the instance's check was replaced (`replaced`), the
+    instance keeps its state until the new check has a result, and one success makes it healthy.
     """
 
     def __init__(
@@ -198,7 +198,7 @@ async def _run_command_check(instance: ServiceInstance) -> str | None:
 
 
 def truncate_line(text: str) -> str:
-    """`text` as one printable line, truncated to the length allowed for text in the store's rows."""
+    """Convert `text` to a single printable line of at most FLEET_TEXT_CHARS_MAX characters."""
     line = "".join(each if each.isprintable() else " " for each in text.strip())
     return line if len(line) <= limits.FLEET_TEXT_CHARS_MAX else line[: limits.FLEET_TEXT_CHARS_MAX - 1] + "…"
 

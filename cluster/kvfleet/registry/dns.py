@@ -4,8 +4,9 @@
     _NAME._tcp.service.DOMAIN, _NAME._TAG...         the same, as in RFC 2782
     HOST.node.DOMAIN                                 the address of a host
 
-Responses have TTL 0, and their records are in random order. A response that is too large is truncated, always to the
-same records, and has the TC flag. Queries for other domains are refused, so that a resolver tries its next server.
+Responses have TTL 0, and their records are in random order. A response that is too large is truncated and has the TC
+flag; truncation always keeps the same records. Queries for other domains are refused, so that a resolver tries its next
+server.
 """
 
 import asyncio
@@ -55,7 +56,7 @@ class _Records(NamedTuple):
 
 
 class DnsResponder:
-    """Answers queries from a registry. Packets in, packets out: no sockets here."""
+    """Answers DNS queries from a registry. It converts query packets to response packets, and does no I/O."""
 
     def __init__(
         self, registry: Registry, domain: str, datacenter: str = "dc1", has_registry: Callable[[], bool] = lambda: True
@@ -70,8 +71,8 @@ class DnsResponder:
         self._cache: dict[bytes, list[bytes]] = {}
 
     def answer(self, packet: bytes, *, udp: bool) -> bytes | None:
-        """The response to `packet`; None if the packet is not a query. Each response is cached in a few random record
-        orders until the registry changes.
+        """The response to `packet`; None if the packet is not a query. For each query, a few responses with differently
+        shuffled records are cached until the registry changes.
         """
         state = self._registry.index, self._has_registry()
         if self._state != state or len(self._cache) > _CACHE_ENTRIES_MAX:
@@ -103,7 +104,9 @@ class DnsResponder:
         return _pack_truncated(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
 
     def _resolve(self, reply: DNSRecord) -> list[_Records]:
-        """The records for the question of `reply`, in a stable order. Sets its response code."""
+        """Look up the DNS records that answer the question in `reply`, and return them in a stable order. Also sets the
+        response code of `reply`.
+        """
         labels = tuple(label.decode("latin-1").lower() for label in reply.q.qname.label)
         if labels[-len(self._domain) :] != self._domain:
             reply.header.rcode = RCODE.REFUSED
@@ -123,7 +126,9 @@ class DnsResponder:
         return records
 
     def _targets(self, labels: tuple[str, ...]) -> list[Target] | None:
-        """The targets of a name; None if the name does not exist."""
+        """The instances or hosts that a DNS name refers to; None if the name does not exist. `labels` are the parts of
+        the name before the domain.
+        """
         if labels[-1:] == (self._datacenter,):
             labels = labels[:-1]
         match labels:
@@ -175,7 +180,7 @@ def _address_record(name: str | DNSLabel, host: str) -> RR | None:
 
 
 def _pack_truncated(reply: DNSRecord, records: list[_Records], options: list[RR], size: int) -> bytes:
-    """The response with the first records that fit into `size` bytes (RFC 6891, section 7)."""
+    """Encode a response with as many of the leading `records` as fit into `size` bytes (RFC 6891, section 7)."""
     count = min(len(records), size // _RECORD_BYTES_MIN)
     if len(_pack(reply, records[:count], options)) > size:
         count = bisect.bisect(range(1, count), size, key=lambda first: len(_pack(reply, records[:first], options)))

@@ -37,7 +37,7 @@ async def ensure_bounded_stream(client: AsyncClient, stream: str) -> None:
 
 
 class EventWriter:
-    """Commits transactions together with events for one stream. If the store refuses the events, transactions are
+    """Commits transactions that also append events to one stream. If the store refuses the events, transactions are
     committed without events for the next minute.
     """
 

@@ -55,7 +55,7 @@ _EMPTY_SERVICE: Final = Service(0, (), ())
 
 
 class Registry:
-    """All services, built from the rows of all hosts."""
+    """An in-memory view of all services, built from the instances that each host has published in the store."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         """`now`: any monotonic clock, in seconds."""
@@ -84,16 +84,20 @@ class Registry:
 
     @property
     def silent(self) -> list[str]:
-        """The hosts that have or had instances, and whose agents are not alive."""
+        """The names of the silent hosts: those that have published instances at some time, and whose agent's lease has
+        expired.
+        """
         return sorted(self._silent_since)
 
     @property
     def widespread_outage(self) -> bool:
-        """Whether at least two hosts, and at least a third of all hosts, are silent."""
+        """Whether at least two hosts, and at least a third of all hosts, are silent (their agents' leases have
+        expired).
+        """
         return self._widespread_outage
 
     def names(self) -> list[str]:
-        """The services that have an instance."""
+        """The sorted names of all services that have at least one instance."""
         return sorted(name for name, instances in self._by_service.items() if instances)
 
     def service(self, name: str) -> Service:
@@ -126,7 +130,9 @@ class Registry:
     def update(
         self, hosts: Mapping[str, Host], instances: Mapping[str, HostInstances], revision: int, changed: Iterable[str]
     ) -> None:
-        """Apply the store's rows at `revision`. `changed`: the hosts whose rows have changed."""
+        """Update the registry with data that was read from the store at `revision`. Only the hosts named in `changed`
+        are updated, with their values in `hosts` and `instances`.
+        """
         names: set[str] = set()
         hosts_changed = False
         for host in changed:
@@ -143,7 +149,7 @@ class Registry:
         self._advance_index(names, revision, hosts_changed=hosts_changed)
 
     def expire_silent_hosts(self) -> list[str]:
-        """Drop the hosts that have been silent for FLEET_HOST_EXPIRY_S, and return their names. Call it
+        """Remove the hosts whose agents have been down for FLEET_HOST_EXPIRY_S, and return their names. Call it
         periodically.
         """
         if self._widespread_outage:
@@ -174,7 +180,9 @@ class Registry:
         return {name for name, _ in changed}
 
     def _advance_index(self, names: set[str], revision: int, *, hosts_changed: bool = False) -> None:
-        """Gives the services that have changed a new index, and wakes the requests that wait for them."""
+        """Assign a new index to the changed services in `names`, and wake the blocking queries that are waiting for
+        them.
+        """
         silent = len(self._silent_since)
         known = silent + len(self._hosts)
         widespread = silent >= _SILENT_HOSTS_MIN and silent * _SILENT_FRACTION_DIVISOR >= known

@@ -1,6 +1,6 @@
 """What the registry keeps in the store, and under which keys.
 
-    fleet/up/HOST    a host whose agent is alive: the key ends with the agent's lease
+    fleet/up/HOST    a host whose agent is alive: the key is deleted when the agent's lease expires
     fleet/at/HOST    every instance of that host, in one value: watchers receive a host's changes as a whole
 
 Timestamps that change all the time, such as that of the last check or heartbeat, are not stored. So a fleet in which
@@ -42,7 +42,9 @@ class HealthState(StrEnum):
 
 
 class HealthStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An instance's health state, when it began, and the reason if a check gave one."""
+    """An instance's health state, the time since which it has had that state, and the error message of a failed
+    check.
+    """
 
     status: HealthState = HealthState.UNKNOWN
     since_ms: int = 0
@@ -50,11 +52,12 @@ class HealthStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Check(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """How an instance is checked: by a GET of the path `http`, by a connection (`tcp`), by heartbeats that it sends
-    itself (`ttl_s`), or by a command. Without any of them it counts as healthy.
+    """The health check of an instance. It is one of: an HTTP GET of the path `http`, a TCP connection (`tcp`), a
+    heartbeat that the instance must send at least every `ttl_s` seconds, or a `command`. If none of these is set, the
+    instance counts as healthy.
 
-    It becomes unhealthy after `fall` failures in a row, and healthy again after `rise` successes; the first success of
-    a new instance is enough.
+    The instance becomes unhealthy after `fall` failures in a row, and healthy again after `rise` successes in a row. A
+    new instance needs only one success.
     """
 
     http: str = ""
@@ -109,8 +112,8 @@ class ServiceInstance(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The settings that an agent publishes: its labels, whether it handles events, and the schedules that it
-    may run.
+    """The settings that an agent publishes in the store: its `labels`, whether it may send webhooks and start schedules
+    (`events`), and name patterns of the `schedules` whose commands it may run.
     """
 
     labels: dict[str, str] = {}
@@ -119,8 +122,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A host whose agent is alive. `agent`: the agent's unique id, in case two hosts are given the same name. `roles`:
-    None from an agent before 0.7.0.
+    """The store's record of a host whose agent is alive. `agent` is the agent's unique id, which distinguishes two
+    hosts that were given the same name. `roles` is None if the agent's version is older than 0.7.0.
     """
 
     address: str
@@ -131,13 +134,15 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class HostInstances(msgspec.Struct, frozen=True):
-    """Everything that runs on one host."""
+    """All service instances that are registered on one host."""
 
     instances: tuple[ServiceInstance, ...]
 
 
 def row_to_dict(row: msgspec.Struct) -> dict[str, Any]:
-    """A row as a dict with every field; the stored form omits fields that have their default."""
+    """Convert a stored struct to a dict. Unlike its stored form, the dict includes the fields that have their default
+    value.
+    """
     fields = zip(row.__struct_encode_fields__, row.__struct_fields__, strict=True)
     values = ((name, getattr(row, field)) for name, field in fields)
     return {name: row_to_dict(each) if isinstance(each, msgspec.Struct) else each for name, each in values}
@@ -156,8 +161,8 @@ def instances_table(client: AsyncClient) -> Table[HostInstances]:
 async def edit_instance(
     client: AsyncClient, host: str, instance_id: str, change: Callable[[ServiceInstance], ServiceInstance | None]
 ) -> ServiceInstance | None:
-    """Change an instance by editing its host's row. The host's agent may be down: it applies the edit when it returns.
-    If `change` returns None, the instance is removed. Raises NotFound.
+    """Change an instance directly in the store. This works even while the host's agent is down; the agent applies the
+    edit when it is running again. If `change` returns None, the instance is removed. Raises NotFound.
     """
     table, writer = instances_table(client), EventWriter(client, SERVICES_STREAM, quiet=True)
     while (entry := await table.get(host)) is not None:
