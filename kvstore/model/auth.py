@@ -63,7 +63,7 @@ _NO_RANGES: Final[tuple[list[bytes], list[bytes | None]]] = ([], [])
 
 
 def verb_names(verbs: int) -> list[str]:
-    """The names of the verbs in a bit mask, in table order."""
+    """The names of the verbs (read, write, ...) in the bit mask `verbs`, in the order of VERBS."""
     return [name for name, verb in VERBS.items() if verbs & verb]
 
 

@@ -19,9 +19,9 @@ and gets a revision of its own. They are plain tuples, because tens of thousands
     (OP_COMPACT, revision: int)                             forget the history up to it
     (OP_SET, name: str, value: int)                         a replicated setting, or the feature level; see `features`
     (OP_AUTH, action: int, arguments: tuple)                users, roles, keys; see `model.auth`. Holds secrets
-    (OP_CHECKED, auth revision, operation)                  another one, which was allowed to a user at that auth
-                                                            revision; void unless it still is the present one
-    (OP_PUT_TTL, key: bytes, value: bytes, condition, ttl_ms: int [, token])    with a new lease of the key's own
+    (OP_CHECKED, auth revision, operation)                  an operation that was authorized at that auth revision;
+                                                            refused if the auth revision has changed since
+    (OP_PUT_TTL, key: bytes, value: bytes, condition, ttl_ms: int [, token])    attaches the key to a new lease
     (OP_OPEN_SESSION_OF, user: str)                         a session that only this user may use
     (OP_STREAM, action: int, stream: bytes, arguments: tuple [, token])         see `kvstore.model.streams`
     (OP_CONSUME, action: int, stream: bytes, arguments: tuple)                  likewise
@@ -46,7 +46,7 @@ sequence, floor), where `floor` is the lowest sequence that the session's owner 
 
 **KIND_CLOCK**: log time steps to the envelope's stamp (`kvstore.state.clock_steps`). It has no operations.
 
-The envelope's `session` stays None: many clients share an envelope, so a session travels with its operation.
+The envelope's `session` stays None: many clients share an envelope, so each operation carries its own session.
 """
 
 from collections.abc import Sequence
@@ -73,18 +73,18 @@ OP_TXN: Final = 5
 OP_DELETE_RANGE: Final = 6
 OP_GRANT: Final = 7
 OP_REVOKE: Final = 8
-OP_EXPIRE: Final = 9
+OP_EXPIRE: Final = 9  # expire leases
 OP_COMPACT: Final = 10
-OP_SET: Final = 11
+OP_SET: Final = 11  # change a replicated setting
 OP_AUTH: Final = 12
-OP_CHECKED: Final = 13
+OP_CHECKED: Final = 13  # wraps an operation whose permissions were checked
 OP_PUT_TTL: Final = 14
-OP_OPEN_SESSION_OF: Final = 15
+OP_OPEN_SESSION_OF: Final = 15  # open a session for one user
 OP_STREAM: Final = 16
 OP_CONSUME: Final = 17
 OP_ATOMIC_BATCH: Final = 18
 OP_EXPIRE_KEYS: Final = 19
-OP_CHECKPOINT: Final = 22
+OP_CHECKPOINT: Final = 22  # store the remaining time of leases
 OP_LARGE_TXN: Final = 30
 
 NO_LEASE: Final = 0
@@ -231,7 +231,11 @@ def expire_keys(count: int) -> Op:
 
 
 def checkpoint(term: int, leases: Sequence[tuple[int, int]], *, convert: bool = False) -> Op:
-    """Build an operation that records the remaining milliseconds of `leases`, as the leader of `term` knows them."""
+    """Build an operation by which the leader of `term` stores the remaining time of leases in the replicated state.
+
+    `leases` has (lease id, milliseconds) pairs. With `convert`, a lease that only implements the time to live of a
+    Redis key is replaced by a deadline on that key.
+    """
     return (OP_CHECKPOINT, term, tuple(leases), int(convert))
 
 
@@ -266,9 +270,9 @@ def atomic_batch(guards: Sequence[Any], steps: Sequence[Any], idempotency_token:
 
 
 def checked(op: Op, auth_revision: int) -> Op:
-    """Wrap `op` so that it is applied only if users and roles are still at `auth_revision`, where it was authorized.
+    """Wrap `op`, which was authorized at `auth_revision`, so that it is refused if users or roles have changed since.
 
-    An `auth_revision` of 0 means no check, and `op` is returned unchanged.
+    If `auth_revision` is 0, `op` is returned unchanged.
     """
     return (OP_CHECKED, auth_revision, op) if auth_revision and op[0] != OP_CHECKED else op
 
@@ -335,13 +339,13 @@ def has_token(op: Op) -> bool:
 
 
 def request_digest(kind: int, key: bytes, value: bytes, condition: int | None) -> int:
-    """A 64-bit digest that distinguishes requests under the same idempotency key."""
+    """A 64-bit hash of a put or delete. It detects a different request that reuses an idempotency key."""
     request = b"%d %d %d %b%b" % (kind, -2 if condition is None else condition, len(key), key, value)
     return int.from_bytes(blake2b(request, digest_size=8).digest(), "little")
 
 
 def op_digest(op: Op) -> int:
-    """Like `request_digest`, for an operation of any kind without its idempotency token."""
+    """A 64-bit hash of an operation of any kind, like `request_digest`. `op` must not include its idempotency token."""
     kind = op[0]
     if kind == OP_PUT:
         return request_digest(OP_PUT, op[1], op[2], op[3])

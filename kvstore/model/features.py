@@ -1,19 +1,19 @@
 """Feature levels: what a cluster may put into its log while nodes of different versions run together.
 
-A node stops at a command that it does not know. So an operation added after the first version names the level that it
-needs, and is put into the log only once every member has announced that level in its handshake. The level is then
+A node stops at a command that it does not know. So each operation added after the first version requires a feature
+level, and is put into the log only once every member has announced that level in its handshake. The level is then
 written into the replicated state (`feature_level`, 1 if absent) and is permanent: an older version can no longer be a
 member.
 
-    1   everything up to the first version that announced its level
+    1   everything that existed when feature levels were introduced
     2   OP_SET: replicated settings that can be changed
     3   OP_AUTH, OP_CHECKED: users, roles, permissions
     4   OP_PUT_TTL: a put with a lease of its own; comparisons with TARGET_CHANGE
-    5   OP_OPEN_SESSION_OF, and idempotency keys of one user (`user_scoped_key`)
+    5   OP_OPEN_SESSION_OF, and idempotency keys scoped to a user (`user_scoped_key`)
     6   OP_STREAM, OP_CONSUME, also in transactions: streams of events, and the settings that bound them
     7   OP_ATOMIC_BATCH: lists, hashes, sets and sorted sets; higher bounds on leases and streams; OP_LARGE_TXN;
         KIND_CLOCK
-    8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; idle sessions make room for others;
+    8   the expiry clock in entries, OP_EXPIRE_KEYS, OP_CHECKPOINT: deadlines; eviction of idle sessions;
         the step STRING_INCREMENT; claims of Redis clients
 """
 

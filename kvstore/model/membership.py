@@ -1,7 +1,8 @@
 """The cluster's configuration: the full list of members, which each change replaces (Raft dissertation 4.1).
 
-A configuration is effective when it is appended and is recomputed from snapshot and log after a truncation. It travels
-in log entries, segment headers and snapshots in one form, `as_wire`.
+A configuration takes effect as soon as it is appended to the log. After the log is truncated, the configuration is
+recomputed from the snapshot and the remaining log. Log entries, segment headers and snapshots all store it in the form
+that `as_wire` returns.
 """
 
 from dataclasses import dataclass, field

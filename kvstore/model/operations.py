@@ -1,7 +1,7 @@
-"""The table of operations: one row for each kind, with everything that is decided about it outside the state machine.
+"""The properties of each kind of operation (OPERATIONS): its validation, permission, limits and feature level.
 
-The layout of each kind in the log is in `kvstore.model.commands`, its effect in `kvstore.state.operations`. A kind
-without a row is not accepted from a peer, not applied, and not permitted to any user.
+The layout of each kind in the log is in `kvstore.model.commands`, its effect in `kvstore.state.operations`. A kind that
+is missing from OPERATIONS is not accepted from a peer, not applied, and not permitted to any user.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -67,9 +67,9 @@ def _always(_op: Op) -> bool:
 
 
 class Operation(NamedTuple):
-    """The properties of one kind of operation.
+    """The properties of one kind of operation, mostly as functions.
 
-    `well_formed` is called with the fields of an operation, every other function with the whole operation.
+    `well_formed` takes the operation's fields as separate arguments. The other functions take the operation's tuple.
     """
 
     name: str
@@ -127,7 +127,7 @@ def _is_lease(lease: Any) -> bool:
 
 
 def _is_setting(name: Any, value: Any) -> bool:
-    """Whether this build knows the setting. A feature level above that of this build is an unknown command."""
+    """Whether this build can apply the setting `name` with `value`. It cannot apply a feature level above its own."""
     if type(name) is not str or type(value) is not int or value < (0 if name in DATABASE_SETTINGS else 1):
         return False
     return value <= features.LEVEL if name == FEATURE_LEVEL else name in ALL_SETTING_BOUNDS

@@ -60,7 +60,7 @@ def on_prefix(verb: int, prefix: bytes) -> Need:
 
 
 def anywhere(verb: int) -> Need:
-    """Require `verb` on at least one range; for operations that name no key."""
+    """Require `verb` on at least one range of keys. This is the check for operations that name no key."""
 
     def need(rights: Rights) -> None:
         if not rights.anywhere(verb):
@@ -103,12 +103,15 @@ def consumer(stream: bytes) -> Need:
 
 
 def watched(key: bytes, *, prefix: bool) -> Need:
-    """Require `watch` on a key or a prefix."""
+    """Require the verb `watch` on `key` or, with `prefix`, on all keys that start with it."""
     return on_prefix(WATCH, key) if prefix else on_key(WATCH, key)
 
 
 def revoke(subject: Subject, lease_id: int) -> Need:
-    """Require `lease`, and `delete` on all keys of the lease. The refusal names none of them."""
+    """Require the permissions to revoke a lease: the verb `lease`, and `delete` on every key attached to it.
+
+    The error message does not reveal those keys.
+    """
 
     def need(rights: Rights) -> None:
         lease(rights)
@@ -139,7 +142,10 @@ def close_session(subject: Subject, session: int) -> Need:
 
 
 def set_password(user: str, of_user: str, *, has_password: bool, removing: bool) -> Need:
-    """Require that `user` may set or remove the password of `of_user`. Only `admin` may change that of another user."""
+    """Require that `user` may set or remove the password of `of_user`.
+
+    Users may change their own existing password. Everything else needs the verb `admin`.
+    """
 
     def need(rights: Rights) -> None:
         if user != of_user or removing:

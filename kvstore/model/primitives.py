@@ -51,7 +51,7 @@ ZERO_STAMP = Stamp(0, 0, "", 0)
 
 
 class HybridClock:
-    """A hybrid logical clock. `drift_ms_max` is called each time, because it is a replicated setting."""
+    """A hybrid logical clock. `drift_ms_max` is a function because that replicated setting can change."""
 
     def __init__(self, clock: Clock, node: str, drift_ms_max: Callable[[], int]) -> None:
         self._clock = clock
@@ -79,13 +79,16 @@ class HybridClock:
         return self._highest
 
     def resume(self, ms: int, counter: int) -> None:
-        """Advance to a value that this node applied, or issued before a restart."""
+        """Advance the clock to at least (`ms`, `counter`), with no check against the wall clock.
+
+        It is for trusted values: stamps that this node has applied, or that it issued before a restart.
+        """
         if (ms, counter) > (self._ms, self._counter):
             self._ms, self._counter = ms, counter
             self._highest = None
 
     def reset(self, ms: int, counter: int) -> None:
-        """Go back to this value. The caller must know that no write depends on a higher one any more."""
+        """Set the clock back to (`ms`, `counter`). The caller must ensure that no write depends on a later stamp."""
         self._ms, self._counter, self._highest = ms, counter, None
 
     def observe(self, stamp: Stamp) -> None:
@@ -118,5 +121,8 @@ def prefix_end(prefix: bytes) -> bytes | None:
 
 
 def successor(key: bytes) -> bytes:
-    """The smallest key above `key`. As an exclusive end it includes `key`; as an inclusive start it excludes `key`."""
+    """The smallest key above `key`.
+
+    A range that ends at the successor includes `key`, and a range that starts at it excludes `key`.
+    """
     return key + b"\x00"

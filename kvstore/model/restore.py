@@ -1,4 +1,4 @@
-"""The steps (`kvstore.model.steps`) that write a dumped key, and the errors that they can have."""
+"""Builds the atomic-batch steps (`kvstore.model.steps`) that restore a dumped key, and describes their errors."""
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -82,7 +82,7 @@ def _stream_write_steps(names: tuple[bytes], element: Any) -> Iterator[Step]:
 
 
 def error_of(applied: Sequence[Step], results: Sequence[StepResult]) -> str | None:
-    """The first error among the results of the steps of one part; None if all succeeded."""
+    """The error message for the first of the `applied` steps that failed; None if all succeeded."""
     for step, (error, value) in zip(applied, results, strict=True):
         if error:
             return _STEP_ERRORS.get(error, f"a write failed with error {error}")

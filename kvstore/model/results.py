@@ -12,16 +12,16 @@ PRECONDITION_FAILED: Final = 1
 NOT_FOUND: Final = 2
 SUPERSEDED: Final = 3
 IDEMPOTENCY_CONFLICT: Final = 4
-EXPIRED: Final = 5
+EXPIRED: Final = 5  # the session or its stored result has expired
 FULL: Final = 6
 DUPLICATE: Final = 7
-GAP: Final = 8
+GAP: Final = 8  # earlier level ONE writes of the node are missing
 WRONG_EPOCH: Final = 9
 TOO_LARGE: Final = 10
 LEASE_NOT_FOUND: Final = 11
 STALE_TERM: Final = 12
 COMPACTED: Final = 13
-AUTH_OLD: Final = 14
+AUTH_OLD: Final = 14  # authorized at an outdated auth revision
 AUTH_REFUSED: Final = 15
 AUTH_NOT_FOUND: Final = 16
 STREAM_NOT_FOUND: Final = 17
@@ -70,9 +70,9 @@ STREAM_BOUNDS: Final = "bounds"
 
 
 def bound_reached(setting: str, status: int = FULL) -> OpResult:
-    """The result FULL or STREAM_FULL, with the name of the `setting` whose limit was reached.
+    """Build a FULL or STREAM_FULL result that names the `setting` whose limit was reached.
 
-    It must not be stored in the replicated state: members before 0.11 leave the name out, so replicas would differ.
+    Do not store this result in the replicated state: nodes before 0.11 omit the name, so the replicas would differ.
     """
     return OpResult(status, 0, 0, setting.encode())
 
@@ -89,8 +89,9 @@ class Record(NamedTuple):
 
 
 class WriteAnswer(NamedTuple):
-    """The response to a successful write: `acked` voters have it, and `level` needs `required` of them.
+    """The response to a successful write.
 
+    `acked` is the number of voters that have the write, and `required` the number that its consistency `level` needs.
     At level ONE the outcome is "pending": there is no revision or version yet, but a `receipt` for querying the
     outcome.
     """
@@ -158,7 +159,11 @@ class RangeAnswer:
 
 
 class TxnAnswer(NamedTuple):
-    """A transaction that was applied at `revision`; `answers` as `kvstore.model.transactions` describes them."""
+    """The response to a transaction that was applied at `revision`.
+
+    `answers` has the result of each step of the chosen branch, in the format that `kvstore.model.transactions`
+    describes.
+    """
 
     succeeded: bool
     revision: int
@@ -169,7 +174,7 @@ class TxnAnswer(NamedTuple):
 
 
 class LeaseAnswer(NamedTuple):
-    """A lease: its time to live, what is left of it, and the keys that are attached to it."""
+    """A lease: its full time to live, its remaining time, and the keys that are attached to it."""
 
     id: int
     ttl_ms: int
@@ -187,11 +192,12 @@ class Change(NamedTuple):
 
 
 class MemberView(NamedTuple):
-    """One member as the responding node sees it; indices are None where it cannot know them.
+    """One member of the cluster, as the responding node sees it. Log indices that this node does not know are None.
 
-    `refusal` says why a handshake with it was rejected. `priority` is its `leader_priority`, while it is connected.
-    `catch_up` is set while it lags far behind, with `snapshot_bytes` (0 without a snapshot), `snapshot_received_bytes`,
-    the `log_bytes` that it needs after that, and `snapshots_installed` since it was last up to date.
+    `refusal` says why a handshake with the member was rejected. `priority` is the member's `leader_priority`, known
+    while it is connected. `catch_up` is set while the member lags far behind. It has `snapshot_bytes` (0 without a
+    snapshot), `snapshot_received_bytes`, `log_bytes` (the log that is needed after the snapshot), and
+    `snapshots_installed` (since the member was last up to date).
     """
 
     name: str

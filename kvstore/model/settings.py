@@ -18,9 +18,9 @@ IDEMPOTENCY_KEYS_MAX: Final = "idempotency_keys_max"
 SESSION_WINDOW_MS: Final = "session_window_ms"
 SESSIONS_MAX: Final = "sessions_max"
 SESSION_ANSWERS_MAX: Final = "session_answers_max"
-ANSWERS_MAX: Final = "answers_max"
-RECEIPT_RUNS_MAX: Final = "receipt_runs_max"
-ORIGINS_MAX: Final = "origins_max"
+ANSWERS_MAX: Final = "answers_max"  # results stored for retries, in all sessions
+RECEIPT_RUNS_MAX: Final = "receipt_runs_max"  # run-length encoded results of level ONE writes, per node
+ORIGINS_MAX: Final = "origins_max"  # nodes whose level ONE writes are tracked
 ANSWER_BYTES_MAX: Final = "answer_bytes_max"
 KEPT_ANSWER_BYTES_MAX: Final = "kept_answer_bytes_max"
 KEPT_ANSWERS_BYTES_MAX: Final = "kept_answers_bytes_max"
@@ -91,7 +91,7 @@ LARGE_ANSWER_BYTES_MAX: Final = 8 << 20
 
 
 def with_defaults(settings: Mapping[str, int]) -> dict[str, int]:
-    """`settings` plus the defaults of changeable settings that the state does not hold yet."""
+    """A copy of `settings` in which the default is filled in for any changeable setting that is missing."""
     return {STREAMS_BYTES_MAX: _STREAM_BOUNDS[STREAMS_BYTES_MAX], **settings}
 
 
@@ -148,7 +148,7 @@ def database_bytes_max(database: int) -> str:
 
 
 def database_evicts(database: int) -> str:
-    """The name of the setting that lets a Redis database evict keys at its bound."""
+    """The name of the setting that lets a Redis database evict keys when it reaches its size limit."""
     return f"db{database}_evict"
 
 

@@ -82,15 +82,15 @@ LIST_TRIM: Final = 10
 HASH_SET: Final = 11
 HASH_INCREMENT: Final = 12
 SET_ADD: Final = 13
-SCORE: Final = 14
+SCORE: Final = 14  # set scores in a sorted set (ZADD)
 REMOVE: Final = 15
 REMOVE_RANKS: Final = 16
 REMOVE_SCORES: Final = 17
 STREAM: Final = 18
 CONSUME: Final = 19
 PUBLISH: Final = 20
-RELEASE: Final = 21
-RETURN: Final = 22
+RELEASE: Final = 21  # confirm the delivery of popped elements
+RETURN: Final = 22  # put popped elements back
 STRING_INCREMENT: Final = 23
 
 KEEP_TTL: Final = -1
@@ -120,7 +120,7 @@ RESULT_TOO_LARGE: Final = 8
 NOT_A_COUNTER: Final = 9
 
 Step = tuple[Any, ...]
-Guard = tuple[bytes, int, int, bytes]
+Guard = tuple[bytes, int, int, bytes]  # a precondition of a batch: one key is unchanged
 StepResult = tuple[int, Any]
 """(error, value)"""
 

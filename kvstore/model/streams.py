@@ -5,29 +5,29 @@ that bytes compare as ids do. An event's field-value pairs are packed once, by t
 
 `(OP_STREAM, action, stream, arguments)` changes a stream or its groups:
 
-    STREAM_ADD       (id, event, trim, 1 if the stream has to be there)      the result's detail is the event's id
+    STREAM_ADD       (id, event, trim, 1 if the stream must exist)           the result's detail is the event's id
     STREAM_TRIM      (trim,)                                                 its version: events removed
     STREAM_DELETE    (ids,)                                                  likewise
     STREAM_REMOVE    ()                                                      the whole stream with its groups
-    STREAM_BOUND     (events, bytes, ms, 1 to discard what groups need)      0 for no bound; see E4 of `state.streams`
-    GROUP_CREATE     (group, id, read, 1 to make the stream)                 it begins after `id`; b"": at the end
+    STREAM_BOUND     (events, bytes, ms, 1 to discard unacknowledged events) 0 for no bound; see E4 of `state.streams`
+    GROUP_CREATE     (group, id, read, 1 to create the stream)               it begins after `id`; b"": at the end
     GROUP_SET_ID     (group, id, read)
     GROUP_DESTROY    (group,)
     GROUP_ACK        (group, ids)                                            version: how many were pending
     CONSUMER_CREATE  (group, consumer)                                       version: 1 if it is new
-    CONSUMER_DELETE  (group, consumer)                                       version: how many it had pending
+    CONSUMER_DELETE  (group, consumer)                                       version: its number of pending events
 
-`id` of a new event: b"" to be given one, 8 bytes for the milliseconds alone, or all 16. `trim`: None, (TRIM_EVENTS,
-number to keep, limit) or (TRIM_BELOW, id, limit), which take the oldest, at most `limit` unless that is 0. `read`: how
-many events the group has read as far as is known, else -1.
+The `id` of a new event is b"" to generate it, 8 bytes to give only its milliseconds, or all 16 bytes. `trim` is None,
+(TRIM_EVENTS, number to keep, limit) or (TRIM_BELOW, id, limit). Trimming removes the oldest events, at most `limit` of
+them (0: no limit). `read` is the number of events that the group has read, -1 if unknown.
 
 `(OP_CONSUME, action, stream, arguments)` is a request of a group's consumer. Its result holds the events, so it takes
 no idempotency key: the events of a lost response are pending, and can be requested again.
 
     CONSUME_NEW      (group, consumer, count, bytes, 1 for no acknowledgement)
-    CONSUME_OWN      (group, consumer, count, bytes, after id)               what it has pending
+    CONSUME_OWN      (group, consumer, count, bytes, after id)               the consumer's own pending events
     CONSUME_CLAIM    (group, consumer, idle ms, ids, options, bytes)         see `ClaimOptions`
-    CONSUME_IDLE     (group, consumer, idle ms, from id, count, ids only, bytes)     whatever is pending for that long
+    CONSUME_IDLE     (group, consumer, idle ms, from id, count, ids only, bytes)     claims events idle for that long
 
 Their results' detail is made by `pack_delivered`.
 """
@@ -83,7 +83,7 @@ _BYTES_MAX_POSITIONS: Final = {CONSUME_NEW: 3, CONSUME_OWN: 3, CONSUME_CLAIM: 5,
 
 
 def answer_bytes(action: int, arguments: Sequence[Any]) -> int:
-    """The largest response that a consume operation can have."""
+    """The limit in bytes on the response to a consumer's read or claim, taken from the operation's `arguments`."""
     size: int = arguments[_BYTES_MAX_POSITIONS[action]]
     return size
 
@@ -102,11 +102,11 @@ class Event(NamedTuple):
 
 
 class ClaimOptions(NamedTuple):
-    """The options of a claim.
+    """The options of a claim, by which a consumer takes over pending events (XCLAIM in Redis).
 
-    The events count as delivered at `delivered_ms` or, if that is -1, `idle_ms` ago. `times` is their new delivery
-    count; -1 increments it. `force`: also claim events that are not pending. `ids_only`: return only ids, and do not
-    count a delivery. `last_id`: advance the group's cursor to at least this id.
+    `delivered_ms` is the delivery time to record; if it is -1, the time `idle_ms` ago is recorded. `times` is the new
+    delivery count; -1 increments the count. `force`: also claim events that are not pending. `ids_only`: return only
+    ids, and do not count a delivery. `last_id`: advance the group's cursor to at least this id.
     """
 
     idle_ms: int = 0

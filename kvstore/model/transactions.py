@@ -1,4 +1,4 @@
-"""Transactions: comparisons, then one of two lists of steps, all of it at one revision.
+"""Transactions: comparisons select one of two lists of steps, and that list is applied at one revision.
 
     comparison  (target, key, relation, to)       to: an integer; bytes for TARGET_VALUE; 0 or 1 for TARGET_EXISTS
                                                   TARGET_CHANGE: at which revision the key changed last
@@ -15,8 +15,8 @@ T1. Every comparison and every read is evaluated on the state before the transac
     its deletion, or 0 if that is no longer known.
 T2. Steps that can execute together must not change the same key. Nor may a step read a key that an earlier step
     changes, because it would not see that write. So the order of steps affects only the order of the results.
-T3. A transaction is applied as a whole or not at all. So one that acknowledges an event which is not pending (any
-    more) changes nothing.
+T3. A transaction is applied as a whole or not at all. So if it acknowledges an event that is not pending, it
+    changes nothing.
 T4. New events get their ids in the order of the steps, after all changes of keys.
 T5. A large transaction (OP_LARGE_TXN) follows the same rules with higher bounds: on its values, on the number of its
     comparisons and steps, and on what it may read.
@@ -75,7 +75,7 @@ Step = tuple[Any, ...]
 
 
 class BadTransaction(ValueError):
-    """An invalid transaction; the message is for its author."""
+    """The transaction is invalid. The message is meant for the client that sent it."""
 
 
 class _Span(NamedTuple):
@@ -86,7 +86,7 @@ class _Span(NamedTuple):
     writes: bool
 
     def conflicts_with(self, earlier: "_Span") -> bool:
-        """Whether the two spans overlap and the earlier one writes."""
+        """Whether this key range overlaps `earlier`, and the step of `earlier` writes to its range."""
         if not earlier.writes:
             return False
         return (self.end is None or earlier.start < self.end) and (earlier.end is None or self.start < earlier.end)
@@ -121,7 +121,10 @@ def unpack_results(detail: bytes) -> tuple[bool, tuple[Any, ...]]:
 
 
 def check(comparisons: Any, then: Any, otherwise: Any, *, large: bool = False) -> None:
-    """Raise BadTransaction unless this is a transaction that can be applied (T2), within the bounds (T5)."""
+    """Validate a transaction.
+
+    Raises BadTransaction if it is malformed, exceeds the size limits (T5), or has steps that conflict on a key (T2).
+    """
     ops_max, value_bytes_max = (LARGE_TXN_OPS_MAX, LARGE_VALUE_BYTES_MAX) if large else (TXN_OPS_MAX, VALUE_BYTES_MAX)
     count = _check_lists(comparisons, then, otherwise, value_bytes_max, nested=False)
     if count > ops_max:
@@ -183,7 +186,7 @@ def _check_step(step: Any, value_bytes_max: int) -> None:
 
 
 def _spans(steps: Sequence[Step]) -> list[_Span]:
-    """The spans that the steps of one branch read and change. Raises BadTransaction if two conflict (T2)."""
+    """The key ranges that the steps of one branch read or change. Raises BadTransaction if two steps conflict (T2)."""
     spans: list[_Span] = []
     together: list[list[_Span]] = []
     for step in steps:

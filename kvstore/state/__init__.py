@@ -1,24 +1,26 @@
-"""The replicated state: pure and deterministic. It reads no clock, no random number, no file, no socket, no setting of
-one node, and nothing that depends on hash order: every node that applies the same log holds the same content.
+"""The replicated state machine.
 
-    machine.py        the rules, and the public interface
-    operations.py     what each operation does: of a client, or acknowledged at level ONE before
+It is deterministic, so every node that applies the same log holds the same contents. It uses no clocks, random numbers,
+files, sockets or node-local settings, and does not depend on hash order.
+
+    machine.py        the state machine's rules and its public interface
+    operations.py     the effect of each operation, including writes that were already acknowledged at level ONE
     transactions.py   transactions
-    changes.py        what one put and one delete do, and the history of changes
-    contents.py       everything that is replicated
+    changes.py        the effect of a put and of a delete, and the history of changes
+    contents.py       the object that holds all replicated data
     past.py           reads of an older revision
     new_cluster.py    the reset of restored contents for a new cluster
     keyspace.py       the sorted map of keys
     records.py, digest.py  the stored form of records and tombstones, and their hashes
-    leases.py         leases and the keys that go with them
-    deadlines.py, deadline_index.py, expiry.py  the expiry clock, deadlines of keys and leases, and their operations
-    databases.py      the Redis database of a name, and the size of each
+    leases.py         leases and their attached keys
+    deadlines.py, deadline_index.py, expiry.py  the expiry clock, deadlines of keys and leases, expiry and eviction
+    databases.py      which Redis database holds a key, and the size of each database
     sessions.py, idempotency_keys.py, applied_hints.py  deduplication of retries
-    streams.py, stream.py  events, and groups of consumers that share them
-    steps.py          atomic batches: steps that change collections, together with strings and streams
-    collections.py, collection.py  lists, hashes, sets and sorted sets, and popped elements that are handed out
+    streams.py, stream.py  streams of events and their consumer groups
+    steps.py          atomic batches, whose steps change collections, strings and streams
+    collections.py, collection.py  lists, hashes, sets and sorted sets, and popped elements awaiting delivery
     auth.py           users, roles and signing keys
-    snapshot.py       the contents as a stream of bounded frames, and back
+    snapshot.py       saving the contents as a sequence of frames, and loading them
 
 May import `model` and the layers below it.
 """

@@ -1,15 +1,15 @@
 """How far each node's hints (writes acknowledged at level ONE) have been applied, and their results.
 
 O1. A node numbers its hints 1, 2, 3, ... within an *epoch*, a random number made at each of its starts.
-O2. Each node has one current epoch, with a *mark*: the sequence of its last hint that was applied. Only mark + 1 is
-    applied. Lower is a duplicate; higher is refused, and the sender goes back to the mark.
-O3. Another epoch becomes current only where it names the present one as its predecessor. A node names it once all
-    hints of the present one are applied, so a late copy of an older epoch can never be applied again.
-O4. Results are kept as runs: successive sequences with one status and, if applied, successive revisions. Each node's
-    runs and epochs are bounded, its epochs far above the number that restarts produce; the oldest are forgotten, and a
-    receipt for them has expired.
-O5. The number of nodes is bounded. The one that was silent for longest is forgotten; its next hints are refused,
-    unless they are the first that it ever had.
+O2. Each node has one current epoch, with a *mark*: the sequence of its last hint that was applied. Only hint mark + 1
+    is applied. A lower number is a duplicate. A higher number is refused, and the sender resends from the mark.
+O3. A new epoch becomes current only if its batch names the current epoch as its predecessor. A node sends such a batch
+    only after all hints of the current epoch are applied. So a delayed batch of an older epoch is never applied again.
+O4. Results are run-length encoded. A *run* is a series of consecutive hints with the same status and, if they were
+    applied, consecutive revisions. The numbers of runs and of epochs stored per node are limited; the limit on epochs
+    is far above what restarts produce. Beyond a limit the oldest results are dropped, and their receipts expire.
+O5. The number of nodes is bounded. Beyond the bound, the least recently active node is forgotten. Its later hints are
+    refused, unless they start at the first hint of its first epoch.
 """
 
 from bisect import bisect_right
@@ -26,9 +26,9 @@ _STATUSES: Final = frozenset({APPLIED, SUPERSEDED, IDEMPOTENCY_CONFLICT, NOT_FOU
 
 
 class _ResultRuns:
-    """The results of one node's hints in one epoch, run-length encoded.
+    """The results of one node's hints (writes at level ONE) since one start of its process, run-length encoded.
 
-    `starts` has each run's first sequence number.
+    The four lists are parallel, with one item for each run. `starts` has each run's first sequence number.
     """
 
     __slots__ = ("counts", "revisions", "starts", "statuses")
@@ -59,7 +59,7 @@ class _ResultRuns:
         return OpResult(status, revision + sequence - self.starts[place] if status == APPLIED else 0, 0)
 
     def forget(self, count: int) -> None:
-        """Drop the oldest runs."""
+        """Drop the `count` oldest runs of results."""
         for column in (self.starts, self.counts, self.statuses, self.revisions):
             del column[:count]
 
@@ -85,7 +85,7 @@ class _OriginState:
         self.count = 0
 
     def record(self, result: OpResult, runs_max: int) -> None:
-        """Record the result of the next hint in the current epoch."""
+        """Record the result of the node's next hint (write at level ONE). Old runs beyond `runs_max` are dropped."""
         self.mark += 1
         runs = self.runs[self.epoch]
         before = len(runs.starts)
@@ -94,7 +94,7 @@ class _OriginState:
         self._trim(runs_max)
 
     def drop(self, epoch: int) -> None:
-        """Forget an epoch, if it is known."""
+        """Drop the stored results of `epoch` (one run of the node's process), if there are any."""
         runs = self.runs.pop(epoch, None)
         self.count -= 0 if runs is None else len(runs.starts)
 
@@ -122,9 +122,9 @@ _HINT_EPOCHS_KEPT: Final = 1_024
 
 
 class AppliedHints:
-    """For each node, the last of its hints that was applied, and the results.
+    """Tracks which hints (writes acknowledged at level ONE) of each node have been applied, and their results.
 
-    The least recently active node is first.
+    The nodes are ordered by their last activity, oldest first.
     """
 
     __slots__ = ("_nodes",)
@@ -146,9 +146,10 @@ class AppliedHints:
         return (0, 0) if known is None else (known.epoch, known.mark)
 
     def admit(self, origin: Origin, settings: Mapping[str, int]) -> OpResult | int:
-        """Check a batch of hints against those already applied (O2, O3).
+        """Check the position of a batch of hints (writes at level ONE) against the hints already applied (O2, O3).
 
-        Returns how many hints at its start are duplicates, or the result with which the whole batch is rejected.
+        Returns the number of duplicates at the start of the batch. If the batch leaves a gap or is from the wrong
+        epoch, returns the `OpResult` that rejects the whole batch.
         """
         known = self._nodes.get(origin.node)
         if known is None or known.epoch != origin.epoch:
@@ -194,9 +195,10 @@ class AppliedHints:
         return runs.starts[-1] + runs.counts[-1] - 1 if runs is not None and runs.starts else None
 
     def oldest(self, node: str) -> int:
-        """The oldest epoch whose results are kept, 0 if there is none.
+        """The oldest epoch (process run) of `node` whose results are stored; 0 if there is none.
 
-        Earlier epochs were applied, but their results have expired. A later epoch that is not kept was never applied.
+        The hints of earlier epochs were applied, but their results have expired. If a later epoch is not stored, its
+        hints were never applied.
         """
         known = self._nodes.get(node)
         return 0 if known is None else next(iter(known.runs))
@@ -244,7 +246,10 @@ class AppliedHints:
         node.runs[epoch] = _ResultRuns()
 
     def add_run(self, row: Any) -> None:
-        """Load a row that `runs` produced, after all `add_row` calls. Raises ValueError or TypeError."""
+        """Load a snapshot row with one run of results. Call it only after all `add_row` calls.
+
+        Raises ValueError or TypeError if the row is malformed.
+        """
         name, epoch, start, count, status, revision = row
         numbers = (epoch, start, count, status, revision)
         _check(type(name) is str and name in self._nodes and all(type(number) is int for number in numbers))

@@ -2,16 +2,16 @@
 
 AU1. The auth revision rises by one with every change of users, roles or keys, and never otherwise. It is not a store
      revision.
-AU2. An operation that a node checked for a user names the auth revision that it was checked at. It is applied only at
-     that revision; after any change, the node checks again. So once a revocation is committed, it holds for all later
+AU2. An operation carries the auth revision at which a node checked its user's permissions. It is applied only at that
+     revision; after any change, the node checks again. So once a revocation is committed, it holds for all later
      entries, whichever node checked them and however far that node lagged.
-AU3. While auth is enabled, an operation of a client that names no auth revision is refused.
+AU3. While auth is enabled, a client's operation is refused unless it carries an auth revision.
 AU4. A retry of an applied write (same session sequence or idempotency key) still gets its stored result: it was
      authorized then, and its caller must learn that it took effect.
 AU5. `root` may do everything. It cannot be deleted, nor lose its password, while auth is enabled.
-AU6. A user's `since` is the auth revision of its last password, or of its creation. A token names it: a new password,
-     or another user of the same name, invalidates older tokens.
-AU7. The newest signing key signs, and the previous one still verifies its tokens.
+AU6. A user's `since` is the auth revision of the user's creation or last password change. Tokens carry this value, so
+     changing the password or re-creating the user invalidates older tokens.
+AU7. The newest signing key signs new tokens. Tokens signed with the previous key remain valid.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -110,7 +110,10 @@ class Auth:
     # -- applied
 
     def apply(self, action: int, arguments: tuple[Any, ...], settings: Mapping[str, int]) -> OpResult:
-        """Apply an operation of `kvstore.model.auth`. The result's revision is the auth revision."""
+        """Apply a change of users, roles or signing keys (`kvstore.model.auth`).
+
+        The result's `revision` is the auth revision, which counts such changes.
+        """
         try:
             changed = _ACTIONS[action](self, settings, *arguments)
         except _Refused as error:

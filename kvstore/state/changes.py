@@ -3,8 +3,8 @@
 H1. Every change of a key is kept with the key's record before and after it, until the history has more changes or bytes
     than the replicated settings allow. Then the oldest revision is forgotten, and `compacted` is that revision.
 H2. The state can be read at `compacted` and at every later revision. Changes are kept for the later ones.
-H3. `compacted` never falls. It also covers every tombstone that was dropped, so that a key without a record and without
-    a tombstone has not changed since.
+H3. `compacted` never decreases, and is at least the revision of every dropped tombstone. So a key that has neither a
+    record nor a tombstone has not changed since `compacted`.
 H4. The changes of one revision are ordered by key.
 """
 
@@ -41,9 +41,10 @@ _COMPACTED_CHANGE: Final[RawChange] = (0, b"", None, None, 0)
 
 
 class History:
-    """The retained changes, oldest first.
+    """The retained changes of keys, oldest first.
 
-    They are in a list whose head is trimmed in batches: popping a list's head is slow, and so is bisecting a deque.
+    They are stored in a list, and old changes are removed from its front in batches. Removing them one by one would be
+    slow, and a deque would make binary search slow.
     """
 
     __slots__ = ("_bytes", "_changes", "_first", "_sizes", "compacted")
@@ -66,7 +67,11 @@ class History:
     def append(
         self, revision: int, key: bytes, after: PackedRecord | None, before: PackedRecord | None, prior: int
     ) -> None:
-        """Append a change at the latest revision or the next one; see RawChange."""
+        """Append a change of `key` from the record `before` to the record `after`.
+
+        `revision` is the latest revision in the history, or the next. `prior` is the revision of the key's previous
+        change.
+        """
         if revision <= self.compacted:
             return  # a tombstone of this revision has already been dropped
         self._changes.append((revision, key, after, before, prior))
@@ -89,7 +94,7 @@ class History:
             self.compact(changes[min(place, len(changes) - 1)][0])
 
     def compact(self, revision: int) -> None:
-        """Forget everything up to `revision`."""
+        """Discard all changes up to and including `revision`."""
         end = bisect_right(self._changes, revision, lo=self._first, key=_revision)
         self._bytes -= sum(self._sizes[self._first : end])
         self._changes[self._first : end] = [_COMPACTED_CHANGE] * (end - self._first)  # release their values at once
@@ -101,7 +106,7 @@ class History:
         self.compacted = max(self.compacted, revision)
 
     def after(self, revision: int, limit: int) -> list[RawChange]:
-        """The first `limit` changes after `revision`, plus any further changes needed to end on a whole revision."""
+        """The first `limit` changes after `revision`. More are returned if the limit would split a revision."""
         changes = self._changes
         begin = bisect_right(changes, revision, lo=self._first, key=_revision)
         end = begin + limit
@@ -114,10 +119,10 @@ class History:
         return len(self._changes) - bisect_right(self._changes, revision, lo=self._first, key=_revision)
 
     def revision_at(self, ms: int, stamp_of_change: Callable[[RawChange], RawStamp | None]) -> int | None:
-        """The last revision whose changes, and all earlier ones, were made by time `ms`; None if that is compacted.
+        """The last revision up to which all changes were made by the time `ms`; None if the history has none.
 
-        A change whose stamp is no longer known (None) counts as made together with the next change. The binary search
-        skips writes at level ONE, because they may be older than the changes before them.
+        If `stamp_of_change` returns None for a change, that change counts as made at the time of the next change. The
+        binary search skips writes at level ONE, because their stamps can be out of order.
         """
         changes = self._changes
         low, high = self._first, len(changes)

@@ -3,11 +3,12 @@
 A leader advances log time by its monotonic clock. When the voters' wall clocks differ from it, because they were set or
 the whole cluster was down, it appends an entry of `commands.KIND_CLOCK` (`kvstore.node.clocks.log_clock`).
 
-CS1. Log time is that entry's stamp from then on, also if it lies before the last one. The feature level rises to 7.
+CS1. Log time continues from that entry's stamp, even if this sets it back. The feature level rises to 7.
 CS2. Idempotency keys and sessions keep their age.
-CS3. For `AGE_TRIM_PAUSE_MS` no event is dropped for its age: clocks that were set wrongly can be corrected meanwhile.
+CS3. For `AGE_TRIM_PAUSE_MS` after a step, no stream event is dropped for its age. This leaves time to correct clocks
+     that were set wrongly.
 CS4. After a step back, earlier writes count as made no later than the new time: in comparisons with writes at level
-     ONE, for reads of the past, and for the idle time of pending events. Records keep the stamps that they have.
+     ONE, for reads of the past, and for the idle time of pending events. The stored stamps do not change.
 """
 
 from collections.abc import Sequence
@@ -15,13 +16,17 @@ from typing import Any, Final
 
 from kvstore.state.digest import RawStamp
 
-# Both decide what applying does, so they are part of the format.
+# Both constants affect the result of applying the log, so they are part of its format.
 AGE_TRIM_PAUSE_MS: Final = 600_000
 _STEPS_BACK_KEPT: Final = 64
 
 
 class ClockSteps:
-    """The recorded steps of log time. `back` holds (revision, new log time) of each backward step, ascending."""
+    """The recorded jumps of log time, by which a leader adopts a corrected wall clock.
+
+    `back` has (revision, new log time) for each backward jump, ascending. Before the log time `ages_from_ms`, no stream
+    event is dropped for its age.
+    """
 
     __slots__ = ("ages_from_ms", "back")
 
@@ -30,14 +35,17 @@ class ClockSteps:
         self.back = list(back)
 
     def add(self, revision: int, from_ms: int, to_ms: int) -> None:
-        """Record a step that was made at `revision`."""
+        """Record that log time jumped from `from_ms` to `to_ms` when the store was at `revision`."""
         self.ages_from_ms = to_ms + AGE_TRIM_PAUSE_MS
         if to_ms <= from_ms:
             earlier = [step for step in self.back if step[1] < to_ms]
             self.back = [*earlier, (revision, to_ms)][-_STEPS_BACK_KEPT:]
 
     def effective(self, stamp: RawStamp, revision: int) -> RawStamp:
-        """The stamp of a change made at `revision`, capped at the new time if log time was later set back (CS4)."""
+        """The stamp to use in comparisons for a change that was made at `revision` with `stamp`.
+
+        If log time was set back after the change, the stamp is capped at the time to which it was set (CS4).
+        """
         for until_revision, ms in self.back:
             if revision <= until_revision:
                 return min(stamp, (ms, 0, "", 0))

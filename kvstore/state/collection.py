@@ -44,12 +44,12 @@ def _hash_sum(firsts: Iterable[bytes], seconds: Iterable[bytes]) -> int:
 
 
 def _neighbour_hash(left: bytes, right: bytes) -> int:
-    """The hash of two adjacent list elements. Only their first bytes are hashed, so a long neighbour costs no more."""
+    """The hash of two adjacent list elements. Only a prefix of each is hashed, which bounds the cost."""
     return _hash(left[:_HASHED_PREFIX_BYTES], right[:_HASHED_PREFIX_BYTES])
 
 
 def _element_checksum(left: bytes | None, element: bytes, right: bytes | None) -> int:
-    """The amount that `element` adds to a list's checksum between these neighbours."""
+    """The amount by which a list's checksum grows when `element` is inserted between `left` and `right`."""
     share = _hash(b"", element) if len(element) > _HASHED_PREFIX_BYTES else 0
     if left is not None:
         share += _neighbour_hash(left, element)
@@ -59,7 +59,10 @@ def _element_checksum(left: bytes | None, element: bytes, right: bytes | None) -
 
 
 def _end_elements_checksum(neighbour: bytes | None, elements: Sequence[bytes], *, left: bool) -> int:
-    """The amount that `elements`, in list order, add to a list's checksum at one end, next to `neighbour`."""
+    """The amount by which a list's checksum grows when `elements` are added at its left or right end.
+
+    `elements` are in list order. `neighbour` is the element that was at that end before, None if the list was empty.
+    """
     long = [element for element in elements if len(element) > _HASHED_PREFIX_BYTES]
     beginnings = [element[:_HASHED_PREFIX_BYTES] for element in elements] if long else list(elements)
     if neighbour is not None:
@@ -79,8 +82,9 @@ class Collection:
 
     `size` estimates the elements' memory in bytes, and `checksum` is the sum of their hashes.
 
-    `Collections` maintains the other attributes: the lease that expires the collection, the version of its last change,
-    the snapshot generation in which it was created, and what it currently adds to the total digest and size.
+    The class `Collections` maintains the other attributes. `lease` is the lease that expires the collection, `changed`
+    the version of its last change, and `generation` the number of snapshots begun before this object was created.
+    `counted_digest` and `counted_size` are its share of the total digest and size.
     """
 
     __slots__ = ("changed", "checksum", "counted_digest", "counted_size", "generation", "lease", "size")
@@ -99,7 +103,10 @@ class Collection:
         raise NotImplementedError
 
     def load(self, flat: Sequence[Any]) -> None:
-        """Append elements in the format of `flat`. Raises ValueError or TypeError if they are malformed."""
+        """Append elements in the format that the method `flat` returns.
+
+        Raises ValueError or TypeError if they are malformed.
+        """
         raise NotImplementedError
 
     def copy(self) -> Self:
@@ -193,7 +200,7 @@ class List(Collection):
         return element
 
     def trim(self, kept: range) -> None:
-        """Remove all elements but those at `kept`."""
+        """Keep only the elements at the positions `kept`."""
         if 2 * len(kept) < len(self):
             elements = self.slice(kept)
             self.elements.clear()
@@ -241,7 +248,10 @@ _SINGLE_DELETES_MAX: Final = 8
 
 
 class Scannable(Collection):
-    """A collection of distinct members, which a cursor iterates over. A large one has a `ScanIndex`."""
+    """A hash, set or sorted set: a collection of distinct members that can be scanned with a cursor.
+
+    Large collections keep a `ScanIndex` for that.
+    """
 
     __slots__ = ("_index",)
 
@@ -250,7 +260,7 @@ class Scannable(Collection):
         self._index: ScanIndex | None = None
 
     def members(self) -> Mapping[bytes, Any]:
-        """All members, as keys. Those of a hash or set are in the order of insertion."""
+        """A mapping whose keys are the collection's members. For a hash or set, it is in insertion order."""
         raise NotImplementedError
 
     def copy(self) -> Self:
@@ -259,7 +269,10 @@ class Scannable(Collection):
         return copied
 
     def scan(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        """(next cursor, about `count` members from `cursor` on). A small collection is one page, as in Redis."""
+        """Return the next cursor and about `count` members, starting at `cursor`.
+
+        A small collection is returned whole, as in Redis.
+        """
         if self._index is None or len(self) <= UNINDEXED_MEMBERS_MAX:
             return 0, [member for member in self.members() if crc32(member) >= cursor]
         return self._index.page(cursor, count)
@@ -306,7 +319,7 @@ class Hash(Scannable):
         return copied
 
     def put_all(self, fields: Mapping[bytes, bytes]) -> None:
-        """Set fields."""
+        """Set each of `fields` to its value."""
         own = self.fields
         replaced = {field: own[field] for field in fields if field in own}
         own.update(fields)
@@ -398,7 +411,7 @@ class SortedSet(Scannable):
     def delete_range(self, ranks: range) -> None:
         """Remove the members at `ranks`.
 
-        The checksum is updated from the removed or the remaining ones, whichever are fewer.
+        If most members are removed, the checksum is recomputed from those that remain, which is cheaper.
         """
         keeps_few = 2 * len(ranks) > len(self)
         entries = self.order[: ranks.start] + self.order[ranks.stop :] if keeps_few else self.slice(ranks)

@@ -1,12 +1,14 @@
-"""All collections by name, the times to live of collections and streams, and hand-outs: popped elements that are kept
-until their delivery to the client is confirmed.
+"""All collections (lists, hashes, sets and sorted sets) by name, and the times to live of collections and streams.
+
+A *hand-out* holds popped elements until their delivery to the client is confirmed.
 
 C1. A collection is never empty: with its last element it is deleted.
-C2. `version` counts changes. A collection has the version of its last change, and so do the names that were deleted
-    most recently; `floor` is at least that of every name that was forgotten. Guards compare with these.
-C3. A hand-out belongs to a lease that has no keys. When the lease ends the elements are returned; when the hand-out is
-    released, the lease ends. A time to live is a deadline; one from before feature level 8 is such a lease too, until
-    the leader has converted it (`expiry`).
+C2. `version` counts the changes of all collections. The version of the last change is recorded for each collection and
+    for recently deleted names. For names deleted earlier, `floor` is an upper bound. The guards (preconditions) of
+    atomic batches are checked against these versions.
+C3. A hand-out belongs to a lease that has no keys. If the lease ends first, the elements are put back. If the delivery
+    is confirmed first, the lease ends. A time to live is stored as a deadline. Before feature level 8 it was a lease
+    without keys, which remains until the leader converts it (`expiry`).
 C4. A snapshot sees collections as they were when it began: while it is read, a collection is copied before its first
     change.
 """
@@ -67,8 +69,9 @@ def _digest(*parts: Any) -> int:
 class Collections:
     """All lists, hashes, sets and sorted sets by name, and the popped elements that await delivery (`Handout`).
 
-    `bytes` estimates their memory. `filled` has the names that received elements, and `published` the (channel,
-    message) pairs. These two are not replicated state: the node collects them with `notify` after each entry.
+    `bytes` estimates their memory. `filled` has the names of the collections that received elements, and `published`
+    has the published (channel, message) pairs. `filled` and `published` are not replicated: the node drains them by
+    calling `notify` after each log entry.
     """
 
     def __init__(self, leases: Leases, deadlines: DeadlineIndex[bytes], databases: DatabaseSizes) -> None:
@@ -95,7 +98,10 @@ class Collections:
         return len(self._table)
 
     def changed_at(self, name: bytes) -> int:
-        """The version of the last change of `name`, or an upper bound if that is forgotten."""
+        """The version at which the collection `name` last changed.
+
+        If it was deleted so long ago that this is no longer recorded, returns an upper bound.
+        """
         collection = self.get(name)
         return self._deleted.get(name, self.floor) if collection is None else collection.changed
 
@@ -148,8 +154,9 @@ class Collections:
         self.bytes += self._databases.add(name, size)
 
     def detach(self, name: bytes) -> Collection:
-        """Remove a collection from the table and return it. Its deadline is removed. Its lease stays: the caller stores
-        it under a new name.
+        """Remove the collection `name` and its deadline, and return the collection.
+
+        Its lease is not ended, so that the caller can store the collection under a new name.
         """
         collection = self._table.remove(name)
         self._deadlines.pop(name)
@@ -158,14 +165,14 @@ class Collections:
         return collection
 
     def delete(self, name: bytes) -> None:
-        """Delete the collection of that name, if there is one, and its hand-outs."""
+        """Delete the collection `name`, if it exists, and any elements popped from it that await delivery."""
         if self.get(name) is not None:
             self._set_lease(name, self.detach(name).lease, 0)
         for lease in list(self._handouts_of.get(name, ())):
             self.take_handout(lease)
 
     def touch(self, name: bytes) -> None:
-        """Record a change of a name that holds no collection."""
+        """Record that the stream or deleted collection `name` has changed, so that guards on that name fail."""
         self.version += 1
         self._deleted.pop(name, None)
         self._deleted[name] = self.version
@@ -184,7 +191,10 @@ class Collections:
         return self._deadlines.get(name) is not None or bool(self.lease_of(name))
 
     def expire(self, name: bytes, lease: int = 0, deadline: int | None = None) -> None:
-        """Replace the time to live of the collection or stream of that name by a lease, a deadline, or none."""
+        """Set the time to live of the collection or stream `name`, as a `lease` or as a `deadline`.
+
+        With neither, the time to live is removed.
+        """
         if deadline is None:
             self._deadlines.pop(name)
         else:
@@ -226,7 +236,10 @@ class Collections:
             self._leases.end(lease)
 
     def name_of(self, lease: int) -> bytes | None:
-        """The name that `lease` belongs to: a key that expires with it, or a queue whose popped elements it holds."""
+        """The name of the collection or stream that uses `lease`; None if there is none.
+
+        The lease is either its time to live, or holds elements that were popped from it and await delivery.
+        """
         handout = self.handouts.get(lease)
         return self._expiring.get(lease) if handout is None else handout.name
 
@@ -239,7 +252,7 @@ class Collections:
         self._add(handout.name, _digest(lease, *handout), handout.size)
 
     def take_handout(self, lease: int) -> Handout | None:
-        """Remove and return the popped elements that are kept under `lease`, and end it; None if there are none."""
+        """End `lease`, and remove and return the popped elements that it holds; None if it holds none."""
         handout = self.handouts.pop(lease, None)
         if handout is not None:
             siblings = self._handouts_of[handout.name]
@@ -258,7 +271,10 @@ class Collections:
         return [self.version, self.floor, *counts]
 
     def rows(self) -> tuple[FrozenIteration[Collection], Iterator[tuple[Any, ...]]]:
-        """Return a copy-on-write iteration, which the caller must close, and the snapshot rows of the current state."""
+        """Begin a snapshot of the collections. Returns (iteration, snapshot rows).
+
+        The rows are read lazily through the copy-on-write iteration, which the caller must close.
+        """
         self._generation += 1
         walk = self._table.iterate_frozen()
         return walk, _rows(walk, list(self._deleted.items()), list(self.handouts.items()), self._stream_leases.copy())

@@ -1,4 +1,4 @@
-"""Everything that is replicated, as one plain object: what `machine` changes, and what `snapshot` writes and reads."""
+"""The whole replicated state as one plain object. `machine` changes it, and `snapshot` saves and loads it."""
 
 from typing import Final
 
@@ -100,7 +100,11 @@ class Contents:
         )
 
     def step_clock(self, stamp: RawStamp) -> None:
-        """Step log time to `stamp`, without ageing sessions, idempotency keys or events (`clock_steps`)."""
+        """Make log time jump to `stamp` (`clock_steps`).
+
+        The jump does not count as elapsed time for sessions and idempotency keys, and it pauses the trimming of streams
+        by age.
+        """
         from_ms, to_ms = self.last_stamp[0], stamp[0]
         self.clock_steps.add(self.revision, from_ms, to_ms)
         self.sessions.shift(to_ms - from_ms)
@@ -112,7 +116,7 @@ class Contents:
         self.last_stamp, self.expires_ms = stamp, 0
 
     def advance_expiry_clock(self, reading: ClockReading, term: int) -> None:
-        """Advance the expiry clock to the reading of the entry that is being applied."""
+        """Advance the clock on which keys expire to `reading`, which comes from the log entry being applied."""
         if not self.deadlines.running:
             raise_feature_level(self.settings, DEADLINES)
             self.deadlines.first_lease = self.leases.next_id
@@ -123,16 +127,16 @@ class Contents:
         return StreamContext(now_ms, self.revision, self.settings)
 
     def data_bytes(self) -> int:
-        """An estimate of the memory that stored data takes, from the running count of each kind of data.
+        """An estimate of the memory that the stored data takes, in bytes.
 
-        Only the part of the history that exceeds its default size limit is included, so that deleting keys frees room
-        without a compaction.
+        The history of changes counts only as far as it exceeds its default size limit. So deleting keys frees room at
+        once, although their old values move into the history.
         """
         history_bytes = max(0, self.history.size_bytes - _DEFAULT_HISTORY_BYTES)
         return self.stored_bytes() + history_bytes
 
     def stored_bytes(self) -> int:
-        """`data_bytes` without any history."""
+        """An estimate of the memory that the stored data takes, in bytes, excluding the history of changes."""
         expiry_bytes = DEADLINE_BYTES * self.deadlines.key_count + self.leases.size_bytes
         return self.records_bytes + self.streams.bytes + self.collections.bytes + expiry_bytes
 
@@ -142,7 +146,7 @@ class Contents:
         self._bounds = None
 
     def database_bounds(self) -> list[tuple[int, int, bool]]:
-        """(number, bound in bytes, whether it evicts) of each Redis database that has a bound."""
+        """(database number, size limit in bytes, whether eviction is on) for each Redis database with a size limit."""
         if self._bounds is None:
             self._bounds = [
                 (database, bytes_max, bool(self.settings.get(database_evicts(database))))

@@ -9,12 +9,12 @@ _DATABASE_BY_PREFIX: Final = {prefix: number for number, prefix in enumerate(DAT
 
 
 def database_of(name: bytes) -> int:
-    """The database that `name` belongs to."""
+    """The number of the Redis database that the key `name` belongs to."""
     return _DATABASE_BY_PREFIX.get(name[: name.find(b":", 7, 9) + 1], 0) if name[:4] == b"__db" else 0
 
 
 class DatabaseSizes:
-    """The size in bytes of each Redis database except database 0, counted as for `data_bytes`."""
+    """The estimated memory in bytes of each Redis database except database 0."""
 
     __slots__ = ("bytes",)
 
@@ -22,7 +22,7 @@ class DatabaseSizes:
         self.bytes = [0] * limits.REDIS_DATABASES
 
     def add(self, name: bytes, size: int) -> int:
-        """Count `size` more bytes for `name`, and return `size`."""
+        """Add `size` bytes to the total of the database that holds the key `name`. Returns `size`."""
         if name[:4] == b"__db" and (database := database_of(name)):
             self.bytes[database] += size
         return size

@@ -23,10 +23,10 @@ _CHUNK_ENTRIES_MAX: Final = 1_024
 
 
 class DeadlineIndex(Generic[N]):
-    """Deadlines by name, also sorted by (deadline, name), so that the order is the same on every replica.
+    """A map from names to deadlines, sorted by (deadline, name) so that the order is the same on every replica.
 
-    `digest` is a sum of hashes, salted with `tag`. `counts` has the number of deadlines in each Redis database, whose
-    number is in a deadline's top bits.
+    `digest` is the sum of the items' hashes, each salted with `tag`. `counts` has the number of deadlines in each Redis
+    database. The top bits of a stored deadline hold its database number.
     """
 
     __slots__ = ("_chunks", "_deadlines", "_last", "_tag", "counts", "digest", "get")
@@ -97,7 +97,7 @@ class DeadlineIndex(Generic[N]):
             start = ((first[0] >> shift) + 1) << shift
 
     def copy_entries(self) -> Iterator[tuple[int, N]]:
-        """All entries as they are at this call, ascending. Copies 16 bytes for each."""
+        """Iterate over a copy of all (deadline, name) pairs, ascending. The copy takes 16 bytes for each pair."""
         chunks = [(deadlines[:], names[:]) for deadlines, names in self._chunks]
         return (entry for chunk in chunks for entry in zip(*chunk, strict=True))
 

@@ -1,12 +1,13 @@
 """Deadlines of keys and of long leases, on the replicated expiry clock.
 
 D1. The expiry clock counts milliseconds of the leaders' monotonic clocks (`kvstore.node.clocks.expiry_clock`). From
-    feature level 8 on, every entry of operations carries a reading. Until the first one, times to live are leases.
+    feature level 8 on, every entry of operations carries a reading. Before the first reading, a time to live is
+    implemented by a lease.
 D2. A deadline is the reading of the entry that sets it plus the time to live. It is due once the clock is beyond it.
 D3. A due key stays until OP_EXPIRE_KEYS deletes it (`kvstore.state.expiry`).
 D4. A leader that has received no reading since its own start cannot know how long the cluster was down. It continues
-    from the last reading, and marks its entries as `resumed`. The first of them ends the current epoch (a period
-    without downtime).
+    from the last reading, and marks its entries as `resumed`. The first such entry ends the current epoch (a
+    period without downtime).
 D5. `DOWNTIME_CREDIT_DELAY_MS` later, the downtime is subtracted from the deadlines of earlier epochs. The downtime is
     how much further log time has advanced than the expiry clock. Wrong wall clocks can be corrected until then.
     Deadlines that were set since the restart do not move.
@@ -54,10 +55,11 @@ def for_renamed_key(deadline: int | None, name: bytes) -> int | None:
 
 
 class _EndedEpoch(NamedTuple):
-    """A period of the expiry clock that a downtime has ended.
+    """A period of the expiry clock that ended when the whole cluster went down.
 
-    The deadlines set in it are due `downtime_ms` earlier than stored. Until the latest downtime has been subtracted,
-    `base_ms` is the difference between log time and the expiry clock that would mean no downtime.
+    Deadlines that were set in this period are due `downtime_ms` earlier than their stored value. `base_ms` is set while
+    the latest downtime has yet to be added to `downtime_ms`. Log time minus the expiry clock minus `base_ms` is then
+    the total downtime.
     """
 
     downtime_ms: int
@@ -134,7 +136,7 @@ class Deadlines:
     # -- the clock
 
     def advance(self, reading: ClockReading, term: int, log_ms: int, drift_ms_max: int) -> None:
-        """Advance the clock to the reading of an entry of `term`, whose log time is `log_ms`."""
+        """Advance the expiry clock to `reading`, which comes from a log entry of `term` with the log time `log_ms`."""
         self.running, self.clock_term = True, term
         self.clock_ms = max(self.clock_ms, min(reading.ms, _MS_MAX))
         if reading.resumed and term != self.resumed_term:
@@ -176,7 +178,10 @@ class Deadlines:
         return database_of(name) << DATABASE_SHIFT | pinned * _PINNED | self._epoch << _MS_BITS | ms
 
     def remaining_ms(self, deadline: int | None, now_ms: int | None = None) -> int | None:
-        """The time until a stored deadline, from `now_ms` or from the last reading; 0 if it is due."""
+        """The milliseconds left until `deadline`; 0 if it has passed, None if `deadline` is None.
+
+        They are counted from `now_ms` or from the expiry clock's last reading, whichever is later.
+        """
         return None if deadline is None else max(self._due_ms(deadline) - max(now_ms or 0, self.clock_ms), 0)
 
     def _due_ms(self, deadline: int) -> int:
@@ -202,20 +207,20 @@ class Deadlines:
             yield self._due_ms(deadline), name, index is self.strings
 
     def find_earliest(self) -> int:
-        """Make `earliest_ms` exact and return it; NEVER if no key has a deadline."""
+        """Recompute and return `earliest_ms`, the earliest deadline of any key; NEVER if no key has a deadline."""
         self.earliest_ms = next(self.ascending(), (NEVER,))[0]
         return self.earliest_ms
 
     # -- snapshots
 
     def header(self) -> list[Any]:
-        """The clock, the epochs and the counts, for a snapshot's header."""
+        """The fields for a snapshot's header: the expiry clock, its past downtimes, and the number of deadlines."""
         ended = tuple((epoch, *each) for epoch, each in self._ended.items())
         clock = [self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms]
         return [*clock, self._epoch, ended, self.first_lease, len(self)]
 
     def load_header(self, header: Any) -> None:
-        """The inverse of `header`. Raises ValueError or TypeError for anything else."""
+        """Restore the fields that `header` returned. Raises ValueError or TypeError if they are malformed."""
         self.clock_ms, self.resumed_term, self._offset_ms, self._credit_at_ms = header[:4]
         self._epoch, ended, self.first_lease, _ = header[4:]
         self._ended = {epoch: _EndedEpoch(downtime_ms, base_ms) for epoch, downtime_ms, base_ms in ended}

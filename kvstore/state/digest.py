@@ -1,14 +1,15 @@
-"""The digest: 64 bits that say whether two nodes hold the same content, kept up to date by every applied operation.
+"""The digest: a 64-bit hash of the stored data, for comparing replicas. Every applied operation updates it.
 
 It is the sum modulo 2^64 of one hash for each record and each tombstone. A sum can be corrected in place (take the
 old hash out, put the new one in), does not depend on the order of the operations, and, unlike exclusive or, notices
-an entry that is counted twice.
+a record that is counted twice.
 
-The hash is BLAKE2b with 8 bytes of output, over everything that an entry consists of. CRC32C was measured against it.
-A CRC is linear: if plain CRCs are combined by exclusive or, swapping the values of two keys goes unnoticed. With the
-mixing that prevents this it takes as long for common values (100 bytes: 570 ns against 600 ns; 1 MiB: 40 us against
-1.1 ms), and a value still counts with 32 bits only. Each entry keeps its hash, so that an overwritten value is never
-hashed again; that costs 8 bytes a key.
+The hash is BLAKE2b with 8 bytes of output, over all fields of a record or tombstone. Each of them stores its hash, so
+that an old value need not be hashed again when it is overwritten; that costs 8 bytes a key.
+
+CRC32C is not used because it is linear: if plain CRCs are combined by exclusive or, swapping the values of two keys
+goes unnoticed. With extra mixing to prevent this, CRC32C is no faster for typical values (100 bytes: 570 ns against
+600 ns for BLAKE2b; 1 MiB: 40 us against 1.1 ms), and it still hashes each value to only 32 bits.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,8 @@
 """Drafts: a dry run of write steps on a few keys, which shows their effect without changing the applied state.
 
-The names are loaded into empty contents, and the steps are applied there by the same code that applies the log. A
-large collection is loaded as an overlay; all else is copied, a stream without its groups.
+The keys are copied into an empty state, and the steps are applied there by the same code that applies the log. A large
+collection is not copied but wrapped in an overlay, which records changes. A stream is copied without its consumer
+groups.
 """
 
 from typing import Final
@@ -20,9 +21,9 @@ _COPIED_ELEMENTS_MAX: Final = 64
 
 
 class Draft:
-    """A scratch state for a dry run of steps.
+    """A scratch copy of a few keys, on which the steps of an atomic batch are tried without changing the real state.
 
-    `machine` reads the keys loaded into it; its expiry clock stays at `now_ms`.
+    Read the copied keys through the attribute `machine`. The draft's expiry clock stays at `now_ms`.
     """
 
     def __init__(self, now_ms: int) -> None:
@@ -36,7 +37,7 @@ class Draft:
         """The draft is valid only while these names are unchanged in their source."""
 
     def load(self, source: Machine, name: bytes) -> None:
-        """Load `name` from `source`, unless it was loaded before."""
+        """Copy the key `name` from `source` into the draft, unless it was copied before."""
         if name in self._loaded:
             return
         self._loaded.add(name)

@@ -1,7 +1,7 @@
 """The contents of keys of all types (`kvstore.model.dumps`), read in pages of bounded size.
 
-Each key is read as it was at one moment. A key that does not fit into a page gets a shallow copy, from which the
-following pages are read; a node without that copy can continue only if the key is unchanged.
+Each key is read as it was at one moment. If a key does not fit into one page, the node makes a shallow copy of it and
+reads the following pages from the copy. A node without that copy can continue the dump only if the key is unchanged.
 """
 
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
@@ -62,7 +62,7 @@ class Copy(NamedTuple):
     sections: list[_Section]
 
     def elements(self, offset: int) -> Iterator[Any]:
-        """Its elements from `offset` on."""
+        """Yield the key's elements, starting at `offset`."""
         for length, element in self.sections:
             yield from map(element, range(offset, length))
             offset = max(offset - length, 0)
@@ -75,9 +75,10 @@ Copies = MutableMapping[tuple[Position, int], Copy]
 def page(
     machine: Machine, cursor: Cursor, end: bytes | None, limit: int, copies: Copies, now_ms: int | None = None
 ) -> tuple[list[KeyPart], Cursor | None]:
-    """The next page and the cursor after it. Raises KeyChanged.
+    """Read the page of a dump that starts at `cursor`. Returns the page and the next cursor, None at the end.
 
-    A page has at most `limit` elements and DUMP_BYTES_MAX bytes, but at least one element.
+    A page has at most `limit` elements and DUMP_BYTES_MAX bytes, but at least one element. Raises KeyChanged if the
+    cursor is inside a key that has changed and is not in `copies`.
     """
     if cursor.part:
         return _continue_large_key(_cached_copy(machine, cursor, copies, now_ms), cursor, limit)
@@ -125,7 +126,7 @@ def _continue_large_key(copy: Copy, cursor: Cursor, limit: int) -> tuple[list[Ke
 
 
 def _part(copy: Copy, cursor: Cursor, limit: int, room_bytes: int) -> tuple[KeyPart, int, int]:
-    """The next part of a key, and how many elements and bytes of the page's limits it uses."""
+    """Read the part of a key that starts at `cursor`. Returns (part, number of elements read, their bytes)."""
     elements: list[Any] = []
     count = size = 0
     for element in islice(copy.elements(cursor.offset), limit):

@@ -18,7 +18,7 @@ _KEYS_EVICTED_AT_ONCE_MAX: Final = 1_000
 
 
 def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
-    """Delete up to `count_max` due keys. Returns their number."""
+    """Delete up to `count_max` keys whose deadline has passed. Returns how many were deleted."""
     deadlines = contents.deadlines
     due = takewhile(lambda key: key[0] < deadlines.clock_ms, deadlines.ascending())
     expired = _delete(contents, list(islice(due, count_max)), stamp)
@@ -27,13 +27,13 @@ def expire_keys(contents: Contents, count_max: int, stamp: RawStamp) -> int:
 
 
 def evict(contents: Contents, stamp: RawStamp) -> None:
-    """Evict keys from the databases that are above their bounds, a limited number for each entry."""
+    """Evict keys from the Redis databases that exceed their size limits. One call evicts a limited number of keys."""
     keys = chain.from_iterable(victims(contents, *bound) for bound in contents.database_bounds())
     contents.deadlines.evicted_total += _delete(contents, list(islice(keys, _KEYS_EVICTED_AT_ONCE_MAX)), stamp)
 
 
 def victims(contents: Contents, database: int, bytes_max: int, evicts: bool) -> Iterator[ExpiringKey]:
-    """The keys that a database has to evict to get below its bound, nearest deadline first."""
+    """Yield the keys that a Redis database must evict to shrink below `bytes_max`, nearest deadline first."""
     excess = contents.database_bytes(database) - bytes_max
     for key in contents.deadlines.evictable(database) if evicts and excess >= 0 else ():
         yield key
@@ -45,7 +45,7 @@ def victims(contents: Contents, database: int, bytes_max: int, evicts: bool) -> 
 
 
 def _non_string_size(contents: Contents, name: bytes) -> tuple[int, int]:
-    """The elements and bytes of a collection or stream."""
+    """(number of elements, size in bytes) of the collection or stream `name`."""
     collection, stream = contents.collections.get(name), contents.streams.get(name)
     if collection is not None:
         return len(collection), collection.counted_size
@@ -70,8 +70,9 @@ def _delete(contents: Contents, keys: Sequence[ExpiringKey], stamp: RawStamp) ->
 
 
 def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert: bool) -> None:
-    """Record the remaining time of each (lease, milliseconds). With `convert`, a lease that is the time to live of a
-    Redis key is replaced by a deadline of that key.
+    """Store the remaining time of long leases in the replicated state. `leases` has (lease id, milliseconds) pairs.
+
+    With `convert`, a lease that only implements the time to live of a Redis key is replaced by a deadline on that key.
     """
     deadlines = contents.deadlines
     if not deadlines.running:
@@ -85,10 +86,11 @@ def checkpoint(contents: Contents, leases: Sequence[tuple[int, int]], *, convert
 
 
 def _redis_key_of(contents: Contents, lease: int) -> bytes | None:
-    """The Redis key whose time to live is implemented by `lease`, as before feature level 8; None if there is none.
+    """The Redis key whose time to live `lease` implements; None if there is none.
 
-    Strings in database 0 are excluded: their lease looks like one that an HTTP or etcd client has granted and may
-    renew. Leases that have several keys or a checkpoint are excluded too.
+    Before feature level 8, every time to live was a lease. Strings in database 0 are excluded, because their leases
+    cannot be distinguished from leases that an HTTP or etcd client may renew. Leases with several keys or with a stored
+    deadline are excluded too.
     """
     leases, collections = contents.leases, contents.collections
     if contents.deadlines.leases.get(lease) is not None or lease in collections.handouts:

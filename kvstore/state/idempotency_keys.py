@@ -1,13 +1,13 @@
 """Opaque idempotency keys: any client may attach one to a write, and retry the write with it.
 
 I1. A key is stored, with the result of its write, for at least `idempotency_window_ms` of log time.
-I2. While it is stored, the same request gets the same result; another request with it is a conflict.
-I3. When the table is full, in keys or in bytes of results, a new key is refused. Nothing is dropped early. Keys are
+I2. While it is stored, a retry gets the same result. A different request with that key is a conflict.
+I3. New keys are refused at the limit on their number or on the bytes of their results; none is dropped early. Keys are
     scoped by user (`kvstore.model.commands.user_scoped_key`). An unscoped key, from before auth was enabled or from an
     older version, matches every user's requests; and an unscoped request matches any user's key.
 I4. A write that was acknowledged at level ONE can no longer be refused: it is always applied and its key stored. Such
-    keys are counted separately, so that they take no room from others; while they are at the bound, nodes accept no
-    further such write.
+    keys are counted separately, so that they take no room from others. While their number is at the limit, nodes
+    accept no level ONE write that has an idempotency key.
 """
 
 from collections.abc import Iterator, Mapping
@@ -50,7 +50,10 @@ class IdempotencyKeys:
         return len(self._results)
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
-        """Drop the keys that have expired at log time `now_ms` (I1). Returns the earliest next expiry."""
+        """Drop the idempotency keys that have expired at log time `now_ms` (I1).
+
+        Returns the earliest time at which another key can expire.
+        """
         window_ms = settings[IDEMPOTENCY_WINDOW_MS]
         due = now_ms - window_ms
         order, first = self._order, self._first
@@ -69,7 +72,7 @@ class IdempotencyKeys:
         return (self._results[order[first]][0] if first < len(order) else now_ms) + window_ms
 
     def shift(self, by_ms: int) -> None:
-        """Move all timestamps by `by_ms` after a step of log time, so that every key keeps its age."""
+        """Add `by_ms` to all timestamps after log time has jumped by that much, so that every key keeps its age."""
         self._results = {key: (max(kept[0] + by_ms, 0), *kept[1:]) for key, kept in self._results.items()}
 
     def answer(self, key: bytes, digest: int, settings: Mapping[str, int], *, bounded: bool = True) -> OpResult | None:

@@ -1,4 +1,4 @@
-"""The keys of all types as one list: their types, sizes and counts, and the memory that they take by prefix."""
+"""Lists and counts the keys of every data type, and sums their memory by prefix."""
 
 import re
 from collections.abc import Iterator
@@ -29,7 +29,7 @@ _KEY_SEGMENT: Final = re.compile(rb"[/:]*[^/:]+[/:]")
 
 
 class Position(NamedTuple):
-    """A key's position in the listing of all types: its name, and the table that holds it."""
+    """A key's position in the sorted listing of all keys: its name, then `table` (STREAM, STRING or COLLECTION)."""
 
     name: bytes
     table: int = STREAM
@@ -44,7 +44,10 @@ class Counts(NamedTuple):
 
 
 def positions(machine: Machine, first: Position, end: bytes | None) -> Iterator[Position]:
-    """Yield the keys from `first` up to the name `end` (exclusive; None: no bound). Invalid after any change."""
+    """Yield the positions of all keys from `first` up to the name `end` (exclusive; None: no upper bound).
+
+    The iterator is invalid after any change.
+    """
     tables = {STREAM: machine.streams.names, STRING: machine.string_names, COLLECTION: machine.collections.names}
     for pair in merge(*(zip(names(first.name, end), repeat(table)) for table, names in tables.items())):
         if pair >= first:
@@ -82,7 +85,7 @@ def info_of(machine: Machine, position: Position, now_ms: int | None) -> KeyInfo
 def page(
     machine: Machine, first: Position, end: bytes | None, limit: int, now_ms: int | None = None
 ) -> tuple[list[KeyInfo], Position | None]:
-    """At most `limit` keys, and the one that follows them."""
+    """List at most `limit` keys, starting at `first`. Returns their metadata and the next position, None at the end."""
     found = list(islice(positions(machine, first, end), limit + 1))
     return [info_of(machine, each, now_ms) for each in found[:limit]], found[limit] if len(found) > limit else None
 
@@ -94,7 +97,10 @@ def counts(machine: Machine, start: bytes, end: bytes | None) -> Counts:
 
 
 def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, list[int]]:
-    """[keys, bytes] for each group of `keys`, grouped by the `depth` segments that follow their common `prefix`."""
+    """Group `keys` by prefix, and return {prefix: [number of keys, memory in bytes]}.
+
+    All `keys` start with `prefix`. Each group's prefix is longer by up to `depth` segments, which end with `/` or `:`.
+    """
     start = max(prefix.rfind(b"/"), prefix.rfind(b":")) + 1
     prefixes: dict[bytes, list[int]] = {}
     for info in keys:
@@ -105,7 +111,10 @@ def by_prefix(keys: list[KeyInfo], prefix: bytes, depth: int) -> dict[bytes, lis
 
 
 def _group_of(key: bytes, start: int, depth: int) -> bytes:
-    """The prefix of `key` that ends `depth` segments after offset `start`. A Redis database's prefix is no segment."""
+    """The prefix of `key` that ends `depth` segments after the offset `start`.
+
+    The prefix that selects a Redis database does not count as a segment.
+    """
     start = max(start, len(database_prefix(database_of(key))))
     for _ in range(depth):
         segment = _KEY_SEGMENT.match(key, start)

@@ -139,11 +139,14 @@ class Keyspace(Generic[V]):
         self._values[key] = value
 
     def load(self, values: Mapping[bytes, V]) -> None:
-        """Add new keys in bulk to a map that is being loaded. Until `finish_loading` only `get` and `len` see them."""
+        """Add new keys in bulk, while a snapshot is loaded.
+
+        Until `finish_loading` is called, only `get` and `len` see these keys.
+        """
         self._values.update(values)
 
     def finish_loading(self) -> None:
-        """Index the keys, all at once."""
+        """Build the sorted index of the keys that `load` has added."""
         self._keys = SortedList(self._values)
 
     def remove(self, key: bytes) -> V:
@@ -155,7 +158,10 @@ class Keyspace(Generic[V]):
         return value
 
     def interned(self, key: bytes) -> bytes:
-        """The map's own object for `key`, so that another index shares it. Raises KeyError if it is absent."""
+        """The stored `bytes` object that equals `key`. Other indexes use it to avoid a second copy of the key.
+
+        Raises KeyError if `key` is absent.
+        """
         if key not in self._values:
             raise KeyError(key)
         return next(self._keys.irange(key))
@@ -223,7 +229,10 @@ def count_between(keys: "SortedList[bytes]", start: bytes, end: bytes | None) ->
 
 
 def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList[bytes]") -> int:
-    """How many consecutive `positions`, from the first on, have their key in `subset`. The first key must be in it."""
+    """Count the leading `positions` whose keys in `keys` are all in `subset`.
+
+    The key at the first position must be in `subset`.
+    """
     offset = subset.bisect_left(keys[positions[0]]) - positions[0]
     return bisect_left(
         positions, True, key=lambda at: not (0 <= at + offset < len(subset) and subset[at + offset] == keys[at])
@@ -231,7 +240,7 @@ def _run_length(keys: "SortedList[bytes]", positions: range, subset: "SortedList
 
 
 def span(start: bytes, end: bytes | None, *, after: bytes | None, reverse: bool) -> tuple[bytes, bytes | None]:
-    """The part of the range from `start` to `end` that lies beyond `after`, in the direction of the scan."""
+    """The (start, end) of the range that is left to scan after the key `after`, or before it if `reverse`."""
     if after is not None:
         if reverse:
             end = after if end is None else min(after, end)

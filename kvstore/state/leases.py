@@ -1,13 +1,12 @@
 """Leases: their ids, times to live and attached keys.
 
 L1. A lease's id comes from a counter and is never reused.
-L2. A key is attached to one lease at most. A put attaches it to the lease that it names, or to none; a delete detaches
-    it.
-L3. A lease ends with all keys that are attached to it, at one revision: revoked by a client, or expired by the leader
-    of the entry's term. Only the leader knows how long ago a short lease was kept alive. A long one has a checkpoint: a
-    deadline (`deadlines`) that its grant sets and each keepalive moves.
-L4. A lease that a put with a time to live creates is that key's own lease: it ends as soon as no key is attached to it
-    any more, for whatever reason. An explicitly granted lease can exist without keys.
+L2. A key is attached to at most one lease: the lease that its last put named, if any. A delete detaches the key.
+L3. A lease ends when a client revokes it or the current leader expires it. All its keys are then deleted at one
+    revision. Only the leader knows when a short lease was last renewed. A long lease also has a checkpoint: a
+    replicated deadline (`deadlines`), which is set when the lease is granted and moved by each renewal.
+L4. A put with a time to live creates a lease, called the key's *own* lease. Such a lease ends as soon as no key is
+    attached to it. An explicitly granted lease can exist without keys.
 L5. The number of leases is limited. So is the number of keys per lease, so that one entry can delete them all.
 """
 
@@ -24,8 +23,8 @@ LEASE_BYTES: Final = 600
 class Leases:
     """The time to live and the attached keys of each lease, by id.
 
-    `size_bytes` estimates the memory of the leases granted from feature level 8 on; counting older ones would let an
-    upgrade fill the store.
+    `size_bytes` estimates the memory of the leases. It omits leases granted before feature level 8, so that an upgrade
+    cannot push the store over its size limit.
     """
 
     __slots__ = ("_deadlines", "_keys", "_own", "_ttls", "next_id", "size_bytes")
@@ -65,8 +64,9 @@ class Leases:
         return lease in self._own
 
     def ends_with_next_detach(self, lease: int) -> bool:
-        """Whether detaching one key would end `lease`: it was created by a put with a time to live, and has one key
-        left.
+        """Whether `lease` ends when one more key is detached from it.
+
+        That is so if it was created by a put with a time to live and has exactly one key.
         """
         return lease in self._own and len(self._keys[lease]) == 1
 

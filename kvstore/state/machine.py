@@ -1,16 +1,18 @@
-"""The state machine: what a committed command does. The rules of the data model; `operations`, `transactions` and
-`changes` implement them.
+"""The state machine, which applies committed commands.
+
+These are the rules of the data model; `operations`, `transactions` and `changes` implement them. An *envelope* is the
+command of one log entry, and a *stamp* is a hybrid logical clock timestamp.
 
 SM1. Entries are applied in the order of the log, each index once.
 SM2. An envelope whose kind or shape is not known changes nothing and raises UnknownCommand: skipping it would let
-     replicas differ. All of it is checked before any of it is applied.
-SM3. The operations of an envelope are independent and applied in their order; each one that changes something takes the
-     next revision, a put of the same value too. Opening or closing a session takes none.
+     replicas differ. The whole envelope is validated before any operation is applied.
+SM3. The operations of an envelope are independent and applied in their order; each one that changes a key takes the
+     next revision, even a put of the same value. Opening or closing a session takes no revision.
 SM4. A condition is evaluated on the state left by the previous operation. One that fails changes nothing, and uses no
      revision.
-SM5. An entry has a stamp above every stamp before it: the envelope's own where it is ahead, else the last one with its
-     counter plus one. The operations of clients carry it, so they are above every stored stamp. Only a step of log time
-     can go back (`clock_steps`).
+SM5. An entry's stamp is above all earlier stamps. It is the envelope's stamp if that is high enough, otherwise the
+     previous stamp with its counter incremented. The entry's operations get this stamp. Only a step of log time can
+     set stamps back (`clock_steps`).
 SM6. A put of an absent key creates it (version 1, create_revision = mod_revision) and clears its tombstone.
 SM7. A delete leaves a tombstone. Beyond the replicated bound the oldest is dropped, and `stamp_floor` rises to its
      stamp.
@@ -21,14 +23,14 @@ SM8. A hint (a write acknowledged at level ONE) carries the stamp that its node 
      delete leaves a tombstone even for an absent key.
 SM9. A lease ends with its keys, a range is deleted, and a transaction is applied, at one revision each (`leases`,
      `transactions`). What one operation changes is bounded, and so is what it reads.
-SM10. What each revision changed is kept as far back as `history` says. Nothing but reads depends on it.
+SM10. A bounded history keeps the changes of recent revisions (`changes`). Only reads depend on it.
 SM11. Retries are recognized by session, idempotency key or hint sequence, and are not applied again: see `sessions`,
       `idempotency_keys` and `applied_hints`. All their times are log time: the milliseconds of the entry's stamp.
 SM12. Replicated settings, users, roles and signing keys are changed without a revision. The feature level only rises.
       `auth` says what else is refused because of users and roles.
-SM13. Events are not keys (`streams`). They take no revision.
-SM14. Nor are lists, hashes, sets and sorted sets (`collections`). Only an atomic batch (`steps`) can replace one by a
-      string: any other put of its name is refused, and a hint is superseded.
+SM13. Streams are stored apart from strings (`streams`). Changing them takes no revision.
+SM14. The same holds for lists, hashes, sets and sorted sets (`collections`). Only an atomic batch (`steps`) can replace
+      a collection by a string: any other put of its name is refused, and a hint is superseded.
 SM15. A key of any type can have a deadline on the expiry clock (`deadlines`). A put removes it, unless it
       keeps the key's lease. After each entry, a Redis database above its bound may evict such keys (`expiry`).
 """
@@ -77,9 +79,10 @@ class Compacted(Exception):
 
 
 class Machine:
-    """The replicated state and its rules. A new one has applied index 1 (the no-op that every log begins with).
+    """The replicated state machine: it applies log entries and serves reads of the resulting state.
 
-    Not for concurrent use: every call, and every step of a snapshot, belongs on one thread.
+    A new machine has already applied index 1, the no-op that every log begins with. It is not thread-safe: make all
+    calls, and read its snapshots, on one thread.
     """
 
     __slots__ = ("_contents", "_past")
@@ -115,7 +118,7 @@ class Machine:
 
     @property
     def stamp_floor(self) -> Stamp:
-        """The highest stamp of a tombstone that was dropped."""
+        """The highest stamp among the tombstones that have been discarded."""
         return Stamp._make(self._contents.stamp_floor)
 
     @property
@@ -135,7 +138,7 @@ class Machine:
 
     @property
     def clock_drift_ms_max(self) -> int:
-        """How far ahead a clock may be, in milliseconds."""
+        """How many milliseconds one node's wall clock may be ahead of another's; a replicated setting."""
         return self._contents.settings[CLOCK_DRIFT_MS_MAX]
 
     @property
@@ -145,7 +148,7 @@ class Machine:
 
     @property
     def sessions_near_limit(self) -> bool:
-        """Whether sessions use so much of their bounds that idle ones may soon have to be evicted."""
+        """Whether the sessions are so close to their limits that idle sessions may soon be evicted."""
         return self._contents.sessions.near_limit(self._contents.settings)
 
     def session_user(self, number: int) -> str | None:
@@ -168,7 +171,7 @@ class Machine:
 
     @property
     def hint_idempotency_keys_full(self) -> bool:
-        """Whether the idempotency keys of level ONE writes have reached their bound (I4)."""
+        """Whether the number of stored idempotency keys of level ONE writes has reached its limit (I4)."""
         contents = self._contents
         return contents.idempotency_keys.hint_count >= contents.settings[IDEMPOTENCY_KEYS_MAX]
 
@@ -185,11 +188,14 @@ class Machine:
         return self._contents.origins.oldest(node)
 
     def mark(self, node: str) -> tuple[int, int]:
-        """(current epoch, sequence of the last hint applied) of `node`; (0, 0) if it never had any."""
+        """How far the level ONE writes of `node` have been applied; (0, 0) if it never had any.
+
+        Returns the node's current epoch (process run) and the sequence number of its last applied write.
+        """
         return self._contents.origins.mark(node)
 
     def hint_result(self, node: str, epoch: int, sequence: int) -> OpResult | None:
-        """The result of a hint of `node`; None if it was not applied, or its result has expired."""
+        """The result of a level ONE write of `node`; None if the write was not applied, or its result has expired."""
         return self._contents.origins.result(node, epoch, sequence)
 
     def stamp_of(self, key: bytes) -> Stamp:
@@ -210,7 +216,10 @@ class Machine:
         return (0, 0) if tombstone is None else (tombstone[1], tombstone_hasher(tombstone[0])(key, tombstone[1]))
 
     def changed_at(self, key: bytes) -> int:
-        """The revision of the last put or delete of `key`. If that is no longer known, the compacted revision."""
+        """The revision of the last put or delete of `key`.
+
+        If no such change is recorded any more, returns the compacted revision.
+        """
         changed = changes.changed_at(self._contents, key, self._contents.records.get(key))
         return changed or self._contents.history.compacted
 
@@ -221,7 +230,7 @@ class Machine:
 
     @property
     def size_bytes(self) -> int:
-        """Stored data and the whole history: an estimate of a snapshot's size before compression."""
+        """The size of the stored data plus the whole history, which estimates a snapshot's size before compression."""
         return self._contents.stored_bytes() + self.history_bytes
 
     @property
@@ -239,9 +248,9 @@ class Machine:
         return len(self._contents.records)
 
     def apply(self, index: int, term: int, command: Command) -> list[OpResult]:
-        """Apply the entry at `index`; one result for each operation, in their order.
+        """Apply the log entry at `index`, and return one result for each of its operations, in order.
 
-        Raises OutOfOrder, or UnknownCommand; either leaves everything as it was.
+        Raises OutOfOrder or UnknownCommand, in both cases without changing the state.
         """
         self._check_next(index, term)
         check_command(command)
@@ -376,10 +385,11 @@ class Machine:
         return changes.deleted_at_compaction(self._contents, start, end)
 
     def overrides_at(self, revision: int, *, continued: bool = False) -> PastOverrides:
-        """The old records that make `range` read the state at `revision`, when passed as its `overrides`.
+        """The records that keys had at `revision`, for all keys that have changed since.
 
-        They are valid only until the next entry is applied. Raises Compacted. A later page of a read (`continued`)
-        still succeeds after a compaction if its records are cached.
+        Pass them to `range` as `overrides` to read that revision. They are valid only until the next entry is applied.
+        Raises Compacted if `revision` is compacted, unless `continued` is set (for a later page of a read) and the
+        records are still cached.
         """
         if not continued:
             self._check_not_compacted(revision)
@@ -389,11 +399,17 @@ class Machine:
         return overrides
 
     def prepare_past(self, revision: int, limit: int) -> bool:
-        """Do part of the work of `overrides_at` in advance, about `limit` changes. True once little work is left."""
+        """Process about `limit` changes in preparation for `overrides_at(revision)`.
+
+        Repeated calls spread the cost of reading an old revision. Returns True once little work is left.
+        """
         return self._past.prepare(self._contents, revision, limit)
 
     def changes(self, revision: int, limit: int) -> list[RawChange]:
-        """The first `limit` changes after `revision`, extended to end on a whole revision. Raises Compacted."""
+        """The first `limit` changes after `revision`. More are returned if the limit would split a revision.
+
+        Raises Compacted if `revision` is older than the history.
+        """
         self._check_not_compacted(revision)
         return self._contents.history.after(revision, limit)
 
@@ -409,8 +425,10 @@ class Machine:
         return self._contents.leases
 
     def lease_remaining_ms(self, lease: int, now_ms: int | None = None) -> int | None:
-        """The remaining time of a lease by its checkpoint, or its whole time to live if it has none; None if there is
-        no such lease. `now_ms` as for `remaining_ms`.
+        """The remaining time of `lease` according to the replicated state; None if there is no such lease.
+
+        For a lease without a stored deadline, this is its whole time to live. `now_ms` is a reading of the expiry
+        clock, by default that of the last log entry.
         """
         deadlines = self._contents.deadlines
         remaining_ms = deadlines.remaining_ms(deadlines.leases.get(lease), now_ms)
@@ -428,7 +446,7 @@ class Machine:
         return self._contents.database_bytes(database)
 
     def full_databases(self) -> dict[int, tuple[int, int]]:
-        """(size, bound) of the Redis databases that are at their bound and can evict nothing."""
+        """{database: (size, size limit)} for the Redis databases that have reached their limit and can evict no key."""
         contents = self._contents
         return {
             database: (size, bytes_max)
@@ -443,10 +461,10 @@ class Machine:
         return any(any(expiry.victims(self._contents, *bound)) for bound in self._contents.database_bounds())
 
     def remaining_ms(self, name: bytes, now_ms: int | None = None, *, stream: bool = False) -> int | None:
-        """The time until the deadline of a key of any type; None if it has none, though it may have a lease.
+        """The milliseconds until the deadline of the key `name`; None if it has no deadline. Leases are not considered.
 
-        `now_ms` is a reading of the expiry clock, by default the last entry's. `stream` selects the stream if a string
-        has the same name.
+        `now_ms` is a reading of the expiry clock, by default that of the last log entry. If a string and a stream share
+        the name, `stream` selects the stream.
         """
         deadlines = self._contents.deadlines
         index = deadlines.others if stream or self._contents.records.get(name) is None else deadlines.strings
@@ -471,7 +489,7 @@ class Machine:
         return steps.kind_of(self._contents, name)
 
     def names(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """Iterate over the names of all types from `start` up to `end` (exclusive; None: no upper bound), ascending.
+        """Iterate in order over the keys of every data type, from `start` up to `end` (exclusive; None: no bound).
 
         A name that a string and a stream share occurs twice. The iterator is invalid after any change.
         """
@@ -517,7 +535,7 @@ class Machine:
 
     @classmethod
     def loader(cls) -> "MachineLoader":
-        """A loader for the frames of `snapshot`."""
+        """Create a loader that builds a machine from the frames of a snapshot."""
         return MachineLoader()
 
     def _check_next(self, index: int, term: int) -> None:
@@ -535,7 +553,7 @@ class MachineLoader:
         self._loader = SnapshotLoader()
 
     def add(self, frame: bytes) -> None:
-        """Take the next frame. Raises CorruptSnapshot."""
+        """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid."""
         self._loader.add(frame)
 
     @property
@@ -555,7 +573,10 @@ def _stamp_after(last: RawStamp, wanted: Stamp) -> RawStamp:
 
 
 class MachineOwner(Protocol):
-    """Holds the current state machine. Services keep the owner, because installing a snapshot replaces the machine."""
+    """An object that holds the current state machine.
+
+    Services keep a reference to this object instead of the machine, because installing a snapshot replaces the machine.
+    """
 
     @property
     def machine(self) -> Machine:

@@ -22,7 +22,11 @@ REVISIONS_SKIPPED: Final = 1_000_000_000
 
 
 def reset_for_new_cluster(contents: Contents, *, without_auth: bool = False) -> None:
-    """Skip revisions and ids ahead, and drop the history and the signing keys."""
+    """Prepare restored `contents` for a new cluster.
+
+    Advances the revision and the counters of lease and session ids by REVISIONS_SKIPPED, and drops the history and the
+    signing keys. `without_auth` also disables auth.
+    """
     contents.revision += REVISIONS_SKIPPED
     contents.history = History()
     contents.history.compacted = contents.revision

@@ -87,7 +87,7 @@ class Entry(NamedTuple):
 
 
 def apply_operations(contents: Contents, ops: Any, stamp: RawStamp, term: int) -> list[OpResult]:
-    """Apply the operations of an entry; one result for each."""
+    """Apply the operations of a log entry, and return one result for each."""
     entry = Entry(stamp, term)
     auth = contents.auth
     results, pack = [], None
@@ -381,7 +381,7 @@ _DUPLICATE: Final = OpResult(DUPLICATE, 0, 0)
 
 
 def apply_hints(contents: Contents, origin: Origin, ops: Any, entry_stamp: RawStamp) -> list[OpResult]:
-    """Apply the hints of an entry; one result for each."""
+    """Apply the hints (writes already acknowledged at level ONE) of a log entry, and return one result for each."""
     known = contents.origins.admit(origin, contents.settings)
     if isinstance(known, OpResult):
         return [known] * len(ops)

@@ -1,8 +1,8 @@
-"""Overlays: collections that record their changes on top of a read-only base. Dry runs (`draft`) use them to avoid
-copies.
+"""Overlays: collections that record their changes on top of a read-only base collection.
 
-An overlay is an ordinary collection whose containers are replaced by those of this module, so it behaves the same, in
-order too. It is valid only while its base is unchanged.
+Dry runs (`draft`) use them to avoid copying large collections. An overlay is an ordinary collection whose containers
+are replaced by the classes of this module. It behaves like a copy, including the order of its elements, but is valid
+only while its base is unchanged.
 """
 
 from bisect import bisect_right
@@ -94,11 +94,11 @@ class _Index:
 
 
 class _Deque:
-    """A deque that records its changes on top of a base deque.
+    """A deque that records its changes on top of a read-only base deque.
 
-    Its elements are `_left`, then the base's elements at the positions `_window`, then `_right`. Only `_left` and
-    `_right` are changed. To change an element in the window, it is first copied into one of them, with all elements
-    between.
+    Its elements are those of `_left`, then the base's elements at the positions `_window`, then those of `_right`. To
+    change an element inside the window, the window is shrunk past it: the elements that leave the window are copied
+    into `_left` or `_right`.
     """
 
     def __init__(self, base: deque[bytes]) -> None:
@@ -140,9 +140,9 @@ class _Deque:
         return self._right[position - len(self._window)]
 
     def _end_containing(self, start: int, stop: int) -> tuple[deque[bytes], int]:
-        """Move the positions `start` to `stop` into the nearer end, `_left` or `_right`, so that they can be changed.
+        """Make the positions `start` to `stop` writable, by extending the nearer of `_left` and `_right` over them.
 
-        Returns that end and the offset of `start` in it.
+        Returns the extended deque and the offset of `start` in it.
         """
         if start < len(self) - stop:
             self._grow_left(stop)

@@ -1,4 +1,6 @@
-"""A past revision is read as the current state, overlaid with the old records of the keys that have changed since.
+"""Reads of past revisions.
+
+Such a read sees the current state, overlaid with the old records of the keys that have changed since the revision.
 
 A key's first change after the revision holds the record that it had then. A paging reader requests the same revision
 repeatedly, so the last few overlays are cached and extended with newer changes only. Such a reader can continue after
@@ -28,10 +30,10 @@ NO_OVERRIDES: Final[Overrides] = SortedDict()
 
 
 class PastOverrides(dict[bytes, Record | None]):
-    """The records that the keys changed since a past revision had at that revision.
+    """For each key that has changed since a past revision, the record that it had then; None if it was absent.
 
-    There may be half a million, so a range read does not scan them. It uses two sorted lists of keys: `created` since
-    that revision, and `removed` since.
+    There may be half a million such keys, too many to scan in a range read. So two sorted lists are kept as well:
+    `created` has the keys that exist only now, and `removed` the keys that existed only then.
     """
 
     __slots__ = ("created", "removed")
@@ -41,7 +43,7 @@ class PastOverrides(dict[bytes, Record | None]):
         self.removed: SortedList[bytes] = SortedList()
 
     def note(self, key: bytes, before: PackedRecord | None, after: PackedRecord | None) -> None:
-        """Record the next change that was made after the past revision."""
+        """Account for a change of `key` from `before` to `after`. Changes must be passed in revision order."""
         if key not in self:
             self[key] = None if before is None else record_of(before)
         if (before is None) != (after is None):
@@ -62,7 +64,10 @@ class PastOverrides(dict[bytes, Record | None]):
 
 
 class PastRevisions:
-    """A least-recently-used cache of the overlays of a few past revisions."""
+    """A least-recently-used cache for reads of past revisions.
+
+    For each of a few revisions it holds an overlay: the old records of the keys that have changed since.
+    """
 
     __slots__ = ("_overlays", "_preparing")
 
@@ -71,11 +76,10 @@ class PastRevisions:
         self._preparing: tuple[int, _Overlay] | None = None
 
     def prepare(self, contents: Contents, revision: int, limit: int) -> bool:
-        """Do part of the work of `at` in advance. Returns True if at most about `limit` changes are left for
-        `revision`.
+        """Process up to `limit` changes in preparation for `at(revision)`. Returns True once at most `limit` are left.
 
-        Otherwise it processes `limit` changes of the revision that was requested first, so that only one overlay is
-        built at a time.
+        Only one overlay is built at a time: while that of another revision is unfinished, the call works on that
+        overlay instead.
         """
         overlay = self._overlays.get(revision)
         if _is_nearly_complete(contents, revision if overlay is None else overlay.upto, limit):

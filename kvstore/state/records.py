@@ -66,7 +66,7 @@ _next_number = count().__next__
 
 
 def _node_number(node: str) -> int | None:
-    """The number that stands for the node name `node` in packed records; None if the table of names is full."""
+    """Assign the number that stands for the node name `node` in packed records; None if all numbers are in use."""
     number = _next_number()
     if number >= _NODES_MAX:
         return None
@@ -77,9 +77,9 @@ def _node_number(node: str) -> int | None:
 
 @lru_cache(maxsize=1)
 def record_packer(stamp: RawStamp) -> RecordPacker:
-    """A function that packs and hashes records with `stamp`, so that the stamp is processed once for each entry.
+    """Return a function that packs and hashes records that share `stamp`. The stamp is encoded only once.
 
-    It maps (key, value, create_revision, mod_revision, version, lease) to (packed record, hash).
+    The function maps (key, value, create_revision, mod_revision, version, lease) to (packed record, hash).
     """
     base = hasher_for_stamp(stamp)
     ms, counter, node, sequence = stamp

@@ -39,7 +39,7 @@ class ScanIndex:
             self._split(position)
 
     def __del__(self) -> None:
-        """Free the members in a loop, which can be interrupted for keepalives."""
+        """Free the buckets in a Python loop, which can be interrupted to send keepalives to peers."""
         while self._buckets:
             self._buckets.pop()
 
@@ -74,8 +74,9 @@ class ScanIndex:
                 del starts[end - 1], buckets[end - 1]
 
     def page(self, cursor: int, count: int) -> tuple[int, list[bytes]]:
-        """(next cursor, the `count` members from `cursor` on); the cursor is 0 at the end. Members with equal CRCs
-        stay on one page.
+        """Return the next cursor (0 at the end) and `count` members, starting at `cursor`.
+
+        More members are returned if the page would otherwise split members with equal CRCs.
         """
         page: list[bytes] = []
         for position in range(bisect_right(self._starts, cursor) - 1, len(self._starts)):
@@ -92,7 +93,7 @@ class ScanIndex:
         return 0, page
 
     def _split(self, position: int) -> None:
-        """Halve the range of a bucket until it is small enough, or has a single CRC."""
+        """Halve the bucket at `position` repeatedly, until each part is small enough or covers a single CRC."""
         starts, bucket = self._starts, self._buckets[position]
         end = starts[position + 1] if position + 1 < len(starts) else CRC_END
         middle = (starts[position] + end) // 2

@@ -1,10 +1,10 @@
 """Sessions: a client that numbers its writes can retry any of them without having it applied twice (dissertation 6.3).
 An answer is the stored result of a write.
 
-S1. A session's number comes from a counter and is never reused: a missing one below the counter has expired or was
-    closed.
-S2. It expires once `session_window_ms` of log time have passed since its last use. Entries carry log time, so every
-    replica expires it at the same entry.
+S1. A session's number comes from a counter and is never reused. So a missing session whose number is below the counter
+    has expired or was closed.
+S2. A session expires once `session_window_ms` of log time have passed since its last use. Entries carry log time, so
+    every replica expires it at the same entry.
 S3. Each write carries the floor: the lowest sequence that its client still waits for. Answers below it are dropped; a
     write below it has been answered, and is not executed again.
 S4. A retry gets the stored answer, even if its condition would now evaluate differently; another request with the
@@ -16,8 +16,9 @@ S5. The answers of each session and of all sessions are bounded, in number and b
 S6. A session opened for a user belongs to that user permanently: no other user may use or close it. Nodes can enforce
     this because a number's owner never changes. A session opened without a user is shared.
 S7. From feature level 8, idle sessions are closed early, least recently used first, when S5 would refuse or restrict
-    another one. Most belong to processes that have ended. If one does not, its client opens a new session; a retry in
-    the old one is answered "expired", so no write is applied twice. The sessions of nodes are never closed early.
+    another session. Most idle sessions belong to processes that have exited. A client that is still running opens a new
+    session; a retry in its old session is answered "expired", so no write is applied twice. The sessions of nodes are
+    never closed early.
 """
 
 from collections import OrderedDict
@@ -77,7 +78,10 @@ class Sessions:
         return len(self._sessions)
 
     def expire(self, now_ms: int, settings: Mapping[str, int]) -> int:
-        """Close the sessions that have expired at log time `now_ms` (S2). Returns the earliest next expiry."""
+        """Close the sessions that have expired at log time `now_ms` (S2).
+
+        Returns the earliest time at which another session can expire.
+        """
         sessions, window_ms = self._sessions, settings[SESSION_WINDOW_MS]
         while sessions:
             number, oldest = next(iter(sessions.items()))
@@ -87,12 +91,12 @@ class Sessions:
         return now_ms + window_ms
 
     def shift(self, by_ms: int) -> None:
-        """Move all timestamps by `by_ms` after a step of log time, so that every session keeps its age."""
+        """Add `by_ms` to all timestamps after log time has jumped by that much, so that every session keeps its age."""
         for session in self._sessions.values():
             session.used_ms = max(session.used_ms + by_ms, 0)
 
     def open(self, now_ms: int, settings: Mapping[str, int], user: str = "") -> int | None:
-        """The number of a new session of `user`, or None if there are too many."""
+        """Open a session for `user` and return its number; None if there are too many sessions."""
         full = len(self._sessions) >= settings[SESSIONS_MAX]
         if full and not self._close_idle(now_ms, settings) and not self._close_unused():
             return None
@@ -109,9 +113,7 @@ class Sessions:
         return "" if session is None else session.user
 
     def near_limit(self, settings: Mapping[str, int]) -> bool:
-        """Whether the sessions or their stored results are halfway to the point at which idle sessions are evicted
-        (S7).
-        """
+        """Whether the sessions or their stored results have reached half the level at which eviction begins (S7)."""
         return (
             2 * len(self._sessions) >= settings[SESSIONS_MAX]
             or 4 * self.answers >= settings[ANSWERS_MAX]
@@ -129,7 +131,7 @@ class Sessions:
         return False
 
     def _close_unused(self) -> bool:
-        """Close one of the least recently used sessions that never stored a result. False if there is none."""
+        """Close an old session that has never stored a result. Returns False if none is found."""
         for number, session in islice(self._sessions.items(), _EVICTION_CANDIDATES_MAX):
             if session.floor == 1 and not session.answers:
                 return self.close(number)
@@ -198,7 +200,10 @@ class Sessions:
     # -- snapshots
 
     def rows(self) -> Iterator[Any]:
-        """Every session as it is at this call, in order: (number, used_ms, floor, [(sequence, *answer), ...])."""
+        """Snapshot rows, one for each session: (number, used_ms, floor, [(sequence, *stored result), ...]).
+
+        The sessions are copied at this call, so later changes do not affect the rows.
+        """
         copied = [
             (number, each.used_ms, each.floor, _with_user(each.answers, each.user))
             for number, each in self._sessions.items()

@@ -262,7 +262,7 @@ def is_newer(first_frame: bytes) -> bool:
 
 
 class SnapshotLoader:
-    """Reads frames into new contents. A frame is validated whole before anything of it is used."""
+    """Builds a new `Contents` from the frames of a snapshot, and validates them."""
 
     def __init__(self) -> None:
         self._contents = Contents()
@@ -291,7 +291,7 @@ class SnapshotLoader:
         self._changes: list[tuple[int, bytes, int, PackedRecord | None]] = []
 
     def add(self, frame: bytes) -> None:
-        """Take the next frame. Raises CorruptSnapshot."""
+        """Load the snapshot's next frame. Raises CorruptSnapshot if it is invalid."""
         try:
             frame_type, payload = msgpack.unpackb(frame, use_list=False, strict_map_key=True)
             if (frame_type == _HEADER) != (self._header is None) or frame_type < self._last_type:
@@ -321,7 +321,10 @@ class SnapshotLoader:
         return MappingProxyType(self._header or {})
 
     def finish(self) -> Contents:
-        """The contents, once every frame was added. Raises CorruptSnapshot if counts or digest are not the header's."""
+        """Return the loaded contents. Call it after the last frame.
+
+        Raises CorruptSnapshot if their counts or their digest differ from those in the snapshot's header.
+        """
         header, contents = self._header, self._contents
         if header is None:
             raise CorruptSnapshot("no header")
@@ -353,7 +356,7 @@ class SnapshotLoader:
         return contents
 
     def _finish_keys(self) -> None:
-        """Index the keys and complete the last collection, once all of them are read."""
+        """Build the sorted index of the keys and store the last collection. Called once all keys have been read."""
         self._contents.records.finish_loading()
         try:
             self._finish_collections()

@@ -37,7 +37,7 @@ C = TypeVar("C", bound=Collection)
 
 
 class _StepError(Exception):
-    """A step fails with one of the errors of `kvstore.model.steps`."""
+    """Raised when a step of an atomic batch fails. `code` is an error code of `kvstore.model.steps`."""
 
     def __init__(self, code: int) -> None:
         super().__init__(code)
@@ -45,7 +45,10 @@ class _StepError(Exception):
 
 
 class _PendingString(NamedTuple):
-    """A string that is yet to be written, with an existing `lease`, a `deadline`, or a new lease of `ttl_ms`."""
+    """A string value that the batch will write at its end.
+
+    It expires with an existing `lease`, at a `deadline`, with a new lease of `ttl_ms`, or never if none of them is set.
+    """
 
     value: bytes
     lease: int = NO_LEASE
@@ -106,7 +109,10 @@ def _capacity_refusal(contents: Contents, now_ms: int, to_apply: Sequence[Step])
 
 
 def step_applier(contents: Contents, stamp: RawStamp) -> Callable[[Step], StepResult]:
-    """A function that applies one step at a time. Its results share one size bound, like those of a batch."""
+    """Return a function that applies one step to `contents` and returns its result.
+
+    All results of that function count against one size limit, like the results of one atomic batch.
+    """
     state = _BatchExecutor(contents, stamp)
     return lambda step: _apply(state, (step,))[0]
 
@@ -123,7 +129,10 @@ def _apply(state: "_BatchExecutor", to_apply: Sequence[Step]) -> list[StepResult
 
 
 def change_stream(contents: Contents, now_ms: int, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
-    """Apply OP_STREAM. A stream cannot take the name of a collection, and its time to live ends with it."""
+    """Apply OP_STREAM, a change of the stream `name`.
+
+    Returns WRONG_TYPE if a collection has that name. Removing the stream also removes its time to live.
+    """
     if contents.collections.get(name) is not None:
         return OpResult(WRONG_TYPE, 0, 0)
     if action == STREAM_REMOVE and contents.collections.has_ttl(name):
@@ -142,7 +151,8 @@ def delete_non_string(contents: Contents, name: bytes, now_ms: int) -> None:
 def _without_bound_name(result: OpResult) -> OpResult:
     """`result` without the name of the limit that was reached.
 
-    Sessions store the result, so it must be the same in all versions, and older ones omit the name.
+    Sessions store this result in the replicated state, so it must be the same on nodes of older versions, which omit
+    the name.
     """
     return result._replace(detail=b"") if result.status == STREAM_FULL else result
 
@@ -150,8 +160,8 @@ def _without_bound_name(result: OpResult) -> OpResult:
 def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
     """End `lease`, and return the number of keys that this deletes.
 
-    Its keys and any collection or stream that belongs to it are deleted. Popped elements that it holds return to their
-    queue (C3).
+    The strings attached to the lease are deleted, and so is a collection or stream that expires with it. If the lease
+    holds popped elements that await delivery, they are put back into their queue (C3).
     """
     keys = changes.end_lease(contents, lease, stamp)
     name = contents.collections.name_of(lease)
@@ -165,7 +175,10 @@ def end_lease(contents: Contents, lease: int, stamp: RawStamp) -> int:
 
 
 class _BatchExecutor:
-    """Applies the steps of one atomic batch. Each method takes the step's arguments, then its names."""
+    """Applies the steps of one atomic batch.
+
+    There is one method for each kind of step. It takes the step's arguments, followed by the names of its keys.
+    """
 
     def __init__(self, contents: Contents, stamp: RawStamp, guarded: Container[bytes] = ()) -> None:
         self._guarded = guarded
@@ -207,7 +220,7 @@ class _BatchExecutor:
         return _PendingString(record.value, record.lease, deadline=self._deadlines.strings.get(name))
 
     def _string_with_ttl(self, name: bytes, value: bytes, ttl_ms: int, *, pinned: bool) -> _PendingString:
-        """A string with a new time to live; 0 for none."""
+        """A pending write of `value` that expires after `ttl_ms`, or never if `ttl_ms` is 0."""
         if ttl_ms and self._deadlines.running:
             return _PendingString(value, deadline=self._deadlines.after(ttl_ms, name, pinned=pinned))
         return _PendingString(value, ttl_ms=ttl_ms)
@@ -218,7 +231,7 @@ class _BatchExecutor:
         return kind_of(self._contents, name)
 
     def _existing(self, name: bytes, cls: type[C]) -> C | None:
-        """The collection, ready to be changed; None if the name is absent."""
+        """The collection `name`, ready to be changed; None if it is absent. Raises _StepError if it is not a `cls`."""
         if self._kind(name) not in (None, cls.kind):
             raise _StepError(steps.WRONG_KIND)
         collection = self._collections.get(name)

@@ -62,12 +62,15 @@ class Consumer:
         self.pending: set[EventId] = set()
 
     def after(self, event: EventId, count: int) -> list[EventId]:
-        """The first `count` ids after `event` that are pending with this consumer."""
+        """The ids of this consumer's first `count` pending (delivered but unacknowledged) events after `event`."""
         return nsmallest(count, (each for each in self.pending if each > event))
 
 
 class Group:
-    """A consumer group. `last_id` is its cursor; `read` is the number of events up to it, -1 if unknown."""
+    """A consumer group of a stream.
+
+    `last_id` is the id of the last event delivered to it. `read` is the number of events up to that id, -1 if unknown.
+    """
 
     __slots__ = ("_hashes", "consumers", "digest", "last_id", "missed", "pending", "read")
 
@@ -89,7 +92,10 @@ class Group:
         return consumer
 
     def assign(self, event: EventId, to: bytes, ms: int, times: int) -> None:
-        """Make `event` pending with the consumer `to`, taking it from any other consumer."""
+        """Record `event` as delivered to the consumer `to` and not yet acknowledged, replacing any earlier consumer.
+
+        `ms` is the time of the delivery, and `times` the event's delivery count.
+        """
         self.unassign(event)
         self.pending[event] = (to, ms, times)
         self.consumers[to].pending.add(event)
@@ -128,7 +134,10 @@ class Group:
 
 
 class Stream:
-    """A stream's events, oldest first, in a list whose head is trimmed in batches; see `History`."""
+    """One stream: its events, oldest first, and its consumer groups.
+
+    The events are stored in a list, and old events are removed from its front in batches, as in `History`.
+    """
 
     __slots__ = (
         "_events",
@@ -197,7 +206,7 @@ class Stream:
         return max(self._position_after(end) - self._position_from(start), 0)
 
     def size_after(self, event: EventId, count: int) -> int:
-        """How many bytes the next `count` events after `event` have."""
+        """The total size in bytes of the first `count` events after the id `event`."""
         begin = self._position_after(event)
         return sum(map(len, islice(self._events, begin, min(begin + count, len(self._events)))))
 
@@ -229,7 +238,10 @@ class Stream:
         return UNKNOWN
 
     def has_deletions_from(self, event: EventId) -> bool:
-        """Whether an event from `event` on may have been deleted explicitly, which makes the lag uncountable."""
+        """Whether an event with the id `event` or a later id may have been deleted explicitly.
+
+        If so, the lag of a consumer group at that id cannot be computed from its counters.
+        """
         return len(self) > 0 and self.deleted_id != FIRST_ID and event <= self.deleted_id
 
     # -- changes
@@ -260,7 +272,7 @@ class Stream:
         return freed
 
     def delete(self, events: Iterable[EventId]) -> dict[EventId, int]:
-        """Remove events, wherever they are. Returns those that existed, with the bytes that each has freed."""
+        """Remove the events with the given ids. Returns {id: bytes freed} for the events that existed."""
         places = {event: place for event in events if (place := self._position_of(event)) is not None}
         freed = {event: self._forget(self._events[place]) for event, place in places.items()}
         if places:
@@ -277,9 +289,9 @@ class Stream:
         return size
 
     def count_to_drop(self, count: int, size: int) -> int | None:
-        """How many old events must be dropped so that `count` new ones of `size` bytes fit (E4).
+        """How many old events must be dropped so that `count` new events, of `size` bytes in total, fit (E4).
 
-        None if a group has yet to acknowledge one of them.
+        None if they cannot fit, for example because a consumer group has yet to acknowledge one of the old events.
         """
         bounds = self.bounds
         over = len(self) + count - bounds.events if bounds.events else 0
@@ -298,7 +310,7 @@ class Stream:
         return dropped if dropped >= over and over_bytes <= 0 else None
 
     def expired_count(self, now_ms: int) -> int:
-        """The number of oldest events that exceed the age limit and that no group needs."""
+        """How many events at the start of the stream are past its age limit and are needed by no consumer group."""
         if not self.bounds.ms or not len(self):
             return 0
         oldest = event_id(max(now_ms - self.bounds.ms, 0), 0)
@@ -313,9 +325,10 @@ class Stream:
         return max(min(dropped, limit) if limit else dropped, 0)
 
     def record_missed_events(self, count: int) -> None:
-        """Count in each group's `missed` how many of the `count` oldest events it has not acknowledged.
+        """Call this before dropping the `count` oldest events.
 
-        Call it before those events are dropped.
+        For each consumer group, it adds the number of those events that the group has not acknowledged to
+        `group.missed`.
         """
         end = self._first + count
         for group in self.groups.values():
@@ -387,7 +400,7 @@ def event_of(record: bytes) -> Event:
 
 
 def hasher(*names: bytes) -> blake2b:
-    """A hash state seeded with these names, to be copied."""
+    """A BLAKE2b object that has already hashed `names`. Callers copy it for each item that they hash."""
     state = blake2b(digest_size=8)
     for name in names:
         state.update(b"%d:" % len(name) + name)

@@ -8,8 +8,8 @@ E2. A group has a cursor, the id up to which events were delivered. A delivered,
 E3. All times are log time, the milliseconds of the entry's stamp: all replicas agree on trimming and on idle times.
 E4. A stream may have bounds on its number of events, their bytes and their age. Beyond them the oldest events are
     dropped, unless a group still needs them: then a new event is refused. With `discard`, they are dropped anyway, as
-    are events that a client trims or deletes. Each group counts those as `missed`.
-E5. Ages are checked when log time passes into another second, whatever the entry.
+    are events that a client trims or deletes. A group counts removed events that it had not acknowledged as `missed`.
+E5. The ages of events are checked at the first entry, of any kind, in each second of log time.
 E6. There are limits on the total bytes of all streams, on the numbers of streams, groups and consumers, and on a
     group's pending events. An operation that would exceed a bound is refused. For forced claims the nodes check this
     (kvstore.node.datatypes.streams).
@@ -133,12 +133,12 @@ class Streams:
 
     @property
     def pending(self) -> int:
-        """The number of pending events, counted once for each group."""
+        """The number of delivered but unacknowledged events, summed over all consumer groups."""
         return sum(len(group.pending) for stream in self._streams.values() for group in stream.groups.values())
 
     @property
     def lag(self) -> int:
-        """The largest known number of events that a group has not yet received."""
+        """The largest known lag of any consumer group. The lag is the number of events not yet delivered to it."""
         behind = (
             stream.lag(group) or 0
             for stream in self._streams.values()
@@ -162,7 +162,10 @@ class Streams:
     # -- applied
 
     def expire(self, last_ms: int, now_ms: int) -> int:
-        """Drop aged events if log time has entered a new second since `last_ms` (E5). Returns the next check time."""
+        """Drop the events that are past their stream's age limit, and return the log time of the next check.
+
+        The check runs only if `now_ms` is in a different second than `last_ms` (E5).
+        """
         if self._age_bounded and now_ms // _AGE_CHECK_MS != last_ms // _AGE_CHECK_MS:
             # Sorted, because the order of a set of bytes differs between processes.
             for name in sorted(self._age_bounded):
@@ -180,15 +183,15 @@ class Streams:
 
     @property
     def any_bounded_by_age(self) -> bool:
-        """Whether a stream drops events for their age."""
+        """Whether any stream has an age limit for its events."""
         return bool(self._age_bounded)
 
     def change(self, moment: StreamContext, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
-        """Apply OP_STREAM."""
+        """Apply OP_STREAM: a change of the stream `name` or of its consumer groups."""
         return _CHANGE_ACTIONS[action](self, moment, name, *arguments)
 
     def consume(self, moment: StreamContext, action: int, name: bytes, arguments: tuple[Any, ...]) -> OpResult:
-        """Apply OP_CONSUME."""
+        """Apply OP_CONSUME: a consumer reads or claims events of the stream `name`."""
         stream = self._streams.get(name)
         group = None if stream is None else stream.groups.get(arguments[0])
         if stream is None or group is None:
@@ -213,7 +216,7 @@ class Streams:
         self._streams[name] = stream
 
     def refusal(self, moment: StreamContext, steps: list[tuple[int, bytes, tuple[Any, ...]]]) -> OpResult | None:
-        """Why these steps of one transaction (`in_transaction`) cannot all be applied; None if they can."""
+        """The error result if the stream steps of one transaction cannot all be applied; None if they can."""
         added: dict[bytes, list[int]] = {}
         for action, name, arguments in steps:
             if action == STREAM_ADD:
@@ -397,7 +400,8 @@ class Streams:
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Snapshot rows of the current streams.
 
-        Each row starts with its kind, and belongs to the preceding stream or group.
+        The first field of a row is its type. An event or group row belongs to the stream row before it, and a consumer
+        or pending row to the group row before it.
         """
         return _rows([_copy(name, stream) for name, stream in self._streams.items()])
 
@@ -441,7 +445,7 @@ _PENDING: Final = 4
 
 
 class _Loader:
-    """Builds `streams` from their rows."""
+    """Builds `Streams` from snapshot rows."""
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
@@ -504,7 +508,10 @@ def _is_id(event: Any) -> bool:
 
 
 def _digest_of(name: bytes, stream: Stream) -> int:
-    """A stream's digest. Events and pending lists are hashed incrementally; the rest is hashed here."""
+    """The digest of a stream.
+
+    The stream keeps running hashes of its events and pending lists. Only its other fields are hashed here.
+    """
     rest = (
         name,
         (stream.last_id, stream.deleted_id, stream.added, stream.bounds),
@@ -694,14 +701,14 @@ class _Delivery:
         return True
 
     def add_id(self, event: EventId, times: int) -> None:
-        """Add only an id, for example of a pending event that was deleted."""
+        """Add an event's id without its fields, for example because the event was deleted while it was pending."""
         self.events.append(event)
         self._times.append(times)
 
     def result(
         self, moment: StreamContext, next_id: EventId = FIRST_ID, removed: list[EventId] | None = None
     ) -> OpResult:
-        """The consumer's result."""
+        """The operation's result, which holds the collected events."""
         detail = pack_delivered(self.events, next_id, removed or (), self._times)
         return OpResult(APPLIED, moment.revision, len(self.events), detail)
 

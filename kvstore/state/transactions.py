@@ -61,9 +61,9 @@ class _Plan:
         self.streams: list[tuple[int, bytes, tuple[Any, ...]]] = []
 
     def choose(self, comparisons: Sequence[Comparison], then: Sequence[Step], otherwise: Sequence[Step]) -> list[Any]:
-        """Evaluate the comparisons, plan the chosen branch, and return `[succeeded, answers]`.
+        """Evaluate the comparisons, plan the chosen branch, and return `[succeeded, results of its steps]`.
 
-        A put's new version is not known yet, so its answer is its key, as a placeholder.
+        The result of a put is the key's new version, which is not known yet. The key stands in for it as a placeholder.
         """
         succeeded = all(_holds(self._contents, each) for each in comparisons)
         return [succeeded, [self._step(step) for step in (then if succeeded else otherwise)]]
@@ -174,7 +174,11 @@ def transact(contents: Contents, lists: Lists, stamp: RawStamp, pack: RecordPack
 
 
 def _with_versions(chosen: list[Any], lists: Lists, versions: dict[bytes, int], streams: Iterator[Any]) -> list[Any]:
-    """`chosen`, with the placeholders replaced by the versions of the puts and the results of the stream steps."""
+    """Complete the planned results in `chosen`.
+
+    Their placeholders are replaced by the new versions of the keys that were put and by the results of the stream
+    steps.
+    """
     succeeded, answers = chosen
     steps = lists[1] if succeeded else lists[2]
     return [succeeded, list(_fill_in_results(answers, steps, versions, streams))]

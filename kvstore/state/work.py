@@ -36,8 +36,8 @@ _UNCOUNTED_STEPS: Final = (steps.PUT, steps.DELETE)  # a batch has tens of thous
 class Budget:
     """Limits the total estimated work of several commands.
 
-    The most expensive command is not counted, so a single command is never refused. A queue that has grown large must
-    still be able to shrink.
+    The most expensive command is not counted, so a single command is never refused. Otherwise a very large queue could
+    never be trimmed.
     """
 
     __slots__ = ("_largest", "_total")
@@ -71,7 +71,10 @@ def exceeds_budget(contents: Contents, to_apply: Sequence[Step]) -> bool:
 
 
 class _SizeBounds:
-    """Upper bounds on the size of a collection or stream after the steps so far. `stored` is its state before them."""
+    """Upper bounds on the size that a collection or stream has after the batch's steps estimated so far.
+
+    `stored` is the collection or stream as it is before the batch.
+    """
 
     __slots__ = ("charged", "length", "removable", "removal_work", "renamed", "stored")
 
@@ -98,7 +101,10 @@ class _SizeBounds:
         return count * self.removal_work
 
     def remove_stored(self, positions: range) -> int:
-        """Account for the removal of the stored elements at `positions`. Each position is counted at most once."""
+        """Return the estimated work of removing the stored elements at `positions`.
+
+        Positions that an earlier call has counted are not counted again.
+        """
         if self.renamed:
             return self.remove(self.removable)
         if not positions:
@@ -112,14 +118,14 @@ class _SizeBounds:
         return self.length * (COMPARE + len(element) // COMPARED_BYTES_PER_UNIT)
 
     def include(self, other: "_SizeBounds") -> None:
-        """Widen these bounds to cover `other` too, because a RENAME onto this name may or may not succeed."""
+        """Widen these bounds to cover `other`, the source of a RENAME to this key. The rename may succeed or fail."""
         if other.length:
             self.length, self.removable = max(self.length, other.length), max(self.removable, other.removable)
             self.removal_work, self.renamed = max(self.removal_work, other.removal_work), True
 
 
 class Estimator:
-    """Estimates consecutive steps, none of which is applied to `contents` meanwhile."""
+    """Estimates the work of the steps of one atomic batch, in order, without applying them to `contents`."""
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
