@@ -13,7 +13,9 @@ from kvstore.client import txn
 
 
 class Autoscaler:
-    """The autoscaling state for one term of a controller."""
+    """Decides the number of instances of each autoscaled service. Its load history lasts only as long as this host
+    stays the elected controller.
+    """
 
     def __init__(self) -> None:
         self.figures: dict[str, Mapping[str, LoadMetric]] = {}

@@ -1,7 +1,8 @@
 """The controller: the one elected agent of the fleet that drives deployments (`kvfleet.controller.rollout`).
 
-All its state is in the store, and each write succeeds only if it still leads and the rows that it read are unchanged.
-So a controller that dies or pauses can be replaced at any point, and its late writes are rejected.
+All its state is in the store. Each of its writes succeeds only if the controller is still the leader, and the rows that
+it has read are unchanged. So a controller that dies or pauses can be replaced at any point, and its late writes are
+rejected.
 """
 
 import asyncio
@@ -62,7 +63,9 @@ class Controller(ElectedWorker):
     """Drives deployments while this host is the elected leader."""
 
     def __init__(self, client: AsyncClient, name: str, registry: Registry) -> None:
-        """Create the controller candidate of the host `name`. `registry` shows which hosts are alive."""
+        """Create a controller that stands for election under the host name `name`. `registry` shows which hosts are
+        alive.
+        """
         self._registry = registry
         self._writer = EventWriter(client, DEPLOYMENTS_STREAM)
         self._services: Cache[Service] = services_table(client).cache()
@@ -153,8 +156,8 @@ class Controller(ElectedWorker):
         }
 
     def _track_silent_hosts(self) -> None:
-        """Record when each host became silent. A new controller counts from its own start. A removed host counts as
-        silent until it publishes a status again.
+        """Record since when each host's agent has not been alive. A newly elected controller counts this time from its
+        election. A host that was removed from the fleet counts as not alive until it publishes a status again.
         """
         now = asyncio.get_running_loop().time()
         stored = {*self._statuses, *self._runs}
@@ -232,8 +235,8 @@ class Controller(ElectedWorker):
             self._log_deployment(name, rollout, updated)
 
     def _peers(self, name: str, release: Release) -> dict[str, Deployment | None]:
-        """The current deployments of the other services in the release's application, except those that were removed or
-        have a newer release.
+        """The deployments of the other services in the release's application, by service name. Services that were
+        removed, or that already have a newer release, are left out.
         """
         peers = {}
         for member, number in release.members.items():
@@ -243,7 +246,7 @@ class Controller(ElectedWorker):
         return peers
 
     async def _remove_service(self, name: str, election: AsyncElection) -> None:
-        """Stop the instances of a removed service, then delete its last row."""
+        """Stop the instances of a removed service. Once they have stopped, delete the service's rollout row."""
         self.autoscaler.forget(name)
         # Ignore a widespread outage here: nothing is moved, and a lost host has already stopped any `single` instance.
         done, runs = remove(name, {host: self._host_state(host) for host in sorted({*self._statuses, *self._runs})})
@@ -264,8 +267,9 @@ class Controller(ElectedWorker):
         runs: dict[str, HostRun],
         events: list[txn.Append],
     ) -> bool:
-        """Commit the changes of one step, provided that this host still leads and the rows that the step read are
-        unchanged. Then wait until the caches have the write. Returns whether it was committed.
+        """Commit the changes of one rollout step, provided that this host is still the leader and the rows that the
+        step has read are unchanged. Then wait until the local caches reflect the write. Returns whether it was
+        committed.
         """
         table = assignments_table(self._client)
         compare = [election.guard, *compare]
@@ -300,7 +304,7 @@ class Controller(ElectedWorker):
 
 
 def _status_events(name: str, before: Rollout, after: Rollout) -> list[txn.Append]:
-    """An event for each status that a deployment has reached in this step."""
+    """The events to publish for the status changes of a service's deployments between `before` and `after`."""
     stored, events = {each.release: each.status for each in before.deployments}, []
     for each in after.deployments:
         if (previous := stored.get(each.release)) is each.status:

@@ -5,14 +5,13 @@ caller can be replaced between any two steps.
 
 1. Every host that will run a release prepares it first. A host that cannot is skipped, and the others take its share.
    If none can, the deployment fails before anything has changed.
-2. An old instance is stopped only when the desired number (less `max_unavailable`) is ready without it. Ready means
-   that its agent, and for a service with a route every HAProxy, finds it healthy. So an instance that never becomes
-   ready displaces no ready one. An instance on a silent host does not count as ready: it may still respond, but that is
-   unknown. The exception is an old instance that holds the only port that its successor can use; these are replaced one
-   at a time.
-3. A failed instance, repeated crashes or the deadline fail the deployment: the last complete release is restored, by
-   the same rules. The outcome is reported within a second deadline, and the rollback continues afterwards if necessary.
-   Repeated crashes count until `FLEET_PROBATION_S` after the deployment was complete.
+2. An old instance is stopped only if enough others are ready: the desired number less `max_unavailable`. An instance is
+   ready if it passes its agent's health check and, if it has a route, that of every HAProxy. It is not ready if its
+   host's agent is silent, since its state is then unknown. Exception: old instances that hold the only port that their
+   successor can use are stopped first, one at a time.
+3. A deployment fails if an instance fails or crashes repeatedly, or if the deadline passes. The last complete release
+   is then restored by the same rules. If that takes another `deadline_s`, the failure is reported while the rollback
+   continues. Repeated crashes still cause a rollback for `FLEET_PROBATION_S` after the deployment was complete.
 4. The instances of a lost host are replaced elsewhere, and are stopped when it returns. If only one instance may run,
    the lost host has already stopped it (`kvfleet.process.shim`, rule 5).
 5. An instance that crashes repeatedly while others of its release are stable is replaced on another host, by rule 2.
@@ -23,7 +22,7 @@ caller can be replaced between any two steps.
 8. The release command runs on one host, after preparation and before any instance starts, and never concurrently with
    that of an earlier release. If its host is lost the deployment fails, because the command may have run.
 9. The instances of a draining host are replaced on others, by rule 2. When it returns to service, instances move to it
-   from hosts that have at least two more (`kvfleet.deploy.drains`).
+   from hosts that run at least two more instances than it does (`kvfleet.deploy.drains`).
 
 The services of an application also wait for each other (`kvfleet.deploy.applications`).
 """
@@ -108,8 +107,8 @@ class AssignedTask(NamedTuple):
 
 
 class ReplicaTarget(NamedTuple):
-    """The number of instances (`replicas`) that one release should reach; `release` is 0 for no release.
-    `serving_replicas`: how many instances serve requests until the target is reached.
+    """The number of instances (`replicas`) that one release should reach; `release` is 0 if nothing should run.
+    `serving_replicas`: the number of instances that serve requests in the meantime.
     """
 
     release: int
@@ -163,8 +162,8 @@ class _StepPlan:
         self.runs[task.host] = msgspec.structs.replace(self.run(task.host), tasks=tasks)
 
     def unassign_lost(self, *, removed: bool = False) -> None:
-        """Unassign the instances on lost hosts, so that a host that comes back stops the instances that other hosts
-        have taken over. If `removed` is set, only removed hosts are affected.
+        """Unassign the instances on lost hosts. A host that comes back then stops these instances, which have been
+        replaced elsewhere. If `removed` is set, only hosts that were removed from the fleet are affected.
         """
         for host_name, host in self.hosts.items():
             if host.lost and (host.removed or not removed):
@@ -285,12 +284,12 @@ def _start_deployment(rollout: Rollout, number: int, release: Release, now_ms: i
 def _with_status(
     rollout: Rollout, status: DeploymentStatus, now_ms: int, reason: str = "", log: tuple[str, ...] = ()
 ) -> Rollout:
-    """The rollout with its newest deployment in another state."""
+    """A copy of `rollout` in which the newest deployment has the given `status`, `reason` and `log`."""
     return _update_latest(rollout, status=status, updated_at_ms=now_ms, reason=reason, log=log)
 
 
 def _update_latest(rollout: Rollout, **fields: Any) -> Rollout:
-    """The rollout with `fields` replaced in its newest deployment."""
+    """A copy of `rollout` in which the newest deployment has the given `fields` replaced."""
     changed = msgspec.structs.replace(rollout.latest, **fields)
     return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
 
@@ -331,8 +330,8 @@ def _on_probation(service: Service, rollout: Rollout, now_ms: int) -> bool:
 
 
 def _replica_targets(service: Service, rollout: Rollout, release: Release) -> list[ReplicaTarget]:
-    """The replica targets of the service, with the newest release first. There are two during a canary or blue-green
-    trial, and otherwise one.
+    """The number of instances that each release of the service should run, the newest release first. There are two
+    targets during a canary or blue-green trial, and otherwise one.
     """
     serving, serving_replicas = serving_target(service, rollout)
     if rollout.on_trial:
@@ -426,7 +425,7 @@ def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _S
 
 
 def _job_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
-    """The status of the release command of `key` on `host`."""
+    """The status of the release command that `host` runs for the release `key`."""
     job = plan.hosts[host].status.jobs.get(key, JobStatus()) if host in plan.hosts else JobStatus()
     if not job.ended and (host not in plan.hosts or plan.hosts[host].lost):
         return JobStatus(problem="may or may not have run: the host is lost")
@@ -620,8 +619,8 @@ def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[Assi
 def _converge_all(
     goals: list[ReplicaTarget], release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
 ) -> bool:
-    """Take one step towards each replica target, and return whether all are reached. Each target covers the instances
-    of its own release. The last target also covers the instances of releases that have no target.
+    """Take one step towards each replica target, and return whether all are reached. Each target applies to the
+    instances of its own release; instances of any other release are counted under the last target.
     """
     reached = []
     for goal in goals:
@@ -634,8 +633,8 @@ def _converge_all(
 def _converge(
     goal: ReplicaTarget, release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
 ) -> bool:
-    """Take one step in replacing `tasks` with the instances that `goal` asks for, while keeping enough instances ready.
-    Returns True if the target is reached.
+    """Take one step towards `goal`: start the instances that it asks for and stop the other `tasks`, while keeping
+    enough instances ready. Returns True if the goal is reached.
     """
     target, replicas, serving_replicas = goal
     if not target:  # no release of this service was ever complete
@@ -692,7 +691,7 @@ def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], pla
 def _tasks_to_stop(
     old: list[AssignedTask], surplus: list[AssignedTask], tasks: list[AssignedTask], min_ready: int
 ) -> list[AssignedTask]:
-    """The instances in `old` and `surplus` that can be stopped now while `min_ready` of `tasks` stay ready."""
+    """The instances in `old` and `surplus` that can be stopped now, leaving at least `min_ready` ready instances."""
     obsolete = [*_most_crowded_first(old, tasks), *surplus]
     starting = sum(not task.ready for task in tasks if task not in obsolete)
     unready = sorted((task for task in old if not task.status.ready), key=lambda task: not task.status.crashing)
@@ -718,8 +717,8 @@ def _tasks_blocking_ports(old: list[AssignedTask], new: list[AssignedTask]) -> l
 def _tasks_on_unfit_hosts(
     target: int, release: Release, tasks: list[AssignedTask], plan: _StepPlan
 ) -> list[AssignedTask]:
-    """The instances that are not running because their host refuses the release or cannot prepare it, although another
-    host could run them.
+    """The instances that do not run because their host refuses the release or cannot prepare it, and that could run on
+    another host.
     """
     refusing = plan.skipped.keys() | {
         name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)

@@ -6,9 +6,9 @@
     watching    the same, for `watch_s`                 they get all requests, for `watch_s`
     replacing   a rolling update                        the old instances end
 
-1. If any HAProxy rejects the candidate, the deployment fails.
-2. While the agent of a HAProxy host is silent the watch period is paused, for `deadline_s` at most.
-3. A candidate that fails or is superseded during its trial gets no more requests.
+1. If any HAProxy rejects the new release because of its error rate, the deployment fails.
+2. While the agent of any HAProxy host is not alive, the watch period is paused, for `deadline_s` at most.
+3. A new release that fails or is superseded during its trial gets no more requests.
 """
 
 import math
@@ -23,15 +23,18 @@ from kvfleet.deploy.traffic import Phase, Traffic
 
 
 class ProxyReports(NamedTuple):
-    """The trial reports of the HAProxy hosts for one service, and the names of the HAProxy hosts that are silent."""
+    """What the HAProxy hosts report about one service's canary or blue-green trial. `trials`: the report of each host.
+    `silent`: the HAProxy hosts whose agents are not alive.
+    """
 
     trials: Mapping[str, TrialReport]
     silent: Sequence[str]
 
 
 def begin(service: Service, rollout: Rollout, release: Release, routed: bool, running: Collection[int]) -> Rollout:
-    """Set the traffic shares for a new deployment, which starts its canary or blue-green trial if it has one. `routed`:
-    there is a complete release with a route, to which the new release can be compared.
+    """Return `rollout` with the initial traffic split of a new deployment. This starts the canary or blue-green trial,
+    if the strategy has one. `routed`: whether the serving release has a route, so that the new release can be compared
+    with it. `running`: the numbers of the releases that have instances.
     """
     last, strategy = abort(rollout).traffic, release.spec.strategy
     excluded = () if last is None else tuple(each for each in last.excluded if each in running)
@@ -48,8 +51,9 @@ def begin(service: Service, rollout: Rollout, release: Release, routed: bool, ru
 
 
 def abort(rollout: Rollout) -> Rollout:
-    """Exclude the new release from traffic if it is still in its canary or blue-green trial. After the trial it keeps
-    getting requests until it is replaced, because the old release no longer has all its instances.
+    """Return `rollout` with its canary or blue-green trial aborted, so that the new release gets no more requests. If
+    the trial has already ended, the new release keeps getting requests until its instances are replaced, because the
+    old release no longer has all its instances.
     """
     if (traffic := rollout.traffic) is None:
         return rollout
@@ -93,8 +97,8 @@ def advance(
 
 
 def failure_reason(rollout: Rollout, release: Release, proxies: ProxyReports, now_ms: int) -> str:
-    """Why the trial has failed, or "" if it has not: a HAProxy rejected it, or a HAProxy host was silent for
-    `deadline_s`.
+    """Why the canary or blue-green trial has failed, or "" if it has not. It fails if a HAProxy rejects the new
+    release, or if the agent of a HAProxy host has not been alive for `deadline_s`.
     """
     if (traffic := rollout.traffic) is None:
         return ""
@@ -119,6 +123,8 @@ def watch_elapsed_ms(rollout: Rollout, now_ms: int) -> int:
 
 
 def completion_note(rollout: Rollout) -> str:
-    """A note for a complete deployment whose candidate got no requests during its trial; otherwise ""."""
+    """The note to show for a successful deployment if its canary or blue-green release got no requests during the
+    trial; otherwise "".
+    """
     unobserved = rollout.traffic is not None and rollout.traffic.unobserved
     return "it got no requests while it was watched" if unobserved else ""

@@ -1,10 +1,13 @@
 """Applications: groups of services that share code, settings and secrets, and are deployed or rolled back together.
 
-An application is named after its first service, whose rows hold the settings, the key and the bundles. A deployment
-writes a release for every service in one transaction; each names the application and all release numbers (`members`).
+An application is named after its first service, whose rows in the store hold the settings, the encryption key and the
+code bundles. A deployment writes a release for every service in one transaction. Each of these releases names the
+application, and lists the release numbers of all its services (`members`).
 
-1. No service starts an instance until all have their release prepared, and the release command has succeeded.
-2. No service's deployment succeeds until all are complete. If one fails, all are rolled back.
+1. No service starts an instance until the releases of all services are prepared on their hosts, and the release command
+   (such as a migration) has succeeded.
+2. No service's deployment succeeds until all services have completed their rollout. If one service fails, all are
+   rolled back.
 3. A host gives a service the application's settings only if the first service's release lists that service as a member.
    Otherwise a user who may deploy one service could read the secrets of another.
 """
@@ -23,8 +26,9 @@ _PEER_FAILURE_PREFIX: Final = "service "
 
 
 async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
-    """Whether the release `key` really belongs to its application, which means that the release of the application's
-    first service lists it. Always True for a standalone service, and for the first service itself.
+    """Whether `release`, which is stored under `key`, belongs to the application that it names. It does if the release
+    of the application's first service lists it as a member. Always True for a standalone service, and for the first
+    service itself.
     """
     name, _, number = key.rpartition("/")
     if release.owner(name) == name:
@@ -34,8 +38,8 @@ async def is_member(client: AsyncClient, key: str, release: Release) -> bool:
 
 
 def first_peer_failure(peers: Peers) -> tuple[str, tuple[str, ...]] | None:
-    """The failure reason and last log lines of the first service in `peers` (the other services of the application)
-    that failed; None if none has. One failure fails the whole application.
+    """If the deployment of another service of the application (one of `peers`) has failed, return its reason and its
+    last log lines; otherwise None. One failed service fails the whole application.
     """
     failed = {name: each for name, each in peers.items() if each is not None and each.status in _FAILED_STATUSES}
     if not failed:

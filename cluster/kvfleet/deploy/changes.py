@@ -13,7 +13,9 @@ _NAMES_SHOWN_MAX: Final = 4
 
 
 def same_code(one: Release, other: Release) -> bool:
-    """Whether two releases differ at most in their settings and their number of instances."""
+    """Whether two releases have the same code and spec. Their settings, number of instances and scaling policy may
+    differ.
+    """
     spec = msgspec.structs.replace(one.spec, replicas=other.spec.replicas, scaling=other.spec.scaling)
     same_packages = (one.requirements, one.python) == (other.requirements, other.python)
     return same_packages and spec == other.spec and _bundle_digest(one) == _bundle_digest(other)

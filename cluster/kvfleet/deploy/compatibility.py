@@ -1,5 +1,5 @@
-"""Release features that older agents cannot run. An older agent rejects a whole release if it has one unknown field, so
-`kv deploy` refuses such a release as long as an older agent is alive.
+"""Detects the features of a release that older agents cannot run. An older agent rejects the whole release if it does
+not know one of the fields, so `kv deploy` refuses such a release as long as an older agent is alive.
 """
 
 import re
@@ -25,7 +25,9 @@ _STRATEGIES_OF_0_6: Final = ("rolling_update", "recreate")
 
 
 def new_features(release: Release) -> dict[str, tuple[int, int]]:
-    """The features newer than 0.6 that a release uses, each with the first version that supports it."""
+    """The features that a release uses and that were added after version 0.6, each with the first version that supports
+    it.
+    """
     spec: Mapping[str, Any] = msgspec.to_builtins(release.spec)
     names = [*spec, *(f"{table}.{name}" for table in ("check", "strategy") for name in spec.get(table, ()))]
     features = [name for name in names if name not in _FIELDS_OF_0_6]

@@ -51,10 +51,10 @@ class Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One version of all settings of a service, by name.
+    """One version of all settings of a service. `values` maps each setting's name to its value.
 
-    `fingerprint` is a salted scrypt hash over all secrets of the env file that was loaded last. A deployer cannot
-    decrypt the secrets, but can use the hash to tell that the same file is being loaded again.
+    `fingerprint` is a salted scrypt hash of all secrets in the env file that was loaded last. A deployer cannot decrypt
+    the secrets, but can use the hash to detect that the same file is being loaded again.
     """
 
     created_at_ms: int
@@ -63,7 +63,10 @@ class Configuration(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ServiceKey(msgspec.Struct, frozen=True):
-    """A service's key pair. `public` seals secrets. `private`: the private key, sealed for each host, by host name.
+    """The key pair that encrypts a service's secrets.
+
+    `public`: the public key, with which secrets are encrypted.
+    `private`: for each host that may read the secrets, the private key, encrypted for that host.
     `readers`: the public key of each of those hosts.
     """
 
@@ -83,7 +86,9 @@ def service_keys_table(client: AsyncClient) -> Table[ServiceKey]:
 
 
 def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
-    """Create a service key for `readers` (host name to public key). Raises BadRequest if there are none."""
+    """Generate the key pair of the service `name`, and encrypt its private key for each host in `readers`, which maps
+    host names to public keys. Raises BadRequest if no host has a valid public key.
+    """
     key = PrivateKey()
     private = seal_for(readers, key.private, name)
     if not private:
@@ -94,8 +99,8 @@ def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
 def apply_changes(
     name: str, before: Mapping[str, Value], changes: Mapping[str, Value | None], public: str | None
 ) -> Configuration:
-    """Build the next version of the settings. `changes`: values in plaintext, or None to remove a setting. Secrets are
-    sealed with `public`. Raises BadRequest.
+    """Return the settings that result from applying `changes` to `before`. `changes` maps each name to a plaintext
+    value, or to None to remove the setting. Secrets are encrypted with the public key `public`. Raises BadRequest.
     """
     values = dict(before)
     for setting, value in changes.items():
@@ -126,7 +131,9 @@ def secrets_fingerprint(configuration: Configuration, changes: Mapping[str, Valu
 
 
 def is_unchanged_by(configuration: Configuration, changes: Mapping[str, Value | None]) -> bool:
-    """Whether applying the plaintext `changes` is known to leave `configuration` as it is. Slow (scrypt)."""
+    """Whether `configuration` is known to contain the plaintext `changes` already, so that applying them would change
+    nothing. Slow, because secrets are compared by their scrypt hash.
+    """
     plain = {setting: value for setting, value in changes.items() if value is None or not value.encrypted}
     if any(configuration.values.get(setting) != value for setting, value in plain.items()):
         return False
@@ -151,8 +158,8 @@ def _secrets_digest(configuration: Configuration, changes: Mapping[str, Value | 
 
 
 def new_token() -> Value:
-    """Generate a token that identifies a service as a caller. It is the plaintext value for the setting
-    SERVICE_TOKEN.
+    """Generate the token with which a service identifies itself when it calls other services. Returns it in plaintext,
+    as a value for the setting SERVICE_TOKEN.
     """
     token = secrets.token_urlsafe(32)
     return Value(token, encrypted=True, sha256=hashlib.sha256(token.encode()).hexdigest())

@@ -31,8 +31,8 @@ _FORBIDDEN_RETRY_S: Final = 60.0
 
 
 class DeployedService(NamedTuple):
-    """A deployed service with the releases that matter now: the newest one, the last complete one, and those that have
-    running instances. Invalid releases are left out.
+    """A deployed service and its relevant releases: the newest release, the last one that was deployed completely, and
+    those that have running instances. Invalid releases are left out.
     """
 
     service: Service
@@ -46,14 +46,16 @@ class DeployedService(NamedTuple):
 
     @property
     def serving_spec(self) -> ServiceSpec | None:
-        """The spec of the last complete release; before any is complete, that of the newest."""
+        """The spec of the last release that was deployed completely. If there is none yet, the spec of the newest
+        release.
+        """
         release = self.releases.get(self.rollout.good or self.service.release)
         return None if release is None else release.spec
 
     @property
     def routed_spec(self) -> ServiceSpec | None:
-        """The spec whose route applies: the serving release's, or the newest release's if the serving one has
-        no route.
+        """The spec from which HAProxy takes the service's route. It is `serving_spec` if that has a route, and
+        otherwise the spec of the newest release.
         """
         specs = (
             self.releases[each].spec for each in (self.rollout.good, self.service.release) if each in self.releases
@@ -97,7 +99,7 @@ class DeployedServices:
         await self._rollouts.end()
 
     def running_releases(self, name: str) -> set[int]:
-        """The releases of a service that have instances."""
+        """The numbers of the releases of the service `name` that have instances."""
         return {release_number(each.instance) for each in self._registry.service(name).instances}
 
     async def _run(self) -> None:

@@ -8,9 +8,9 @@ async with AsyncClient() as client:
         print(deployment.status, deployment.reason)
 ```
 
-A deployment is one write; hosts and the controller do the rest, even if the caller exits. Write access to the keys of a
-service (`kvfleet.deploy.releases`) is the permission to deploy it. A change to one service of an application is a
-deployment of all of them (`kvfleet.deploy.applications`).
+A deployment is a single write to the store. The hosts and the controller then carry it out, even if the caller exits. A
+user may deploy a service if the user may write its keys in the store (`kvfleet.deploy.releases`). Changing one service
+of an application redeploys all services of that application (`kvfleet.deploy.applications`).
 """
 
 import asyncio
@@ -90,9 +90,9 @@ class Deployments:
     async def deploy(
         self, name: str, spec: ServiceSpec, *, requirements: str | None = None, code: Code | None = None
     ) -> int:
-        """Deploy a new release of a new or existing service, and return its number. Its packages are locked now, unless
-        they are given as `requirements`, or as `code` from `kvfleet.deploy.projects.build`. Raises BadRequest,
-        CannotInstall.
+        """Deploy a new release of a new or existing service, and return the release's number. This call resolves and
+        pins the package versions, unless they are given as `requirements`, or as `code` from
+        `kvfleet.deploy.projects.build`. Raises BadRequest, CannotInstall.
         """
         validate_spec(name, spec)
         code = code or await lock_package_code(spec, requirements)
@@ -104,8 +104,8 @@ class Deployments:
         return (await self._deploy(next(iter(specs)), specs | {name: spec}, code))[name]
 
     async def deploy_application(self, specs: Mapping[str, ServiceSpec], code: Code | None = None) -> dict[str, int]:
-        """Deploy new releases of several services together, and return their numbers. The first service names the
-        application. Raises BadRequest, CannotInstall.
+        """Deploy new releases of several services together, and return their numbers. The application is named after
+        the first service in `specs`. Raises BadRequest, CannotInstall.
         """
         if not specs:
             raise BadRequest("an application needs at least one service")
@@ -126,7 +126,7 @@ class Deployments:
         return await self._store.write(group, archive=code.archive)
 
     async def check(self, name: str) -> None:
-        """Raises Forbidden unless the caller may deploy the service; nothing is changed."""
+        """Check that the caller has permission to deploy the service, without changing anything. Raises Forbidden."""
         exists = txn.exists(self._store.services.key(name))
         steps = [
             self._store.services.step(name, Service(0, 0)),
@@ -135,22 +135,24 @@ class Deployments:
         await self._client.txn([exists, ~exists], steps)
 
     async def spec(self, name: str) -> ServiceSpec:
-        """The spec of the newest release, or of the running one if the newest has failed, with the desired number of
-        instances. Raises NotFound.
+        """The current spec of a service: that of its newest release or, if that release has failed, that of the release
+        that is running. Its `replicas` is set to the currently desired number of instances. Raises NotFound.
         """
         return (await self._store.base_release(name)).spec
 
     async def code(self, name: str) -> Code:
-        """The code of the release that `spec` describes. Raises NotFound."""
+        """The code (locked packages and bundle) of a service's newest release or, if that release has failed, of the
+        release that is running. Raises NotFound.
+        """
         release = await self._store.base_release(name)
         return Code(release.requirements, release.python, release.bundle)
 
     async def rollback(self, name: str, number: int | None = None) -> int:
         """Redeploy an earlier release under a new number. Raises NotFound.
 
-        If `number` is given, that release is redeployed with the settings that it had. Otherwise the last complete
-        release whose code differs from the newest is redeployed, with the current settings. The release command runs
-        only if the earlier release was never complete.
+        If `number` is given, that release is redeployed with the settings that it had. Otherwise the target is the last
+        completely deployed release whose code differs from that of the newest release, and it gets the current
+        settings. The release command runs only if the earlier release was never deployed completely.
         """
         await self._store.service(name)
         target = await self._last_release_with_different_code(name) if number is None else number
@@ -164,7 +166,9 @@ class Deployments:
         return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
 
     async def _last_release_with_different_code(self, name: str) -> int:
-        """The number of the last complete release whose code differs from the newest. Raises NotFound."""
+        """The number of the last completely deployed release whose code differs from that of the newest release. Raises
+        NotFound.
+        """
         service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
         newest = await self._store.newest(name)
         newest_group = {} if newest is None else await self._store.group(name, newest)
@@ -193,8 +197,8 @@ class Deployments:
         the new version of the settings, and the number of the release that deploys it (0 if the service is not deployed
         yet). Raises BadRequest, CannotDecrypt.
 
-        With `if_changed`, a call that repeats the previous `if_changed` call changes nothing and returns (0, 0). To
-        detect the repetition, one password hash over all secrets of the call is stored.
+        With `if_changed`, a call that gives the same values as the previous `if_changed` call does nothing and returns
+        (0, 0). Secrets cannot be read back for this comparison, so one salted hash of all given secrets is stored.
         """
         store, owner = self._store, await self._store.owner(validate_service_name(name))
         group = {} if await store.services.get(name) is None else await store.current_group(name)
@@ -283,8 +287,9 @@ class Deployments:
         return (await self._store.write(group, cause=f"rollback to settings {number}", repeated=repeated))[name]
 
     async def trust(self, name: str, host: str) -> int:
-        """Confirm that a host was reinstalled, and may read the service's secrets again. Returns the number of the
-        release that delivers them. Raises NotFound, BadRequest.
+        """Confirm that a host's public key has changed because the host was reinstalled, so that it may read the
+        service's secrets again. Returns the number of the new release that grants this access. Raises NotFound,
+        BadRequest.
         """
         group = await self._store.current_group(name)
         if host not in await self.changed_hosts(name):
@@ -293,7 +298,7 @@ class Deployments:
         return (await self._store.write(group, trusted=host, cause=f"trusts {host}", repeated=repeated))[name]
 
     async def changed_hosts(self, name: str) -> list[str]:
-        """The hosts that cannot read the service's secrets because their key has changed; see `trust`."""
+        """The hosts that cannot read the service's secrets because their public key has changed; see `trust`."""
         release = await self._store.newest(name)
         if release is None or not (known := release.readers):
             return []
@@ -346,7 +351,9 @@ class Deployments:
         await self._store.services.update(name, stopped)
 
     async def start(self, name: str) -> int:
-        """Undo `stop`; return the desired number of instances. Raises NotFound, BadRequest."""
+        """Start a service that was stopped with `stop`, and return its desired number of instances. Raises NotFound,
+        BadRequest.
+        """
         if not (replicas := (await self.spec(name)).replicas):
             raise BadRequest(f"{name!r} was scaled to 0 instances: set a number with 'kv scale {name} N'")
         await self._store.services.update(name, Service.started)
@@ -373,7 +380,9 @@ class Deployments:
         )
 
     async def promote(self, name: str) -> int:
-        """End the trial of a canary or blue-green release; return its number. Raises NotFound, BadRequest."""
+        """End the canary or blue-green trial early, so that the new release replaces the old one. Returns the new
+        release's number. Raises NotFound, BadRequest.
+        """
         service, rollout = await self._store.service(name), await self._store.rollout(name)
         if rollout.traffic is None or not rollout.on_trial or rollout.traffic.candidate != service.row.release:
             raise BadRequest(f"no release of {name!r} is on trial: see 'kv deploy status'")
@@ -409,7 +418,7 @@ class Deployments:
             return
 
     async def ending(self, name: str) -> list[str]:
-        """The instances of a removed service that have not ended yet, each with its host."""
+        """The instances of a removed service that are still stopping, each with its host."""
         remaining = set[tuple[str, str]]()
         async for entry in assignments_table(self._client).scan():
             remaining |= {
@@ -420,7 +429,7 @@ class Deployments:
         return [f"{task_id} on {host}" for host, task_id in sorted(remaining)]
 
     async def ended(self, name: str) -> None:
-        """Wait until all instances of a removed service have ended; it can then be deployed again."""
+        """Wait until all instances of a removed service have stopped. The service can then be deployed again."""
         key = self._store.rollouts.key(name)
         async with self._client.watch(key) as changes:
             if await self._client.get(key) is not None:
@@ -440,8 +449,9 @@ class Deployments:
         return (await self._store.rollout(name)).deployments
 
     async def follow(self, name: str, number: int) -> AsyncIterator[Deployment]:
-        """Yield the deployment of a release after each change, until it succeeds or fails. It also fails if a newer
-        release supersedes it before it starts, or if the service is removed.
+        """Yield the state of the deployment of release `number` after each change, until the deployment succeeds or
+        fails. It is also reported as failed if a newer release supersedes it before it starts, or if the service is
+        removed.
         """
         rollouts, last = self._store.rollouts, None
         async with self._client.watch(rollouts.key(name)) as changes:
@@ -471,11 +481,11 @@ class Deployments:
                     return
 
     async def successor(self, name: str, number: int, settings: Collection[str] = ()) -> int:
-        """The number of the newest release, if it is newer than the release `number` and includes that release's
-        change; otherwise 0. Raises NotFound.
+        """Find a newer release that includes the change made by the release `number`. Returns the number of the newest
+        release if it does, and otherwise 0. Raises NotFound.
 
-        The change is included if both releases have the same values for the `settings` named or, if `settings` is
-        empty, the same code.
+        If `settings` names any settings, the change is included when both releases have the same values for them.
+        Otherwise it is included when both releases have the same code.
         """
         newest = (await self._store.service(name)).row.release
         own, other = await self._store.release(name, number), await self._store.release(name, newest)
@@ -491,8 +501,9 @@ class Deployments:
         return newest if kept and newest > number else 0
 
     async def waits_for(self, name: str, number: int) -> list[str]:
-        """Describe what a deployment is waiting for: the end of its watch period, and each instance that is not ready,
-        with its host and the reason. Covers this release and the releases that were deployed together with it.
+        """Describe what the deployment of release `number` is still waiting for: the end of its canary or blue-green
+        watch period, and each instance that is not ready, with its host and the reason. For an application, the other
+        services of the same deployment are included.
         """
         traffic = (await self._store.rollout(name)).traffic
         watch = "" if traffic is None or traffic.candidate != number else traffic.describe_watch()
@@ -506,14 +517,14 @@ class Deployments:
         ]
 
     async def leader(self) -> str:
-        """The host whose agent is the controller now, "" for none."""
+        """The name of the host whose agent is the elected controller; "" if there is none."""
         leader = await self._client.elect(CONTROLLER).leader()
         return "" if leader is None else leader.value.decode(errors="replace")
 
 
 async def lock_package_code(spec: ServiceSpec, requirements: str | None = None) -> Code:
-    """The code of a service without a bundle: its package, which is locked now unless `requirements` is given. Raises
-    CannotInstall.
+    """Build the `Code` of a service that installs a package from an index, and so has no bundle. This call resolves and
+    pins the package versions, unless `requirements` gives them. Raises CannotInstall.
     """
     if requirements is None:
         requirements = await lock(spec.package, python=spec.python or PYTHON) if spec.package else ""

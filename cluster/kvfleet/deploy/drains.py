@@ -1,4 +1,4 @@
-"""Hosts that are drained for maintenance: their instances move to others, and some move back afterwards.
+"""Hosts that are drained for maintenance: their instances move to other hosts, and some move back afterwards.
 
 fleet/drain/HOST    written by an operator, read by the controller (`kvfleet.controller.rollout`, rule 9)
 """
@@ -20,17 +20,19 @@ _NOT_ENDED: Final = 0
 
 
 class Drain(msgspec.Struct, frozen=True):
-    """The drain of a host. `ended_at_ms`: when the host was put back into service, 0 until then."""
+    """The record that a host is being emptied for maintenance. `ended_at_ms`: when the host was put back into service;
+    0 until then.
+    """
 
     ended_at_ms: int = _NOT_ENDED
 
     @property
     def active(self) -> bool:
-        """Whether the host should run no instances."""
+        """Whether the drain is still in effect, so that the host should run no instances."""
         return self.ended_at_ms == _NOT_ENDED
 
     def is_returning(self, now_ms: int) -> bool:
-        """Whether instances should move back to the host."""
+        """Whether the drain ended so recently that instances should move back to the host."""
         return not self.active and now_ms - self.ended_at_ms < 1000 * limits.FLEET_REBALANCE_S
 
 
@@ -40,7 +42,7 @@ def drains_table(client: AsyncClient) -> Table[Drain]:
 
 
 async def drain(client: AsyncClient, host: str) -> None:
-    """Begins to move the deployed instances of a host to others. Raises NotFound, BadRequest."""
+    """Start moving the deployed instances of a host to other hosts. Raises NotFound, BadRequest."""
     if validate_host_name(host) not in await find_statuses(client):
         raise NotFound(f"no host {host!r} runs deployed services")
     await require_current_agents(client, "kv agent drain")
@@ -48,7 +50,7 @@ async def drain(client: AsyncClient, host: str) -> None:
 
 
 async def undrain(client: AsyncClient, host: str) -> None:
-    """Puts a host back into service. Raises NotFound."""
+    """End the drain of a host, so that it runs instances again. Raises NotFound."""
     if await drains_table(client).update(validate_host_name(host), lambda _: Drain(wall_ms())) is None:
         raise NotFound(f"{host!r} is not drained")
 

@@ -42,7 +42,7 @@ class LogBatch(msgspec.Struct, frozen=True):
 
 
 class ReceivedBatch(NamedTuple):
-    """A batch from a host. `gap`: an earlier batch was missed."""
+    """A batch of log lines that was received from `host`. `gap`: whether an earlier batch of that host was missed."""
 
     host: str
     batch: LogBatch
@@ -51,6 +51,10 @@ class ReceivedBatch(NamedTuple):
 
 @dataclass(slots=True)
 class _Follower:
+    """A client of `kv logs -f`. `lines`: how many earlier lines it asked for. `batches`: the number of batches so far.
+    `box`: the newest batch, encrypted for the client.
+    """
+
     service: str
     lines: int
     expires_at: float
@@ -75,8 +79,9 @@ class LogFollowers:
             self._followers[request.public_key] = _Follower(service, lines, expires_at)
 
     def batches(self, tasks: Mapping[str, Assigned], task_dir: Callable[[str], Path]) -> dict[str, str]:
-        """The newest batch for each follower, encrypted for that follower, to be published in `HostStatus.said`.
-        `tasks`: the deployed instances. `task_dir` returns the directory of an instance.
+        """Return the newest batch of log lines for each follower, encrypted for that follower. The host publishes the
+        result in its status (`HostStatus.said`). `tasks`: the deployed instances. `task_dir` returns the directory of
+        an instance.
         """
         now = asyncio.get_running_loop().time()
         for public_key, follower in [*self._followers.items()]:
@@ -119,8 +124,8 @@ def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch 
 
 
 def _follower_key(public_key: str) -> str:
-    """The key under which a follower's batches appear in `HostStatus.said`. It differs from the plain public key, under
-    which agents before 0.7 publish a single response.
+    """The dictionary key for a follower's batches in the host's log responses (`HostStatus.said`). It has a suffix,
+    because agents before 0.7 publish a single response under the bare public key.
     """
     return f"{public_key} follow"
 
@@ -128,8 +133,8 @@ def _follower_key(public_key: str) -> str:
 async def follow_logs(
     client: AsyncClient, name: str, lines: int, *, exclude_host: str = ""
 ) -> AsyncIterator[ReceivedBatch]:
-    """Yield the last `lines` of each instance of a service on every host except `exclude_host`, then each new line.
-    Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
+    """Yield the last `lines` log lines of each instance of a service, and then new lines as they are written. Instances
+    on `exclude_host` are left out. Raises Forbidden, and CannotDecrypt if `cryptography` is not installed.
     """
     key, loop, numbers = PrivateKey(), asyncio.get_running_loop(), dict[str, int]()
     async with client.watch(prefix=STATUSES) as changes:

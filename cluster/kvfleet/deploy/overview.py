@@ -48,11 +48,12 @@ class Instance(NamedTuple):
 class ServiceOverview:
     """The state of one service.
 
-    `good`: the number of the last complete release, 0 for none.
-    `serving`: the version of that release.
+    `good`: the number of the last release that was deployed completely, 0 for none.
+    `serving`: the version label of that release.
+    `latest`: the newest deployment.
     `instances`: the instances on live hosts.
     `scaling`: the replica range and load of an autoscaled service, such as "(2-10) cpu 0.91 of 0.8".
-    `watch`: the state of a canary or blue-green trial.
+    `watch`: the traffic share and remaining time of a canary or blue-green trial, such as "10 % for 180 s more".
     """
 
     replicas: int
@@ -129,7 +130,9 @@ async def overview(client: AsyncClient) -> Overview:
 
 
 def _replicas_to_show(service: Service, rollout: Rollout) -> int:
-    """The desired number of instances; after a failed deployment, the number from before it."""
+    """The number of instances to display as desired. If the newest deployment has failed, this is the number that
+    applied before that deployment.
+    """
     return (
         serving_target(service, rollout)[1]
         if rollout.latest.status is DeploymentStatus.FAILED
@@ -161,7 +164,7 @@ def _instances_by_service(statuses: Mapping[str, HostStatus]) -> dict[str, list[
 
 
 def _hosts_without_secrets(name: str, release: Release, statuses: Mapping[str, HostStatus]) -> Iterator[Problem]:
-    """The hosts that would run a release, if they could read its secrets."""
+    """Yield a problem for each host that cannot run `release` only because it cannot read the release's secrets."""
     for host, status in sorted(statuses.items()):
         if (reason := status.lacks_secrets(host, name, release)) and reason == status.refuses(host, name, release):
             remedy = f"'kv restart {name}' deploys it to new hosts; 'hosts' in its table keeps it from others"

@@ -1,7 +1,8 @@
 """Builds the code of a release from a folder, a git URL or a wheel, on the machine where `kv deploy` runs.
 
-Its bundle has the project's files, and a wheel of each package that hosts cannot get from an index: the project itself,
-if it has a build system, and dependencies from git or from other folders. All other packages are locked by hash.
+The result includes a bundle: an archive of the project's files, and of a wheel for each package that hosts cannot get
+from an index. Such packages are the project itself (if it has a build system), and dependencies from git or from other
+folders. All other packages are locked by hash.
 """
 
 import hashlib
@@ -21,8 +22,12 @@ from kvfleet.deploy.releases import package_name
 
 
 class Code(NamedTuple):
-    """The code of a release: its locked packages for a Python version, and optionally a bundle. `archive`: the bundle's
-    content; empty if the store already has it. `lock_file`: the file that the package versions come from, "" for none.
+    """The code of a release.
+
+    `requirements`: its packages, locked for the Python version `python`.
+    `bundle`: describes the archive of the project's files, if there is one.
+    `archive`: the bytes of that archive; empty if the store already has them.
+    `lock_file`: the file that the package versions come from, "" for none.
     """
 
     requirements: str = ""
@@ -33,7 +38,7 @@ class Code(NamedTuple):
 
 
 def is_source(text: str) -> bool:
-    """Whether an argument of `kv deploy` is a source for `build`, rather than a package from an index."""
+    """Whether an argument of `kv deploy` names a folder, git URL or wheel, rather than a package from an index."""
     return "git+" in text or text.startswith((".", "/")) or (text.endswith(".whl") and "://" not in text)
 
 
@@ -48,8 +53,8 @@ def source_name(source: str) -> str:
 async def build(source: str, python: str = "", *, groups: Sequence[str] = (), include: Sequence[str] = ()) -> Code:
     """Build the code of a release from a folder, git URL or wheel. Raises CannotInstall, OSError.
 
-    `python`: the version; by default the project's. `groups`: dependency groups to install in addition to the main
-    dependencies. `include`: patterns of files to ship although git ignores them.
+    `python`: the Python version; by default the one that the project asks for. `groups`: dependency groups to install
+        in addition to the main dependencies. `include`: patterns of files to ship although git ignores them.
     """
     with TemporaryDirectory(prefix="kv-deploy-") as temporary:
         scratch = Path(temporary).resolve()

@@ -1,7 +1,8 @@
-"""Reads the releases that a change is based on, and writes the new releases in one transaction.
+"""Writes the new releases of a deployment in one transaction, and reads the existing releases that they derive from.
 
-It works on groups: the releases of one deployment, by service name. A group has one service, or all services of an
-application (`kvfleet.deploy.applications`). Its first service owns the settings, the key and the bundles.
+A release group holds the releases of one deployment, by service name. It has either one service, or all services of an
+application (`kvfleet.deploy.applications`). The group's first service is its owner: the settings, the encryption key
+and the code bundles are stored under the owner's name.
 """
 
 import getpass
@@ -68,7 +69,9 @@ class SecretReader(NamedTuple):
 
 
 class NewSettings(NamedTuple):
-    """A new version of the settings, written in the same transaction as the releases that use it."""
+    """A new version of a service's settings. The comparisons (`compare`) and `steps` that store it are added to the
+    transaction that writes the releases that use it.
+    """
 
     configuration: Configuration
     compare: Sequence[txn.Comparison]
@@ -76,7 +79,7 @@ class NewSettings(NamedTuple):
 
 
 class ReleaseStore:
-    """Reads and writes the rows of services through one client."""
+    """Reads and writes the services, releases, rollouts and settings in the store, through one client."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
@@ -116,20 +119,20 @@ class ReleaseStore:
         return {entry.key: (entry.row, rollouts.get(entry.key, Rollout())) async for entry in self.services.scan()}
 
     async def settings_versions(self, owner: str) -> dict[int, Configuration]:
-        """All versions of the settings that are kept, the newest last."""
+        """All retained versions of the settings of the service `owner`, by version number, the newest last."""
         rows = {_release_number(entry.key): entry.row async for entry in self.configurations.scan(f"{owner}/")}
         return dict(sorted(rows.items()))
 
     async def base_release(self, name: str) -> Release:
-        """The release that a change is based on: the newest, or the serving one if the newest has failed, with the
-        currently desired number of instances. Raises NotFound, NotARow.
+        """The release from which the service's next release is derived: the newest release or, if that has failed, the
+        one that is serving. Its spec is updated to the currently desired number of instances. Raises NotFound, NotARow.
         """
         number, service, rollout = await self._base_release_rows(name)
         return with_replicas(await self.release(name, number), service, rollout)
 
     async def _base_release_rows(self, name: str) -> tuple[int, Service, Rollout]:
-        """The release number that `base_release` returns, and the service and rollout rows that determine its number of
-        instances. Raises NotFound, NotARow.
+        """Return the number of the service's `base_release`, and the service and rollout rows that determine its number
+        of instances. Raises NotFound, NotARow.
         """
         service, rollout = (await self.service(name)).row, await self.rollout(name)
         failed = any(
@@ -148,13 +151,17 @@ class ReleaseStore:
         return not due or (await self.base_release(owner)).repeated
 
     async def owner(self, name: str) -> str:
-        """The service that holds the settings of `name`: the first service of its application, or `name` itself."""
+        """The name under which the settings of the service `name` are stored: the first service of its application, or
+        `name` itself for a standalone service.
+        """
         with suppress(NotFound, NotARow):
             return (await self.base_release(name)).owner(name)
         return name
 
     async def current_group(self, name: str) -> dict[str, Release]:
-        """The releases that were deployed together with the service's `base_release`. Raises NotFound, NotARow."""
+        """The service's `base_release` and the releases that were deployed together with it, by service name. Raises
+        NotFound, NotARow.
+        """
         owner = await self.owner(name)
         return await self.group(owner, await self.base_release(owner))
 
@@ -165,8 +172,9 @@ class ReleaseStore:
         return {}
 
     async def group(self, name: str, release: Release) -> dict[str, Release]:
-        """A release and those deployed together with it, each with the currently desired number of instances. Services
-        that have since left the application are omitted. Raises NotFound, NotARow.
+        """Return `release` and the other releases of its application that were deployed together with it, by service
+        name. Each spec is updated to the currently desired number of instances. Services that have since left the
+        application are omitted. Raises NotFound, NotARow.
         """
         owner, group = release.owner(name), {}
         for member in sorted(release.members or [name], key=lambda each: each != owner):
@@ -179,7 +187,9 @@ class ReleaseStore:
         return group
 
     async def readers(self, owner: str, group: ReleaseGroup) -> dict[str, SecretReader]:
-        """The hosts that have a public key and may run a service of `group` (or `owner`, if `group` is empty)."""
+        """The hosts that may read the secrets of `owner`, by name. These are the hosts that have a public key, and may
+        run at least one service of `group`. An empty `group` stands for the service `owner` alone.
+        """
         known: dict[str, str] = {}
         if await self.services.get(owner) is not None:
             key, newest = await self.keys.get(owner), await self.newest(owner)
@@ -255,7 +265,9 @@ class ReleaseStore:
         return (await self._client.txn(exists)).succeeded
 
     async def _validate_group(self, group: ReleaseGroup, replaced: ReleaseGroup) -> None:
-        """Check that `group` may replace `replaced`: its size, features, members and routes. Raises BadRequest."""
+        """Check that the releases in `group` may replace those in `replaced`. This checks the number of services, that
+        all agents support the features used, application membership, and route conflicts. Raises BadRequest.
+        """
         owner = next(iter(group))
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
             raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
@@ -312,7 +324,9 @@ class ReleaseStore:
         return truncate_line(": ".join(filter(None, (cause, difference))))
 
     async def _deploying_user(self) -> str:
-        """The name of the store's authenticated user; without auth, the login name on this machine."""
+        """The name of the user who is deploying: the user that the client is authenticated as or, without
+        authentication, the login name on this machine.
+        """
         with suppress(NotFound, Forbidden):
             if user := (await self._client.auth_status()).get("user"):
                 return str(user)
@@ -381,7 +395,7 @@ class ReleaseStore:
         ]
 
     async def _stored_releases(self, name: str) -> dict[int, Release]:
-        """The releases of a service that can be read."""
+        """The stored releases of a service, by number. Releases that cannot be decoded are skipped."""
         stored = {}
         async for key, record in self._client.scan(prefix=self.releases.key(f"{name}/")):
             with suppress(NotARow, ValueError):
@@ -402,8 +416,9 @@ def _release_number(key: str) -> int:
 
 
 def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
-    """The numbers of the releases to delete: those older than the newest FLEET_RELEASES_KEPT, and those whose bundle is
-    not among the newest FLEET_BUNDLES_KEPT. The last complete release (`good`) is always kept.
+    """The numbers of the releases to delete. A release is kept if it is one of the newest FLEET_RELEASES_KEPT releases,
+    and its bundle (if any) is one of the newest FLEET_BUNDLES_KEPT bundles. The last completely deployed release
+    (`good`) is always kept.
     """
     numbers = sorted(releases, reverse=True)
     recent = [*dict.fromkeys(releases[number].bundle for number in numbers if releases[number].bundle is not None)]
@@ -416,8 +431,8 @@ def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
 
 
 def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:
-    """Raise BadRequest if another service has the same route, because HAProxy would send all its requests to only one
-    of the services.
+    """Raise BadRequest if another service has the same route. HAProxy would send all matching requests to only one of
+    the two services.
     """
     for other, taken in routes:
         for each in route.split(" "):
@@ -426,7 +441,9 @@ def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> No
 
 
 def _normalize_routes(routes: str) -> set[tuple[str, str]]:
-    """A canonical form, equal for routes that match the same requests; empty for invalid routes."""
+    """Parse `routes` into (host, path) pairs, normalized so that routes that match the same requests are equal. Returns
+    an empty set if `routes` is invalid.
+    """
     try:
         return {("" if host == "*" else host, path.rstrip("/")) for host, path in parse_routes(routes)}
     except BadRequest:

@@ -7,8 +7,8 @@
     fleet/rollout/NAME      the outcome of each deployment; written by the controller
     fleet/controller/...    which agent is the controller (an election)
 
-A host needs two rows to run an instance: the assignment and the release. So write permission for only one of them is
-not enough to run code on a host.
+A host needs two rows to run an instance: the assignment and the release. So a user who may write only one of the two
+rows cannot run code on a host.
 
 Removing a service deletes all rows that its deployer has written, in one transaction. Only its rollout remains: the
 controller stops the instances, and deletes that row last.
@@ -83,8 +83,8 @@ class StrategyType(StrEnum):
 class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """How a deployment proceeds.
 
-    `max_surge`, `max_unavailable`: how many instances more, and how many fewer, than desired may run during the
-        deployment.
+    `max_surge`, `max_unavailable`: how far the number of instances may be above, and below, the desired number during
+        the deployment.
     `min_ready_s`: how long a new instance must be healthy before it counts as ready.
     `share`, `watch_s`: a canary gets this share of the requests for this time. With blue-green, the new release gets
         all requests for `watch_s`.
@@ -108,29 +108,29 @@ class DeploymentStrategy(msgspec.Struct, frozen=True, omit_defaults=True, forbid
 
 
 class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
-    """The [service.NAME] table of a deployed service.
+    """The specification of a deployed service, as given in the TOML table [service.NAME].
 
     `hosts`, `labels`: the program runs on hosts whose name matches one of `hosts` and that have all `labels`.
     `package`: if given, the program runs in its own virtual environment with this package.
     `python`: the Python version, such as "3.12".
-    `build`: a command that each host runs in the files of a release before it starts an instance.
-    `release`: a command that a single host runs before any instance starts.
+    `build`: a command that each host runs in the release's directory before it starts an instance.
+    `release`: the release command, such as a migration. A single host runs it before any new instance starts.
     `ports`: names of additional free ports. An instance finds each in the variable PORT_NAME.
-    `health`: shorthand for an HTTP GET check.
+    `health`: a URL path; shorthand for a `check` that sends an HTTP GET request to it.
     `drain_s`: how long a stopping instance may take to finish its requests.
     `single`: never run two instances at once, even if that means running none.
 
     `route`: the HOST/PATH of the requests that the service gets. Either part may be omitted, and several routes are
         separated by spaces.
     `balance`: how requests are spread over the instances.
-    `errors_max`: an instance that returns this many errors in a row gets no requests for a while, unless it is the last
-        one. 0 means no limit.
-    `timeout_s`: how long an instance may send nothing. 0 means a minute.
+    `errors_max`: an instance that returns this many errors in a row gets no requests for a while, unless no other
+        instance is left. 0 means no limit.
+    `timeout_s`: how long HAProxy waits for the next bytes of an instance's response. 0 means a minute.
     `body_mib`: the largest request body. 0 means no limit.
     `sticky`: a cookie keeps a client on the same instance.
     `encrypted`: accept only HTTPS.
     `callers`: the only services that may call this one. None allows anyone.
-    `callers_dry_run`: other callers are counted, but not refused.
+    `callers_dry_run`: requests from other services are counted, but not refused.
     """
 
     package: str = ""
@@ -164,7 +164,9 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
     @property
     def wanted_check(self) -> Check | None:
-        """The health check of an instance; None if only its process is monitored."""
+        """The effective health check of an instance, derived from `health`, `check`, `port` and `route`. None if only
+        the instance's process is monitored.
+        """
         if self.health:
             return Check(http=self.health, interval_s=2.0)
         if self.check.kind == "none":
@@ -183,7 +185,7 @@ class ServiceSpec(Program, frozen=True, omit_defaults=True, kw_only=True, forbid
 
     @property
     def restricted(self) -> bool:
-        """Whether requests from anyone but its `callers` are refused."""
+        """Whether the service refuses requests from all clients except the services in `callers`."""
         return self.callers is not None and not self.callers_dry_run
 
     @property
@@ -203,7 +205,7 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     `bundle`: its files, if it was built from a project.
     `app`: the application that it belongs to.
     `members`: the release numbers of all the application's services in this deployment.
-    `repeated`: it has run before, as in a rollback, so the release command is skipped.
+    `repeated`: its code has been deployed before, as in a rollback, so the release command is skipped.
     """
 
     spec: ServiceSpec
@@ -221,11 +223,15 @@ class Release(msgspec.Struct, frozen=True, omit_defaults=True):
     repeated: bool = False
 
     def owner(self, name: str) -> str:
-        """The service that holds the settings, key and bundle for this release of the service `name`."""
+        """The service under whose name the settings, encryption key and bundle of this release are stored: the
+        application's first service, or `name` (the release's own service) if there is no application.
+        """
         return self.app or name
 
     def is_same(self, other: "Release") -> bool:
-        """Whether both are the same release. Compares only the fields that an older agent would also have saved."""
+        """Whether `other` is the same release. Some fields are not compared, because a copy that an older agent has
+        saved lacks them.
+        """
         return (self.created_at_ms, self.spec, self.requirements, self.config) == (
             other.created_at_ms,
             other.spec,
@@ -255,10 +261,10 @@ class Service(msgspec.Struct, frozen=True, omit_defaults=True):
     `release`: the number of the newest release.
     `replicas`: the number of instances. If `max_replicas` is set, the autoscaler chooses the number, starting from
         `replicas`.
-    `held`, `held_range`: the number of instances and the scaling range from before the newest release. They still apply
-        if that release fails. `held` is 0 after `kv scale`.
-    `promoted`: a release whose canary or blue-green trial should end now.
-    `stopped`: no instance runs, and the numbers apply to the next start.
+    `held`, `held_range`: the number of instances and the scaling range from before the newest release. They apply until
+        that release is complete, and remain in effect if it fails. `kv scale` resets `held` to 0.
+    `promoted`: the number of a release whose canary or blue-green trial should end now.
+    `stopped`: no instance runs. The instance counts are kept for when the service is started again.
     """
 
     release: int
@@ -271,12 +277,12 @@ class Service(msgspec.Struct, frozen=True, omit_defaults=True):
     held_range: tuple[int, int] = (0, 0)
 
     def started(self) -> "Service":
-        """A copy of the row with `stopped` cleared."""
+        """Return a copy of this row with `stopped` set to False. This does not start anything."""
         return msgspec.structs.replace(self, stopped=False)
 
 
 class Assigned(msgspec.Struct, frozen=True):
-    """An instance that a host is to run."""
+    """The assignment of one instance to a host: the instance's service, and the number of its release."""
 
     service_name: str
     release: int
@@ -303,10 +309,10 @@ class TaskStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     `ready`: it has been healthy for long enough.
     `problem`: why it is not ready.
     `failed`: it will never become ready. `log` then has its last lines of output.
-    `crashes`: how often it has exited on its own since it last ran steadily.
+    `crashes`: how often it has exited on its own since it last stayed up for a while.
     `restarts`: how often it has exited on its own in total.
     `last_exit`: how it last exited.
-    `blocked_by`: the instance that still holds its port.
+    `blocked_by`: the id of another instance that still occupies the port that this one needs.
     """
 
     service_name: str
@@ -322,7 +328,9 @@ class TaskStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def crashing(self) -> bool:
-        """Whether the instance is not ready, and has failed or has crashed so often that another host should try."""
+        """Whether the instance should be tried on another host: it is not ready, and has either failed or crashed
+        FLEET_CRASHES_MAX times.
+        """
         return not self.ready and (self.failed or self.crashes >= limits.FLEET_CRASHES_MAX)
 
 
@@ -341,7 +349,7 @@ class JobStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def ended(self) -> bool:
-        """Whether it no longer runs."""
+        """Whether the command has ended, with an exit code or a problem."""
         return self.code is not None or bool(self.problem)
 
 
@@ -351,15 +359,15 @@ class HostStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     `services`: name patterns of the services that it may run.
     `python`: the agent's Python version.
     `pythons`: all Python versions on its PATH. If it has `uv`, it can also install others.
-    `prepared`: for each release, "" if the host could start it at once, or else the reason why not.
+    `prepared`: the result of preparing each release: "" on success, or else the reason for the failure.
     `service_keys`: the public parts of the service keys that it has.
-    `handed`: these service keys, encrypted for other hosts.
-    `taken`: the ids of its own instances that could collide with the ids of deployed instances.
+    `handed`: the service keys that it passes on to other hosts, by service and host, each encrypted for that host.
+    `taken`: the ids of its instances that were not deployed, and could collide with the ids of deployed instances.
     `said`: its responses to log requests (`kvfleet.deploy.remote_logs`).
-    `heard`: the revision of the last `HostRun` that it has received.
+    `heard`: the store revision of the last assignments (`HostRun`) that it has received.
     `proxy`: the report of its HAProxy, if it runs one.
     `load`: the load of each autoscaled service.
-    `no_firewall`: why it cannot close the ports of services with `callers`.
+    `no_firewall`: why it cannot firewall the ports of services that restrict their `callers`; "" if it can.
     `jobs`: the status of its one-off commands (`kvfleet.host.one_offs`).
     `problems`: for each failing activity, such as "starting schedules", the reason.
     """
@@ -419,7 +427,9 @@ class DeploymentStatus(StrEnum):
 
 
 class Stage(StrEnum):
-    """One service's progress in a deployment, which the other services of its application wait for."""
+    """How far one service of an application has come in a deployment. The application's services use it to wait for
+    each other.
+    """
 
     WORKING = "working"
     PREPARED = "prepared"
@@ -427,8 +437,8 @@ class Stage(StrEnum):
 
 
 class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The progress or outcome of deploying one release. `skipped`: the hosts that could not prepare it, with the
-    reason. `job_host`: where its release command runs, or ran.
+    """The progress or outcome of deploying one release. `skipped`: the hosts that could not prepare the release, each
+    with the reason. `job_host`: the host that runs, or ran, the release command.
     """
 
     release: int
@@ -459,9 +469,9 @@ class Rollout(msgspec.Struct, frozen=True, omit_defaults=True):
     """The deployment state of a service.
 
     `deployments`: its deployments, the newest last.
-    `good`: the number of the last complete release.
-    `given_up`: the instances that have been moved to another host since then because they kept crashing, each with the
-        host that it left.
+    `good`: the number of the last release that was deployed completely.
+    `given_up`: maps each instance that kept crashing, and so is replaced on another host, to the host where it crashed.
+        It is cleared by the next deployment.
     `previous`: the release that was complete before `good`. It is cleared by the next deployment.
     `scaled`: the autoscaler's last decision.
     `traffic`: each release's share of the requests, if they are not spread evenly.
@@ -498,8 +508,8 @@ def desired_replicas(service: Service, rollout: Rollout) -> int:
 
 
 def with_serving_replicas(service: Service, rollout: Rollout) -> Service:
-    """A copy of `service` with the replica count and scaling range of the serving release. The count and range of a new
-    release apply only once it is complete.
+    """A copy of `service` with the replica count and scaling range of the release that is serving. Those of a newer
+    release take effect only when that release has been deployed completely.
     """
     if not service.held or rollout.good in (0, service.release):
         return service
@@ -508,13 +518,17 @@ def with_serving_replicas(service: Service, rollout: Rollout) -> Service:
 
 
 def scaling_policy(service: Service, rollout: Rollout, spec: ServiceSpec) -> ScalingPolicy | None:
-    """The scaling policy of the serving release, with the current range; None if the replica count is fixed."""
+    """The scaling policy in `spec` (the spec of the serving release), with the service's current minimum and maximum
+    number of instances. None if the service is stopped, or its number of instances is fixed.
+    """
     service = with_serving_replicas(service, rollout)
     return with_scaling_range(spec, service).scaling if service.max_replicas and not service.stopped else None
 
 
 def with_scaling_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
-    """`spec` with the scaling range of `service`, which `kv scale` may have changed since the deployment."""
+    """A copy of `spec` with the `min_replicas` and `max_replicas` of `service`. `kv scale` may have changed them since
+    the deployment.
+    """
     unscaled = ScalingPolicy(0, 0)
     bounds = {"min_replicas": service.min_replicas, "max_replicas": service.max_replicas}
     policy = msgspec.structs.replace(spec.scaling or unscaled, **bounds)
@@ -522,8 +536,8 @@ def with_scaling_range(spec: ServiceSpec, service: Service) -> ServiceSpec:
 
 
 def service_row_for(number: int, spec: ServiceSpec, running: int) -> Service:
-    """The service row that makes the release `number` the desired one. `running`: the current number of instances,
-    which an autoscaled service keeps.
+    """Build the `Service` row that requests the deployment of the release `number`. `running` is the current number of
+    instances; an autoscaled service starts from that number.
     """
     if spec.scaling is None or not spec.scaling.max_replicas:
         return Service(number, spec.replicas, running)
@@ -531,17 +545,17 @@ def service_row_for(number: int, spec: ServiceSpec, running: int) -> Service:
 
 
 def serving_target(service: Service, rollout: Rollout) -> tuple[int, int]:
-    """The last complete release, and how many instances of it should run."""
+    """The number of the last completely deployed release, and how many of its instances should run."""
     return rollout.good, desired_replicas(with_serving_replicas(service, rollout), rollout)
 
 
 def services_table(client: AsyncClient) -> Table[Service]:
-    """The services that are deployed, by name."""
+    """The table of deployed services, by name."""
     return Table(client, SERVICES, Service)
 
 
 def releases_table(client: AsyncClient) -> Table[Release]:
-    """Releases, by NAME/N."""
+    """The table of releases, by NAME/N (service name and release number)."""
     return Table(client, RELEASES, Release)
 
 
@@ -556,7 +570,9 @@ def statuses_table(client: AsyncClient) -> Table[HostStatus]:
 
 
 async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
-    """The current status of every host. Hosts write their own rows, so an unreadable one is skipped."""
+    """Read the current status of every host. A row that cannot be decoded is skipped, since any host could write
+    one.
+    """
     table, statuses = statuses_table(client), {}
     async for key, record in client.scan(prefix=STATUSES):
         with suppress(NotARow):
@@ -567,8 +583,8 @@ async def find_statuses(client: AsyncClient) -> dict[str, HostStatus]:
 
 async def remove_host(client: AsyncClient, host: str) -> tuple[ServiceInstance, ...]:
     """Forget a host that is permanently gone, and return the instances that ran there. Its deployed instances are
-    started on other hosts; if the host does come back, it stops its own. Raises MembershipRefused if the host's agent
-    is alive, and NotFound if the host is unknown.
+    replaced on other hosts. If the host comes back after all, it stops the instances that were replaced. Raises
+    MembershipRefused if the host's agent is alive, and NotFound if the host is unknown.
     """
     validate_host_name(host)
     alive, writer = hosts_table(client).key(host), EventWriter(client, SERVICE_EVENTS, quiet=True)
@@ -620,7 +636,9 @@ def package_name(requirement: str) -> str:
 
 
 def is_task_id(task_id: str, assigned: Assigned) -> bool:
-    """Whether `task_id` has the form that the controller gives to instances: SERVICE-RELEASE-N."""
+    """Whether `task_id` is a valid id for an instance of the service and release in `assigned`. The controller
+    generates such ids in the form SERVICE-RELEASE-N.
+    """
     number = task_id.removeprefix(f"{assigned.service_name}-{assigned.release}-")
     return number != task_id and number.isascii() and number.isdecimal() and "/" not in task_id
 

@@ -3,8 +3,9 @@
     fleet/logs/NAME    the newest request for a service's logs; write access to it grants access to the logs
 
 1. Each request has a fresh public key. Each host seals its response for that key and briefly publishes it in its own
-   row (`HostStatus.said`). So only the caller can read it, even in the store's log and backups.
-2. A host responds only for deployed services, not for those in its own configuration file.
+   row (`HostStatus.said`). So only the caller can read the response, although it is recorded in the store's log and
+   backups.
+2. A host sends only the logs of deployed services, not of services that are defined in its own configuration file.
 """
 
 import asyncio
@@ -42,7 +43,7 @@ class LogRequest(msgspec.Struct, frozen=True):
 
 
 def log_requests_table(client: AsyncClient) -> Table[LogRequest]:
-    """The newest request for each service, by its name."""
+    """The table that holds the newest log request for each service, by service name."""
     return Table(client, LOG_REQUESTS_PREFIX, LogRequest)
 
 
@@ -63,7 +64,9 @@ class LogResponder:
         self._responses: dict[str, tuple[float, str]] = {}
 
     async def start_watching(self) -> None:
-        """Start watching for requests. Earlier ones are ignored, as they have timed out. Raises KvError."""
+        """Start watching for log requests. Requests that are already in the store are ignored, as they have timed out.
+        Raises KvError.
+        """
         if not self._watching:
             await self._requests.begin()
             self._requests.on_change(self._on_change)
@@ -74,8 +77,8 @@ class LogResponder:
         await self._requests.end()
 
     def responses(self, tasks: Mapping[str, Assigned], task_dir: Callable[[str], Path]) -> dict[str, str]:
-        """The responses to publish in the host's status now, by the public key that each is encrypted for. `tasks`:
-        this host's deployed instances. `task_dir` returns the directory of an instance.
+        """Return the encrypted log responses that the host should now publish in its status, by the public key of each
+        request. `tasks`: this host's deployed instances. `task_dir` returns the directory of an instance.
         """
         now = asyncio.get_running_loop().time()
         self._responses = {
@@ -117,7 +120,9 @@ def seal_response(public_key: str, text: bytes, service: str) -> dict[str, str]:
 
 
 def trim_logs(logs: dict[str, list[str]]) -> dict[str, list[str]]:
-    """Trim each instance's log, in place, to the last lines that fit into its share of a response."""
+    """Drop the oldest lines of each instance's log, in place, so that all logs fit into one response. Each instance
+    gets an equal part of the response's size limit.
+    """
     share = limits.FLEET_LOG_RESPONSE_BYTES_MAX // len(logs)
     for lines in logs.values():
         room, last = share, len(lines) - 1

@@ -3,9 +3,10 @@ store.
 
     fleet/job/NAME/ID    a request, under the caller's lease; write access allows any command as that service
 
-1. The request names the host, which starts the command at most once, and ends it when the request is deleted.
-2. The host seals the output for a key that is made for this request, and reports it part by part in its status
-   (`HostStatus.jobs`). The caller acknowledges each part in the request.
+1. The request names the host. That host starts the command at most once, and stops the command when the request is
+   deleted.
+2. The host encrypts the output with a public key that the caller has generated for this request, and publishes the
+   output in parts in its status (`HostStatus.jobs`). The caller acknowledges each part by updating the request.
 """
 
 import asyncio
@@ -53,7 +54,9 @@ def job_requests_table(client: AsyncClient) -> Table[JobRequest]:
 
 
 def output_context(key: str, offset: int) -> str:
-    """The `context` argument of `seal` for the part of a job's output that begins at `offset`."""
+    """The context string with which one part of a job's output is encrypted (see `seal`). It ties the ciphertext to the
+    job's `key`, and to the `offset` at which the part begins.
+    """
     return f"output of {key} at {offset}"
 
 

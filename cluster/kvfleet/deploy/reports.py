@@ -6,8 +6,8 @@ import msgspec
 
 
 class TrialReport(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One HAProxy's report on a canary or blue-green release to which it has sent requests. `verdict`: why it rejects
-    the release; "" if it does not.
+    """One HAProxy's report on a canary or blue-green release that it has sent requests to. `verdict`: the reason why
+    this HAProxy rejects the release; "" if it does not reject it.
     """
 
     release: int
@@ -15,9 +15,11 @@ class TrialReport(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ProxyStatus(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The results of one HAProxy's own health checks. `up`: the ids of the instances that pass. `down`: the reason for
-    each instance that fails. An instance that has not been checked yet is in neither. `trials`: the canary or
-    blue-green report for each service.
+    """The results of one HAProxy's own health checks. An instance that has not been checked yet is not listed.
+
+    `up`: the ids of the instances that pass their check.
+    `down`: the ids of the instances that fail their check, each with the reason.
+    `trials`: the report on the canary or blue-green release of each service.
     """
 
     up: tuple[str, ...] = ()
@@ -26,9 +28,11 @@ class ProxyStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Load(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The load of an autoscaled service on one host, over the last 30 s. `cpus` and `memory_mib`: means over the
-    `instances` that were healthy all that time. `response_ms` and `requests_per_s`: measured at this host's HAProxy, if
-    the policy needs them.
+    """The load of an autoscaled service on one host, over the last 30 s.
+
+    `instances`: the number of instances that were healthy during all that time.
+    `cpus`, `memory_mib`: the mean CPU and memory use of these instances.
+    `response_ms`, `requests_per_s`: measured by this host's HAProxy, if the scaling policy uses response times.
     """
 
     instances: int = 0
@@ -39,8 +43,8 @@ class Load(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def proxy_check_problem(instance_id: str, proxies: Mapping[str, ProxyStatus | None]) -> str:
-    """Why a routed instance does not count as ready yet; "" if it passes the check of every HAProxy. `proxies`: the
-    report of each live host, None for one without HAProxy.
+    """Why HAProxy's health checks do not yet count an instance as ready; "" if it passes the check of every HAProxy.
+    `proxies` maps each live host to the report of its HAProxy, or to None if it runs no HAProxy.
     """
     waiting = ""
     for host, status in sorted(proxies.items()):

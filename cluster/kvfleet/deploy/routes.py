@@ -1,7 +1,7 @@
 """Routes: which requests a service gets from HAProxy, and how they are handled.
 
-The options of a route are entries of an instance's metadata. For a deployed service HAProxy takes them from its
-release instead (`kvfleet.deploy.deployed_services`), which hosts cannot write.
+A route and its options are normally read from the metadata of the service's instances. For a deployed service they are
+read from the release instead (`kvfleet.deploy.deployed_services`), because hosts cannot write releases.
 """
 
 from collections.abc import Mapping
@@ -37,7 +37,9 @@ class Route(NamedTuple):
 
 
 def route_metadata(spec: ServiceSpec) -> dict[str, str]:
-    """The route of a service as metadata of its instances; empty without one."""
+    """Encode the route of a service, with its options, as metadata for its instances. Empty if the service has no
+    route.
+    """
     if not spec.route:
         return {}
     options = {name: str(value).lower() for name in _OPTIONS if (value := getattr(spec, name))}
@@ -50,7 +52,7 @@ def is_restricted(metadata: Mapping[str, str]) -> bool:
 
 
 def route_from_spec(spec: ServiceSpec) -> Route:
-    """The route of a deployed service that has one."""
+    """Build the `Route` of a deployed service from its spec. The spec must have a route."""
     return route_from_metadata(route_metadata(spec))._replace(
         callers=spec.callers, callers_dry_run=spec.callers_dry_run
     )

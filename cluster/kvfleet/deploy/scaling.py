@@ -1,12 +1,13 @@
 """The autoscaling rule: a pure function from load metrics to the number of instances.
 
-1. Scale up by `scale_up_factor` while a metric is above its threshold, once the last step has been measured or is two
-   minutes old. Steps are fixed factors, not ratios: a saturated process does not show how much capacity is missing.
-2. Scale down by `scale_down_factor` if for five minutes the load would have used at most 80 % of the smaller number of
-   instances. Memory does not count here, because processes seldom return it.
-3. Instances without metrics count as idle for scaling up, and as at their threshold for scaling down.
-4. A step caused by memory or response time is repeated only if the last one helped, so that a slow database does not
-   get more and more connections.
+1. Scale up by `scale_up_factor` while a metric is above its threshold. After each step, wait until all instances report
+   their load, or for two minutes at most. The factor is fixed rather than derived from the load, because a saturated
+   process does not show how much capacity is missing.
+2. Scale down by `scale_down_factor` if the remaining instances could have handled the load of the last five minutes
+   with at most 80 % of their capacity. Memory does not count here, because processes seldom release it.
+3. An instance without metrics is assumed to be idle when scaling up, and fully loaded when scaling down.
+4. A scale-up caused by memory or response time is repeated only if the previous scale-up helped, so that a slow
+   database does not get more and more connections.
 """
 
 import math
@@ -30,12 +31,13 @@ _SAMPLE_GAP_S_MAX: Final = 10.0
 
 
 class ScalingPolicy(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A [service.NAME.scaling] table. If `min_replicas` and `max_replicas` are both 0, autoscaling is off for now.
+    """The autoscaling settings of a service, as given in the TOML table [service.NAME.scaling]. If `min_replicas` and
+    `max_replicas` are both 0, autoscaling is disabled.
 
     `cpus`: how many CPUs one instance can keep busy.
-    `cpu_threshold`: a fraction of `cpus`.
-    `memory_threshold`: a fraction of the service's `memory_mib`.
-    `response_time_threshold_ms`: 0 ignores response times.
+    `cpu_threshold`: the CPU use above which to scale up, as a fraction of `cpus`.
+    `memory_threshold`: the memory use above which to scale up, as a fraction of the service's `memory_mib`.
+    `response_time_threshold_ms`: the mean response time above which to scale up. 0 ignores response times.
     `dry_run`: publish events about the decisions, but do not scale.
     """
 
@@ -160,12 +162,12 @@ def aggregate_metrics(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Lo
 
 
 def scaled_up(policy: ScalingPolicy, replicas: int) -> int:
-    """The number of instances after one step up."""
+    """The number of instances after scaling up once from `replicas`."""
     return min(policy.max_replicas, max(replicas + 1, _multiply(replicas, policy.scale_up_factor)))
 
 
 def scaled_down(policy: ScalingPolicy, replicas: int) -> int:
-    """The number of instances after one step down."""
+    """The number of instances after scaling down once from `replicas`."""
     return max(policy.min_replicas, min(replicas - 1, _multiply(replicas, policy.scale_down_factor)))
 
 

@@ -28,7 +28,9 @@ class PrivateKey:
     """A private key, which opens the boxes that were sealed with its `public` key."""
 
     def __init__(self, private: bytes | None = None) -> None:
-        """Generate a key, unless `private` is given. Raises CannotDecrypt without the library."""
+        """Load the raw key `private`, or generate a new key if it is None. Raises CannotDecrypt if `cryptography` is
+        not installed.
+        """
         x25519, _, _ = _import_library()
         self._key = x25519.X25519PrivateKey.generate() if private is None else _load_private_key(private)
         self.public = to_base64(self._key.public_key().public_bytes_raw())
@@ -52,8 +54,9 @@ class PrivateKey:
 
 
 def seal(public: str, plain: bytes, context: str) -> str:
-    """Encrypt `plain` for the holder of `public`. The box opens only with the same `context`. Raises CannotDecrypt
-    if `cryptography` is not installed, and ValueError for an invalid key.
+    """Encrypt `plain` with the public key `public`, and return the sealed box. It can be decrypted only with the
+    matching private key and the same `context`. Raises CannotDecrypt if `cryptography` is not installed, and ValueError
+    for an invalid key.
     """
     x25519, _, _ = _import_library()
     ephemeral, recipient = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
@@ -64,8 +67,8 @@ def seal(public: str, plain: bytes, context: str) -> str:
 
 
 def seal_for(readers: Mapping[str, str], plain: bytes, context: str) -> dict[str, str]:
-    """Seal a box for each of `readers` (name to public key). A reader with an invalid key is skipped: hosts write their
-    own keys, and one bad key must not keep secrets from the others.
+    """Encrypt `plain` separately for each of `readers`, which maps names to public keys. A reader with an invalid key
+    is skipped, so that one host that publishes a bad key cannot prevent the other hosts from receiving secrets.
     """
     boxes = {}
     for name, public in readers.items():
@@ -75,7 +78,7 @@ def seal_for(readers: Mapping[str, str], plain: bytes, context: str) -> dict[str
 
 
 def to_base64(raw: bytes) -> str:
-    """Encode bytes in base64, as rows store them."""
+    """Encode bytes as base64 text, the form in which keys and ciphertexts are stored."""
     return base64.b64encode(raw).decode()
 
 

@@ -1,4 +1,6 @@
-"""The file of `kv deploy -f`: a table [service.NAME] for each service, and [app] if they are one application."""
+"""Parses the TOML file of `kv deploy -f`. It has a table [service.NAME] for each service, and a table [app] if the
+services form one application.
+"""
 
 import tomllib
 from pathlib import Path
@@ -27,7 +29,9 @@ class ServiceFile(NamedTuple):
 
 
 def read(path: Path) -> ServiceFile:
-    """Parse the file. Other tables, such as [agent], are ignored. Raises BadRequest, OSError."""
+    """Read and parse a service file. TOML tables other than [app] and [service.NAME], such as [agent], are ignored.
+    Raises BadRequest, OSError.
+    """
     try:
         document = tomllib.loads(text_of(path.read_bytes()))
         defaults = msgspec.convert(document.get("app", {}), dict[str, Any])
@@ -58,7 +62,9 @@ def _merge_table(defaults: dict[str, Any], overrides: dict[str, Any], path: Path
 
 
 def parse_spec(name: str, table: dict[str, Any]) -> ServiceSpec:
-    """The spec in a table, without its source and build options. Raises BadRequest."""
+    """Convert the TOML table [service.NAME] into a `ServiceSpec`. The field `from` and the build options are ignored,
+    because they are not part of a spec. Raises BadRequest.
+    """
     try:
         fields = {key: value for key, value in table.items() if key not in (SOURCE_FIELD, *BUILD_OPTIONS)}
         if isinstance(routes := fields.get("route"), list | tuple):

@@ -1,6 +1,7 @@
 """How requests are split between releases, and whether a canary or blue-green release is rejected. No I/O.
 
-The shares of a service are one value in its rollout, which every HAProxy follows: one write switches all of them.
+A service's traffic split is a single value in its rollout row. Every HAProxy follows that value, so one write switches
+the traffic on all hosts.
 """
 
 from collections import deque
@@ -35,11 +36,13 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
     """How a service's requests are split between its releases.
 
     `candidate`: the new release.
-    `share`: the candidate's share of the requests; other releases get the rest. None treats it like any other release.
+    `share`: the candidate's share of the requests; other releases get the rest. If None, requests are spread over all
+        instances regardless of their release.
     `excluded`: the releases that get no requests.
     `since_ms`, `watch_ms`: the start and length of the period in which the candidate is watched for errors.
     `paused_ms`: how long that period has been paused, which extends it.
-    `silent_since_ms`: when the current pause began, 0 if there is none.
+    `silent_since_ms`: when the current pause began, 0 if there is none. The period is paused while the agent of a
+        HAProxy host is not alive.
     `unobserved`: the period ended without any request to the candidate.
     """
 
@@ -61,7 +64,7 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.phase is not Phase.REPLACING
 
     def is_idle(self, release: int) -> bool:
-        """Whether a release is meant to get no requests."""
+        """Whether the release with this number should get no requests under this traffic split."""
         return release in self.excluded or self.share == (0 if release == self.candidate else 1)
 
     def watch_left_ms(self, now_ms: int) -> int:
@@ -80,14 +83,15 @@ class Traffic(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def release_number(instance: ServiceInstance) -> int:
-    """The release of an instance; 0 for one that was not deployed."""
+    """The number of the release that an instance runs; 0 if the instance does not come from a deployment."""
     text = instance.metadata.get("release", "")
     return int(text) if text.isascii() and text.isdecimal() else 0
 
 
 def weights(traffic: Traffic, instances: Sequence[tuple[int, int]]) -> list[int]:
-    """HAProxy's weights for ready instances, each given as (release, configured weight). A release whose share is 0
-    still gets requests if no other release can take them.
+    """Compute the HAProxy weight of each ready instance, so that each release gets its share of the requests.
+    `instances` holds (release number, configured weight) pairs. A release whose share is 0 still gets requests if no
+    other release can take them.
     """
     own = [0 if traffic.is_idle(release) else weight for release, weight in instances]
     if not any(own):
@@ -133,6 +137,10 @@ def rejection_reason(new: RequestTally, old: RequestTally) -> str:
 
 @dataclass(slots=True)
 class _Analysis:
+    """The request counts of the `old` and the `new` release during one canary or blue-green trial. `verdict`: why the
+    new release is rejected; "" if it is not.
+    """
+
     traffic: Traffic
     old: RequestTally
     new: RequestTally = RequestTally()  # noqa: RUF009
@@ -187,7 +195,9 @@ class CanaryAnalyzer:
         return traffic
 
     def trials(self) -> dict[str, TrialReport]:
-        """The state of each trial whose candidate has had requests, for the host's report to the controller."""
+        """This HAProxy's report on each canary or blue-green release that has received requests, by service name. The
+        host sends these reports to the controller.
+        """
         analyses = self._analyses.items()
         return {name: TrialReport(each.traffic.candidate, each.verdict) for name, each in analyses if each.new.requests}
 

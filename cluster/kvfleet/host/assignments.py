@@ -2,11 +2,12 @@
 
 1. A host runs only the services that its configuration file allows. It runs them only if the store authenticates
    writers, or if the whole store is on this machine.
-2. Its assignments are saved on disk, so that an agent can start without the store. A row that is missing or older than
-   the saved one comes from a restored backup, and stops nothing.
+2. Its assignments are saved on disk, so that an agent can start without the store. If the assignments in the store are
+   missing or older than the saved ones, the store was restored from a backup; the host then keeps its instances
+   running.
 3. A host may run an instance of a `single` service only until another host could take it over. That time is counted
-   from the last keepalive that the store has confirmed. After a pause, the host must read its assignments again before
-   it runs the instance.
+   from the last keepalive that the store has confirmed. After its lease has expired, the host must read its assignments
+   again before it runs the instance.
 """
 
 import asyncio
@@ -124,8 +125,8 @@ class AssignmentSync:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, local: Mapping[str, Assignment]) -> None:
-        """Resume from the state on disk. `local`: the instances in the agent's configuration file. Raises
-        InvalidSettings if a deployed instance has the id of one of them.
+        """Load the saved assignments from disk, and start syncing. `local`: the instances that are defined in the
+        agent's configuration file. Raises InvalidSettings if one of those has the same id as a deployed instance.
         """
         self._local = dict(local)
         if self._status.services:
@@ -158,7 +159,9 @@ class AssignmentSync:
         await self._one_offs.stop()
 
     async def check_store(self) -> None:
-        """Raises LocalError unless the store authenticates writers, or runs entirely on this machine."""
+        """Check that the store can be trusted to assign code to this host. Raises LocalError unless the store
+        authenticates writers, or runs entirely on this machine.
+        """
         await check_store(self._client)
 
     def task_in_release(self, service: str, command: str | Sequence[str]) -> Task | None:
@@ -236,7 +239,7 @@ class AssignmentSync:
         self._lease = lease
 
     async def _accept_row(self, entry: Entry[HostRun]) -> None:
-        """Adopt a row as this host's assignments."""
+        """Make the assignments in `entry`, which was read from the store, this host's current ones, and save them."""
         state, row = self._file.state, entry.row
         await self._fetch_releases({*row.prepare, *row.jobs, *(each.key for each in row.tasks.values())})
         # An id is the name of a directory on this host.
@@ -282,7 +285,7 @@ class AssignmentSync:
     # -- on this host
 
     async def _apply(self) -> None:
-        """Prepares releases, and passes the instances of prepared ones to the runner."""
+        """Start preparing the assigned releases, and pass the instances whose release is prepared to the runner."""
         state = self._file.state
         self._preparer.update()
         for task_id, each in state.run.tasks.items():
@@ -295,14 +298,15 @@ class AssignmentSync:
             await self._file.save()
 
     def _singleton_deadline_s(self) -> float:
-        """The time (on CLOCK_BOOTTIME) until which instances of `single` services may run, which is just before another
-        host could take them over. Returns 0 until the host's assignments have been read under its current lease.
+        """The time (on CLOCK_BOOTTIME) until which this host may run instances of services with `single` set. It is
+        just before another host could take them over. Returns 0 if the host has not yet read its assignments under its
+        current lease.
         """
         current = self._lease and self._lease == self._agent.lease
         return self._agent.alive_until_boot_s + limits.FLEET_HOST_LOST_S - _SINGLETON_STOP_MARGIN_S if current else 0.0
 
     def _runnable_assignments(self) -> dict[str, Assignment]:
-        """Every instance that can run now."""
+        """The runner's assignments for all instances that can run now, by instance id."""
         state, may_start = self._file.state, self._singleton_deadline_s() > _boottime_s() + limits.FLEET_LEASE_S
         runnable, file_errors = dict(self._local), dict[str, str]()
         for task_id, each in state.run.tasks.items():

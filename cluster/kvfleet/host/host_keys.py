@@ -74,7 +74,9 @@ class HostKeys:
         return tuple(sorted(key.public for key in self._keys.values()))
 
     async def fetch_service_key(self, service: str) -> bool:
-        """Fetch a service's current key; return whether this host has it. Raises CannotDecrypt without the library."""
+        """Try to obtain a service's current key, from the store or from another host. Returns whether this host now has
+        it. Raises CannotDecrypt if `cryptography` is not installed.
+        """
         if self._host_key is None:
             raise CannotDecrypt(LIBRARY_MISSING)
         self._import_own_keys()
@@ -101,14 +103,14 @@ class HostKeys:
             self._save()
 
     def decrypt(self, service: str, configuration: Configuration) -> dict[str, str]:
-        """All settings in plaintext. Raises CannotDecrypt."""
+        """Return all settings of `configuration` in plaintext, using the service's key. Raises CannotDecrypt."""
         return decrypt_settings(
             service, configuration, self._service_key(service) if has_secrets(configuration) else None
         )
 
     async def seal_for_new_readers(self) -> Mapping[str, dict[str, str]]:
-        """Seal each service key for its new readers: the hosts that a release has listed as readers after the key was
-        created.
+        """Encrypt each service key for the hosts that were given access to the service's secrets after the key was
+        created. Returns the encrypted keys by service and host.
         """
         self._import_own_keys()
         for service, key in [*self._keys.items()]:  # `fetch_service_key` may add one meanwhile
@@ -126,7 +128,7 @@ class HostKeys:
         return {service: boxes for service, boxes in self._sealed_for_others.items() if boxes}
 
     def _import_own_keys(self) -> None:
-        """Load the service keys that were sealed for this host when they were created. This host may have to pass them
+        """Import the service keys that the store holds encrypted for this host. This host may later have to pass them
         on to other hosts.
         """
         before = dict(self._sealed_keys)
@@ -137,7 +139,9 @@ class HostKeys:
             self._save()
 
     def _import_key(self, service: str, box: str | None, public: str | None = None) -> bool:
-        """Keep the key in `box` if it is sealed for this host and matches `public`; return whether it was kept."""
+        """Decrypt the service key in `box` and keep it, provided that it was encrypted for this host and matches the
+        public key `public`. Returns whether it was kept.
+        """
         if box is None or self._host_key is None:
             return False
         try:

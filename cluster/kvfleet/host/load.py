@@ -40,7 +40,9 @@ class Usage(NamedTuple):
 
 
 def read_usage(pid: int, with_memory: bool) -> Usage:
-    """Read usage from /proc. Exited children count through their parents; shared memory counts once."""
+    """Read the CPU time and memory of a process and its descendants from /proc. The CPU time of exited children is
+    included in that of their parents. Shared memory is counted once.
+    """
     ticks = 0
     for each in shim.descendants(pid):
         with suppress(OSError, ValueError):  # it has just ended
@@ -78,11 +80,11 @@ class LoadMeter:
         self._task: asyncio.Task[None] | None = None
 
     def report(self, status: HostStatus) -> HostStatus:
-        """The host's status with the load of each scaled service."""
+        """Return a copy of the host's `status` with the load of each autoscaled service added."""
         return msgspec.structs.replace(status, load=self._loads)
 
     async def start(self) -> None:
-        """Start sampling. An instance is not reported until a whole window has been measured."""
+        """Start sampling. An instance's load is reported only after it has been sampled for a full averaging window."""
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:

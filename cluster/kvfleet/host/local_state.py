@@ -1,4 +1,6 @@
-"""A host's copy of its assignments, on its disk: an agent that starts without the store continues from it."""
+"""A host's copy of its assignments on disk. The agent resumes from this copy if it starts while the store is
+unreachable.
+"""
 
 import asyncio
 from pathlib import Path
@@ -40,24 +42,24 @@ class LocalState(msgspec.Struct):
 
     @property
     def assigned(self) -> set[str]:
-        """The releases that have an instance assigned to this host."""
+        """The keys of the releases that have an instance assigned to this host."""
         return {each.key for each in self.run.tasks.values()}
 
     @property
     def needed(self) -> set[str]:
-        """The releases that should be prepared."""
+        """The keys of the releases that this host must prepare."""
         return {*self.assigned, *self.run.prepare, *self.run.jobs}
 
     def owner(self, key: str) -> str:
-        """The service that holds the settings, key and bundle for the release `key`."""
+        """The service under whose name the settings, encryption key and bundle of the release `key` are stored."""
         return self.releases[key].owner(key.rpartition("/")[0])
 
     def config_key(self, key: str) -> str:
-        """The name of the row with the settings of a release."""
+        """The key (NAME/N) of the settings version that the release `key` uses."""
         return release_key(self.owner(key), self.releases[key].config)
 
     def configuration(self, key: str) -> Configuration | None:
-        """The settings of a release, if it has any and they were fetched."""
+        """The settings of the release `key`; None if it has no settings, or they have not been fetched yet."""
         return self.configurations.get(self.config_key(key))
 
     def prune(self) -> None:

@@ -1,9 +1,10 @@
-"""The commands that a host runs once in a release: its release command, and those of `kv run`
-(`kvfleet.deploy.remote_run`).
+"""One-off commands, which a host runs once in the environment of a release: release commands (such as migrations), and
+the commands of `kv run` (`kvfleet.deploy.remote_run`).
 
 1. A command is recorded in the host's state before it is started, so that no agent starts it a second time.
-2. It has a shim of its own, and outlives the agent.
-3. A release command is stopped at its deployment's deadline, not before: half a migration is worse than a late one.
+2. Each command has its own supervising process (a shim), so it keeps running if the agent exits.
+3. A release command is never stopped before its deployment's deadline, because an interrupted migration is worse than a
+   slow one.
 """
 
 import time
@@ -142,8 +143,8 @@ class OneOffJobs:
         return statuses | {key: JobStatus(problem=problem) for key, problem in self._start_errors.items()}
 
     def _with_output(self, key: str, request: JobRequest, task_dir: Path, result: JobStatus) -> JobStatus:
-        """The job's status with the next part of its output, encrypted for the caller. `result` is included only with
-        the last part.
+        """Build the status of a `kv run` job, with the next part of its output encrypted for the caller. The job's exit
+        `result` is included only with the last part.
         """
         offset, data = max(0, request.received), b""
         if offset >= limits.FLEET_JOB_OUTPUT_BYTES_MAX:

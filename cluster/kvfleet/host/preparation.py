@@ -88,7 +88,9 @@ class ReleasePreparer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def update(self) -> None:
-        """Start preparing the needed releases, retry assigned ones that have failed, and forget the rest."""
+        """Start preparing the releases that the host needs. Retry failed preparations of releases that have assigned
+        instances. Forget the results for releases that are no longer needed.
+        """
         state, now = self._file.state, asyncio.get_running_loop().time()
         needed = state.needed
         for key in sorted(needed - self.results.keys() - self._running.keys()):
@@ -103,7 +105,7 @@ class ReleasePreparer:
         }
 
     def discard(self, key: str) -> None:
-        """Forget a release, because a different release now has its number."""
+        """Cancel or forget the preparation of the release `key`, because that key now names a different release."""
         if (running := self._running.pop(key, None)) is not None:
             running.cancel()
         self.results.pop(key, None)
@@ -113,8 +115,9 @@ class ReleasePreparer:
     # -- what a prepared release provides
 
     def program(self, key: str, task_id: str) -> Program:
-        """The program that a task runs, with the settings of its release as environment variables. A file setting is
-        written to a file for this task, and its variable holds the file's path. Raises OSError.
+        """The program that a task runs, with the settings of its release as environment variables. If a setting is
+        marked as a file, its value is written to a file for this task, and the variable holds that file's path instead.
+        Raises OSError.
         """
         release, variables = self._file.state.releases[key], dict(self._settings.get(key, {}))
         configuration = self._file.state.configuration(key)
@@ -246,7 +249,7 @@ class ReleasePreparer:
         return release
 
     async def _fetch_settings(self, key: str, release: Release) -> None:
-        """Fetches the settings of a release, and the service's key if they have secrets."""
+        """Fetch the settings of a release. If they include secrets, also fetch the service's key and decrypt them."""
         config_key, name = self._file.state.config_key(key), self._file.state.owner(key)
         entry = await configurations_table(self._client).get(config_key)
         if entry is None:
@@ -275,7 +278,7 @@ class ReleasePreparer:
         return unpacked and (environment is None or self._environments.is_complete(environment))
 
     def _paths_in_use(self, path_of: Callable[[str], Path | None]) -> list[Path]:
-        """The paths that `path_of` returns for the releases in the host's state."""
+        """Call `path_of` with the key of each release in the host's state, and return the resulting paths."""
         used = []
         for key in self._file.state.releases:
             with suppress(BadRequest):  # a release for a user that this host does not have has none
@@ -293,8 +296,8 @@ async def _build(task: Task) -> None:
 
 
 def _job_files_id(key: str) -> str:
-    """The id under which the settings files of a release's one-off commands are stored. These commands have no instance
-    id.
+    """The directory name for the settings files of a release's one-off commands. It takes the place of an instance id,
+    which these commands do not have.
     """
     return f"{key.replace('/', '-')}-job"
 

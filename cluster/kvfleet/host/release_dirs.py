@@ -15,8 +15,8 @@ _READY_FILE: Final = "ready"
 
 
 class ReleaseDirs:
-    """The release folders below one directory. The services of an application share a folder if they run as the same
-    user.
+    """Manages the directories into which release bundles are unpacked. The services of an application share one
+    directory if they run as the same user.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -25,7 +25,9 @@ class ReleaseDirs:
         self._directory = directory.absolute()
 
     def path(self, owner: str, release: Release, user: User | None) -> Path:
-        """The folder for the bundle of a release of the service or application `owner`. It may not exist yet."""
+        """The directory into which the bundle of `release` is unpacked. It may not exist yet. `owner` is the name of
+        the release's application, or of its service if it has no application.
+        """
         identity = (owner, release.created_at_ms, release.bundle, release.config, None if user is None else user.uid)
         return self._directory / hashlib.sha256(repr(identity).encode()).hexdigest()[:16]
 
@@ -48,7 +50,7 @@ class ReleaseDirs:
         (release_dir / _READY_FILE).touch()
 
     def remove_unused(self, used: Container[Path]) -> None:
-        """Removes every folder that is not `used`."""
+        """Remove every release directory that is not in `used`."""
         for release_dir in self._directory.glob("*"):
             if release_dir not in used:
                 (release_dir / _READY_FILE).unlink(missing_ok=True)

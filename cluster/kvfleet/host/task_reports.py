@@ -19,7 +19,9 @@ _LOG_REFRESH_S: Final = 5.0
 
 
 class TaskReports:
-    """Derives each `TaskStatus` from the process, the health check and the preparation of its release."""
+    """Builds the `TaskStatus` of each instance from the state of its process, the result of its health check, and the
+    result of preparing its release.
+    """
 
     def __init__(self, file: StateFile, preparer: ReleasePreparer, runner: Runner) -> None:
         self._file = file
@@ -37,7 +39,9 @@ class TaskReports:
     def status(
         self, task_id: str, assigned: Assigned, process: Status | None, instance: ServiceInstance | None, problem: str
     ) -> TaskStatus:
-        """The status of one instance. `problem`: why it could not be passed to the runner."""
+        """Build the status of one instance. `problem`: why the instance could not be passed to the runner; "" if it
+        was.
+        """
         status, refusal = TaskStatus(assigned.service_name, assigned.release), self._preparer.results.get(assigned.key)
         if refusal is None and task_id in self._file.state.run.tasks:
             return msgspec.structs.replace(status, problem="is being prepared")
@@ -78,8 +82,9 @@ class TaskReports:
         )
 
     def _last_lines(self, task_id: str, key: str, exits: int) -> tuple[str, ...]:
-        """An instance's last log lines. Every change of these lines causes a write to the store, so they are reread
-        only after the process exits, and periodically until the instance is first ready.
+        """An instance's last log lines, cached because every change to them causes a write to the store. The log is
+        reread whenever the process has exited. Until the instance is ready for the first time, it is also reread
+        periodically.
         """
         now = asyncio.get_running_loop().time()
         read_at, read_after, lines = self._logs.get(task_id, (-_LOG_REFRESH_S, 0, ()))

@@ -22,7 +22,9 @@ def as_list(objects: Sequence[Object]) -> Object:
 
 
 class Kubectl(NamedTuple):
-    """Runs kubectl in a `context` and `namespace`; None for the current ones. Every method may raise KubectlFailed."""
+    """Runs kubectl in the given `context` and `namespace`; None means kubectl's current context or namespace. Every
+    method may raise KubectlFailed.
+    """
 
     context: str | None = None
     namespace: str | None = None
@@ -62,6 +64,8 @@ class Kubectl(NamedTuple):
         return list(document.get("items", [document]))
 
     def apply(self, objects: Sequence[Object], *, dry_run: bool = False) -> None:
-        """Server-side apply. It overwrites fields that others have changed since, for example with `kubectl scale`."""
+        """Apply `objects` with `kubectl apply --server-side`. This overwrites fields that were changed by other means,
+        for example with `kubectl scale`.
+        """
         options = ["--server-side", f"--field-manager={MANAGER_NAME}", "--force-conflicts"]
         self.run("apply", *options, *(("--dry-run=server",) if dry_run else ()), objects=objects)

@@ -1,4 +1,4 @@
-"""The Kubernetes objects for a table [service.NAME]. Pure: nothing here talks to a cluster.
+"""Renders the Kubernetes objects for a service spec. Nothing here talks to a cluster.
 
 Settings and secrets are immutable objects whose names end in a hash of their content. Changing either therefore changes
 the pod template, which makes Kubernetes roll out new pods. An earlier release still refers to its own settings and
@@ -76,12 +76,12 @@ class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def service_labels(name: str) -> dict[str, str]:
-    """The labels of every object of a service."""
+    """The Kubernetes labels that are put on every object of the service `name`."""
     return {NAME_LABEL: name, MANAGER_LABEL: MANAGER_NAME}
 
 
 def render_secret(name: str, variables: Mapping[str, str]) -> Object:
-    """The Secret with these variables."""
+    """Render the Kubernetes Secret that holds these environment variables for the service `name`."""
     data = {key: base64.b64encode(value.encode()).decode() for key, value in variables.items()}
     return _immutable_object("Secret", name, "secrets", data)
 
@@ -317,5 +317,7 @@ def _enforced_callers(spec: ServiceSpec) -> tuple[str, ...] | None:
 
 
 def _user_id(spec: ServiceSpec) -> int:
-    """The numeric user id in `spec.user`; 0 if that is a name, which only the image could resolve."""
+    """The numeric user id in `spec.user`. Returns 0 if `spec.user` is a user name, because a name can be resolved only
+    inside the image.
+    """
     return int(spec.user) if spec.user.isascii() and spec.user.isdecimal() else 0

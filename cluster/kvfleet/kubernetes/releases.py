@@ -1,7 +1,8 @@
 """Releases of a service in a Kubernetes namespace: apply, wait, roll back, remove.
 
 Each release is recorded in an immutable ConfigMap NAME-release-N, with its outcome in an annotation. Creating that
-record claims the number, so of two concurrent deployments one fails before it has changed anything. No store is needed.
+ConfigMap claims the release number. So if two deployments run concurrently, one of them fails before it has changed
+anything. The key-value store is not involved.
 """
 
 import time
@@ -32,7 +33,7 @@ _POLL_S: Final = 2
 
 
 class Release(NamedTuple):
-    """A recorded release. `reason`: why it has failed."""
+    """A release as it is recorded in its ConfigMap. `reason`: why it failed, if it did."""
 
     number: int
     workload: Workload
@@ -68,8 +69,8 @@ class Releases:
         return self._apply_new_release(history, workload, secret)
 
     def rollback(self, number: int | None) -> Release:
-        """Apply the release `number` again. If `number` is None, apply the last complete release that differs from the
-        newest. Raises NotFound.
+        """Apply the release `number` again, as a new release. If `number` is None, choose the last successful release
+        that differs from the newest release. Raises NotFound.
         """
         history = self._updated_history()
         if number is None:
@@ -81,8 +82,8 @@ class Releases:
         return self._apply_new_release(history, earlier.workload, [])
 
     def wait(self, release: Release) -> Release:
-        """Wait for the rollout, and return `release` with its outcome. If it fails, the last complete release is
-        applied again and awaited; if there is none, the failed release's pods are removed.
+        """Wait for the rollout, and return `release` with its outcome. If the rollout fails, roll back to the last
+        successful release and wait for that too. If no release has ever succeeded, remove the failed release's pods.
         """
         reason = self._await_rollout(release.workload)
         history = self.history()
@@ -187,7 +188,7 @@ class Releases:
         return False
 
     def _pods(self, workload: Workload) -> Sequence[Object]:
-        """The pods of `workload`; none if they cannot be listed."""
+        """The pods of `workload`; empty if kubectl cannot list them."""
         template = _template_digest(manifest.render_objects(self._name, workload))
         with suppress(KubectlFailed):
             return self._kubectl.get("pods", f"{self._selector},{TEMPLATE_LABEL}={template}")
@@ -240,7 +241,7 @@ def _kind_and_name(document: Object) -> tuple[str, str]:
 
 
 def _template_digest(objects: Sequence[Object]) -> str | None:
-    """The digest of the pod template of the Deployment among `objects`."""
+    """Find the Deployment among `objects`, and return the digest of its pod template."""
     templates = (each["spec"]["template"] for each in objects if each["kind"] == "Deployment")
     return next((template["metadata"]["labels"].get(TEMPLATE_LABEL) for template in templates), None)
 

@@ -1,4 +1,4 @@
-"""Turns a service of the registry into a backend of HAProxy.
+"""Builds the HAProxy backend for a service in the registry.
 
 1. If all instances of a service fail their agents' checks, they stay in the backend, and HAProxy's own checks decide
    which of them get requests.
@@ -33,8 +33,8 @@ BackendMembers = dict[Server, ServiceInstance]
 
 
 def _is_valid(instance: ServiceInstance) -> bool:
-    """Whether an instance passes the validation that an agent applies. Other hosts write their own rows, and a line
-    break in a name or an address would inject a line into the configuration.
+    """Whether an instance is safe to write into HAProxy's configuration. It is validated again here because another
+    host has written it, and a line break in its name or address would inject a configuration line.
     """
     try:
         validate_instance(instance)
@@ -54,7 +54,9 @@ def _belongs_in_backend(instance: ServiceInstance) -> bool:
 
 
 def registered_route(service: Service) -> Route | None:
-    """The route of the newest instance that has one; None if there is none, or it is invalid."""
+    """The route in the metadata of the service's newest instance that has a route. None if no instance has a route, or
+    if that route is invalid.
+    """
     routed = [each.instance for each in service.instances if each.instance.metadata.get("route")]
     newest = max(filter(_is_valid, routed), key=lambda instance: instance.created_at_ms, default=None)
     with suppress(BadRequest):
@@ -112,7 +114,7 @@ def backend_members(service: Service, route: Route, resolve: Callable[[str], str
 
 
 def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route) -> BackendMembers:
-    """The members with the weights that give each release its share of the requests."""
+    """A copy of `members` with the server weights adjusted, so that each release gets its share of the requests."""
     ready = {server: release_number(instance) for server, instance in members.items() if server.state == "ready"}
     new_weights = dict(
         zip(ready, weights(traffic, [(number, each.weight) for each, number in ready.items()]), strict=True)
@@ -127,7 +129,9 @@ def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route
 
 
 def common_probe(instances: Iterable[ServiceInstance]) -> Probe:
-    """The check that HAProxy sends to all these instances: their shared HTTP probe, or else a TCP connect."""
+    """The single health check that HAProxy uses for all these instances. It is their HTTP check if they all have the
+    same one, and otherwise a TCP connection attempt.
+    """
     probes = {probe_for(each) for each in instances}
     timeout_s = max((each.timeout_s for each in probes), default=Check().timeout_s)
     if len(requests := {(each.path, each.host) for each in probes}) == 1:

@@ -15,8 +15,8 @@ _CRT_LIST: Final = "haproxy-tls/list"
 
 
 class TlsFiles(NamedTuple):
-    """The TLS files of HAProxy, relative to its directory. `certificate_list`: "" if there is no certificate. `digest`
-    changes with their content.
+    """The paths of HAProxy's TLS files, relative to HAProxy's directory. `certificate_list` is "" if there is no
+    certificate. `digest` is a hash of the files' content.
     """
 
     certificate_list: str = ""
@@ -54,7 +54,9 @@ class Certificates:
         return TlsFiles(_CRT_LIST if certificates else "", client_ca, digest.hexdigest()[:16])
 
     def _copy(self, source: Path, problems: list[str], *, key: bool) -> str:
-        """Verify and copy a file; return the copy's name, or "" if there has never been a usable one."""
+        """Verify a PEM file and copy it for HAProxy. If it is unusable, append the reason to `problems` and keep the
+        previous copy. Returns the name of the copy, or "" if there is no copy.
+        """
         name = f"haproxy-tls/{hashlib.sha256(repr((str(source), key)).encode()).hexdigest()[:16]}.pem"
         copy = self._directory / name
         try:
@@ -73,8 +75,8 @@ class Certificates:
 
 
 def _read_chain_and_key(certificate: Path) -> str:
-    """Read a certificate chain and its private key. The key is either in the same file, or in a file of the same folder
-    that follows the naming of lego, `kv cert` or certbot.
+    """Read a certificate chain and its private key. The key is either in the same file, or in a neighbouring file that
+    is named as the tools lego, certbot or `kv cert` name it.
     """
     chain = certificate.read_text()
     if "PRIVATE KEY-----" in chain:

@@ -1,10 +1,13 @@
 """The firewall that stops clients from bypassing HAProxy to reach the instances of services with `callers`.
 
-1. It is one nftables table of this agent, which is replaced in one step. Other ports and tables are never touched.
-2. A port is closed before its process starts. If that fails, the process does not start. Only ports that the runner
-   has chosen count: a registration cannot close or open any.
-3. The table is checked every few seconds and restored if something has flushed it. It outlives the agent.
-4. A host that may connect keeps its last address while its agent is silent: its HAProxy keeps running.
+1. The rules are in one nftables table, which belongs to this agent and is replaced atomically. Other ports and tables
+   are never touched.
+2. A port is closed before its process starts. If that fails, the process does not start. Only the ports of processes
+   that this agent starts are affected: registering an instance neither closes nor opens a port.
+3. The nftables table is checked every few seconds, and restored if another program has flushed it. It stays in place
+   when the agent exits.
+4. If the agent of an allowed host is down, that host's last known address stays allowed, because its HAProxy keeps
+   running.
 """
 
 import asyncio
@@ -41,14 +44,18 @@ class FirewallUnavailable(LocalError):
 
 
 class _State(msgspec.Struct, frozen=True):
-    """The firewall's saved state: the closed ports by instance, and the last address of each allowed name."""
+    """The firewall's saved state: the closed ports of each instance, and the last known address of each host that may
+    connect.
+    """
 
     ports: dict[str, tuple[int, ...]] = {}
     addresses: dict[str, str] = {}
 
 
 def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
-    """The input of `nft -f` that replaces the table. `sources`: addresses or networks. Raises ValueError."""
+    """Render the script for `nft -f` that replaces the nftables table `table`. It closes `ports` to all clients except
+    this host and `sources`, which are addresses or networks. Raises ValueError.
+    """
     rules = ["type filter hook input priority -10; policy accept;"]
     if closed := ", ".join(map(str, sorted({*ports}))):
         match = f"tcp dport {{ {closed} }}"
@@ -63,7 +70,7 @@ def ruleset(table: str, ports: Iterable[int], sources: Iterable[str]) -> str:
 
 
 async def nft(*arguments: str, text: str = "") -> str:
-    """The output of nft. Raises FirewallUnavailable."""
+    """Run the program `nft` with `text` as its standard input, and return its output. Raises FirewallUnavailable."""
     program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
     if program is None:
         raise FirewallUnavailable("nftables is not installed (apt-get install nftables)")
@@ -118,11 +125,15 @@ class Firewall:
         self._task: asyncio.Task[None] | None = None
 
     def report(self, status: HostStatus) -> HostStatus:
-        """Return the host's status with the reason, if any, why the host cannot run services with `callers`."""
+        """Return a copy of `status` that says why this host's firewall cannot protect services that restrict their
+        `callers`. The reason is "" if the firewall works.
+        """
         return msgspec.structs.replace(status, no_firewall=self.problem if self._configured else NO_FIREWALL)
 
     async def start(self) -> None:
-        """Load the table and start checking it. On return, `problem` says whether the firewall works."""
+        """Install the firewall rules, and start verifying them periodically. On return, `problem` is "" if the firewall
+        works.
+        """
         with suppress(OSError, msgspec.DecodeError):
             self._state = msgspec.json.decode(self._file.read_bytes(), type=_State)
         if self._allowed:
@@ -130,7 +141,9 @@ class Firewall:
             self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Stop checking the table. The ports of running instances stay closed. Idempotent."""
+        """Stop the periodic verification of the firewall rules. The ports of running instances stay closed.
+        Idempotent.
+        """
         if (task := self._task) is not None:
             self._task = None
             task.cancel()
@@ -186,7 +199,9 @@ class Firewall:
         self._listed_ruleset, self._loaded_ruleset = await nft("list", "table", "inet", self._table), text
 
     def _allowed_sources(self) -> list[str]:
-        """The addresses and networks that may connect. A host whose agent is silent keeps its last address."""
+        """The addresses and networks that may connect. For a host whose agent is down, its last known address is
+        used.
+        """
         addresses, hosts = {}, self._agent.registry.hosts
         for name in self._names:
             silent = name in self._agent.registry.silent

@@ -1,7 +1,7 @@
 """Detects backend servers that will never answer their pending requests, because their host has frozen or is cut off.
 
-A failed check alone does not prove this. An instance that is stopping refuses connections while it finishes its
-requests, and the checks of an instance that is busy with a slow request time out.
+A failed health check alone does not prove this. A stopping instance refuses connections while it finishes its requests.
+And a health check can time out merely because the instance is busy with a slow request.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -24,7 +24,9 @@ class FrozenServers:
         self._suspects = {slot: host for slot, host in self._suspects.items() if hosts.get(slot, host) == host}
 
     def observe(self, stats: Iterable[Stats], silent: Container[str]) -> list[Slot]:
-        """The slots whose requests should be ended now. `silent`: the hosts whose agents are not alive."""
+        """Update the suspected slots from HAProxy's `stats`, and return the frozen slots, whose pending requests should
+        be aborted now. `silent`: the hosts whose agents are not alive.
+        """
         frozen = []
         for each in stats:
             slot = each.backend, each.server

@@ -71,7 +71,7 @@ def find_executable() -> str:
 
 
 def worker_user() -> str:
-    """The user that HAProxy's workers run as if HAProxy is started by root."""
+    """The unprivileged user for HAProxy's worker processes. It is used only when root starts HAProxy."""
     for name in ("haproxy", "nobody"):
         try:
             return pwd.getpwnam(name).pw_name
@@ -145,7 +145,7 @@ class RuntimeApi:
         self._directory = directory
 
     async def execute(self, commands: Iterable[str]) -> None:
-        """Runs commands that change servers."""
+        """Run runtime API commands that change backend servers. Raises ProxyUnavailable if HAProxy rejects one."""
         for line in command_lines(commands):
             response = await self.query(line)
             if errors := [each for each in response.splitlines() if each and not each.startswith(_SUCCESS_RESPONSES)]:

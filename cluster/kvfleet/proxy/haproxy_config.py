@@ -1,15 +1,16 @@
-"""HAProxy's configuration file. Pure: backends in, text out.
+"""Renders HAProxy's configuration file from a list of backends. No I/O.
 
-1. Each backend has slots for servers, which are filled and drained through the runtime API. Everything else is the
-   file's structure, and needs a reload.
-2. A request is sent again, to another instance, if the connection to the first failed; a GET, HEAD or OPTIONS also if
-   the connection ended without a response.
-3. Headers that describe the client are set here. A client's own are dropped, unless it is a trusted proxy.
+1. Each backend has slots for servers, which are filled and drained through the runtime API. Any other change to the
+   file needs a reload.
+2. A request is retried on another instance if HAProxy could not connect to the first. A GET, HEAD or OPTIONS request is
+   also retried if the connection ended without a response.
+3. HAProxy sets the X-Forwarded headers. It drops those that a client has sent, unless the client is a trusted proxy.
 4. A caller is identified by its certificate, or else by its token. The token never reaches a service.
 5. The circuit breaker (`errors_max`) never takes a whole service down. Each slot sN has a backup server bN at the same
    address, without a breaker. The backup servers get the requests while the breaker has ejected all slots.
-6. A worker that a reload has replaced cannot learn of new instances. So it closes its connections within five seconds:
-   after their next response, or else while they are idle. Requests in progress and WebSockets continue.
+6. After a reload, the old worker process cannot learn of new instances. So it closes each of its connections within
+   five seconds, either after the next response or while the connection is idle. Requests in progress and WebSockets
+   continue.
 
 The names of internal sections contain a dot. Service names cannot contain one, so the two never collide.
 """
@@ -89,8 +90,11 @@ class Server(NamedTuple):
 class Frontend(NamedTuple):
     """The settings of HAProxy's frontend on this host (see `kvfleet.agent.settings`).
 
-    `user`: the user of its workers, "" to keep the current one. `tokens`: the names of callers, by the SHA-256 of their
-    tokens. `idle_s`: how long a connection stays open between requests.
+    `trusted`: the addresses of the proxies whose X-Forwarded headers are accepted.
+    `acme`: the address to which ACME challenge requests are forwarded.
+    `idle_s`: how long a connection stays open between requests.
+    `user`: the user that the worker processes run as; "" to keep the current user.
+    `tokens`: maps the SHA-256 hash of each caller token to the name of the calling service.
     """
 
     listen: Address | None
@@ -240,8 +244,9 @@ def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str
 
 
 def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
-    """Rules that set the X-Forwarded headers. Headers that the client sent are dropped, unless it is a trusted proxy.
-    Their spellings with underscores are dropped too, because WSGI maps both spellings to the same variable.
+    """The HAProxy rules that set the X-Forwarded headers. If the client has sent such headers, they are dropped unless
+    the client is a trusted proxy. Variants with underscores (X_Forwarded_For) are dropped too, because WSGI maps both
+    spellings to the same variable.
     """
     yield from (f"acl trusted src {each}" for each in trusted)
     unless_trusted = " unless trusted" if trusted else ""
@@ -252,7 +257,9 @@ def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
 
 
 def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
-    """Sets txn.client to the nearest address in X-Forwarded-For that is not a trusted proxy's."""
+    """The HAProxy rules that store the real client address in the variable txn.client. It is the last address in
+    X-Forwarded-For that does not belong to a trusted proxy.
+    """
     if trusted:
         yield "http-request set-var(txn.client) src"
         yield from (f"acl client_is_proxy var(txn.client) -m ip {each}" for each in trusted)
@@ -261,7 +268,9 @@ def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
 
 
 def _caller_rules(tokens: Mapping[str, str]) -> Iterator[str]:
-    """Identify the caller by its certificate, or else by its token, which is removed from the request."""
+    """The HAProxy rules that identify the calling service by its client certificate, or else by its bearer token. A
+    recognized token is removed from the request.
+    """
     yield "http-request del-header ^x[-_]service[-_]caller$ -m reg"
     if tokens:
         yield "http-request set-var(txn.token) http_auth_bearer,sha2(256),hex,lower"
@@ -319,8 +328,8 @@ def _deny(status: int, reason: str, condition: str) -> str:
 
 
 def _https_only_rules(listen_tls: Address | None) -> Iterator[str]:
-    """Rules that redirect unencrypted GET and HEAD requests to HTTPS, and deny all other unencrypted requests. A
-    redirect would hide from a client that it has sent its body unencrypted.
+    """The HAProxy rules that redirect unencrypted GET and HEAD requests to HTTPS, and deny all other unencrypted
+    requests. Those are not redirected, because the client would not notice that it has sent its body unencrypted.
     """
     port = "" if listen_tls is None or listen_tls.port == _HTTPS_PORT else f":{listen_tls.port}"
     plain = "!{ req.hdr(X-Forwarded-Proto) -m str -i https }"

@@ -1,10 +1,11 @@
-"""HAProxy on this host, kept in step with the registry.
+"""Keeps this host's HAProxy in sync with the service registry.
 
-1. Instances come and go without a reload. Only changed routes or certificates, or more slots, need one.
-2. The file on disk is always current, so that HAProxy can restart from it, even without an agent or a
-   store.
-3. The results of HAProxy's own checks are reported (`report`): a deployment waits for them.
-4. A canary or blue-green release that fails too many requests loses its traffic at once, even if the store is
+1. Instances are added and removed without reloading HAProxy. A reload is needed only when routes or certificates
+   change, or when a backend needs more server slots.
+2. The file on disk is always current, so that HAProxy can restart from it, even without an agent or a store.
+3. The results of HAProxy's own health checks are added to the host's status (`report`), because a deployment waits
+   until its instances pass them.
+4. A canary or blue-green release with too high an error rate loses its traffic at once, even if the store is
    unreachable.
 5. Requests that wait for a frozen host are ended (`kvfleet.proxy.frozen_servers`).
 """
@@ -70,6 +71,10 @@ _RELOAD_ATTEMPTS_MAX: Final = 10
 
 
 class _SlotState(NamedTuple):
+    """The instance in a server slot, and since when it has been there. `check`: "" if its last health check passed, the
+    reason if it failed, or None before the first result.
+    """
+
     instance_id: str
     since_s: float
     check: str | None = None
@@ -84,7 +89,7 @@ class CheckResults:
         self._slots: dict[Slot, _SlotState] = {}
 
     def set_instances(self, instances: Mapping[Slot, ServiceInstance], now_s: float) -> None:
-        """Set the instances that get requests now, by slot."""
+        """Record which instance now gets the requests of each server slot."""
         before, self._slots = self._slots, {}
         for slot, instance in instances.items():
             stays = slot in before and before[slot].instance_id == instance.id
@@ -98,7 +103,7 @@ class CheckResults:
                 self._slots[each.backend, each.server] = state._replace(check=each.check)
 
     def status(self) -> ProxyStatus:
-        """The results by instance."""
+        """The health check results, by instance, for the host's status."""
         up = sorted({each.instance_id for each in self._slots.values() if each.check == ""})
         return ProxyStatus(tuple(up), {each.instance_id: each.check for each in self._slots.values() if each.check})
 
@@ -144,7 +149,9 @@ class Proxy:
         self._task: asyncio.Task[None] | None = None
 
     def assignment(self) -> Assignment:
-        """The runner's assignment for HAProxy. Writes an initial configuration file if there is none."""
+        """The assignment that tells the runner to run HAProxy. Writes an initial configuration file if there is
+        none.
+        """
         if not self._text:
             self._write(self._render_config((), {}))
         wanted = Program(
@@ -207,7 +214,7 @@ class Proxy:
             await self._registry.wait("", inputs[0], limits.FLEET_PROXY_POLL_S)
 
     def _record_failure(self, problem: str) -> float:
-        """Record a problem; return the pause before the next attempt."""
+        """Count a failed update and log its `problem`. Returns the seconds to wait before the next attempt."""
         self.failures += 1
         self.requests.current = {}
         if self.problem != problem:
@@ -284,7 +291,9 @@ class Proxy:
         return fill_slots(before, wanted)
 
     async def _apply(self, backends: list[Backend], slots: dict[str, list[Server]], full_sync: bool) -> None:
-        """Write the file first, then update HAProxy, so that a HAProxy that starts meanwhile reads the new state."""
+        """Write the configuration file, and then update the running HAProxy. In this order, a HAProxy that restarts
+        between the two steps reads the new configuration.
+        """
         text = self._render_config(backends, slots)
         if text == self._text and not full_sync:
             return
@@ -304,8 +313,9 @@ class Proxy:
         )
 
     async def _reload(self, digest: str) -> None:
-        """Make HAProxy reload its file, unless it already has. The old workers finish their requests, and the new one
-        takes over their sockets. Raises ProxyUnavailable, OSError.
+        """Make HAProxy reload its configuration file, unless it already runs the configuration with this `digest`. The
+        old workers finish their requests, and the new worker takes over their sockets. Raises ProxyUnavailable,
+        OSError.
         """
         for _ in range(_RELOAD_ATTEMPTS_MAX):
             if f"description: {digest}" in await self._api.query("show info"):
@@ -325,7 +335,7 @@ class Proxy:
         self._text = text
 
     async def _validate(self, text: str) -> None:
-        """Raises ProxyUnavailable for a file that HAProxy would reject."""
+        """Have HAProxy check the configuration `text`. Raises ProxyUnavailable if HAProxy rejects it."""
         new = self._file.with_suffix(".new")
         write_atomically(new, text, mode=0o600)
         process = await asyncio.create_subprocess_exec(

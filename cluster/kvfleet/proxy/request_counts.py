@@ -8,8 +8,12 @@ from kvfleet.proxy.haproxy import STATUS_CLASSES, Stats
 
 
 class RequestCounts:
-    """Request counters per service. `responses`: by service and status class, such as "2xx". `refusals`: by service and
-    caller. `current`: the last statistics of each service. `routes`: the last route of each service.
+    """Request counters per service.
+
+    `responses`: the number of responses, by service and status class (such as "2xx").
+    `refusals`: the number of refused requests, by service and caller.
+    `current`: the latest HAProxy statistics of each service.
+    `routes`: the latest route of each service.
     """
 
     def __init__(self) -> None:
@@ -28,8 +32,9 @@ class RequestCounts:
     def observe(
         self, worker: str, stats: Iterable[Stats], refusals: Mapping[tuple[str, str], int]
     ) -> dict[tuple[str, str], RequestTally]:
-        """Add the requests since the last call to the counters, and return these new requests by backend and server. If
-        `worker` is a new process, its counters have restarted at 0.
+        """Update the counters from HAProxy's statistics, and return the requests handled since the last call, by
+        backend and server. `worker` is the pid of HAProxy's worker process; when it changes, HAProxy's counters have
+        restarted at 0.
         """
         last, first = self._last if worker == self._worker else {}, self._worker is None
         self.refusals += Counter(refusals) - Counter(self._last_refusals if worker == self._worker else {})

@@ -1,6 +1,7 @@
 """The durations of the requests that this host's HAProxy has handled, from a copy of its access log.
 
-HAProxy sends each line as a datagram and never waits, so lines are lost while the agent is stopped or far behind.
+HAProxy sends each log line to the agent as a datagram, without blocking. So lines are lost while the agent is stopped
+or far behind.
 """
 
 import asyncio
