@@ -403,7 +403,7 @@ def _firewall_closes_after_start() -> Any:
 
 def _flushed_table_not_restored() -> Any:
     """Flushed firewall rules are not restored until the next instance starts."""
-    return mock.patch.object(Firewall, "_run_seconds", mock.AsyncMock())
+    return mock.patch.object(Firewall, "_run", mock.AsyncMock())
 
 
 def _token_expires_early() -> Any:
