@@ -1,5 +1,7 @@
-"""Raft consensus. The PySyncObj library serves as a core without I/O (the engine). Pure rules (the gate) filter the
-engine's input and output. `core.py` is the only file that touches the library's private names.
+"""Raft consensus, built on the PySyncObj library.
 
-May import `storage`, `transport` and the layers below them, but not `node`.
+`core.py` wraps PySyncObj so that it does no I/O, and is the only module that uses its private names. The pure functions
+in `rules.py` check and correct the messages to and from it.
+
+This package may import `storage`, `transport` and the layers below them, but not `node`.
 """

@@ -4,7 +4,7 @@ Each journal keeps some disk space in reserve. A put is accepted while a majorit
 delete while a majority has room inside it. Two bounds keep accepted entries from filling the disks:
 
 - The uncommitted entries never exceed what a follower that reported room can still store, including part of its
-  reserve. So a burst never gets stuck at a follower and blocks all later deletes.
+  reserve. Otherwise a burst of entries could get stuck at a follower and block all later deletes.
 - While a majority has no room, only one burst of deletes is in flight, no larger than the reserves that were reported
   free. So the log never ends in entries that cannot be committed, which would block a new leader's no-op and with it
   every read.
@@ -19,9 +19,9 @@ from kvstore.raft.proposals import PendingProposals
 
 
 class Appender:
-    """Appends the host's proposals to the log, as many as the disks of a majority can take.
+    """Appends the service layer's proposals to the leader's log, as long as a majority has disk space for them.
 
-    `requested` is set while the host has proposals that were not taken yet.
+    `requested` is true while the service layer has proposals that are not appended yet.
     """
 
     def __init__(self, context: Context, host: Host, pending: PendingProposals) -> None:
@@ -31,9 +31,9 @@ class Appender:
         self.requested = False
 
     def take(self, lead: Leadership) -> bool:
-        """Append the waiting proposals.
+        """Append the waiting proposals to the log.
 
-        Returns False if this node's disk is full but a majority's are not, so that another node should lead.
+        Returns False if another node should lead, because this node's disk is full while a majority still has space.
         """
         context = self._context
         if context.full or context.reserve_used or not context.journal.fits_current_segment(context.burst_bytes):

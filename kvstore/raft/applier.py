@@ -9,7 +9,7 @@ from kvstore.util.clock import Clock
 
 
 class Applier:
-    """Applies committed entries to the host. An exception from the host propagates and stops the node."""
+    """Applies committed entries to the state machine (`Host`). An exception from it stops the node."""
 
     def __init__(self, context: Context, clock: Clock, host: Host, pending: PendingProposals) -> None:
         self._context = context
@@ -18,7 +18,7 @@ class Applier:
         self._pending = pending
 
     def apply_slice(self) -> None:
-        """Apply a slice of the committed entries, bounded in count and time."""
+        """Apply the next committed entries, up to a limit on their number and on the time spent."""
         core, host, entries = self._context.core, self._host, self._context.journal.entries
         first, last = (
             core.applied_index + 1,

@@ -14,10 +14,11 @@ from kvstore.transport.messages import AppendReply, Message
 
 
 class RaftSettings(NamedTuple):
-    """Local settings, which never affect `apply`. Times are in seconds, sizes in bytes.
+    """The Raft settings of one node. They never affect the result of applying an entry.
 
-    `bootstrap_incomplete` lets the first election proceed without all initial members (`FirstElection`). `lean_steps`
-    enables the fast path of `kvstore.raft.node`; it is turned off only for comparisons.
+    Times are in seconds, sizes in bytes. `bootstrap_incomplete` lets a new cluster hold its first election while some
+    initial members are missing. `lean_steps` enables the fast path of `kvstore.raft.node`; it is turned off only to
+    compare the two paths.
     """
 
     heartbeat_s: float = 0.05
@@ -31,7 +32,10 @@ class RaftSettings(NamedTuple):
 
 
 class Context:
-    """Shared by `RaftNode`, `Elections`, `Follower` and `Leadership`. `now_s` is set at the start of each step."""
+    """The settings and mutable state that the components of one Raft node share.
+
+    `now_s` is the monotonic time, read at the start of each Raft step.
+    """
 
     def __init__(self, name: str, settings: RaftSettings, journal: Journal, snapshots: SnapshotStore) -> None:
         self.name = name
@@ -67,7 +71,7 @@ class Context:
 
     @property
     def others(self) -> list[str]:
-        """Names of the other members, learners too."""
+        """Names of all other members, including learners."""
         return [name for name in self.journal.configuration.names if name != self.name]
 
     @property
@@ -77,20 +81,20 @@ class Context:
         return term, index
 
     def priority_of(self, name: str) -> int:
-        """The `leader_priority` of another member; below all priorities while it is not connected."""
+        """The `leader_priority` of the member `name`, or -1 (lower than any priority) if it is not connected."""
         peer = self.transport.peer(name)
         return -1 if peer is None else peer.priority
 
     def send(self, peer: str, message: Message) -> None:
-        """Send at once. Only for messages that do not depend on unsynced state."""
+        """Send `message` immediately. Use this only if the message does not depend on state that is not yet on disk."""
         self.transport.send(peer, message)
 
     def send_after_sync(self, peer: str, message: Message) -> None:
-        """Send after this step's fsync, unless the term has changed by then."""
+        """Queue `message` until the journal is synced in this Raft step. It is dropped if the term changes first."""
         self.held.append((peer, self.core.term, message))
 
     def send_held_messages(self) -> None:
-        """Send the messages that waited for this step's fsync.
+        """Send the messages that `send_after_sync` has queued.
 
         While a background sync is running, append replies acknowledge only the entries that are already durable.
         """
@@ -121,19 +125,20 @@ class Context:
             self.transport.send(peer, message)
 
     def acknowledge_synced_entries(self) -> None:
-        """After a background sync, repeat the last reply if it could acknowledge only part of its entries."""
+        """Queue the last append reply again if it left out entries that a background sync has now made durable."""
         if self._partial_reply is not None:
             self.held.append(self._partial_reply)
             self._partial_reply = None
 
     def discard_held_messages(self) -> None:
-        """Discard the held messages, because the fsync that they depend on has failed."""
+        """Discard the messages that `send_after_sync` has queued, because the journal could not be synced."""
         self.held.clear()
 
     def update_free_space_flags(self) -> None:
-        """Recompute whether the journal has space for another burst of entries.
+        """Recompute whether the journal has space for another `burst_bytes` of entries.
 
-        `full` is set if a burst does not fit outside the disk reserve, `reserve_used` if it does not fit even with it.
+        `full` is set if they do not fit without the journal's disk reserve, and `reserve_used` if they do not fit even
+        with the reserve.
         """
         if self.journal.fits_current_segment(self.burst_bytes):
             self.full = self.reserve_used = False

@@ -1,8 +1,9 @@
-"""PySyncObj as a core without I/O: the only file that touches the library's private names.
+"""Wraps the Raft library PySyncObj so that it does no I/O. No other module uses the library's private names.
 
-`Core` is a SyncObj whose clock, randomness, log, network, state machine and snapshots are ours. It gives the private
-parts plain names and replaces the handlers that the gate (`rules.py`) cannot correct from outside. The fact numbers
-refer to jepsen-like/regressions.
+`Core` is a subclass of SyncObj for which kvstore supplies the clock, randomness, log, network, state machine and
+snapshots. It exposes the library's private attributes under plain names. It also overrides the methods below, whose
+defects cannot be corrected by filtering messages (`rules.py`). Each "fact" is a numbered defect of the library that a
+test in jepsen-like/regressions reproduces.
 
     __applyLogEntries     an exception while applying was retried at every tick; applying had no bound (fact 15)
     __onBecomeLeader      ran the leader's logic (`Leadership` here) in the same tick, which counts
@@ -10,10 +11,11 @@ refer to jepsen-like/regressions.
     __sendAppendEntries   nothing bounded the bytes in flight; batches that cannot be read back; pickle (facts 6, 13)
     __tryLogCompaction    forked with threads, renamed without fsync, rewrote the journal in place (facts 2, 7, 12)
     __doApplyCommand      unpickled what the log held (fact 6)
-    __loadDumpFile        ditto; accepted a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
+    __loadDumpFile        unpickled too; accepted a corrupt snapshot; moved a follower backwards (facts 6, 7, 10, 11)
     __generateRaftTimeout took its randomness from the process
 
-The names are checked by a test, which says what to do when the library changes.
+A test checks that these private names still exist, and explains what to do if a new version of the library changes
+them.
 """
 
 import random
@@ -54,7 +56,7 @@ _now_s = 0.0
 
 
 def _engine_clock() -> float:
-    """The current time for PySyncObj, which gets its clock from a module global. `Core` sets it before each call."""
+    """The time that PySyncObj sees in place of the system clock. `Core` sets it before each call into PySyncObj."""
     return _now_s
 
 
@@ -63,7 +65,7 @@ syncobj.PIPE_NOTIFIER_ENABLED = False
 
 
 class _Peer(Node):
-    """A node whose hash does not change from process to process, so that sets of nodes keep one order."""
+    """A PySyncObj node whose hash is the same in every process, so that sets of nodes iterate in a fixed order."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -77,11 +79,11 @@ class _NoPoller:
     """A poller that does nothing. PySyncObj polls its sockets after each tick, but has no sockets here."""
 
     def poll(self, _timeout: float) -> None:
-        """Nothing to wait for."""
+        """Return at once, because there are no sockets to poll."""
 
 
 class _Outbox(EngineTransport):
-    """The library's transport: passes every outgoing message to the owner of the Core."""
+    """A PySyncObj transport that passes every outgoing message to the callback `sink` instead of a socket."""
 
     ready = True
 
@@ -94,10 +96,10 @@ class _Outbox(EngineTransport):
         return True
 
     def tryGetReady(self) -> None:  # noqa: N802 - the library's name
-        """Always ready."""
+        """Do nothing: this transport is always ready."""
 
     def destroy(self) -> None:
-        """Nothing to close."""
+        """Do nothing: this transport has no sockets to close."""
 
     def addNode(self, node: Node) -> None:  # noqa: N802 - the library's name
         """No-op: the owner of the Core manages connections."""
@@ -107,7 +109,7 @@ class _Outbox(EngineTransport):
 
 
 class LogStore(Protocol):
-    """The storage behind the library's log (kvstore.storage.journal)."""
+    """The storage for PySyncObj's log, term and vote. `kvstore.storage.journal.Journal` implements it."""
 
     entries: list[tuple[bytes, int, int]]
 
@@ -117,27 +119,27 @@ class LogStore(Protocol):
 
     @property
     def voted_for(self) -> str | None:
-        """Vote in the current term."""
+        """The candidate that this node voted for in the current term, or None."""
 
     @property
     def commit_index(self) -> int:
         """Highest index known to be committed."""
 
     def append(self, command: bytes, index: int, term: int) -> None:
-        """Add the entry at the end."""
+        """Append an entry to the log."""
 
     def truncate(self, index: int) -> None:
         """Drop entries from `index` on."""
 
     def set_term(self, term: int, voted_for: str | None) -> None:
-        """Remember term and vote."""
+        """Record the current term and this node's vote in it."""
 
     def set_commit(self, index: int) -> None:
         """Record the commit index; it becomes durable with a later sync."""
 
 
 class _EngineLog:
-    """Adapts `LogStore` to the library's journal interface."""
+    """Adapts a `LogStore` to the journal interface that PySyncObj expects."""
 
     def __init__(self, store: LogStore) -> None:
         self._store = store
@@ -161,19 +163,19 @@ class _EngineLog:
         self._store.set_commit(index)
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 - the library's name
-        """No-op: the journal is written only during a step."""
+        """Do nothing: `RaftNode` decides when the journal is written, so no periodic flush is needed."""
 
     def _destroy(self) -> None:
-        """Closed by its owner."""
+        """Do nothing: the code that opened the journal also closes it."""
 
 
 def _library_attribute(name: str) -> Any:
-    """A read-only property that exposes the library's private attribute `name`."""
+    """A read-only property that exposes PySyncObj's private attribute `name`."""
     return property(attrgetter(name))
 
 
 def _redirect_to(name: str) -> Any:
-    """A property that redirects one of the library's private attributes to our attribute `name`."""
+    """A property that makes PySyncObj read and write `Core`'s attribute `name` in place of a private attribute."""
 
     def put(core: "Core", value: Any) -> None:
         setattr(core, name, value)
@@ -182,10 +184,10 @@ def _redirect_to(name: str) -> Any:
 
 
 class Core(SyncObj):
-    """The engine: elections and the follower's side of replication. The leader's side is `Leadership`.
+    """PySyncObj, reduced to elections and the follower's side of replication. `Leadership` is the leader's side.
 
-    `now_s` is the time in monotonic seconds; the caller sets it at the start of each step. `sink(peer, message)`
-    receives the engine's outgoing messages.
+    `now_s` is the time in monotonic seconds; the caller sets it at the start of each Raft step. `sink(peer, message)`
+    receives every message that PySyncObj sends.
     """
 
     role: int = _library_attribute("_SyncObj__raftState")
@@ -290,16 +292,19 @@ class Core(SyncObj):
             self._enter(self._onTick, 0.0)
 
     def deliver(self, peer: str, message: dict[str, Any]) -> None:
-        """Pass the engine a message that the checks in `kvstore.raft.rules` have accepted."""
+        """Pass a received message to PySyncObj. The message must have passed the checks in `kvstore.raft.rules`."""
         self._enter(self._SyncObj__onMessageReceived, self._peers[peer], message)
 
     def follows(self, peer: str, term: int) -> bool:
-        """Whether this node is a follower of `peer` in `term`, and that is the current term."""
+        """Whether `term` is the current term and this node is a follower of `peer` in it."""
         node = self._SyncObj__raftLeader
         return self.role == FOLLOWER and term == self.term and node is not None and node.id == peer
 
     def extend(self, entries: Sequence[tuple[bytes, int, int]], commit_index: int) -> None:
-        """Fast path for an append from the current leader that starts at the end of the log."""
+        """Append the current leader's `entries` to the end of the log, advance the commit index and reset the timeout.
+
+        This is a fast path that bypasses PySyncObj. The entries must directly follow the last entry of the log.
+        """
         for command, index, term in entries:
             self._store.append(command, index, term)
         if commit_index > self.commit_index:
@@ -308,18 +313,18 @@ class Core(SyncObj):
         self.postpone_election()
 
     def knows(self, peer: str) -> bool:
-        """Whether `peer` is another member."""
+        """Whether `peer` is registered with PySyncObj, by `set_members` or `add_unknown_peer`."""
         return peer in self._peers
 
     def add_unknown_peer(self, peer: str) -> None:
-        """Register a sender that is not a member according to this node's log, which may be behind (Raft 6).
+        """Register a peer that has sent a message but is not a member according to this node's log.
 
-        It may lead and campaign, but counts in no quorum: it is neither a voter nor a learner.
+        The log may be out of date (Raft 6). The peer may be a leader or a candidate, but it counts in no quorum.
         """
         self._peers[peer] = _Peer(peer)
 
     def set_members(self, voters: Collection[str], learners: Collection[str]) -> None:
-        """Set the other voters and the learners. Learners become the library's read-only nodes, which do not vote."""
+        """Tell PySyncObj who the other members are. Learners become its read-only nodes, which do not vote."""
         names = {*voters, *learners}
         for removed in self._peers.keys() - names:
             self._SyncObj__connectedNodes.discard(self._peers.pop(removed))
@@ -329,17 +334,17 @@ class Core(SyncObj):
         self._SyncObj__readonlyNodes = {self._peers[name] for name in learners}
 
     def connected(self, peer: str) -> None:
-        """Messages to `peer` can be sent."""
+        """Tell PySyncObj that a connection to `peer` is open."""
         if peer in self._peers:
             self._SyncObj__onNodeConnected(self._peers[peer])
 
     def disconnected(self, peer: str) -> None:
-        """Messages to `peer` can no longer be sent."""
+        """Tell PySyncObj that the connection to `peer` has closed."""
         if peer in self._peers:
             self._SyncObj__onNodeDisconnected(self._peers[peer])
 
     def step_down(self, term: int) -> None:
-        """Become a follower of an unknown leader in `term`, which is not below the present one (Raft 5.1)."""
+        """Become a follower in `term`, with no known leader. `term` must be at least the current term (Raft 5.1)."""
         if term > self.term:
             self._SyncObj__setCurrentTerm(term, None)
         self.resign()
@@ -354,7 +359,7 @@ class Core(SyncObj):
 
     @property
     def leader(self) -> str | None:
-        """Name of the leader of the present term, as far as known."""
+        """The name of the current term's leader, or None if it is unknown."""
         node = self._SyncObj__raftLeader
         return None if node is None else node.id
 
@@ -379,7 +384,7 @@ class Core(SyncObj):
         return True
 
     def hasten_election(self, within_s: float) -> None:
-        """Bring the deadline forward to a random moment within `within_s` seconds, if it is not earlier already."""
+        """Start the next election at a random time within `within_s` seconds, unless it is already due sooner."""
         self._timeout = _NO_TIMEOUT
         soon = self.now_s + self._rng.uniform(0.0, within_s)
         self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)

@@ -11,7 +11,7 @@ from kvstore import limits
 
 
 class DiskSpeed:
-    """The duration of recent syncs. `syncing_since_s` is set during a background sync."""
+    """Tracks how long recent journal syncs took. `syncing_since_s` is the start time of a running background sync."""
 
     def __init__(self, heartbeat_s: float, election_s_min: float) -> None:
         self._heartbeat_s = heartbeat_s
@@ -24,7 +24,10 @@ class DiskSpeed:
         """Whether a sync on the event loop would probably delay a heartbeat."""
 
     def observe(self, began_s: float, ended_s: float) -> None:
-        """Record the duration of a sync. A slower sync raises the estimate at once; each faster one halves it."""
+        """Update the estimated sync duration with a completed sync.
+
+        The new estimate is that sync's duration or half the old estimate, whichever is larger.
+        """
         self._sync_s = max(ended_s - began_s, self._sync_s / 2)
         self._valid_until_s = ended_s + limits.DISK_SPEED_VALID_S
         self.slow = self._sync_s > self._heartbeat_s
@@ -37,7 +40,7 @@ class DiskSpeed:
         return max((end - start for start, end in (*self._latest, *running) if end >= since_s), default=0.0)
 
     def election_timeout_factor(self, now_s: float) -> float:
-        """The factor for election timeouts: 1 on a healthy disk."""
+        """The factor by which to lengthen election timeouts because syncs are slow; 1 on a healthy disk."""
         sync_s = self._sync_s if now_s < self._valid_until_s else 0.0
         if self.syncing_since_s is not None:
             sync_s = max(sync_s, now_s - self.syncing_since_s)

@@ -15,8 +15,7 @@ So a node whose directory is empty neither votes nor campaigns until
 
 A node that has a log, or has voted before, does not wait. Two cases are undecidable. If all initial members have lost
 their disks, they look like a new cluster. And an unreachable member may or may not have a log; with `incomplete`, an
-operator asserts that the members missing from the first election have none. That does not override a member that has
-reported a log.
+operator asserts that the unreachable members have no log. A member that has reported a log still blocks the election.
 """
 
 from typing import Any
@@ -43,10 +42,10 @@ class FirstElection:
 
     @property
     def is_founder(self) -> bool:
-        """Whether this process and all other initial members started with empty data directories.
+        """Whether this node and all other initial members started with empty data directories, as a new cluster.
 
-        If so, this node is the voter that the first configuration names. If not, it may be a member that has lost its
-        disk, and has therefore forgotten its votes.
+        If so, this node cannot have voted before. Otherwise it may be a member that has lost its disk, and with it the
+        record of its votes.
         """
         return self._founds and not self.waits_for
 
@@ -64,7 +63,7 @@ class FirstElection:
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))
 
     def on_handshake(self, peer: Peer) -> bool:
-        """Record whether `peer` has a log. True if that ended the wait."""
+        """Record whether `peer` has a log. Returns True if this node had to wait until now, and may now vote."""
         if not self.must_wait:
             return False
         if peer.has_log:
@@ -77,7 +76,7 @@ class FirstElection:
 class Elections:
     """Decides which votes are granted and when this node may campaign.
 
-    It postpones the engine's election until a pre-vote is won, and passes it only valid votes.
+    It keeps PySyncObj from starting an election until a pre-vote is won, and passes only valid votes to PySyncObj.
     """
 
     def __init__(self, context: Context, first_election: FirstElection) -> None:
@@ -101,16 +100,19 @@ class Elections:
         self._pre_vote_won = self._deferred = False
 
     def leader_lost(self) -> None:
-        """The leader closed its connection: campaign soon, without waiting for the election timeout."""
+        """Handle the leader closing its connection: campaign soon, without waiting for the election timeout."""
         self._leader_contact_s = float("-inf")
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def on_founders_connected(self) -> None:
-        """All first members of a new cluster are connected (M6): the election need not wait for a timeout."""
+        """Start the first election early, because all initial members of the new cluster are now connected (M6)."""
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
 
     def campaign_for_transfer(self) -> None:
-        """Campaign at the leader's request (dissertation 3.10): at once, without a pre-vote."""
+        """Start an election at once, without a pre-vote, because the leader is transferring leadership to this node.
+
+        See section 3.10 of the Raft dissertation.
+        """
         if self._context.name in self._context.voters:
             self._transfer_term = self._context.core.term + 1
             self._context.core.expire_election_timeout()
@@ -119,8 +121,8 @@ class Elections:
     def on_engine_message(self, peer: str, message: dict[str, Any]) -> None:
         """Handle a message that PySyncObj wants to send.
 
-        Vote requests and grants are sent after the fsync. Its append replies are only recorded, because `Follower`
-        builds the real ones.
+        Vote requests and granted votes are sent once the journal is synced. PySyncObj's append replies are not sent:
+        only their success flag is recorded, and `Follower` builds its own reply.
         """
         context, kind = self._context, message["type"]
         if kind == "request_vote":
@@ -136,7 +138,7 @@ class Elections:
             raise EngineFault(f"unexpected message from the engine: {kind}")
 
     def run_pre_vote_if_due(self) -> None:
-        """When the election deadline passes, start a pre-vote; the engine campaigns only once that is won (R8)."""
+        """Start a pre-vote if the election deadline has passed. The real election starts only if it is won (R8)."""
         context = self._context
         core = context.core
         if core.role == LEADER or context.now_s < core.election_deadline or context.voters == (context.name,):
@@ -173,8 +175,8 @@ class Elections:
     def vote_request(self, peer: str, message: VoteRequest) -> None:
         """Handle a vote or pre-vote request (R6 to R9).
 
-        Requests are ignored while a leader is alive. Pre-votes, stale terms and repeated requests are answered here.
-        The rest goes to the engine, whose reply is held until the vote is durable.
+        Requests are ignored while a leader is alive. This method answers pre-votes, requests with a stale term and
+        repeated requests. PySyncObj decides all others, and its reply is sent once the vote is durable.
         """
         context = self._context
         core = context.core
@@ -214,7 +216,7 @@ class Elections:
             )
 
     def _campaign_in_its_place(self) -> None:
-        """Campaign early, because another voter has timed out first but cannot win with its shorter log."""
+        """Start an election early, because another voter is asking for pre-votes but its log is too old to win."""
         context = self._context
         if context.core.leader is not None or (self._deferred and not self._pre_votes):
             self._deferred = True
@@ -222,7 +224,7 @@ class Elections:
             context.core.hasten_election(rivals * context.settings.heartbeat_s)
 
     def vote_reply(self, peer: str, message: VoteReply) -> None:
-        """Count a vote or pre-vote: once for each voter, and only for the current round (R5)."""
+        """Handle the reply to a vote or pre-vote request. Each voter counts once, in the current election only (R5)."""
         context = self._context
         core = context.core
         if not message.granted:

@@ -28,11 +28,14 @@ class EngineFault(Exception):
 
 
 class Diverged(Exception):
-    """This node's committed log differs from the cluster's (R12), so it must stop serving requests."""
+    """The entries that this node has committed differ from the leader's log, so the node must stop (R12)."""
 
 
 def _is_valid_command(command: bytes) -> bool:
-    """Whether a received command is well formed and of a kvstore kind. PySyncObj's pickled kinds are rejected."""
+    """Whether a received log entry has a kind that kvstore writes and, if it is a configuration, can be decoded.
+
+    The entry kinds that PySyncObj would unpickle are rejected.
+    """
     if command[:1] == b"" or command[0] not in KINDS:
         return False
     if command[0] == membership.KIND:
@@ -44,7 +47,7 @@ def _is_valid_command(command: bytes) -> bool:
 
 
 def _is_well_formed(message: Append) -> bool:
-    """Whether an append's entries are valid, and their terms never decrease or exceed the leader's term."""
+    """Whether all entries of an append are valid, with terms in ascending order and none above the leader's term."""
     before = message.prev_term
     for term, command in message.entries:
         if not before <= term <= message.term or not _is_valid_command(command):
@@ -54,7 +57,10 @@ def _is_well_formed(message: Append) -> bool:
 
 
 class Follower:
-    """The receiving side of replication. `install` replaces log and state with a verified snapshot."""
+    """The follower's side of replication: handles appends, snapshots and ReadIndex rounds from the leader.
+
+    The callback `install` replaces this node's log and state with a received snapshot.
+    """
 
     def __init__(
         self,
@@ -79,7 +85,10 @@ class Follower:
         self.staleness = StalenessTracker()
 
     def _is_current_term(self, peer: str, term: int) -> bool:
-        """False if a leader's message has a stale term (R9). Raises EngineFault if this node leads the same term."""
+        """Whether the `term` of a leader's message is at least this node's term (R9).
+
+        Raises EngineFault if this node is itself the leader of that term.
+        """
         core = self._context.core
         if term < core.term:
             return False
@@ -91,13 +100,13 @@ class Follower:
     def log_verified(self) -> bool:
         """Whether the current leader's log is known to contain every entry committed on this node (R12).
 
-        It is also true while a snapshot from that leader is being received to replace those entries. The transfer may
-        abort, so appends are still compared with the local log.
+        It is also true once that leader has begun to send a snapshot that replaces those entries. Because the snapshot
+        transfer may abort, appends are still compared with the local log.
         """
         return self._context.core.term in (self._verified_term, self._replaced_term)
 
     def _check_divergence(self, peer: str, index: int, term: int, entries: Sequence[tuple[int, bytes]] = ()) -> None:
-        """Compare a part of the leader's log with the entries committed here (R12). Raises Diverged."""
+        """Raise Diverged if the given part of the leader's log contradicts the entries committed on this node (R12)."""
         core, log = self._context.core, self._context.journal.entries
         at = rules.find_divergence(log, core.commit_index, index, term, entries)
         if at is not None:
@@ -107,10 +116,10 @@ class Follower:
             )
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether the follower's fast path (a lean step, see `kvstore.raft.node`) can handle `inbox`.
+        """Whether this follower can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.node`).
 
-        No election may be due. `inbox` may hold only ReadIndex rounds and client entries that extend the log, all from
-        the current leader.
+        That requires that no election is due, and that all messages come from the current leader and are either
+        ReadIndex rounds or appends of client entries at the end of the log.
         """
         core = self._context.core
         if core.role != FOLLOWER or core.now_s >= core.election_deadline or self._incoming is not None:
@@ -134,7 +143,7 @@ class Follower:
         return True
 
     def read_round(self, peer: str, message: ReadRound) -> None:
-        """Confirm a ReadIndex round (R11) if this node still follows `peer`, or handle its keepalive."""
+        """Answer a ReadIndex request if this node still follows `peer` (R11). Keepalives use the same message type."""
         if message.round == KEEPALIVE:
             self._keepalive(peer, message.term)
         elif self._context.core.follows(peer, message.term):
@@ -154,7 +163,7 @@ class Follower:
             context.send(peer, ReadRoundReply(term, KEEPALIVE))
 
     def append(self, peer: str, message: Append) -> None:
-        """Handle AppendEntries. The engine sees it only after `rules.normalise_append`; the reply is built here."""
+        """Handle an AppendEntries request: check it with `rules.normalise_append`, append its entries and reply."""
         context = self._context
         core, journal = context.core, context.journal
         if not self._is_current_term(peer, message.term):
@@ -209,7 +218,7 @@ class Follower:
             self._context.send_after_sync(peer, reply)
 
     def _replace_tail(self, peer: str, term: int, fit: rules.Accept) -> None:
-        """Append through the engine: the leader or term is new, or conflicting entries must be truncated."""
+        """Let PySyncObj append the entries. This slow path handles a new leader or term, and conflicting entries."""
         self._context.core.deliver(
             peer,
             {
@@ -230,13 +239,13 @@ class Follower:
             self.staleness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
 
     def _has_room_for(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
-        """Whether the journal has space for `entries`. Appending without space would stall this node.
+        """Whether the journal has disk space for `entries`. Appending without space would stall this node.
 
-        With `reserve`, they may use the disk reserve. No-ops and configurations may also use the part kept for
-        elections, because without them no leader could serve reads.
+        With `reserve`, the entries may use the journal's disk reserve. No-op and configuration entries may even use the
+        last part of the reserve, which is kept for elections, because a new leader needs them to serve reads.
 
-        This also updates the free-space flags that are reported to the leader, using the leader's own threshold. The
-        flags never report space while entries are refused, or the leader would not resend those entries.
+        This also updates the free-space flags that are reported to the leader. After a refusal the flags always report
+        a full disk; otherwise the leader would not resend the refused entries.
         """
         context, journal = self._context, self._context.journal
         size = 0
@@ -255,12 +264,18 @@ class Follower:
         return fits
 
     def _record_contact(self, peer: str, term: int) -> None:
-        """Update the engine's term and election deadline with an empty append, which leaves its log unchanged."""
+        """Record that the leader `peer` is alive: adopt its term and reset the election timeout.
+
+        PySyncObj does both when it is given an empty append, which leaves the log unchanged.
+        """
         self._context.core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": 0})
         self._on_leader_message()
 
     def snapshot_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        """Handle a chunk of InstallSnapshot. A snapshot at or below the commit index is only acknowledged."""
+        """Handle one chunk of a snapshot from the leader (InstallSnapshot).
+
+        If this node has already committed all that the snapshot covers, it reports success and stores nothing.
+        """
         context = self._context
         core = context.core
         if message.offset + len(message.data) > message.size:
@@ -295,8 +310,9 @@ class Follower:
     def _write_chunk(self, incoming: IncomingSnapshot, message: SnapshotChunk) -> bool:
         """Write the next chunk of a snapshot. Returns True once the snapshot is complete and installed.
 
-        While the complete snapshot is being loaded, its last byte stays unacknowledged. The leader therefore resends
-        that byte after each heartbeat, and the first resend after the load installs the snapshot.
+        A complete snapshot is loaded in the background. Meanwhile this node does not acknowledge its last byte, so the
+        leader resends that byte after each heartbeat. The first resend after loading has finished installs the
+        snapshot.
         """
         if self._load is None:
             incoming.write(message.offset, message.data)

@@ -1,5 +1,7 @@
-"""The interfaces of consensus: what the engine needs from the loop, the network and the service layer, and the methods
-that the service layer may call. The engine itself (`RaftNode`) has no socket, no clock and no thread.
+"""The interfaces between Raft and the rest of a node.
+
+`Engine` is what the service layer may call. `Host` and `Loop` are what Raft needs from the service layer and the event
+loop. The implementation of `Engine`, `RaftNode`, has no socket, clock or thread of its own.
 """
 
 from collections.abc import Callable, Generator
@@ -20,13 +22,13 @@ DoneCallback = Callable[[KvError | None], None]
 
 
 class Loop(Protocol):
-    """The part of an event loop that a member uses; asyncio and the simulator both provide it."""
+    """The event loop methods that Raft uses. Both asyncio and the simulator provide them."""
 
     def call_soon(self, callback: Callable[[], None]) -> Any:
-        """Run after the present callback."""
+        """Schedule `callback` to run as soon as possible after the current callback returns."""
 
     def call_later(self, delay: float, callback: Callable[[], None]) -> Any:
-        """Run after `delay` seconds; returns a cancellable handle."""
+        """Schedule `callback` to run after `delay` seconds. Returns a handle that can cancel it."""
 
 
 class SnapshotLoad(Protocol):
@@ -34,53 +36,60 @@ class SnapshotLoad(Protocol):
 
     @property
     def done(self) -> bool:
-        """Whether all frames were read, or one has failed."""
+        """Whether loading has ended, either because the whole snapshot was read or because of an error."""
 
     def finish(self) -> Callable[[], None]:
-        """Load the rest. Returns the function that replaces the host's state. Raises CorruptData for a damaged file."""
+        """Load the rest of the snapshot now, and return a function that replaces the node's state with it.
+
+        Raises CorruptData if the file is damaged.
+        """
 
     def cancel(self) -> None:
         """Abandon the load."""
 
 
 class Host(Protocol):
-    """The service layer on top of a Raft node.
+    """The callbacks through which Raft drives the service layer and its state machine.
 
-    Its methods are called during a Raft step, and must not start another.
+    They are called during a Raft step (one pass of `RaftNode` over its pending events), and must not start a nested
+    step.
     """
 
     def apply(self, index: int, term: int, command: bytes) -> Any:
-        """Apply a regular entry; the return value goes to its local proposer. An exception stops the node."""
+        """Apply a committed command to the state machine, and return its result. An exception stops the node.
+
+        If this node proposed the command, the result is passed to the proposal's callback.
+        """
 
     def skip(self, index: int, term: int) -> None:
-        """Advance past an entry that does not change the state."""
+        """Advance the applied index past a no-op or configuration entry, which does not change the state machine."""
 
     def on_applied(self, index: int) -> None:
-        """Everything up to `index` has been applied."""
+        """Called when all entries up to `index` have been applied."""
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
-        """The commands to append now; called only on the leader.
+        """Hand over the commands that wait to be appended, each with its callback. Called only on the leader.
 
-        With `full`, return only commands that free disk space.
+        `full` means that the disks of a majority are full: return only commands that free disk space.
         """
 
     def load_snapshot(self, frames: Generator[bytes, None, None]) -> SnapshotLoad:
         """Begin to load a snapshot in the background. The present state is not affected."""
 
     def configuration_changed(self) -> None:
-        """Another configuration is in effect."""
+        """Called when a new membership configuration has taken effect."""
 
     def leadership_changed(self) -> None:
-        """Role, term or known leader changed."""
+        """Called when this node's role, its term or the known leader has changed."""
 
     def call(self, peer: str, message: Call | Return) -> None:
-        """Handle a call or response from a peer's service layer."""
+        """Handle an RPC request or response from the service layer of `peer`."""
 
     def peer_gone(self, peer: str) -> None:
-        """A connection from or to `peer` ended: responses in flight may never arrive."""
+        """Called when a connection from or to `peer` has closed. Outstanding responses may never arrive."""
 
     def failed(self, error: Exception) -> None:
-        """This member has stopped permanently."""
+        """Called when Raft has stopped permanently on this node because of `error`."""
 
 
 class Objection(NamedTuple):
@@ -91,7 +100,11 @@ class Objection(NamedTuple):
 
 
 class Status(NamedTuple):
-    """A snapshot of the engine's role and indices. `match` and `applied` are empty unless this node leads."""
+    """A Raft node's role, term and log indices at one moment.
+
+    `match` and `applied` map each follower to its replicated and its applied index. They are empty unless this node is
+    the leader.
+    """
 
     role: str
     leader: str | None
@@ -104,10 +117,10 @@ class Status(NamedTuple):
 
 
 class Backlog(NamedTuple):
-    """The data that a lagging follower still needs: the rest of a snapshot (0 bytes if none), then `log_bytes` of log.
+    """What a lagging follower still has to receive: the rest of a snapshot, if any, and then `log_bytes` of log.
 
-    `snapshots_installed` counts the snapshots that it has installed since it was last up to date. More than one means
-    that it cannot keep up with the writes.
+    `snapshots_installed` counts the snapshots that the follower has installed since it was last up to date. More than
+    one means that it cannot keep up with the writes.
     """
 
     snapshot_bytes: int
@@ -117,7 +130,7 @@ class Backlog(NamedTuple):
 
 
 class Engine(Protocol):
-    """Consensus, as the service layer uses it."""
+    """The Raft operations that the service layer may call. `RaftNode` implements them."""
 
     name: str
 
@@ -127,11 +140,11 @@ class Engine(Protocol):
 
     @property
     def leads(self) -> bool:
-        """Whether this node considers itself the leader; only a ReadIndex round proves it."""
+        """Whether this node believes that it is the leader. It may have been deposed without knowing it yet."""
 
     @property
     def leader(self) -> str | None:
-        """The leader of the present term, as far as known."""
+        """The name of the current term's leader, or None if it is unknown."""
 
     @property
     def applied_index(self) -> int:
@@ -139,23 +152,26 @@ class Engine(Protocol):
 
     @property
     def is_founder(self) -> bool:
-        """Whether this process started with an empty directory, like all other initial members."""
+        """Whether this node and all other initial members started with empty data directories, as a new cluster."""
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The members whose handshake this node needs before it takes part in a new cluster's first election."""
+        """The initial members that must report an empty log before this node may vote in the first election."""
 
     def status(self) -> Status:
-        """Role, indices and progress, for display and for decisions that tolerate stale data."""
+        """The current role, log indices and follower progress. They may be stale, so do not rely on them for safety."""
 
     def notify_proposals(self) -> None:
-        """Signal that the host has new proposals."""
+        """Tell Raft that `Host.proposals` has new commands to append."""
 
     def count_voters_holding(self, index: int) -> int:
-        """How many voters are known to hold `index` durably."""
+        """The number of voters that are known to have the log entry `index` on disk."""
 
     def read_index(self, done: ReadCallback, count: int = 1) -> None:
-        """Confirm leadership in a round that starts after this call, then call `done` with the read index."""
+        """Confirm with a majority that this node still leads, then call `done` with the read index (ReadIndex).
+
+        `count` is the number of client reads that this call stands for.
+        """
 
     def send_commit(self, peer: str | None = None) -> None:
         """If this node leads, send the commit index to `peer` (None: all followers) without waiting for new entries."""
@@ -167,33 +183,37 @@ class Engine(Protocol):
         """Call `done` when the applied state is at most `staleness_s_max` old."""
 
     def cancel_when_fresh(self, done: Callable[[], None]) -> None:
-        """Cancel a call of `when_fresh`."""
+        """Unregister the callback `done` that was passed to `when_fresh`."""
 
     def when_all_have(self, index: int, done: DoneCallback) -> None:
-        """Call `done` once every voter has applied `index` and synced a commit index that covers it."""
+        """Call `done` once every voter has applied the entry `index` and recorded on disk that it is committed."""
 
     def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
-        """Append a configuration with these members, effective at once.
+        """Change the membership to `members` by appending a configuration entry, which takes effect at once.
 
-        If that is not allowed now, return the reason.
+        Returns None, or the reason why the change is not allowed now.
         """
 
     def storage_full(self) -> bool:
-        """Whether, as far as this leader knows, a majority has no room for more entries."""
+        """Whether this node leads and fewer than a majority of the voters have disk space for more entries."""
 
     def transfer(self, target: str | None, done: DoneCallback) -> None:
-        """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
+        """Transfer leadership to `target`, or to the best-suited voter if `target` is None.
+
+        `done` is called with None once this node has stepped down, or with an error.
+        """
 
     def behind(self, index: int) -> list[str]:
-        """The voters that are not known to have applied `index` and synced a commit index that covers it."""
+        """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
 
     def unreachable(self) -> list[str]:
-        """Voters without a connection, or (on the leader) silent for an election timeout."""
+        """The voters to which this node has no connection. A leader adds those silent for an election timeout."""
 
     def is_responsive(self, name: str, since_s: float = float("-inf")) -> bool:
-        """Whether this leader is connected to `name` and has had a response from it within an election timeout.
+        """Whether this leader is connected to `name` and has had a reply from it within an election timeout.
 
-        The request must have been sent after `since_s`, during this leadership, and while `name` was a member.
+        `name` must also have answered an append that was sent after the time `since_s`, in the current term, and after
+        `name` became a member.
         """
 
     def probe(self) -> float:
@@ -203,16 +223,16 @@ class Engine(Protocol):
         """
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
-        """Whether this node leads, and has received at least a keepalive of its follower `name` within `seconds`."""
+        """Whether this node leads and has received any message from its follower `name` in the last `seconds`."""
 
     def backlogs(self) -> dict[str, Backlog]:
         """The followers that are catching up, by name; empty unless this node leads."""
 
     def peer(self, name: str) -> Peer | None:
-        """The handshake of the present outgoing connection to `name`, or None while there is none."""
+        """What `name` reported about itself in the connection handshake, or None if it is not connected."""
 
     def refusal(self, name: str) -> str | None:
         """Why the handshake with `name` was rejected by either side, or None."""
 
     def send(self, peer: str, message: Call | Return) -> bool:
-        """Send a call or response to a peer's service layer. False if there is no connection."""
+        """Send an RPC request or response to the service layer of `peer`. Returns False if it is not connected."""

@@ -1,8 +1,8 @@
-"""When and where the journal is synced.
+"""Decides whether the journal is synced on the event loop or in a background thread.
 
-It is synced either inline in the step or in the background. A leader syncs entries in the background, so that a sync
-that hangs cannot stop its heartbeats. A follower syncs inline, because handing the sync to a thread would cost more
-than it saves, unless its disk is so slow that it would stop responding to heartbeats and reads.
+A leader syncs entries in the background, so that a sync that hangs cannot stop its heartbeats. A follower normally
+syncs inline, on the event loop, because handing the sync to a thread would cost more than it saves. It uses the thread
+only if its disk is so slow that inline syncs would keep it from answering heartbeats and reads.
 """
 
 from collections.abc import Callable
@@ -16,10 +16,10 @@ from kvstore.util.clock import Clock
 
 
 class JournalSync:
-    """Syncs the journal inline or in the background.
+    """Syncs the journal, either on the event loop or in a background thread.
 
-    `on_duration` receives the seconds that each sync took. `synced` is called after a background sync, and after a sync
-    that lets the only voter of a cluster commit.
+    `on_duration` receives the duration of each sync in seconds. `synced` is called after each background sync. On the
+    only voter of a cluster it is also called after an inline sync, because that sync allows entries to commit.
     """
 
     def __init__(
@@ -60,8 +60,9 @@ class JournalSync:
                 self._synced()  # the only voter commits by its own fsync, at the next step
 
     def _may_sync_in_background(self, lead: Leadership | None, force: bool) -> bool:
-        """Whether the sync may run in the background: only entries are buffered, and no outgoing message must wait for
-        it.
+        """Whether the next sync may run in a background thread.
+
+        That requires that only log entries are buffered, and that no queued message has to wait for the sync.
         """
         context = self._context
         if not context.journal.only_entries:

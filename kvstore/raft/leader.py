@@ -1,7 +1,7 @@
 """The leader: replicates the log, commits entries, confirms reads, and checks that it still has a majority.
 
 One `Leadership` object exists for each term that this node leads. It sends entries and snapshots within flow-control
-limits, handles the replies, and reports when every voter meets level ALL.
+limits, handles the replies, and reports when a write at consistency level ALL has reached every voter.
 """
 
 from collections.abc import Iterable
@@ -47,8 +47,8 @@ _confirmed_s = attrgetter("confirmed_s")
 class Leadership:
     """The leader's side of replication in one term.
 
-    `progress` covers all other members, learners too; `peers` names those that vote. `level_all_waiters` holds the
-    (index, callback) of each write that waits for all voters (level ALL).
+    `progress` has the replication state of every other member, including learners. `peers` lists the other voters.
+    `level_all_waiters` holds the (index, callback) of each write that waits for all voters (consistency level ALL).
     """
 
     def __init__(self, context: Context) -> None:
@@ -79,7 +79,7 @@ class Leadership:
         self._frees_room = False
 
     def end(self) -> None:
-        """End the leadership: close snapshot transfers, and fail the waiting reads and level ALL callbacks."""
+        """End this term's leadership: abort snapshot transfers, and fail all waiting reads and level ALL writes."""
         for progress in self.progress.values():
             progress.drop_snapshot()
         for read_done in self.reads.abort():
@@ -90,7 +90,7 @@ class Leadership:
 
     @property
     def next_step_s(self) -> float:
-        """When the next message is due, if nothing happens before."""
+        """The monotonic time at which this leader next has to send something, such as a heartbeat."""
         return min(self.heartbeat_at, self.send_commit_at, self.lone_writes.batch_at, self._repeat_round_at)
 
     def heartbeat_due(self) -> bool:
@@ -102,9 +102,7 @@ class Leadership:
         return True
 
     def allows_lean_step(self, inbox: list[tuple[str, Message]]) -> bool:
-        """Whether the leader's fast path (a lean step, see `kvstore.raft.node`) can handle `inbox` in the current
-        state.
-        """
+        """Whether this leader can handle `inbox` on the fast path (a "lean step", see `kvstore.raft.node`)."""
         now_s = self._context.now_s
         if self.level_all_waiters or now_s > self.heartbeat_at or now_s >= self._majority_until_s:
             return False
@@ -122,7 +120,7 @@ class Leadership:
         return True
 
     def members_changed(self) -> None:
-        """A configuration took effect: start replicating to new members, and stop for removed ones."""
+        """Handle a membership change: start replicating to new members, and stop replicating to removed ones."""
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
         self._track_members(self._context.last[1] + 1)
@@ -141,38 +139,44 @@ class Leadership:
     # -- connections
 
     def connected(self, peer: str) -> None:
-        """Restart replication on a new connection, because requests on the old one will never be answered.
+        """Restart replication to `peer` after it has reconnected, because earlier requests will never be answered.
 
-        The follower must report its log again: its disk may have been restored from an older copy, and it would
-        otherwise never receive the entries that it had already acknowledged.
+        The leader also forgets how much of the log the follower has. The follower's disk may have been restored from an
+        older copy, in which case entries that it had acknowledged must be sent again.
         """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
             self.progress[peer].reconnected(self._context.last[1], self._seq + 1)
 
     def disconnected(self, peer: str) -> None:
-        """Abort any snapshot transfer to `peer`. Its open file would keep disk space in use after a newer snapshot."""
+        """Abort any snapshot transfer to `peer`, whose connection has closed.
+
+        This closes the snapshot file, so that its disk space can be freed once a newer snapshot replaces it.
+        """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
 
     def lag_s(self, peer: str) -> float:
-        """Seconds since `peer` last answered."""
+        """Seconds since `peer` last replied to an append or a snapshot chunk."""
         return self._context.now_s - self.progress[peer].last_reply_s
 
     def silence_s(self, peer: str) -> float:
-        """Seconds since the last sign that `peer` follows this leader, not counting the leader's own stalls."""
+        """Seconds since the last reply or keepalive from `peer`, not counting time in which this leader was stalled."""
         return self._context.now_s - self.progress[peer].silent_since_s
 
     def has_replied_since(self, peer: str, since_s: float) -> bool:
-        """Whether `peer` has replied to an append that was sent after `since_s`, and during its current membership."""
+        """Whether the member `peer` has replied to an append that was sent after the monotonic time `since_s`.
+
+        Appends that were sent before `peer` last joined the cluster do not count.
+        """
         progress = self.progress.get(peer)
         return progress is not None and progress.confirmed_s > since_s
 
     def confirmed_s(self) -> float:
-        """A lower bound on the monotonic time at which a majority last confirmed this leadership.
+        """A lower bound on the monotonic time at which a majority last confirmed this node as leader.
 
-        It is minus infinity if no majority has. It is also minus infinity until an entry of this term is committed,
-        because acknowledged entries may lie above the commit index until then.
+        Returns minus infinity if no majority has confirmed it yet, or if no entry of this term is committed yet. Until
+        such an entry is committed, the commit index may not cover all writes that earlier leaders acknowledged.
         """
         core, log = self._context.core, self._context.journal.entries
         if not rules.may_read(rules.term_at(log, core.commit_index), self.term):
@@ -188,10 +192,10 @@ class Leadership:
         return rules.majority_confirmation_time(times_s, self._voters_total)
 
     def has_majority(self) -> bool:
-        """Check-quorum (R10): whether a majority has been in contact within an election timeout.
+        """Whether a majority has been in contact with this leader within an election timeout (check-quorum, R10).
 
-        Call it before `heartbeat_due`: a late heartbeat is this node's own stall, which must not count as the
-        followers' silence (R14).
+        Call this before `heartbeat_due`, which reschedules the heartbeat. An overdue heartbeat shows that this node
+        itself was stalled, and that time is not counted against the followers (R14).
         """
         context = self._context
         if (late_s := context.now_s - self.heartbeat_at) > context.settings.heartbeat_s:
@@ -215,7 +219,7 @@ class Leadership:
         return 2 * able <= self._voters_total
 
     def count_voters_holding(self, index: int) -> int:
-        """How many voters are known to hold `index` durably."""
+        """The number of voters that are known to have the log entry `index` on disk."""
         count = int(self._context.journal.durable_index >= index)
         for progress in self._voters:
             if progress.match >= index:
@@ -225,10 +229,10 @@ class Leadership:
     # -- followers that catch up
 
     def oldest_index_followers_need(self, bytes_max: int) -> int | None:
-        """The lowest index after which a live follower still needs the log; None if no follower does.
+        """The index after which the log must be kept for live followers to catch up, or None if none needs it.
 
-        Followers that need more than `bytes_max` of log are ignored. A follower is silent while it loads a snapshot, so
-        it counts as live for longer than an election timeout.
+        Followers that need more than `bytes_max` of log are ignored. A follower that is receiving a snapshot counts as
+        live for longer than an election timeout, because it is silent while it loads the snapshot.
         """
         context, journal = self._context, self._context.journal
         needed = []
@@ -284,7 +288,10 @@ class Leadership:
     # -- sending
 
     def replicate(self, due: bool) -> None:
-        """Send every follower its missing entries, within flow control. If a heartbeat is `due`, always send."""
+        """Send each follower the entries that it lacks, as far as flow control allows.
+
+        `due` means that a heartbeat is due: a follower that gets no entries then gets an empty append.
+        """
         context, now_s = self._context, self._context.now_s
         commit, last = context.core.commit_index, context.journal.entries[-1][1]
         gap_s = None
@@ -351,8 +358,9 @@ class Leadership:
         return False
 
     def _send_commit_notice(self, peer: str) -> None:
-        """Send `peer` the commit index now, unless it was sent already. A commit notice needs no reply: if it is lost
-        or rejected, the next append carries the index.
+        """Send `peer` an empty append with the current commit index, unless that index was already sent to it.
+
+        The follower does not reply. If the message is lost or rejected, the next append carries the commit index.
         """
         context = self._context
         progress, commit, handshake = self.progress.get(peer), context.core.commit_index, context.transport.peer(peer)
@@ -437,7 +445,7 @@ class Leadership:
     # -- replies
 
     def append_reply(self, peer: str, message: AppendReply) -> None:
-        """Handle an append reply, which is of this term (R4). A success never moves the next index back."""
+        """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
         log = self._context.journal.entries
         progress = self.progress.get(peer)
         if progress is None or message.seq == NO_MESSAGE or message.index > log[-1][1]:
@@ -461,9 +469,9 @@ class Leadership:
             progress.restart(following, self._seq + 1)
 
     def _log_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
-        """Log that a follower has lost acknowledged entries, which are then sent again.
+        """Log an error because a follower no longer has entries that it once acknowledged.
 
-        A rejection below its acknowledged index means that its data directory has reverted to an earlier state.
+        This means that its data directory has reverted to an earlier state. The caller resends the entries.
         """
         _logger.error(
             "follower_went_back",
@@ -476,7 +484,7 @@ class Leadership:
         progress.previous_match = 0
 
     def snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
-        """Continue with the next chunks, or with entries once the snapshot is installed."""
+        """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
         progress = self.progress.get(peer)
         if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
             self._context.count_dropped_message()
@@ -498,7 +506,7 @@ class Leadership:
     # -- reads
 
     def read(self, done: ReadCallback, count: int) -> None:
-        """Confirm leadership in a round that starts after this call, then call `done` with its commit index."""
+        """Queue `count` reads for the next ReadIndex round. `done` gets the read index once a majority confirms it."""
         self.reads.add(done, count)
 
     def send_read_round(self) -> None:
@@ -522,7 +530,7 @@ class Leadership:
                 self._context.send(peer, ReadRound(self.term, number))
 
     def repeat_read_round(self) -> None:
-        """Resend the current ReadIndex round to all voters: some were skipped, or a message may be lost."""
+        """Resend the current ReadIndex request to all voters, in case it was lost or went only to some of them."""
         self._repeat_round_at = _NEVER
         number = self.reads.round_in_flight()
         if number is not None:
@@ -530,7 +538,7 @@ class Leadership:
                 self._context.send(peer, ReadRound(self.term, number))
 
     def read_reply(self, peer: str, message: ReadRoundReply) -> None:
-        """Handle a ReadIndex reply of this term. A keepalive counts as contact, but confirms no read."""
+        """Handle a follower's reply to a ReadIndex request or keepalive. A keepalive only proves that it is alive."""
         if (progress := self.progress.get(peer)) is not None:
             progress.last_message_s = self._context.now_s
         self.reads.on_reply(peer, message.round)
@@ -538,12 +546,12 @@ class Leadership:
     # -- level ALL
 
     def when_all_have(self, index: int, done: DoneCallback) -> None:
-        """Call `done` once every voter has applied `index` and synced a commit index that covers it."""
+        """Call `done` once every voter has applied the entry `index` and recorded on disk that it is committed."""
         self.level_all_waiters.append((index, done))
         self.send_commit_at = 0.0  # send it at once, and request that it be made durable
 
     def behind(self, index: int) -> list[str]:
-        """The voters that are not known to have applied `index` and synced a commit index that covers it."""
+        """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
         late = [
             peer
             for peer, progress in self.progress.items()
@@ -555,11 +563,11 @@ class Leadership:
 
     @property
     def must_sync_commit_index(self) -> bool:
-        """Whether this leader itself must make its commit index durable now."""
+        """Whether a level ALL write is waiting for this leader to sync its own commit index to disk."""
         return any(index > self._context.journal.durable_commit for index, _ in self.level_all_waiters)
 
     def resolve(self) -> None:
-        """Answer the reads and the level ALL writes whose condition is met by now."""
+        """Complete the reads that a majority has confirmed, and the level ALL writes that every voter has applied."""
         if self.reads.in_round:
             confirmed, index = self.reads.confirmed()
             if confirmed:

@@ -1,14 +1,15 @@
-"""The leader's policy for a client that sends one write after the other.
+"""An optimization on the leader for a single client that sends one write after the other.
 
-Such writes cannot share an entry, so each would cost every member a wake-up and a sync. An entry is *lone* if it and
-its predecessor were small, and the leader had no other entry or read in progress.
+Such writes cannot be batched into one log entry, so each would cost every member a wake-up and a sync. An entry is
+*lone* if it and its predecessor were small, and the leader had no other entry or read in progress.
 
 While lone entries follow each other closely, they go at once only to the followers that formed the last majority (in
 Paxos: thrifty replication). The others get them in batches, at least once in `LONE_ENTRY_DELAY_S_MAX`. The commit index
 travels only with these batches, because applying many entries together costs less.
 
-The entry that ends a batch goes to all followers, and the first to reply form the next majority. So a follower that
-stalls delays one write, by at most that time. Only the timing of appends changes: the commit rule is the same.
+The last entry of a batch goes to all followers, and those that reply first form the next majority. So a stalled
+follower delays only one write, by at most `LONE_ENTRY_DELAY_S_MAX`. Only the timing of appends changes: the commit rule
+is the same.
 """
 
 from collections.abc import Iterable
@@ -35,7 +36,7 @@ class LoneWrites:
         self._batch_s = -_NEVER
 
     def on_commit(self, index: int, voters: Iterable[Progress]) -> None:
-        """The commit index has advanced to `index`."""
+        """Record which followers formed the majority that committed the entry `index`."""
         self._majority = [progress for progress in voters if progress.match >= index]
 
     def on_step(self, gap_s: float | None, *, reading: bool, urgent: bool) -> None:
@@ -63,16 +64,16 @@ class LoneWrites:
         self.batch_at, self._batch_index, self._batch_s = _NEVER, last, self._context.now_s
 
     def defers_commit(self, progress: Progress) -> bool:
-        """Whether sending a new commit index to this follower is delayed until the next batch.
+        """Whether the leader should wait for the next batch before it sends this follower a new commit index.
 
-        It is never delayed for a follower whose own clients may be waiting for it.
+        It never waits if the follower has clients of its own, because they may be waiting for the commit index.
         """
         return self.batch_at != _NEVER and progress.has_clients_until_s < self._context.now_s
 
     def defers_entries(self, progress: Progress) -> bool:
-        """Whether sending new entries to this follower is delayed until the next batch.
+        """Whether the leader should wait for the next batch before it sends this follower new entries.
 
-        They are never delayed for a follower that is needed for a majority, or is catching up.
+        It never waits if the follower is needed for a majority, or is catching up.
         """
         return (
             self.defers_commit(progress)

@@ -1,22 +1,22 @@
 """Membership changes, one at a time (dissertation 4), and the configuration that is in effect on this member.
 
 M1  A configuration is effective as soon as it is appended, committed or not. If its entry is truncated, the one
-    before it is effective again: it is recomputed from the log and, below the log, from the snapshot.
+    before it is effective again: it is looked up in the log or, if the log has none, in the snapshot.
 M2  At most one voter is added or removed at a time, so that any two majorities of neighbouring configurations
     overlap.
-M3  No change begins while the one before is not committed, nor before the leader has committed an entry of its term
-    (dissertation 4.1 and the correction of 2015 to it).
+M3  A change may begin only when the previous change is committed and the leader has committed an entry of its own term
+    (dissertation 4.1, as corrected in 2015).
 M4  A new member begins as a learner: it gets the log, but counts in no quorum until it has caught up. So adding a
     member never makes the cluster less available.
-M5  A member is a name and the identity of a data directory. The leader binds the identity of a member as soon as it
-    has answered something that was sent since it is a member; another directory under the same name is refused from
-    then on. A connection alone proves nothing: it may be a former member's of that name whose host has failed
-    silently.
-M6  An empty directory votes only in the first election of a new cluster, and only once every other first member has
-    reported that it has no log either (elections.py).
+M5  A member is identified by its name and by the identity of its data directory. The leader records that identity when
+    the member first answers a request that was sent after it joined. From then on, a node with the same name but
+    another data directory is refused. An open connection is not enough: it may be left over from a former member with
+    the same name whose host failed without closing it.
+M6  A node with an empty data directory votes only in the first election of a new cluster, and only after every other
+    initial member has reported that it has no log either (elections.py).
 
-Alone, the engine checks neither commit nor overlap: its "one at a time" is dead code, and changes take effect at
-apply (fact 14 of jepsen-like/regressions).
+Unmodified PySyncObj enforces neither M2 nor M3: its check for a change in progress is dead code, and changes take
+effect only when they are applied (reproduced as fact 14 in jepsen-like/regressions).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -44,7 +44,7 @@ def to_command(configuration: Configuration) -> bytes:
 
 
 def from_command(command: bytes) -> Configuration:
-    """The configuration in a log entry of this kind. Raises ValueError for anything malformed."""
+    """Decode the command of a configuration entry. Raises ValueError if it is malformed."""
     try:
         wire = msgpack.unpackb(command[1:], strict_map_key=True)
     except (ValueError, msgpack.UnpackException) as error:
@@ -53,7 +53,10 @@ def from_command(command: bytes) -> Configuration:
 
 
 def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_to: int | None = None) -> Configuration:
-    """The latest configuration in `entries` up to index `up_to` (default: all); `below` if there is none (M1)."""
+    """The latest configuration in `entries`, or the fallback `below` if they contain none (M1).
+
+    If `up_to` is given, entries with a higher index are ignored.
+    """
     for command, index, _ in reversed(entries):
         if command[0] == KIND and (up_to is None or index <= up_to):
             return from_command(command)
@@ -63,10 +66,10 @@ def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_t
 def objection(
     present: Configuration, members: tuple[Member, ...], *, commit_index: int, own_term_committed: bool
 ) -> Objection | None:
-    """Why the change from `present` to `members` cannot begin now, or None.
+    """The reason why the membership cannot change from `present` to `members` now, or None if it can.
 
-    A change adds or removes at most one voter (M2), and needs the previous change and an entry of the leader's term to
-    be committed (M3).
+    A change may add or remove at most one voter (M2). The previous change and an entry of the leader's own term must
+    both be committed (M3).
     """
     if not own_term_committed:
         return Objection("the leader has not committed an entry of its own term yet", temporary=True)
@@ -81,7 +84,7 @@ def objection(
 
 
 def with_identities(present: Configuration, known: Mapping[str, str]) -> tuple[Member, ...]:
-    """The members, with each missing data directory identity filled in from `known` (M5)."""
+    """The members of `present`, with missing data directory identities filled in from `known`, by member name (M5)."""
     return tuple(
         member if member.identity else member._replace(identity=known.get(member.name, ""))
         for member in present.members
@@ -109,10 +112,10 @@ def without(present: Configuration, name: str) -> tuple[Member, ...]:
 
 
 class ActiveConfiguration:
-    """Keeps this member's configuration in step with its log.
+    """Keeps the membership configuration that this node uses consistent with its log.
 
-    `changed` is called whenever another configuration takes effect. `initial` applies until the log or a snapshot has
-    one.
+    `changed` is called whenever a new configuration takes effect. `initial` is used until the log or a snapshot
+    contains a configuration.
     """
 
     def __init__(self, context: Context, initial: Configuration, changed: Callable[[], None]) -> None:
@@ -121,7 +124,7 @@ class ActiveConfiguration:
         self._changed = changed
 
     def apply_to_engine(self) -> None:
-        """Give the engine the configuration of the journal."""
+        """Pass the voters and learners of the current configuration to PySyncObj."""
         others = [each for each in self._context.journal.configuration.members if each.name != self._context.name]
         self._context.core.set_members(
             [each.name for each in others if each.voter], [each.name for each in others if not each.voter]
@@ -134,21 +137,21 @@ class ActiveConfiguration:
             self.on_replaced()
 
     def learn(self, configuration: Configuration) -> None:
-        """Adopt the member list that a joining node was given, until its own log has a configuration.
+        """On a joining node, adopt a member list obtained from the cluster, unless its log has a configuration.
 
-        Members may have been added since the node started, and it must accept the current leader to receive the log.
-        The list does not affect any vote.
+        Members may have been added since the node started. It needs to know them, because it must accept the current
+        leader in order to receive the log. The list does not affect any vote.
         """
         if self._context.journal.configuration.index == 0:
             self.adopt(configuration)
 
     def on_replaced(self) -> None:
-        """Propagate a change of the journal's configuration to the engine and the host."""
+        """Tell PySyncObj and the service layer that the journal has a new configuration."""
         self.apply_to_engine()
         self._changed()
 
     def recompute(self) -> None:
-        """Recompute the configuration from the log, after one was appended or truncated (M1)."""
+        """Recompute the configuration from the log, after a configuration entry was appended or truncated (M1)."""
         self.adopt(latest_configuration(self._context.journal.entries, self._configuration_before_log()))
 
     def at(self, index: int) -> Configuration:
@@ -158,9 +161,9 @@ class ActiveConfiguration:
     def change(
         self, members: tuple[Member, ...], pending: PendingProposals, done: ProposalCallback, *, leads: bool
     ) -> Objection | None:
-        """Append a configuration with these members, effective at once.
+        """Change the membership to `members` by appending a configuration entry, which takes effect at once.
 
-        If that is not allowed now, return the reason (M2, M3).
+        Returns None, or the reason why the change is not allowed now (M2, M3).
         """
         core, journal = self._context.core, self._context.journal
         own_term_committed = leads and rules.may_read(rules.term_at(journal.entries, core.commit_index), core.term)

@@ -1,20 +1,19 @@
-"""One member of the Raft group: the engine, its rules, the journal and the network, driven in steps.
+"""One member of the Raft group. It connects PySyncObj, the journal and the network, and does its work in steps.
 
-A step does the following, in this order:
+A step is one pass over all pending events. It does the following, in this order (R1 to R15 are listed in `rules`):
 
 1. Process received messages (filtered by `rules`) and connection events.
-2. Advance: start an election (subject to R8 and R14). A leader commits (R13), steps down without a majority (R10) and
-   applies.
+2. Start an election if one is due (R8, R14). A leader advances its commit index (R13), steps down if it has lost its
+   majority (R10), and applies committed entries.
 3. Append the gathered proposals as one entry (a few if large).
-4. Send append_entries. Their term is durable, because this node's vote for itself was. The leader counts only its own
-   durable index, so sending before its own fsync is safe.
-5. Sync the journal: one group with term, vote, truncations and entries. If that fails, the held messages are discarded
-   and the node stops. If the disk is full, they are discarded and the step stalls here until there is room. A leader
-   syncs in parallel with its followers (Raft thesis, 10.2.1), and its copy counts once it is durable. Which syncs run
-   in the background is decided in kvstore.raft.journal_sync.
-6. Send the held messages: vote requests and grants, and replies to appends and snapshots. A follower then applies,
-   unless its reply must report that it has already (level ALL). ReadIndex rounds and pre-votes depend on no durable
-   state and are never held.
+4. Send append_entries. This is safe before the leader's own fsync: its term became durable with its vote for itself,
+   and it counts its own copy of an entry only once that is durable.
+5. Sync the journal: term, vote, truncations and entries in one write. If that fails, the messages that wait for the
+   sync are discarded and the node stops. If the disk is full, they are discarded and the node stalls until there is
+   space. A leader syncs in parallel with its followers (dissertation 10.2.1); see `kvstore.raft.journal_sync`.
+6. Send the messages that waited for the sync: vote requests, votes, and replies to appends and snapshots. A follower
+   then applies committed entries; for a level ALL write it applies them before it replies. ReadIndex rounds and
+   pre-votes depend on no durable state, so they never wait for the sync.
 7. Complete the waiters: applied proposals, confirmed reads, and level ALL writes that every voter has.
 
 A step runs on the event loop, is triggered by an event or a deadline, and is never re-entered. A peer's message
@@ -134,14 +133,14 @@ class RaftNode:
 
     @property
     def leads(self) -> bool:
-        """Whether this node considers itself the leader; only a ReadIndex round proves it."""
+        """Whether this node believes that it is the leader. It may have been deposed without knowing it yet."""
         return self.leadership is not None
 
     @property
     def leader(self) -> str | None:
-        """The known leader of the current term.
+        """The name of the current term's leader, or None if it is unknown or this node has stopped.
 
-        None on a stopped member, and until the leader's log is known to contain the entries committed here (R12).
+        A follower returns None until it has verified that the leader's log contains all its committed entries (R12).
         """
         return self._core.leader if not self._stopped and (self.leads or self._follower.log_verified) else None
 
@@ -157,17 +156,17 @@ class RaftNode:
 
     @property
     def has_log(self) -> bool:
-        """Whether the log holds any entry beyond the initial one."""
+        """Whether the log has grown beyond entry 1, the no-op with which every log begins."""
         return self._journal.entries[-1][1] > 1
 
     @property
     def is_founder(self) -> bool:
-        """Whether this node began with an empty directory, like all other initial members; see `FirstElection`."""
+        """Whether this node and all other initial members started with empty data directories, as a new cluster."""
         return self._first_election.is_founder
 
     @property
     def waits_for(self) -> tuple[str, ...]:
-        """The members whose handshake this node needs before it takes part in a new cluster's first election (M6)."""
+        """The initial members that must report an empty log before this node may vote in the first election (M6)."""
         return self._first_election.waits_for
 
     @property
@@ -189,14 +188,14 @@ class RaftNode:
         return self._context.now_s - self.leadership.confirmed_s()
 
     def reads_served(self) -> tuple[int, int]:
-        """(ReadIndex rounds started, reads confirmed) by this node as leader, since the process started."""
+        """The number of ReadIndex rounds that this process has started as leader, and the number of reads in them."""
         rounds, reads = self._reads_before
         if self.leadership is None:
             return rounds, reads
         return rounds + self.leadership.reads.round, reads + self.leadership.reads.reads_total
 
     def status(self) -> Status:
-        """Role, indices and progress."""
+        """This node's role, term and log indices, and on a leader the progress of each follower."""
         core, lead = self._core, self.leadership
         return Status(
             ROLE_NAMES[core.role],
@@ -210,12 +209,12 @@ class RaftNode:
         )
 
     def storage_full(self) -> bool:
-        """Whether, as far as this leader knows, a majority has no room for more entries."""
+        """Whether this node leads and fewer than a majority of the voters have disk space for more entries."""
         return self.leadership is not None and self.leadership.storage_full
 
     @property
     def full(self) -> bool:
-        """Whether this node has no room for new entries."""
+        """Whether this node's disk has no space for new entries, apart from the journal's reserve."""
         return self._context.full
 
     @property
@@ -228,17 +227,17 @@ class RaftNode:
         return self._configuration_tracker.at(index)
 
     def count_voters_holding(self, index: int) -> int:
-        """How many voters are known to hold `index` durably."""
+        """The number of voters that are known to have the log entry `index` on disk."""
         if self.leadership is None:
             return int(self._journal.durable_index >= index)
         return self.leadership.count_voters_holding(index)
 
     def behind(self, index: int) -> list[str]:
-        """Voters that are not known to have applied `index` and made its commit durable."""
+        """The voters that have not yet reported both applying the entry `index` and recording its commit on disk."""
         return self.leadership.behind(index) if self.leadership else list(self._context.voters)
 
     def unreachable(self) -> list[str]:
-        """Voters without a connection, or (on the leader) silent for an election timeout."""
+        """The voters to which this node has no connection. A leader adds those silent for an election timeout."""
         others = [name for name in self._context.voters if name != self.name]
         self._read_clock()
         lead, patience = self.leadership, self._context.election_s_min
@@ -249,9 +248,7 @@ class RaftNode:
         ]
 
     def is_responsive(self, name: str, since_s: float = -math.inf) -> bool:
-        """Whether this leader is connected to `name`, and `name` has recently replied to an append sent after
-        `since_s`.
-        """
+        """Whether this leader has a connection to `name` and a recent reply to an append sent after `since_s`."""
         self._read_clock()
         lead = self.leadership
         return (
@@ -273,14 +270,14 @@ class RaftNode:
         return {} if self.leadership is None else self.leadership.backlogs()
 
     def keepalive(self, peer: str) -> wire.Message | None:
-        """The keepalive to send during large transfers to `peer` (R15); None unless they are leader and follower."""
+        """The keepalive for a large transfer to `peer`, or None unless one of the two nodes leads the other (R15)."""
         if self.leadership is not None:
             return wire.ReadRound(self.leadership.term, wire.KEEPALIVE) if peer in self.leadership.progress else None
         follows = not self._stopped and not self._stalled and peer == self._core.leader
         return wire.ReadRoundReply(self._core.term, wire.KEEPALIVE) if follows else None
 
     def peer(self, name: str) -> Peer | None:
-        """The handshake of the present outgoing connection to `name`."""
+        """What `name` reported about itself in the connection handshake, or None if it is not connected."""
         return self._context.transport.peer(name)
 
     def refusal(self, name: str) -> str | None:
@@ -290,7 +287,7 @@ class RaftNode:
     # -- requests of the service layer
 
     def read_index(self, done: ReadCallback, count: int = 1) -> None:
-        """Confirm leadership in a round that starts after this call: `done(index, None)`, or `done(0, error)`."""
+        """Confirm with a majority that this node leads, then call `done(read index, None)` or `done(0, error)`."""
         if self.leadership is None:
             done(0, NoLeader("this node does not lead", read=True))
             return
@@ -314,11 +311,11 @@ class RaftNode:
         self._wake()
 
     def cancel_when_fresh(self, done: Callable[[], None]) -> None:
-        """Cancel a call of `when_fresh`."""
+        """Unregister the callback `done` that was passed to `when_fresh`."""
         self._freshness_waiters.forget(done)
 
     def when_all_have(self, index: int, done: DoneCallback) -> None:
-        """Call `done` once every voter has applied `index` and made its commit durable, or with an error."""
+        """Call `done` once every voter has applied `index` and recorded its commit on disk, or with an error."""
         if self.leadership is None:
             done(NoLeader("this node does not lead"))
             return
@@ -326,7 +323,7 @@ class RaftNode:
         self._wake()
 
     def transfer(self, target: str | None, done: DoneCallback) -> None:
-        """Hand leadership to `target`, or to the most current voter; `done(None)` once this node has stepped down."""
+        """Transfer leadership to `target` (default: the best voter). Calls `done` with None or with an error."""
         self._read_clock()
         if self.leadership is None or self._transfer is not None:
             done(
@@ -346,24 +343,24 @@ class RaftNode:
         self._wake()
 
     def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
-        """Append a configuration with these members, effective at once (M1). Returns the objection, if any (M2, M3)."""
+        """Change the membership to `members`, effective at once. Returns None, or why the change is not allowed now."""
         self._read_clock()
         objection = self._configuration_tracker.change(members, self._pending, done, leads=self.leads)
         self._wake()
         return objection
 
     def learn_members(self, configuration: Configuration) -> None:
-        """Adopt the member list given to this joining node, until its own log has a configuration."""
+        """On a joining node, adopt a member list obtained from the cluster, unless its log has a configuration."""
         self._configuration_tracker.learn(configuration)
 
     def send(self, peer: str, message: wire.Call | wire.Return) -> bool:
-        """Send a call or response to a peer's service layer. False if there is no connection."""
+        """Send an RPC request or response to the service layer of `peer`. Returns False if it is not connected."""
         return self._context.transport.send(peer, message)
 
     # -- events of the transport (TransportEvents)
 
     def peer_connected(self, peer: Peer) -> None:
-        """Messages to `peer` can be sent from now on."""
+        """Called by the transport when the outgoing connection to `peer` is ready for messages."""
         self._read_clock()
         self._core.connected(peer.name)
         if self._first_election.on_handshake(peer):
@@ -374,14 +371,14 @@ class RaftNode:
         self._wake()
 
     def peer_disconnected(self, name: str) -> None:
-        """The outgoing connection has closed; messages in flight on it are lost."""
+        """Called by the transport when the outgoing connection to `name` has closed. Messages in flight are lost."""
         self._core.disconnected(name)
         if self.leadership is not None:
             self.leadership.disconnected(name)
         self._host.peer_gone(name)
 
     def peer_lost(self, name: str) -> None:
-        """The incoming connection was closed by the other side."""
+        """Called by the transport when the peer `name` has closed its connection to this node."""
         if name == self._core.leader:
             self._read_clock()
             self._elections.leader_lost()
@@ -389,9 +386,9 @@ class RaftNode:
         self._host.peer_gone(name)
 
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:
-        """Receive a validated message; `more` is set if others arrived with it.
+        """Handle a validated message from the peer `name`. `more` is true if other messages arrived with it.
 
-        Service calls go straight to the host.
+        RPC requests and responses go straight to the service layer; Raft messages are queued for the next step.
         """
         if isinstance(message, _CALLS):
             self._host.call(name, message)
@@ -405,11 +402,11 @@ class RaftNode:
     # -- scheduling
 
     def _read_clock(self) -> None:
-        """Read the clock into the context and the core."""
+        """Update the cached current time, `now_s`, which the Raft components use instead of reading the clock."""
         self._context.now_s = self._core.now_s = self._clock.monotonic()
 
     def start(self, transport: Transport) -> None:
-        """Start participating over `transport`. Unless it is the only voter, it campaigns after a timeout."""
+        """Start Raft over `transport`. The only voter of a cluster campaigns at once, other voters after a timeout."""
         self._context.transport = transport
         self._read_clock()
         self._context.tokens = TokenClock(self._context.now_s, self._rng.getrandbits(40))
@@ -419,7 +416,7 @@ class RaftNode:
         self._wake()
 
     def stop(self) -> None:
-        """Stop stepping. Unsynced writes are lost, as in a crash."""
+        """Stop running Raft. Journal records that are not synced yet are lost, as in a crash."""
         self._stopped = True
         self._timer.cancel()
         self._follower.abort_snapshot()
@@ -427,7 +424,7 @@ class RaftNode:
             self._end_leadership(self.leadership)
 
     def notify_proposals(self) -> None:
-        """Signal that the host has new proposals."""
+        """Tell Raft that `Host.proposals` has new commands to append."""
         self._appender.requested = True
         self._wake()
 
@@ -571,7 +568,7 @@ class RaftNode:
                 self._context.count_dropped_message()
 
     def _receive_reply(self, peer: str, message: wire.AppendReply | wire.SnapshotReply | wire.ReadRoundReply) -> None:
-        """Dispatch a reply. A higher term ends this leadership; a lower one is dropped (R4, Raft 5.1)."""
+        """Dispatch a follower's reply. If its term is higher, step down; if it is lower, drop the reply (R4)."""
         lead = self.leadership
         if message.term > self._core.term:
             self._core.step_down(message.term)
@@ -595,7 +592,7 @@ class RaftNode:
             self._append_due = True
 
     def _sync_role(self) -> None:
-        """Start or end the `Leadership` to match the engine's role, and notify the host of any change."""
+        """Create or end the `Leadership` if this node's role has changed, and notify the service layer."""
         core = self._core
         leads = core.role == LEADER
         if self.leadership is not None and not (leads and core.term == self.leadership.term):
@@ -637,7 +634,7 @@ class RaftNode:
             self._wake()
 
     def _fail_stale_proposals(self) -> None:
-        """Some time after a loss of leadership, fail that term's open proposals with an unknown outcome."""
+        """Fail the proposals of earlier leaderships that are still pending, reporting their outcome as unknown."""
         self._pending.fail_unknown(write_failures.LEADERSHIP_LOST, but_term=self._core.term if self.leads else None)
         self._pending.resolve()
 
@@ -665,10 +662,9 @@ class RaftNode:
         self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
 
     def _stall(self) -> None:
-        """Stall until the disk has room: nothing is written, and no message that needs a sync is sent.
+        """Pause Raft until the disk has space: write nothing, and send no message that depends on a sync.
 
-        This happens only when even the space reserved for elections is used up, which takes hundreds of them on a full
-        disk.
+        This happens only when even the space reserved for elections is used up, after hundreds of elections.
         """
         self._stalled = self._context.full = self._context.reserve_used = True
         self._context.discard_held_messages()
@@ -726,8 +722,9 @@ class RaftNode:
         self._context.trace("snapshot_installed", index=info.index, bytes=info.size)
 
     def compact(self, info: SnapshotInfo) -> bool:
-        """Drop the log covered by a durable snapshot, except for a tail and the entries that followers still need.
-        May be repeated; returns whether another call has more to drop.
+        """Drop the log entries that the snapshot `info` covers, except recent ones and those that followers need.
+
+        Each call does only part of the work. Returns True if it should be called again.
         """
         if self._stopped:
             return False

@@ -32,13 +32,16 @@ class SnapshotTransfer:
         return offset, data
 
     def on_reply(self, offset: int) -> None:
-        """The follower holds `offset` bytes. If that is outside the window, sending resumes from there."""
+        """Record that the follower has received `offset` bytes of the snapshot.
+
+        If that is less than it acknowledged before, or more than was sent, sending resumes at `offset`.
+        """
         if offset < self.acknowledged or offset > self.sent:
             self.sent = offset
         self.acknowledged = offset
 
     def resend_if_lost(self, seq: int) -> None:
-        """Handle the reply to message `seq`: if that was sent after the last chunk, resend the unacknowledged chunks.
+        """Resend the unacknowledged chunks if the follower has answered a message (`seq`) that was sent after them.
 
         Replies arrive in order, so those chunks or their replies must have been lost.
         """
@@ -47,9 +50,9 @@ class SnapshotTransfer:
 
 
 class Progress:
-    """The replication progress and flow control of one follower ("it" below), in one leadership.
+    """The leader's replication and flow-control state for one follower, during one term.
 
-    Times are monotonic seconds.
+    Times are monotonic seconds. In the descriptions of the attributes, "it" is the follower.
     """
 
     def __init__(self, next_index: int = 1, last_reply_s: float = float("-inf")) -> None:
@@ -99,7 +102,7 @@ class Progress:
 
     @property
     def silent_since_s(self) -> float:
-        """The time of the follower's last contact, moved forward by the leader's own stalls (R14)."""
+        """The time of the follower's last message, plus any time since then in which the leader was stalled (R14)."""
         return max(self.last_message_s, self.excused_until_s)
 
     def may_send(self) -> bool:
@@ -147,20 +150,24 @@ class Progress:
             self.next = index + 1
 
     def is_current_rejection(self, seq: int) -> bool:
-        """Whether message `seq` was sent since the last `restart`. Rejections of earlier ones are stale (R4)."""
+        """Whether a rejection of message `seq` still matters: only if it was sent since the last `restart` (R4)."""
         return seq >= self._first_valid_seq
 
     def restart(self, next_index: int, next_seq: int) -> None:
-        """Resume sending at `next_index`, with message `next_seq`, after a rejection or a new connection."""
+        """Resume replication at log index `next_index`, after a rejection or a reconnect.
+
+        `next_seq` is the sequence number of the next message. Earlier messages no longer count as in flight.
+        """
         self.next = next_index
         self._in_flight.clear()
         self._in_flight_bytes = 0
         self._first_valid_seq = next_seq
 
     def reconnected(self, last: int, next_seq: int) -> None:
-        """Forget the follower's progress and clock, because the new connection may lead to a new process.
+        """Reset what is known about the follower after a reconnect, because its process may have restarted.
 
-        Until it replies, sending resumes after its last acknowledged entry, or after `last` if it has none.
+        Sending resumes after the last entry that it acknowledged. If it acknowledged none, sending resumes after
+        `last`, the leader's last log index.
         """
         self.restart((self.match or last) + 1, next_seq)
         self.previous_match = max(self.previous_match, self.match)

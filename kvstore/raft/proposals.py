@@ -1,7 +1,8 @@
-"""Proposals that this node has appended and whose outcome is not known yet, by log index.
+"""Tracks the proposals that this node has appended to its log until their outcome is known.
 
-A proposal is committed if the entry applied at its index has its term. If that entry has another term, it is lost.
-If neither happens for a while after leadership was lost, its outcome is unknown.
+A proposal has succeeded if the entry that is applied at its index has the term in which it was proposed. If that entry
+has another term, a later leader has replaced the proposal. If no entry is applied at that index for some time after
+this node lost its leadership, the outcome is reported as unknown.
 """
 
 from collections.abc import Callable
@@ -14,20 +15,23 @@ from kvstore.write_failures import WriteFailure
 
 
 class PendingProposals:
-    """Completes each proposal exactly once. A step collects `completions`, and `resolve` calls them at its end."""
+    """Holds the callback of each appended proposal, and calls it exactly once with the outcome.
+
+    Outcomes are collected in `completions` during a Raft step. `resolve` runs the callbacks at the end of the step.
+    """
 
     def __init__(self) -> None:
         self._open: dict[int, tuple[int, ProposalCallback]] = {}
         self.completions: list[tuple[ProposalCallback, Any, int, KvError | None]] = []
 
     def add(self, index: int, term: int, done: ProposalCallback) -> None:
-        """A proposal was appended at `index` in `term`."""
+        """Register the callback `done` of a proposal that was appended at `index` in `term`."""
         if index in self._open:  # an earlier leadership's entry at this index was overwritten
             self.fail_unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
         self._open[index] = (term, done)
 
     def on_applied(self, index: int, term: int, result: Any) -> None:
-        """The entry of `term` at `index` was applied."""
+        """Record the outcome of the proposal at `index`, if any, now that an entry of `term` was applied there."""
         waiting = self._open.pop(index, None)
         if waiting is None:
             return
@@ -38,7 +42,10 @@ class PendingProposals:
             self.completions.append((done, None, index, write_failures.error(write_failures.REPLACED)))
 
     def fail_unknown(self, failure: WriteFailure, *, but_term: int | None = None, up_to: int | None = None) -> None:
-        """Fail the open proposals with `failure`. Those of the term `but_term` or above the index `up_to` stay open."""
+        """Fail the pending proposals with `failure`, because their outcome cannot be determined.
+
+        Proposals made in the term `but_term`, or at an index above `up_to`, stay pending.
+        """
         for index, (proposed_in, _) in list(self._open.items()):
             if proposed_in != but_term and (up_to is None or index <= up_to):
                 _, done = self._open.pop(index)

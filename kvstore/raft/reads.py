@@ -1,8 +1,8 @@
 """ReadIndex on the leader: linearizable reads without a log entry (dissertation 6.4, rule R11).
 
-A read waits in `waiting` until a round starts. A round that started after it arrived and that a majority answered
-proves that no newer leader had been elected when the read arrived. Reads share rounds; a read never joins a round
-that has already been sent. One round is in flight at a time.
+A read waits in `waiting` until a round starts. In a round, the leader asks the voters to confirm its term. If a
+majority confirms a round that started after the read arrived, no newer leader had been elected when the read arrived.
+Reads share rounds; a read never joins a round that has already been sent. One round is in flight at a time.
 """
 
 from collections.abc import Collection
@@ -48,7 +48,7 @@ class ReadRounds:
         return len(self.waiting) + len(self.in_round)
 
     def start(self, commit_index: int) -> int | None:
-        """Start a round for all waiting reads, unless one is in flight. Returns its number."""
+        """Start a round for all waiting reads, and return its number; None if one is in flight or no read waits."""
         if self.in_round or not self.waiting:
             return None
         self.in_round, self.waiting = self.waiting, []
@@ -64,12 +64,15 @@ class ReadRounds:
         return self.round if self.in_round else None
 
     def on_reply(self, peer: str, number: int) -> None:
-        """`peer` confirmed round `number` in this leader's term."""
+        """Record that `peer` has confirmed this node's leadership in round `number`."""
         if self.in_round and number == self.round:
             self.confirmed_by.add(peer)
 
     def confirmed(self) -> tuple[list[ReadCallback], int]:
-        """The reads that are confirmed, with their read index; empty while the round lacks a majority."""
+        """Remove and return the current round's reads and their read index, if a majority has confirmed the round.
+
+        Otherwise returns ([], 0).
+        """
         if not self.in_round or not is_majority(self.confirmed_by, self._group.voters):
             return [], 0
         done, self.in_round = self.in_round, []

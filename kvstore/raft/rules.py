@@ -1,42 +1,43 @@
-"""The gate: rules that check and correct the messages of the PySyncObj engine. Pure functions, no state, no I/O.
+"""Rules that check and correct the messages to and from PySyncObj, as pure functions without state or I/O.
 
 PySyncObj owns role, term, vote, log, indices and elections. Every message and reply, and the election deadline, pass
 these rules on the way into and out of it. Each rule says what it requires, where Raft says so ("Raft" is Ongaro and
-Ousterhout 2014, "dissertation" Ongaro 2014), and what the engine alone would do: the facts are numbered, and shown on
-the stock library, in jepsen-like/regressions.
+Ousterhout 2014, "dissertation" Ongaro 2014), and what unmodified PySyncObj does instead. Each "fact" is a numbered
+defect of PySyncObj that a test in jepsen-like/regressions reproduces.
 
 R1  Truncate only on conflict (Raft 5.3, receiver rules 3 and 4). Fact 3.
     A follower drops entries only where one of them differs in term from the leader's. What already matches is stripped
-    before the engine sees the message. Alone, the engine drops everything after prevLogIndex, applied entries too.
+    before PySyncObj sees the message. Unmodified, it drops everything after prevLogIndex, applied entries too.
 R2  Commit no further than what was matched (Raft 5.3, receiver rule 5, "index of last new entry"). Facts 3 and 4.
-    Alone, the engine commits up to the end of its log, which may hold entries that this leader never sent.
-R3  A rejection says where to try next, by term (Raft 5.3, end; etcd calls it findConflictByTerm).
-R4  A reply belongs to a term and to a message (Raft 5.1). Alone, the engine's replies carry neither, so that a late one
-    counts for entries that it never saw. Fact 4.
-R5  Votes are a set of the ids of current voters. Alone, the engine counts replies, even a non-member's twice (fact 5).
+    Unmodified PySyncObj commits up to the end of its log, which may hold entries that this leader never sent.
+R3  A rejection carries an index and a term that tell the leader where to retry (Raft 5.3, end; etcd calls it
+    findConflictByTerm).
+R4  A reply carries its term and the sequence number of its request (Raft 5.1). PySyncObj's own replies carry neither,
+    so a delayed reply can acknowledge entries that the follower never received. Fact 4.
+R5  Each current voter's vote counts once. Unmodified PySyncObj also counts duplicates and non-members' votes. Fact 5.
 R6  A vote may be given again to the same candidate in the same term (Raft 5.2): its first answer may have been lost.
 R7  While a leader's message has arrived within the minimum election timeout, vote requests are ignored, unless that
     leader requested the election itself (dissertation 4.2.3).
 R8  Before campaigning, a candidate asks whether it would win (pre-vote, dissertation 9.6): no term is raised in vain.
     Fact 5.
 R9  A message of an older term is answered with the present term (Raft 5.1), so that its sender steps down at once.
-    The answer has no message number: its receiver may lead the present term by now, and must not take it for the
-    rejection of something that it has sent in this term (R4).
+    The answer has no sequence number: its receiver may have become leader of the present term meanwhile, and must not
+    mistake it for the rejection of a request of this term (R4).
 R10 A leader without responses from a majority within one election timeout steps down (check-quorum, dissertation 6.2).
     Fact 5.
 R11 A read is confirmed by a majority that answered a round which began after the read arrived, and only once the leader
     has committed an entry of its own term (ReadIndex, dissertation 6.4). Fact 5.
-R12 What is committed here is in the log of every later leader (Leader Completeness, Raft 5.4.3), unless a disk has
-    forgotten what it had acknowledged: a data directory restored from an older copy. So a follower relies on it
-    only once the leader's log was seen to be the same up to the follower's commit index. Until then it reports no
-    leader, and where the two differ it stops. Alone, the engine overwrites what was applied.
+R12 Every later leader has all committed entries (Leader Completeness, Raft 5.4.3), unless a node has lost acknowledged
+    entries, for example because its data directory was restored from an older copy. So a follower verifies that the
+    leader's log matches its own up to its commit index. Until then it reports no leader, and if the logs differ it
+    stops. Unmodified PySyncObj overwrites applied entries.
 R13 A leader commits what a majority of the voters has on its disk, its own included, and only up to an entry of its own
-    term (Raft 5.3 and 5.4.2). Alone, the engine counts its own copy before it is synced.
-R14 A node's own stall is not the silence of a peer. A follower reads what has arrived before it gives up its leader,
+    term (Raft 5.3 and 5.4.2). Unmodified PySyncObj counts the leader's copy before it is synced.
+R14 A node must not mistake its own stall for a silent peer. A follower reads its sockets before it starts an election,
     and a leader does not count the time in which it sent no heartbeat.
 R15 Bulk data between a leader and its follower carries keepalives of the term in which it was sent, and its arrival
     counts as contact for R7, R8 and R10. It never counts for reads, staleness or changes of members. A former leader
-    sends no keepalives, so its traffic prevents no election. A node that is busy in a long turn sends them too.
+    sends no keepalives, so its traffic prevents no election. A node whose event loop is busy for long also sends them.
 """
 
 from collections.abc import Collection, Sequence
@@ -46,9 +47,10 @@ LogEntry = tuple[bytes, int, int]
 
 
 class Accept(NamedTuple):
-    """An accepted append. The engine gets `prev_*` and `entries`, and the reply reports `matched`.
+    """The result of checking an append that matches the follower's log.
 
-    `commit` is the leader's commit index, capped at `matched` (R2).
+    `entries` are the entries that the follower lacks, and follow the entry (`prev_index`, `prev_term`). `matched` is
+    the index to acknowledge. `commit` is the leader's commit index, capped at `matched` (R2).
     """
 
     prev_index: int
@@ -72,7 +74,10 @@ def term_at(log: Sequence[LogEntry], index: int) -> int | None:
 
 
 def last_at_or_below_term(log: Sequence[LogEntry], index: int, term: int) -> tuple[int, int]:
-    """(index, term) of the last entry up to `index` whose term is at most `term`, else of the first entry (R3)."""
+    """The (index, term) of the last entry whose index is at most `index` and whose term is at most `term` (R3).
+
+    If there is no such entry, returns those of the log's first entry.
+    """
     offset = min(index - log[0][1], len(log) - 1)
     while offset > 0 and log[offset][2] > term:
         offset -= 1
@@ -87,10 +92,13 @@ def normalise_append(
     entries: Sequence[tuple[int, bytes]],
     leader_commit: int,
 ) -> Accept | Reject:
-    """Rewrite AppendEntries so that the engine truncates only conflicts and commits only matched entries (R1 to R3).
+    """Check an AppendEntries request against `log`, and strip the entries that the follower already has (R1 to R3).
 
-    `entries` are (term, command) from `prev_index + 1` on. What lies at or below `commit` is committed, so it is the
-    same in the log of every later leader (Leader Completeness) and needs no comparison; it may be compacted away here.
+    Given the result, PySyncObj truncates only conflicting entries and commits only matched ones.
+
+    `entries` are (term, command) pairs, starting at index `prev_index + 1`. Entries up to the follower's commit index
+    `commit` are not compared: every later leader has the same ones (Leader Completeness), and the follower may have
+    compacted them.
     """
     first, last = log[0][1], log[-1][1]
     matched = prev_index + len(entries)
@@ -117,10 +125,10 @@ def normalise_append(
 def find_divergence(
     log: Sequence[LogEntry], commit: int, prev_index: int, prev_term: int, entries: Sequence[tuple[int, bytes]] = ()
 ) -> int | None:
-    """The first index at which a leader's log is known to differ from the entries committed here, or None (R12).
+    """The first index at which the leader's entries contradict this follower's committed entries, or None (R12).
 
-    Terms never fall along a log. So conflicts are also detected where there is no entry to compare: in the compacted
-    prefix, and after the commit index.
+    Terms never decrease along a log. So the terms alone can also reveal a contradiction at an index that the follower
+    has compacted, or that lies after its commit index.
     """
     first = log[0][1]
     near = entries[: max(commit - prev_index, 0)]
@@ -132,10 +140,10 @@ def find_divergence(
 
 
 def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint_term: int) -> int:
-    """The leader's next index for a follower that rejected an append with this hint (R3); always above `match`.
+    """The next log index to send to a follower that rejected an append with this hint (R3).
 
-    A result at or below the log's first index means that the follower needs a snapshot. It is never
-    below 2: every log begins with the same entry 1, and entries before it do not exist.
+    The result is above `match`, and at least 2 because every log begins with the same entry 1. A result at or below the
+    first index of `log` means that the follower needs a snapshot.
     """
     index, term = last_at_or_below_term(log, hint_index, hint_term)
     if term > hint_term:
@@ -144,9 +152,10 @@ def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint
 
 
 def committed(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[int]) -> int:
-    """The new commit index for the leader of `term`; never below `commit` (R13).
+    """The leader's new commit index: the highest index that a majority has on disk, if that entry is of `term`.
 
-    `held` has each voter's durable log index, the leader's first if it votes.
+    Otherwise, or if that index is not higher, returns the current commit index `commit` (R13). `held` has each voter's
+    last durable log index; if the leader is a voter, its own comes first.
     """
     index = sorted(held)[(len(held) - 1) // 2]
     return index if index > commit and term_at(log, index) == term else commit
@@ -173,7 +182,7 @@ def majority_confirmation_time(confirmed_s: Sequence[float], voters: int) -> flo
 
 
 def considers_vote_request(*, transfer: bool, leads: bool, since_leader_s: float, election_s_min: float) -> bool:
-    """Whether to consider a vote or pre-vote request: only for a transfer, or without a live leader (R7)."""
+    """Whether to consider a vote or pre-vote request: only in a leadership transfer, or if no leader is alive (R7)."""
     return transfer or not (leads or since_leader_s < election_s_min)
 
 

@@ -1,16 +1,16 @@
 """Bounded staleness for reads at level ONE: a follower learns from appends alone how old its state may be.
 
 The leader sends with every append its commit index, and how long ago a majority last confirmed its leadership
-(`majority_age`). The commit index covers every write that was acknowledged before that moment. How long the message
-took is unknown, so the leader also returns the follower's own clock, as reported in its last response (the echo). The
-message is no older than that:
+(`majority_age`). The commit index covers every write that was acknowledged before that moment. The network delay of the
+append is unknown. So the leader also echoes the clock reading from the follower's last reply. The append was sent after
+that reading, which gives:
 
     fresh as of  =  echo - majority_age        by the follower's clock, once that commit index is applied
 
 A delayed message is therefore never taken for a fresh one. Clocks need not agree, only to run at the same pace.
 
-The clock travels as a token that begins at a random number with each process, so that an echo meant for an earlier
-process is recognized and ignored.
+A clock reading is sent as a token: the time plus a random offset that each process chooses at startup. So a restarted
+follower recognizes and ignores an echo that was meant for its earlier process.
 """
 
 from collections import deque
@@ -25,18 +25,21 @@ _RECORDS_MAX: Final = 64
 
 
 class TokenClock:
-    """Encodes this process's monotonic clock as tokens that only this process can decode."""
+    """Encodes readings of the monotonic clock as integer tokens, which the leader echoes back to this follower.
+
+    Each token includes the random offset `base`, so that tokens from before a restart are recognized as invalid.
+    """
 
     def __init__(self, start_s: float, base: int) -> None:
         self._start_s = start_s
         self._base = base
 
     def token(self, now_s: float) -> int:
-        """The token of `now_s`, in microseconds above a random base."""
+        """Encode the time `now_s` as a token: the microseconds since startup, plus the random offset."""
         return self._base + int((now_s - self._start_s) * 1e6)
 
     def seconds(self, token: int, now_s: float) -> float | None:
-        """When `token` was made, or None if this process never made it."""
+        """Decode `token` into a monotonic time. Returns None if this process cannot have created it."""
         elapsed_us = token - self._base
         if not 0 <= elapsed_us <= (now_s - self._start_s) * 1e6 + 1:
             return None
@@ -44,9 +47,10 @@ class TokenClock:
 
 
 class StalenessTracker:
-    """Tracks up to which time a follower's applied state is known to be complete.
+    """Tracks the latest time at which a follower's applied state is known to have been up to date.
 
-    It keeps a bounded number of unapplied commit indices; dropping one only overestimates the staleness.
+    It remembers a limited number of commit indices that are not applied yet. Further ones are ignored, which can only
+    make the state seem staler than it is.
     """
 
     def __init__(self) -> None:
@@ -54,7 +58,7 @@ class StalenessTracker:
         self._as_of_s = float("-inf")
 
     def record(self, commit_index: int, as_of_s: float) -> None:
-        """Once `commit_index` is applied, the state is fresh as of `as_of_s`."""
+        """Record that `commit_index` covers every write that was acknowledged before the time `as_of_s`."""
         records = self._records
         while records and records[-1][0] >= commit_index and records[-1][1] <= as_of_s:
             records.pop()
@@ -70,7 +74,7 @@ class StalenessTracker:
 
 
 class FreshnessWaiters:
-    """Callbacks that wait for the applied state to become fresh enough, the least demanding first."""
+    """Callbacks that each wait until the staleness of the applied state is within their own bound."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[float, int, Callable[[], None]]] = []  # a heap

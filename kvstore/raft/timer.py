@@ -26,7 +26,7 @@ class StepTimer:
         self._read_until_s = float("-inf")  # the sockets were polled after this time
 
     def schedule(self, due_s: float) -> None:
-        """Make sure that a step runs at `due_s`, or earlier."""
+        """Make sure that a Raft step runs at the monotonic time `due_s`, or earlier."""
         if self._timer is not None:
             if self._due_s <= due_s:
                 return
@@ -41,7 +41,10 @@ class StepTimer:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether the sockets were read after the election deadline, so that no heartbeat can be waiting."""
+        """Whether this node may start an election without the risk that a heartbeat is waiting unread in a socket.
+
+        A follower with a known leader must have polled its sockets after the election deadline.
+        """
         core = self._context.core
         return core.role != FOLLOWER or core.leader is None or core.election_deadline <= self._read_until_s
 

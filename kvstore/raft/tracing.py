@@ -1,4 +1,4 @@
-"""Changes of role, as events of the protocol trace."""
+"""Records a node's Raft role changes (follower, candidate, leader) in the protocol trace."""
 
 from kvstore.raft.core import FOLLOWER, LEADER, ROLE_NAMES
 from kvstore.telemetry.protocol_trace import Trace
@@ -8,9 +8,9 @@ RoleState = tuple[int, int, str | None]
 
 
 def trace_change(trace: Trace, before: RoleState, now: RoleState) -> None:
-    """Record a change of role in the protocol trace.
+    """Record a change of role, term or leader in the protocol trace.
 
-    A single voter becomes leader without being seen as a candidate.
+    The only voter of a cluster goes straight from follower to leader; an election event is recorded for it as well.
     """
     role, term, leader = now
     began = role != FOLLOWER and (term != before[1] or before[0] == FOLLOWER)
@@ -22,7 +22,10 @@ def trace_change(trace: Trace, before: RoleState, now: RoleState) -> None:
 
 
 def end_of_leadership_reason(*, stopped: bool, handed_over: bool, outdated: bool, no_room: bool) -> str:
-    """Why a leadership ended, for the trace: by the first flag that is set, or else "no_majority"."""
+    """The reason to record in the trace for the end of a leadership.
+
+    The first true argument decides. If all are false, the reason is "no_majority".
+    """
     if stopped:
         return "stopped"
     if handed_over:

@@ -12,7 +12,7 @@ from kvstore.transport.messages import TimeoutNow
 
 
 class LeadershipTransfer:
-    """A transfer in progress; the leader accepts no proposals meanwhile."""
+    """A transfer of leadership to the voter `target`. The leader appends no proposals while it is in progress."""
 
     def __init__(self, context: Context, lead: Leadership, target: str, done: DoneCallback) -> None:
         self.target = target
@@ -25,7 +25,10 @@ class LeadershipTransfer:
         self._timeout_now_sent = False
 
     def step(self) -> bool:
-        """Advance the transfer; False once it is aborted."""
+        """Tell the target to start an election once it has the whole log.
+
+        Returns False if the transfer has failed, because it timed out or the target is no longer a voter.
+        """
         context = self._context
         if context.now_s > self._deadline_s:
             self._done(NoLeader(f"{self.target} did not take over in time; this node still leads"))
@@ -43,14 +46,14 @@ class LeadershipTransfer:
         return True
 
     def ended(self) -> None:
-        """Report success: this node has stepped down."""
+        """Report to the caller that the transfer has succeeded, because this node has stepped down."""
         self._done(None)
 
 
 def best_target(context: Context, lead: Leadership) -> str | None:
-    """The best voter to transfer leadership to, among those that respond and have room; None if there is none.
+    """The best voter to transfer leadership to, among responsive voters with disk space; None if there is none.
 
-    Prefers one that is not far behind, then the highest priority, then the longest log.
+    Voters that are not lagging are preferred, then a higher leader priority, then a longer log.
     """
     # It is unknown whether a voter that has not replied in this term has room.
     alive = [

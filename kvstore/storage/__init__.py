@@ -1,4 +1,4 @@
 """Raft's durable state: the journal, its segments and snapshots, plain or encrypted.
 
-May import `model`, `encryption` and the other low layers, but not `raft` or `state`.
+This package may import lower layers such as `model` and `encryption`, but not `raft` or `state`.
 """

@@ -20,7 +20,7 @@ _SECTOR_BYTES: Final = 512
 
 
 class BackupTrailer:
-    """Builds the trailer of a backup of `size` bytes, all of which must be passed to `add`."""
+    """Builds the checksum trailer for a backup of `size` bytes. Pass the whole backup to `add`, then call `finish`."""
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -40,7 +40,7 @@ class BackupTrailer:
 
 
 class BackupDisk(OsDisk):
-    """Opens files read-only, because they may be on read-only media, and hides their trailer."""
+    """A `Disk` for reading backup files. It opens them read-only and hides the checksum trailer at their end."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
         if create:

@@ -1,8 +1,8 @@
-"""The disk interface of consensus, its implementation, and a thread for background disk work.
+"""The file system interface that Raft's storage uses, its real implementation, and a thread for background syncs.
 
 The journal and the snapshot store use the disk only through these protocols. The simulator provides another
-implementation, which loses unsynced bytes at a crash. A file's creation, renaming or removal becomes durable only by
-`sync_dir`, and its bytes only by `File.sync`.
+implementation, which loses unsynced bytes at a crash. Creating, renaming or removing a file is durable only after
+`sync_dir`. A file's content is durable only after `File.sync`.
 """
 
 import asyncio
@@ -30,10 +30,13 @@ class File(Protocol):
         """Length in bytes."""
 
     def allocate(self, size: int) -> None:
-        """Reserve blocks so that writes below `size` cannot fail for lack of room; extends the file with zeros."""
+        """Preallocate disk blocks, so that writes to the first `size` bytes cannot fail on a full disk.
+
+        A shorter file is extended with zeros.
+        """
 
     def truncate(self, size: int) -> None:
-        """Cut or extend to `size` bytes."""
+        """Shorten or extend the file to `size` bytes."""
 
     def sync(self) -> None:
         """Return once every byte written so far is durable (fdatasync)."""
@@ -46,26 +49,29 @@ class DiskExecutor(Protocol):
     """A background executor: runs one blocking call at a time off the event loop."""
 
     def start(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        """Start `work`; the executor must be idle. `done` is called once, on the loop, with its error or None."""
+        """Run `work` in the background. No other work may be in progress.
+
+        When it ends, `done` is called once on the event loop, with the OSError that `work` raised or with None.
+        """
 
     def finish(self) -> None:
         """Block until the current work, if any, has completed and its `done` has been called."""
 
 
 class Disk(Protocol):
-    """Files by path. Paths are plain strings, absolute or relative to the process."""
+    """The file system operations that storage needs. Paths are strings, and may be relative."""
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing. `create=True` makes it, and fails if it exists."""
+        """Open a file for reading and writing. With `create`, create the file, and fail if it already exists."""
 
     def exists(self, path: str) -> bool:
-        """Whether `path` is there."""
+        """Whether `path` exists."""
 
     def list(self, directory: str) -> "list[str]":
         """Names in `directory`, sorted."""
 
     def mkdir(self, directory: str) -> None:
-        """Make the directory and its parents; nothing happens if it is there."""
+        """Create the directory and its parents, unless it already exists."""
 
     def rename(self, source: str, target: str) -> None:
         """Atomically replace `target` with `source`."""
@@ -77,11 +83,11 @@ class Disk(Protocol):
         """Make creations, renames and removals in `directory` durable."""
 
     def free_bytes(self, directory: str) -> int:
-        """Room left for an unprivileged writer."""
+        """The free space that an unprivileged process can use on the file system of `directory`."""
 
 
 class OsFile:
-    """A file of the operating system."""
+    """A `File` backed by a real file descriptor."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -130,7 +136,7 @@ class OsFile:
 
 
 class OsDisk:
-    """The disk of the operating system."""
+    """A `Disk` backed by the real file system."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
         flags = os.O_CLOEXEC | os.O_RDWR | (os.O_CREAT | os.O_EXCL if create else 0)
@@ -164,7 +170,7 @@ class OsDisk:
 
 
 def read_file(disk: Disk, path: str, bytes_max: int) -> bytes:
-    """All of a small file. Raises OSError when it is larger than `bytes_max`."""
+    """Read the whole file at `path`. Raises OSError if it is larger than `bytes_max`."""
     file = disk.open(path)
     try:
         if file.size() > bytes_max:
@@ -241,7 +247,7 @@ class DiskThread:
                 self._loop.call_soon_threadsafe(self._complete, number)
 
     def _complete(self, number: int) -> None:
-        """Call the finished work's `done` on the event loop, unless `finish` has called it already."""
+        """Call the `done` callback of job `number` on the event loop, unless `finish` has already called it."""
         if number == self._number and self._done is not None:
             done, self._done = self._done, None
             done(self._failed)

@@ -3,9 +3,9 @@
     magic 8 | crc32c u32 | length u32 | version u16, flags u16, key id u32, wrapped data key
     chunk:  crc32c u32 | AES-256-GCM of 64 KiB, fewer in the last one, and its tag 16
 
-The format of the inner file is opaque here. The last chunk may be empty. The nonce of a chunk is its number and whether
-it is the last one; both are in its checksum too. So damage and truncation can be detected without the key
-(`check_stored`), and deliberate changes with matching checksums can be detected with it.
+The format of the inner file is opaque here. The last chunk may be empty. A chunk's nonce consists of the chunk number
+and a flag that marks the last chunk. The chunk's checksum covers the nonce too. So damage and truncation can be
+detected without the key (`check_stored`). Tampering that also corrects the checksums is detected on decryption.
 """
 
 import struct
@@ -52,14 +52,14 @@ def is_encrypted(data: bytes) -> bool:
 
 
 def stored_size(size: int) -> int:
-    """Bytes that `size` bytes take when they are encrypted."""
+    """The size on disk of an encrypted file with `size` bytes of plaintext."""
     full, rest = divmod(size, _CHUNK_BYTES)
     # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
     return _HEADER_BYTES + full * _STORED_CHUNK_BYTES + (_CRC.size + rest + TAG_BYTES if rest or not full else 0)
 
 
 def check_stored(file: File, path: str) -> int:
-    """Verify all checksums of an encrypted file, which needs no key. Returns its key's id. Raises CorruptData."""
+    """Verify all checksums of an encrypted file without decrypting it, and return its key id. Raises CorruptData."""
     key_id = _read_header(file, path).key_id
     size = file.size()
     chunks = _chunk_count(size, path)
@@ -69,7 +69,10 @@ def check_stored(file: File, path: str) -> int:
 
 
 def check_if_encrypted(disk: Disk, path: str) -> int:
-    """Verify the file at `path` if it is encrypted, and return its key's id, else PLAIN. Raises CorruptData."""
+    """Verify the checksums of the file at `path` if it is encrypted. Raises CorruptData.
+
+    Returns the id of its encryption key, or PLAIN if it is not encrypted.
+    """
     file = disk.open(path)
     try:
         return check_stored(file, path) if is_encrypted(file.pread(len(MAGIC), 0)) else PLAIN
@@ -78,7 +81,10 @@ def check_if_encrypted(disk: Disk, path: str) -> int:
 
 
 def open_decrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
-    """The file at `path`, decrypted if it is encrypted, and the number of its key. Raises CorruptData and WrongKey."""
+    """Open the file at `path` for reading its plaintext. Raises CorruptData and WrongKey.
+
+    Returns the file and the id of its encryption key, which is PLAIN if it is not encrypted.
+    """
     file = disk.open(path)
     try:
         if not is_encrypted(file.pread(len(MAGIC), 0)):
@@ -94,8 +100,8 @@ def open_decrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
 def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
     """Create a file that is encrypted with the vault's active key, and return it with the key's id.
 
-    Without an active key the file is plain, and the id is PLAIN. Write it in order; `sync` completes it. Raises
-    OSError.
+    If there is no active key, the file is not encrypted and the id is PLAIN. The caller must write sequentially and
+    finish with `sync`, which writes the last chunk. Raises OSError.
     """
     file = disk.open(path, create=True)
     key_id = vault.active

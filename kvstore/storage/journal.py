@@ -1,19 +1,19 @@
-"""The journal: the Raft log, term, vote, configuration and commit index, in memory at once and durable after `sync`.
+"""The journal: the write-ahead log that stores the Raft log, term, vote, configuration and commit index.
 
-Mutating calls only change memory and buffer records. `sync` writes all of them as one group: one join, one write, one
-fdatasync. None of them may be acknowledged before it returns. `journal_format` describes the bytes and crash recovery,
-`segments` the files.
+Mutating calls only change memory and buffer records. `sync` writes all buffered records as one *group*, with a single
+write and a single fdatasync. No change may be acknowledged before `sync` returns. `journal_format` describes the bytes
+and crash recovery, `segments` the files.
 
 **A full disk.** Space is preallocated, so `sync` raises StorageFull only before it writes any of the group; the records
 stay buffered and the next `sync` retries. `room` predicts this: call it before accepting a put. One segment is held in
 reserve; `sync(reserve=True)` and `reset` may use it, so that a full node can still accept deletes, terms, votes and
-snapshots. It is recreated as soon as there is room. Deletes may use only as much of it as `fits` allows: its last part
-is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for hundreds of elections on a
-permanently full disk.
+snapshots. The reserve is recreated as soon as there is room. Deletes may use only as much of it as `fits` allows: its
+last part is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for hundreds of
+elections on a permanently full disk.
 
 **Background syncs.** `sync_in_background` hands the fdatasync of a group that holds only entries to a thread, and
-returns; `durable_index` advances when it completes. Only one runs at a time, and any call that would touch the file or
-undo that group waits for it.
+returns; `durable_index` advances when it completes. Only one background sync runs at a time. Any call that would write
+to the file or remove those entries waits for it.
 
 **A failed write or fsync** leaves the state of the disk unknown: it raises JournalFailed, and so does every later call.
 Reopen the journal to continue; the recovered state is made durable before it is used.
@@ -55,10 +55,11 @@ WrittenGroup = tuple[int, tuple[int, int], State, list[tuple[int, int]], bool]
 
 
 class Group:
-    """The records that the next sync will write together. Each is buffered as two byte strings, joined only then.
+    """The buffered journal records that the next sync will write together, in a single write.
 
     `size` is their size in bytes. `truncations` has, for each truncation record, the (index, term) of the last entry
-    that it keeps. `only_entries` is true if all records are log entries.
+    that it keeps. `only_entries` is true if all records are log entries. `pieces` holds two byte strings for each
+    record, so that commands are not copied before the write.
     """
 
     __slots__ = ("any", "indices", "only_entries", "pieces", "size", "truncations")
@@ -72,7 +73,7 @@ class Group:
         self.only_entries = True
 
     def add(self, record: bytes) -> None:
-        """Buffer a record that is not an entry."""
+        """Buffer a record other than a log entry: a term and vote, a truncation or a configuration."""
         self.any, self.only_entries = True, False
         self.pieces += (record, b"")
         self.indices.append(_NOT_AN_ENTRY)
@@ -89,7 +90,10 @@ class Group:
             self.any = bool(kept)
 
     def data(self, head: bytes, last: bytes, cipher: Cipher | None, entropy: Callable[[int], bytes]) -> bytes:
-        """The bytes to write: `head`, all records and `last`. With a cipher, everything after `head` is encrypted."""
+        """Join the group's header record `head`, the buffered records and the final record `last` for writing.
+
+        With a `cipher`, everything after `head` is encrypted.
+        """
         if cipher is None:
             return b"".join((head, *self.pieces, last))
         return sealed_group(cipher, entropy(NONCE_BYTES), head, b"".join((*self.pieces, last)))
@@ -100,14 +104,14 @@ _FREED_ENTRIES_MAX: Final = limits.JOURNAL_FREED_ENTRIES_MAX
 
 
 class JournalFailed(LocalError):
-    """A write or an fsync of the journal failed: what is durable is unknown, the node must stop."""
+    """A write or fsync of the journal has failed. The state on disk is unknown, so the node must stop."""
 
 
 class Journal:
-    """Log, term, vote, configuration and commit index: in memory, and durable after `sync`.
+    """Stores the Raft log, term, vote, configuration and commit index. Changes are durable only after `sync`.
 
-    `entries` are (command, index, term). `entries[0]` is the base, which a snapshot covers or which is the first no-op;
-    the list is never empty and stays the same object.
+    `entries` is the log, as (command, index, term) tuples. `entries[0]` is either an entry that a snapshot covers, or
+    the no-op with which every log begins. The list is never empty, and is always modified in place.
     """
 
     term: int = _read_only("_term")
@@ -228,21 +232,24 @@ class Journal:
 
     @property
     def segment_bytes(self) -> int:
-        """The size of a segment, unless one group needs more."""
+        """The normal size of a segment file. A segment is larger only if a single write needs more."""
         return self._files.segment_bytes
 
     @property
     def segments(self) -> tuple[Segment, ...]:
-        """The files in use, oldest first."""
+        """The segment files in use, oldest first."""
         return tuple(self._segments)
 
     @property
     def compacting(self) -> bool:
-        """Whether segments or entries are left that further calls of `compact` or `sync` will free."""
+        """Whether compaction is unfinished: later calls of `compact` or `sync` will free more segments or entries."""
         return bool(self._dropped or self._drop_below)
 
     def append(self, command: bytes, index: int, term: int) -> None:
-        """Add an entry. `index` must be the last plus one, `term` not below the last. Raises ValueError."""
+        """Append an entry to the log.
+
+        Raises ValueError unless `index` directly follows the last entry, and `term` is at least that entry's term.
+        """
         if self._failed:
             self._raise_failed()
         entries, group = self.entries, self._group
@@ -258,7 +265,7 @@ class Journal:
         entries.append((command, index, term))
 
     def truncate(self, index: int) -> None:
-        """Drop entries from `index` on; nothing happens if there are none. Raises ValueError for a committed one."""
+        """Drop the log entries from `index` on, if there are any. Raises ValueError if entry `index` is committed."""
         self.check()
         self._wait_for_background_sync()
         if index <= self._commit_index:
@@ -275,7 +282,7 @@ class Journal:
             self._durable_index = last_index
 
     def set_term(self, term: int, voted_for: str | None) -> None:
-        """Remember term and vote. Raises ValueError for a lower term or a second vote in one term."""
+        """Record the term and this node's vote. Raises ValueError for a lower term or a second vote in one term."""
         self.check()
         if (term, voted_for) == (self._term, self._voted_for):
             return
@@ -287,7 +294,7 @@ class Journal:
         self._group.add(form.term_record(term, voted_for))
 
     def set_commit(self, index: int) -> None:
-        """Record the commit index, which is written with the next group. A lower index changes nothing.
+        """Advance the commit index to `index`, unless it is already higher. It is saved with the next write.
 
         Raises ValueError for an index beyond the end of the log.
         """
@@ -299,8 +306,9 @@ class Journal:
             self._commit_index = index
 
     def set_configuration(self, configuration: Configuration) -> None:
-        """Record the configuration in effect. A truncation does not restore the previous one; the caller
-        must set it.
+        """Record the membership configuration in effect.
+
+        Truncating the log does not restore the previous configuration; the caller must set it again.
         """
         self.check()
         if configuration != self._configuration:
@@ -308,7 +316,7 @@ class Journal:
             self._group.add(form.configuration_record(configuration))
 
     def sync(self, *, force_commit: bool = False, reserve: bool = False) -> None:
-        """Write and sync the buffered records as one group.
+        """Write all buffered records to disk with a single write, and fsync them.
 
         With `force_commit`, sync even if only the commit index has changed. With `reserve`, the reserve segment may be
         used. Raises StorageFull, with nothing written, and JournalFailed.
@@ -384,9 +392,9 @@ class Journal:
             return self._files.spare_fits(needed)
 
     def fits(self, size: int, *, kept: bool = False) -> bool:
-        """Whether another command of `size` bytes can be synced if the reserve segment is used.
+        """Whether another command of `size` bytes can be synced if the reserve segment may be used.
 
-        The end of the reserve is set aside for terms and votes, and is available only if `kept` is true.
+        The last part of the reserve is kept for elections, and counts as available only if `kept` is true.
         """
         needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
         kept_bytes = 0 if kept else self._election_reserve_bytes
@@ -408,8 +416,8 @@ class Journal:
         """Drop the segments that are obsolete because a durable snapshot covers the log up to `index`.
 
         At least `keep_bytes` of the covered entries are kept for lagging followers. Removing a segment takes
-        milliseconds, so one is removed now, and one more with each later sync or call. The in-memory log is cut at the
-        same place, so it matches what a restart would find. Raises JournalFailed.
+        milliseconds, so each call of `compact` or `sync` removes only one. Its entries are dropped from memory at the
+        same time, so that the log in memory matches the log on disk. Raises JournalFailed.
         """
         self.check()
         covered = min(index, self._durable_index)
@@ -443,14 +451,17 @@ class Journal:
         self._drop_segment()
 
     def bytes_since(self, index: int) -> int:
-        """The bytes of the retained entries after `index`."""
+        """The total size in bytes of the log entries after `index`, not counting entries that were compacted."""
         place, known = index - self.entries[0][1], self._bytes
         if place <= 0:
             return known[-1] - known[0]
         return known[-1] - known[place] if place < len(known) else 0
 
     def close(self) -> None:
-        """Release the files. What was not synced is lost, except the commit index, which is written if it can be."""
+        """Close the journal's files without writing the buffered records.
+
+        If no records are buffered, the latest commit index is saved first, provided that there is space for it.
+        """
         if self._failed == _CLOSED:
             return
         if self._executor is not None:
@@ -512,7 +523,11 @@ class Journal:
     # -- segments
 
     def _roll_segment(self, room: int, reserve: bool) -> None:
-        """Begin the next segment. Its header holds the durable state, to which the buffered group then applies."""
+        """Start a new segment with at least `room` bytes for records.
+
+        Its header holds the term, vote, commit index and configuration as of the last sync. Changes since then are
+        still buffered, and are written after the header.
+        """
         term, voted_for, commit_index, configuration = self._written
         state = state_header(0, self._written_last, term, voted_for, commit_index, configuration)
         self._begin_segment(state, room, reserve=reserve)
@@ -531,13 +546,13 @@ class Journal:
         self._offset = self._durable_offset = start
 
     def _free_dropped_entries(self) -> None:
-        """Free a slice of the dropped entries, and at most one segment."""
+        """Do a bounded part of the compaction work: free some dropped entries, and remove at most one segment."""
         del self._dropped[-_FREED_ENTRIES_MAX:]
         if self._drop_below:
             self._drop_segment()
 
     def _drop_segment(self) -> None:
-        """Remove the oldest segment if it is obsolete, and any older ones that have reappeared after a crash."""
+        """Remove the oldest segment if it is obsolete, and any older segment files that a crash has brought back."""
         segments = self._segments
         if segments[0].sequence < self._drop_below:
             del segments[0]
@@ -551,9 +566,9 @@ class Journal:
             self._files.replenish()
 
     def _write_durability_mark(self) -> None:
-        """Append an empty group, which records that all earlier groups are durable.
+        """Append a marker (a group without records) which states that everything before it is durable.
 
-        It has no data and needs no sync.
+        Recovery can then tell damage in the last records from a torn write. The marker itself needs no sync.
         """
         if not self._unmarked or self._offset + form.GROUP_BYTES > self._capacity:
             return

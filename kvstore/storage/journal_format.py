@@ -3,32 +3,32 @@
 A journal is a sequence of segments, files of a fixed size that are allocated before they are used and only ever
 appended to. A segment is a header region followed by records, followed by zeros. A record is
 
-    crc32c u32 | length u32 | kind u8 | body          length counts kind and body; the checksum covers all after itself
+    crc32c u32 | length u32 | kind u8 | body          length counts kind and body; the checksum covers the rest
 
 Everything that one `sync` makes durable is one group: a GROUP record, then records in the order of the calls that made
-them, in one write. So every prefix of a group is a state that the journal was in, and none of a group was acknowledged
-before its sync returned. A GROUP record carries its own offset, a random salt of its segment, and the *mark*: the
-offset up to which the segment was known to be durable when the group was written.
+them, in one write. So replaying any prefix of a group gives a state that the journal once had. No record of a group is
+acknowledged before its sync has returned. A GROUP record carries its own offset, a random salt of its segment, and the
+*mark*: the offset up to which the segment was known to be durable when the group was written.
 
 **Recovery.** Records are read in order. The first place that does not hold a whole record with a good checksum ends the
 segment, and there are three cases:
 
 1. Nothing but zeros follows: this is where writing stopped.
-2. A later GROUP record has a mark above it. Those bytes were durable once and have changed since: `CorruptData`. Later
-   GROUP records are found by their segment's salt, so that no stored value looks like one.
-3. No such record. This is the last group, the machine stopped while it was written, and its missing part was never
-   acknowledged. It is truncated here: the whole records before this place count, the rest is overwritten with zeros,
-   durably, before anything new is written. Whole records of that group after this place are dropped too: a disk may
-   write the sectors of one group in any order.
+2. A later GROUP record has a mark beyond that place. Those bytes were durable once and have changed since:
+   `CorruptData`. Later GROUP records are found by their segment's salt, so that no stored value looks like one.
+3. There is no such GROUP record. Then this is the last group, the machine stopped while it was written, and its missing
+   part was never acknowledged. It is truncated here: the whole records before this place count, the rest is overwritten
+   with zeros, durably, before anything new is written. Whole records of that group after this place are dropped too: a
+   disk may write the sectors of one group in any order.
 
-Case 3 never applies to bytes that were durable before a file was named: the header region, all of a segment that has a
-successor (the successor says where it ended), and the zeros after that end. A difference there is always `CorruptData`.
-A file that was cut short holds no later mark either, so all whole records up to the cut count (case 3). A bit that
-changed in the very last group cannot be distinguished from a torn write; therefore opening and closing a journal add an
-empty group, whose mark covers the one before it.
+Case 3 never applies to bytes that were synced before a segment was renamed into place: the header region, all of a
+segment that has a successor (the successor says where it ended), and the zeros after that end. Damage there is always
+`CorruptData`. A file that was cut short holds no later mark either, so all whole records up to the cut count (case 3).
+A bit that changed in the very last group cannot be distinguished from a torn write; therefore opening and closing a
+journal add an empty group, whose mark covers the one before it.
 
-The header region is so large that the records share no sector with the header itself and a cut of the last 4 KiB of
-what was written never reaches it.
+The header is padded with zeros, so that it shares no disk sector with any record, and so that it survives if the last
+4 KiB that were written to the file are cut off.
 
 Two kinds of segments are skipped, whatever they hold: those before one that restarts the log (the first one of a
 node, and one made when a snapshot replaced the log), and those before a gap in the numbers, which a crash brought back
@@ -47,9 +47,9 @@ Checksums and marks are not encrypted. So torn and damaged records are detected 
 is used. The only difference is that a torn group is kept or dropped as a whole, which a torn write may cause anyway.
 A record that passes those checks but fails to decrypt was tampered with: `CorruptData`.
 
-The seal is bound to the GROUP record before it: to the segment's salt, to the offset and to the mark. The data key,
-and with it the segment's header, is bound by the header (`kvstore.encryption`). GROUP is the only plaintext record
-that is accepted.
+The GROUP record (salt, offset and mark) is authenticated as associated data of the SEALED record that follows it.
+Likewise, the segment's header is associated data of the wrapped data key (`kvstore.encryption`). An encrypted segment
+may contain no plaintext records other than GROUP records.
 """
 
 import struct
@@ -124,10 +124,10 @@ class WrappedKey(NamedTuple):
 
 
 class SegmentHeader(NamedTuple):
-    """A segment's header: the state needed to read it without earlier segments.
+    """A segment's header: the Raft state that is needed to replay the segment without the earlier ones.
 
-    When the segment was begun, the log ended with (`base_index`, `base_term`), and the previous segment at offset
-    `previous_end`. `key` is set when an encrypted segment is read.
+    (`base_index`, `base_term`) was the last log entry when the segment was created. `previous_end` is the offset at
+    which the records of the previous segment end. `key` is set only in a header read from an encrypted segment.
     """
 
     flags: int
@@ -144,13 +144,16 @@ class SegmentHeader(NamedTuple):
 
 
 def encode_header(header: SegmentHeader) -> bytes:
-    """The whole header region, zeros included; records start after it."""
+    """Encode the header of an unencrypted segment, padded with zeros up to the offset of the first record."""
     fixed, tail = _header_parts(header, FORMAT_VERSION, 0, 0)
     return _header_region(fixed + tail)
 
 
 def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tuple[bytes, Cipher]:
-    """The header region of an encrypted segment, and the cipher for its groups. The data key is bound to the header."""
+    """Encode the padded header of an encrypted segment, and return it with the cipher for the segment's records.
+
+    The header contains a new data key, wrapped with the key `key_id`. The wrapping also authenticates the header.
+    """
     fixed, tail = _header_parts(header, ENCRYPTED_VERSION, key_id, WRAPPED_BYTES)
     wrapped, cipher = vault.wrap(key_id, MAGIC + fixed + tail)
     return _header_region(fixed + wrapped + tail), cipher
@@ -221,13 +224,16 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
 
 
 def entry_head(command: bytes, index: int, term: int) -> bytes:
-    """The prefix of an entry's record, which `command` follows."""
+    """Encode the part of a log entry's record that precedes `command`: checksum, length, kind, index and term."""
     head = _pack_entry(_ENTRY_FIXED + len(command), KIND_ENTRY, index, term)
     return _pack_crc(_extend_crc32c(_crc32c(head), command)) + head
 
 
 def group_record(salt: bytes, offset: int, mark: int) -> bytes:
-    """Encode the record that begins a group at `offset`. The segment is known to be durable up to `mark`."""
+    """Encode the GROUP record, which precedes the records that are written together in one sync.
+
+    `offset` is its position in the segment. `mark` is the offset up to which the segment is known to be durable.
+    """
     rest = _pack_group(1 + _GROUP.size, KIND_GROUP, salt, offset, mark)
     return _pack_crc(_crc32c(rest)) + rest
 
@@ -239,7 +245,7 @@ def term_record(term: int, voted_for: str | None) -> bytes:
 
 
 def truncate_record(last_index: int, last_term: int) -> bytes:
-    """A record that truncates the log after this entry."""
+    """Encode a record that truncates the log after the entry (`last_index`, `last_term`)."""
     return _record(KIND_TRUNCATE, _TWO_INTEGERS.pack(last_index, last_term))
 
 
@@ -260,7 +266,10 @@ def _record(kind: int, body: bytes) -> bytes:
 
 
 class LogState:
-    """The state of the journal, rebuilt record by record during recovery. `entries[0]` is the base."""
+    """The state of the journal, rebuilt record by record during recovery.
+
+    `entries[0]` is a placeholder for the log entry that precedes the first replayed entry.
+    """
 
     def __init__(self, header: SegmentHeader) -> None:
         self.entries: list[Entry] = [(NOOP, header.base_index, header.base_term)]
@@ -288,8 +297,8 @@ class LogState:
 class ReplayResult(NamedTuple):
     """The offsets found by replaying a segment.
 
-    `end` is the end of its valid records, `mark` the offset up to which it is known to be durable, and `last_group` the
-    offset of its last group.
+    `end` is the end of its valid records. `mark` is the offset up to which it is known to be durable. `last_group` is
+    the offset of its last GROUP record, where its last write began.
     """
 
     end: int
@@ -298,7 +307,7 @@ class ReplayResult(NamedTuple):
 
 
 def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> ReplayResult:
-    """Apply the records from `start` on to `state`, up to the first that is not whole.
+    """Apply the records in `data` to `state`, from offset `start` until a record is incomplete or damaged.
 
     Raises CorruptData for a record that has a valid checksum but contradicts the records before it.
     """
@@ -333,9 +342,9 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
 
 
 def read_group(record: bytes, salt: bytes, position: int, path: str) -> int:
-    """The durable offset (mark) in the GROUP record at `position`.
+    """Decode a GROUP record, and return the offset up to which it declares the segment durable.
 
-    Raises CorruptData if its salt or offset is wrong.
+    Raises CorruptData if the record was not written for this segment (`salt`) and this `position`.
     """
     mark = 0
     valid = len(record) == GROUP_BYTES
@@ -379,7 +388,7 @@ _APPLY: dict[int, Callable[[LogState, bytes], str | None]] = {
 
 
 def _apply(state: LogState, kind: int, body: bytes) -> str | None:
-    """Apply a record that is neither an entry nor a group. Returns a description of what is wrong with it, or None."""
+    """Apply a term, truncation, commit or configuration record to `state`. Returns an error message, or None."""
     apply = _APPLY.get(kind)
     if apply is None:
         return f"a record of kind {kind} is not known here"
@@ -390,7 +399,10 @@ def _apply(state: LogState, kind: int, body: bytes) -> str | None:
 
 
 def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
-    """The offset of a later group that proves that the damaged bytes at offset `bad` were once durable, or None."""
+    """Search after the damage at offset `bad` for a GROUP record which declares that offset durable.
+
+    Returns the record's offset, or None. Such a record proves that the damage is corruption and not a torn write.
+    """
     place = data.find(salt, bad)
     while place >= 0:
         position = place - _RECORD.size
@@ -403,9 +415,9 @@ def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
 
 
 def _group_at(data: bytes, position: int, salt: bytes) -> bytes | None:
-    """The GROUP record that would be valid at `position`, given the durable offset stored there.
+    """The bytes that a valid GROUP record at `position` would have, for comparison with the actual bytes.
 
-    The caller compares it with the actual bytes. None if the data ends within the record.
+    Its durable offset (mark) is taken from `data`. Returns None if `data` ends within the record.
     """
     body: Any = data[position + _RECORD.size : position + GROUP_BYTES]
     if len(body) < _GROUP.size:
@@ -418,7 +430,10 @@ _NO_SALT: Final = b""
 
 
 def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> bytes:
-    """The GROUP record `group`, followed by `records` encrypted with `nonce`, which must be used only once."""
+    """Encrypt `records` into one SEALED record, and return it preceded by the plaintext GROUP record `group`.
+
+    `nonce` must never be used again.
+    """
     if not records:
         return group
     sealed = cipher.seal(nonce, records, group)

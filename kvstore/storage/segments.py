@@ -3,9 +3,9 @@
     0000000000000007.seg    segment 7; the one with the highest number is written to
     spare, reserve          allocated, not yet part of the journal
 
-A segment gets its name only when its header is durable, and a group is only ever written into room that was allocated
-before. So a full disk is detected while a spare is created, never in the middle of a group. The reserve is there so
-that a node with a full disk can still take deletes and snapshots; `begin` takes it only on request.
+A preallocated file is renamed to a segment only after its header is durable, and records are only written into
+preallocated space. So a full disk is detected when the spare file is created, never in the middle of a write. The
+reserve file lets a node with a full disk still accept deletes and snapshots; `begin` uses it only if asked to.
 """
 
 import errno
@@ -32,9 +32,9 @@ NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 class Segment:
     """One segment file of the journal.
 
-    `before_index` is the log's last index when the segment was begun. (`base_index`, `base_term`) is the entry that its
-    records follow. The two indices are equal unless the log was later truncated below `before_index`. `key_id` names
-    the encryption key of its `cipher`.
+    `before_index` is the last log index at the time the segment was created. (`base_index`, `base_term`) is the log
+    entry just before the segment's first entry. `base_index` equals `before_index` unless the log was later truncated
+    below that index. `key_id` identifies the segment's encryption key, and `cipher` encrypts its records.
     """
 
     __slots__ = ("base_index", "base_term", "before_index", "cipher", "key_id", "path", "sequence")
@@ -57,15 +57,16 @@ class Segment:
         self.base_term = base_term
 
     def cut(self, last_index: int, last_term: int) -> None:
-        """Record that the log was truncated after `last_index`."""
+        """Record that the log was truncated after `last_index`: lower the segment's base entry if it was removed."""
         if last_index < self.base_index:
             self.base_index, self.base_term = last_index, last_term
 
 
 class SegmentFiles:
-    """The segment files in `directory`, each of `segment_bytes` unless one group needs more.
+    """Creates, lists and removes the journal's segment files in `directory`.
 
-    New segments are encrypted with the active key of `vault`. `preallocated` holds the open SPARE and RESERVE files.
+    A segment has `segment_bytes`, or more if a single write needs more. New segments are encrypted with the active key
+    of `vault`. `preallocated` holds the open spare and reserve files, which become the next segments.
     """
 
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, vault: Vault = NO_KEYS) -> None:
@@ -86,7 +87,10 @@ class SegmentFiles:
         return self._path_of(f"{sequence:016d}{_SUFFIX}")
 
     def open_preallocated(self) -> None:
-        """Open the spare and reserve files of an earlier process, and erase any header that it began in them."""
+        """Open the spare and reserve files that an earlier run has left, and zero their header area.
+
+        That run may have crashed after writing a segment header into one of them, but before renaming the file.
+        """
         for name in (RESERVE, SPARE):
             path = self._path_of(name)
             if self._disk.exists(path):
@@ -95,7 +99,7 @@ class SegmentFiles:
                 self.preallocated[name] = file
 
     def replenish(self) -> bool:
-        """Create the reserve, then the spare, if missing. True if both exist now."""
+        """Preallocate the reserve file and then the spare file, if they are missing. Returns whether both exist now."""
         for name in (RESERVE, SPARE):
             if name not in self.preallocated and not self._create(name):
                 return False
@@ -115,14 +119,14 @@ class SegmentFiles:
 
     @property
     def next_bytes(self) -> int:
-        """The capacity of the next segment, spare or reserve; 0 if there is neither."""
+        """The number of bytes of records that the next segment can hold; 0 if no file is preallocated for it."""
         return self.segment_bytes - limits.SEGMENT_HEADER_BYTES if self.preallocated else 0
 
     def begin(self, header: form.SegmentHeader, room: int, *, reserve: bool) -> tuple[Segment, File, int]:
-        """Durably start a segment with at least `room` bytes for records.
+        """Turn a preallocated file into a new, durable segment with at least `room` bytes for records.
 
-        Returns the segment, its open file and the offset of its first record. Raises StorageFull, with nothing changed,
-        if the disk has no room for it.
+        The reserve file is used only if `reserve` is true and there is no spare file. Returns the segment, its open
+        file and the offset of its first record. Raises StorageFull, with nothing changed, if there is no disk space.
         """
         self.replenish()
         name = SPARE if SPARE in self.preallocated else RESERVE
@@ -144,16 +148,16 @@ class SegmentFiles:
         return Segment(header.sequence, path, header.base_index, header.base_term, key_id, cipher), file, len(head)
 
     def cipher_of(self, head: form.SegmentHeader) -> Cipher | None:
-        """The cipher of a segment that was read; None for a plain one. Raises WrongKey and CorruptData."""
+        """The cipher of the segment with header `head`; None if unencrypted. Raises WrongKey and CorruptData."""
         if head.key is None:
             return None
         return self.vault.unwrap(self.path(head.sequence), head.key.key_id, head.key.wrapped, head.key.context)
 
     def remove_obsolete(self, before: int) -> None:
-        """Remove all segments numbered below `before`.
+        """Remove all segments whose sequence number is below `before`.
 
-        They may reappear after a crash, which is harmless. With encryption the removal is durable on return, because
-        their key may be discarded afterwards.
+        The removal is normally not synced, so they may reappear after a crash, which is harmless. With encryption it is
+        synced, because the key that is needed to read them may be discarded afterwards.
         """
         void = [sequence for sequence in self.sequences() if sequence < before]
         for sequence in void:
@@ -162,7 +166,7 @@ class SegmentFiles:
             self._disk.sync_dir(self._directory)
 
     def close(self) -> None:
-        """Close spare and reserve; they stay for the next start."""
+        """Close the spare and reserve files. They stay on disk for the next start."""
         while self.preallocated:
             self.preallocated.popitem()[1].close()
 
@@ -191,11 +195,11 @@ class SegmentFiles:
 
 
 class Recovered:
-    """The state that `recover` read from disk.
+    """The journal's state and segments, as `recover` read them from disk.
 
-    Before any new write, `tail` must be written and synced at `mark`, the last offset known to be durable. `tail`
-    repeats the records after that offset, which a failed fsync may have left only in the page cache. It also overwrites
-    any torn write with zeros.
+    `mark` is the offset up to which the last segment is known to be durable. Before any new write, `make_durable` must
+    write `tail` at that offset. `tail` is a copy of the valid records after `mark`, which a failed fsync may have left
+    only in the page cache, followed by zeros that overwrite any torn write.
     """
 
     def __init__(self, state: form.LogState, segments: list[Segment], file: File, salt: bytes) -> None:
@@ -235,12 +239,15 @@ def last_index_before_key(segments: Sequence[Segment], key_id: int) -> int:
 def state_header(
     flags: int, base: tuple[int, int], term: int, voted_for: str | None, commit_index: int, configuration: Configuration
 ) -> form.SegmentHeader:
-    """A header with placeholders for the per-file fields: sequence, salt and previous end."""
+    """Build a segment header from the given Raft state.
+
+    The caller fills in the fields that depend on the file: `sequence`, `salt` and `previous_end`.
+    """
     return form.SegmentHeader(flags, 1, bytes(form.SALT_BYTES), 0, *base, term, voted_for, commit_index, configuration)
 
 
 def first_segment(files: SegmentFiles, entropy: Callable[[int], bytes]) -> Recovered:
-    """Begin the journal of a node that has none. Raises StorageFull."""
+    """Create the first segment of a new, empty journal. Raises StorageFull."""
     salt = entropy(form.SALT_BYTES)
     header = state_header(form.STARTS_LOG, (1, 0), 0, None, 1, Configuration(0, ()))._replace(salt=salt)
     segment, file, start = files.begin(header, 0, reserve=True)
@@ -296,9 +303,10 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
 
 
 def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form.SegmentHeader]:
-    """The headers of the segments that make up the current log, in order.
+    """The headers of the segments that make up the current log, oldest first.
 
-    Segments before a gap in the numbering, or before a segment that restarts the log, are left out.
+    Obsolete segments are left out: those before a gap in the sequence numbers, and those before the last segment that
+    starts a new log (flag STARTS_LOG).
     """
     heads: list[form.SegmentHeader] = []
     for sequence in reversed(sequences):
@@ -329,7 +337,7 @@ def _replay(
 
 
 def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: str, cipher: Cipher | None) -> None:
-    """Replay a segment that has a successor. It must be intact up to `end`, and hold only zeros after that."""
+    """Replay a segment other than the newest. It must be intact up to offset `end`, and hold only zeros after that."""
     head, start = form.decode_header(data, path)
     if end < start:
         raise CorruptData(path, end, "the segment after it says that it ended within its header", form.ADVICE)
@@ -343,7 +351,7 @@ def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: st
 
 
 def _replay_last_segment(data: bytes, recovered: Recovered, path: str, cipher: Cipher | None) -> None:
-    """Replay the newest segment, which may end in a torn group."""
+    """Replay the newest segment, whose last write may be incomplete because of a crash."""
     head, start = form.decode_header(data, path)
     found = _replay(data, start, head.salt, recovered.state, path, cipher)
     later = form.find_later_mark(data, found.end, head.salt)

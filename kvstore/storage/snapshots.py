@@ -4,14 +4,14 @@
     frame:    crc32c u32 | stored u32 | plain u32 | `stored` bytes of lz4, which unpack to `plain` bytes
     trailer:  crc32c u32 | 0 u32 | 0 u32 | number of frames u64, length of the file u64, crc32c of all before it u32
 
-Each checksum covers the rest of its line above. A file gets its final name only when every byte of it is durable, so a
-difference in a file with a final name is never a torn write: `CorruptData`, and no older file is used instead, because
-the log may already have been cut to the newer one. Files ending in `.tmp` are leftovers.
+Each checksum covers the rest of its line above. A file gets its final name only when all of it is durable. So a
+wrong checksum in such a file is never a torn write, and raises `CorruptData`. There is no fallback to an older
+snapshot, because the log may already be compacted up to the newer one. Files ending in `.tmp` are unfinished snapshots.
 
-All of that may lie within an encrypted file (`encrypted_file`). A follower gets the decrypted content, and encrypts it
-with its own key; a backup is the file as it is stored.
+The whole snapshot may be wrapped in an encrypted file (`encrypted_file`). A follower gets the decrypted content, and
+encrypts it with its own key; a backup is the file as it is stored.
 
-Writers may be driven from a worker thread; the store itself may be used from the event loop at the same time.
+A `SnapshotWriter` may be used in a worker thread while the event loop uses the `SnapshotStore`.
 """
 
 import os
@@ -57,9 +57,9 @@ _extend_crc32c = google_crc32c.extend
 
 
 class SnapshotInfo(NamedTuple):
-    """A durable, verified snapshot of the state after entry `index` of `term`.
+    """Describes a snapshot file, which holds the state after the log entry (`index`, `term`).
 
-    `size` is in bytes, decrypted. `key_id` names its encryption key, or is 0.
+    `size` is its decrypted size in bytes. `key_id` identifies its encryption key, and is 0 if it is not encrypted.
     """
 
     # This field shadows tuple.index, which is never used on a snapshot.
@@ -92,8 +92,9 @@ def read_snapshot_header(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Snaps
 
 
 def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[bytes, None, None]:
-    """The frames of the snapshot at `path` as they were added, each checked and of bounded size. Raises CorruptData and
-    WrongKey.
+    """Yield the decompressed frames (blocks of data) of the snapshot at `path`, verifying each checksum.
+
+    Raises CorruptData and WrongKey.
     """
     return _frames(open_decrypted(disk, path, vault)[0], path)
 
@@ -110,7 +111,10 @@ class SnapshotStore:
         self._latest: SnapshotInfo | None = None
 
     def latest(self) -> SnapshotInfo | None:
-        """The newest snapshot. The first call checks all of it and removes leftovers. Raises CorruptData."""
+        """The newest snapshot, or None. Raises CorruptData.
+
+        The first call verifies its checksums, and removes temporary files and older snapshots.
+        """
         if not self._opened:  # later calls take no lock: the event loop must not wait for a writer's fsync
             with self._lock:
                 if not self._opened:
@@ -119,7 +123,10 @@ class SnapshotStore:
         return self._latest
 
     def open_latest(self) -> tuple[SnapshotInfo, File] | None:
-        """The newest snapshot and its decrypted file, opened under the lock so that it cannot be removed first."""
+        """Open the newest snapshot for reading its plaintext. Returns its description and the file, or None.
+
+        The file is opened under the store's lock, so that a concurrent writer cannot remove it first.
+        """
         self.latest()
         with self._lock:
             if self._latest is None:
@@ -137,7 +144,10 @@ class SnapshotStore:
 
     @property
     def uses_active_key(self) -> bool:
-        """Whether the newest snapshot uses the active key, or is plain while there is none. True without a snapshot."""
+        """Whether the newest snapshot is encrypted with the vault's active key.
+
+        It is also true if there is no snapshot, or if the snapshot is unencrypted and no key is active.
+        """
         newest = self.latest()
         return newest is None or newest.key_id == self._vault.active
 
@@ -158,11 +168,11 @@ class SnapshotStore:
         return incoming
 
     def frames(self, info: SnapshotInfo) -> Generator[bytes, None, None]:
-        """The frames as they were added, each checked and of bounded size. Raises CorruptData."""
+        """Yield the decompressed frames of the snapshot `info`, verifying each checksum. Raises CorruptData."""
         return self.read(info.path)
 
     def read(self, path: str) -> Generator[bytes, None, None]:
-        """Like `frames`, for the snapshot file at `path`."""
+        """Yield the decompressed frames of the snapshot file at `path`, verifying each checksum."""
         return read_snapshot(self._disk, path, self._vault)
 
     def _open(self) -> SnapshotInfo | None:
@@ -184,13 +194,14 @@ class SnapshotStore:
         return info
 
     def check(self, path: str) -> SnapshotInfo:
-        """Read the snapshot at `path` from end to end. Raises CorruptData."""
+        """Read the whole snapshot at `path` and verify its checksums. Raises CorruptData."""
         return check_snapshot(self._disk, path, self._vault)
 
     def put(self, temporary: str, info: SnapshotInfo) -> SnapshotInfo:
-        """Install a durable, verified temporary file, and return the newest snapshot.
+        """Rename the finished snapshot file `temporary` to its final name, and return the newest snapshot.
 
-        The file is discarded if a newer snapshot exists, or one with the same last entry and encryption key.
+        The file must be synced and verified. It is deleted instead if the store already has a newer snapshot, or one
+        with the same index, term and encryption key.
         """
         self.latest()
         with self._lock:
@@ -210,7 +221,7 @@ class SnapshotStore:
             self._disk.remove(temporary)
 
     def final_path(self, index: int, term: int) -> str:
-        """The path of the complete snapshot up to entry `index` of `term`."""
+        """The path of the finished snapshot that ends with the log entry (`index`, `term`)."""
         return os.path.join(self._directory, f"{index:020d}-{term:020d}{_SUFFIX}")
 
     def _names(self) -> list[str]:
@@ -266,7 +277,7 @@ class SnapshotWriter(_TemporarySnapshot):
     """Writes a snapshot of this node's own state, frame by frame."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str, info: SnapshotInfo) -> None:
-        """For `SnapshotStore.writer` only."""
+        """Use `SnapshotStore.writer` instead of calling this."""
         super().__init__(store, file, path)
         index, term = info.index, info.term
         self._info = info._replace(path=store.final_path(index, term))
@@ -289,7 +300,7 @@ class SnapshotWriter(_TemporarySnapshot):
         self._frames += 1
 
     def commit(self) -> SnapshotInfo:
-        """Make it durable and put it in place; older snapshots are removed. Raises StorageFull and OSError."""
+        """Sync the snapshot, give it its final name and remove older ones. Raises StorageFull and OSError."""
         rest = _SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
         self._write(_CRC.pack(_crc32c(rest)) + rest)
         return self._finish(self._info._replace(size=self._offset))
@@ -304,10 +315,10 @@ class SnapshotWriter(_TemporarySnapshot):
 
 
 class IncomingSnapshot(_TemporarySnapshot):
-    """Receives one snapshot of another node, in order."""
+    """A snapshot that is being received from another node, and written sequentially to a temporary file."""
 
     def __init__(self, store: SnapshotStore, file: File, path: str, index: int, term: int, size: int) -> None:
-        """For `SnapshotStore.incoming` only."""
+        """Use `SnapshotStore.incoming` instead of calling this."""
         super().__init__(store, file, path)
         self._index = index
         self._term = term
@@ -334,7 +345,7 @@ class IncomingSnapshot(_TemporarySnapshot):
         self._offset += len(data)
 
     def frames(self) -> Generator[bytes, None, None]:
-        """The snapshot's frames, once all of it has been received; see `SnapshotStore.frames`."""
+        """Yield the snapshot's decompressed frames. Call this only after the whole snapshot has been received."""
         self._open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
@@ -367,7 +378,7 @@ def _info(file: File, path: str, key_id: int) -> SnapshotInfo:
 
 
 def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]:
-    """Index, term, configuration, and the bytes that they were read from."""
+    """Read a snapshot's header. Returns its index, its term, its configuration and the raw header bytes."""
     data = file.pread(_HEADER_BYTES_MAX, 0)
     if data[: len(MAGIC)] != MAGIC:
         raise CorruptData(path, 0, "this does not begin like a snapshot", ADVICE)
