@@ -146,7 +146,7 @@ def _send_command(
     if not topology.links:
         raise NoProxies(f"the cluster in {topology.directory} has no link proxies; start a new one with --proxy")
     try:
-        response = _exchange(topology, {"do": action, "links": pairs, **arguments})
+        response = _send_and_receive(topology, {"do": action, "links": pairs, **arguments})
     except (OSError, ValueError) as error:
         raise NoProxies(f"the link proxies of {topology.directory} do not respond: {error}") from error
     if "error" in response:
@@ -155,7 +155,7 @@ def _send_command(
     return links
 
 
-def _exchange(topology: Topology, command: dict[str, Any]) -> dict[str, Any]:
+def _send_and_receive(topology: Topology, command: dict[str, Any]) -> dict[str, Any]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(_RESPONSE_TIMEOUT_S)
         with socket_path(topology.home(PROXIES_PROCESS)) as path:

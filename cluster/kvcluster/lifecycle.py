@@ -50,11 +50,11 @@ def bring_up(
         try:
             cluster.up(timeout_s)
         except NodeExited as error:
-            stolen = _port_taken_by_other(cluster, error.name) if created else None
+            stolen = _port_taken_by_other_program(cluster, error.name) if created else None
             if stolen is None:
                 raise
             progress(f"port {stolen} was taken before {error.name} could listen on it; trying others")
-            _remove(cluster)
+            _stop_and_delete_files(cluster)
         else:
             return cluster
     cluster, _ = _open_or_create(directory, nodes, progress, env, program, proxy=proxy, redis=redis, etcd=etcd, tls=tls)
@@ -66,7 +66,7 @@ def purge(cluster: Cluster) -> bool:
     """Stop the cluster and delete its files. The directory is deleted too if it is then empty. Returns False if no node
     was running.
     """
-    was_running = _remove(cluster)
+    was_running = _stop_and_delete_files(cluster)
     directory = cluster.topology.directory
     if not any(directory.iterdir()):
         directory.rmdir()
@@ -138,12 +138,12 @@ def _make_certificates(tls: Certificates, names: list[str]) -> None:
     authority.make_client(tls.directory, CLIENT_CERT_NAME, force=True)
 
 
-def _port_taken_by_other(cluster: Cluster, name: str) -> int | None:
+def _port_taken_by_other_program(cluster: Cluster, name: str) -> int | None:
     """A port of the dead process `name` that another program has taken; None if there is no such port."""
     return next((port for port in cluster.topology.ports(name) if not port_is_free(port)), None)
 
 
-def _remove(cluster: Cluster) -> bool:
+def _stop_and_delete_files(cluster: Cluster) -> bool:
     was_running = cluster.down()
     with lock_directory(cluster.topology.directory):
         (cluster.topology.directory / FILE_NAME).unlink(missing_ok=True)

@@ -112,8 +112,8 @@ class _ProxiedConnection:
     def __init__(self, link: Link) -> None:
         self.link = link
         self.client, self.upstream = _Endpoint(self), _Endpoint(self)
-        self.client.flow = _Flow(self, self.client, self.upstream)
-        self.upstream.flow = _Flow(self, self.upstream, self.client)
+        self.client.flow = _ForwardingQueue(self, self.client, self.upstream)
+        self.upstream.flow = _ForwardingQueue(self, self.upstream, self.client)
         self._dialing: asyncio.Task[None] | None = None
 
     def on_accept(self) -> None:
@@ -162,7 +162,7 @@ class _ProxiedConnection:
 class _Endpoint(asyncio.Protocol):
     """One socket of a proxied connection. `flow` queues the data that is read from it."""
 
-    flow: "_Flow"
+    flow: "_ForwardingQueue"
 
     def __init__(self, pipe: _ProxiedConnection) -> None:
         self.write_paused = True
@@ -217,7 +217,7 @@ class _Endpoint(asyncio.Protocol):
             self._transport.abort()
 
 
-class _Flow:
+class _ForwardingQueue:
     """The queue of data in flight in one direction of a connection. Each chunk is queued with the time at which it
     should be forwarded.
     """
@@ -254,7 +254,7 @@ class _Flow:
         loop = asyncio.get_running_loop()
         while self._chunks and self._link.state == "open" and not self._target.write_paused:
             if self._link.bytes_per_s < math.inf and not self._reserved:
-                self._reserve(loop.time())
+                self._reserve_bandwidth(loop.time())
             due, data = self._chunks[0]
             wait_s = due - loop.time()
             if wait_s > 0:
@@ -275,7 +275,7 @@ class _Flow:
             self._reading_paused = False
             self._source.set_reading_paused(False)
 
-    def _reserve(self, now: float) -> None:
+    def _reserve_bandwidth(self, now: float) -> None:
         due, data = self._chunks.popleft()
         head, rest = data[: limits.LINK_THROTTLE_CHUNK_BYTES], data[limits.LINK_THROTTLE_CHUNK_BYTES :]
         if rest:

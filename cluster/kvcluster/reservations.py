@@ -37,7 +37,7 @@ def is_reserved(port: int) -> bool:
     return False
 
 
-def reserved_by(port: int) -> Path | None:
+def reserving_cluster_file(port: int) -> Path | None:
     """The path of the cluster.json of the cluster that has reserved `port`; None if the port is not reserved."""
     try:
         if _reservations_dir().stat().st_uid != os.getuid():

@@ -291,7 +291,11 @@ class Cluster:
                 stdout=log,
                 stderr=log,
                 cwd=home,
-                env={**_environment(command[2] if command[0] == sys.executable else None), **settings, **self._env},
+                env={
+                    **_node_environment(command[2] if command[0] == sys.executable else None),
+                    **settings,
+                    **self._env,
+                },
                 start_new_session=True,
             )
 
@@ -344,7 +348,7 @@ class Cluster:
         settings = {"KV_CLUSTER_TOKEN": self.topology.token}
         if self.topology.links:
             settings["KV_PEERS_FIXED"] = "true"  # never bypass the proxies
-        child = self._spawn(self._command(name), self.topology.home(name), settings)
+        child = self._spawn(self._command_line(name), self.topology.home(name), settings)
         self._children[name] = child
         process = processes.identify(child.pid)
         assert process is not None, "a child that was not waited for keeps its pid"
@@ -362,7 +366,7 @@ class Cluster:
                     raise PortTaken(name, f"port {port} of {name} is in use by another program")
                 time.sleep(_POLL_S)
 
-    def _command(self, name: str) -> list[str]:
+    def _command_line(self, name: str) -> list[str]:
         if name == PROXIES_PROCESS:
             return [sys.executable, "-m", "kvcluster.proxies", "--dir", str(self.topology.directory)]
         spec = self.topology.node(name)
@@ -432,7 +436,7 @@ class Cluster:
         return kind(name, f"{name} {how} instead of becoming ready. {log}")
 
 
-def _environment(module: str | None) -> dict[str, str]:
+def _node_environment(module: str | None) -> dict[str, str]:
     """The environment for a node: that of this process, without KV_PEERS and KV_CLUSTER_TOKEN_FILE.
 
     The node starts in its own directory, so paths in settings and in PYTHONPATH are made absolute. The directories that

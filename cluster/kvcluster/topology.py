@@ -188,7 +188,7 @@ class Topology:
             raise BadClusterDirectory(f"{directory} holds no cluster (no {FILE_NAME} in it)") from None
         except (OSError, ValueError) as error:
             raise BadClusterDirectory(f"{path} cannot be read: {error}") from error
-        return cls(directory.absolute(), *_parse(document, path, directory.absolute() / _TLS_DIR_NAME))
+        return cls(directory.absolute(), *_parse_topology(document, path, directory.absolute() / _TLS_DIR_NAME))
 
     def save(self) -> None:
         """Write cluster.json atomically."""
@@ -350,7 +350,7 @@ def _parse_node(stored: Any, tls: Certificates | None) -> NodeSpec:
     return NodeSpec(str(stored["name"]), int(stored["http_port"]), int(stored["peer_port"]), redis, tls, etcd)
 
 
-def _parse(document: Any, path: Path, tls_dir: Path) -> tuple[str, tuple[NodeSpec, ...], tuple[LinkSpec, ...]]:
+def _parse_topology(document: Any, path: Path, tls_dir: Path) -> tuple[str, tuple[NodeSpec, ...], tuple[LinkSpec, ...]]:
     try:
         if document["version"] != _FORMAT_VERSION:
             raise ValueError(f"version {document['version']!r} is not known to this build")

@@ -31,7 +31,9 @@ from kvstore.errors import CannotConnect, InternalError, KvError, LocalError, No
 
 DEFAULT_AGENT: Final = "http://127.0.0.1:8490"
 _AGENT_VARIABLE: Final = "KV_AGENT"
-_REMEDY: Final = f"start one with 'kv agent', or set {_AGENT_VARIABLE}=http://HOST:PORT if it listens elsewhere"
+_NO_AGENT_ADVICE: Final = (
+    f"start one with 'kv agent', or set {_AGENT_VARIABLE}=http://HOST:PORT if it listens elsewhere"
+)
 _RETRY_S: Final = 1.0
 _STREAM_IDLE_TIMEOUT_S: Final = 15.0
 
@@ -44,12 +46,13 @@ class NoAgent(LocalError):
 
 class FoundInstance(ServiceInstance, frozen=True):
     """An instance that was found in the registry. `connected` is False while the agent of its host is silent (its lease
-    has expired). `healthy` says whether the instance should get requests.
+    has expired).
     """
 
     host_name: str = ""
     connected: bool = True
     usable: bool = msgspec.field(default=False, name="healthy")
+    """Whether the instance should get requests. In JSON, this field is called `healthy`."""
 
 
 class AgentClient(Calls):
@@ -76,7 +79,7 @@ class AgentClient(Calls):
         try:
             return msgspec.json.decode((await self._send(message, None)).body)
         except CannotConnect as error:
-            raise NoAgent(f"no agent answers: {error}; {_REMEDY}") from None
+            raise NoAgent(f"no agent answers: {error}; {_NO_AGENT_ADVICE}") from None
         except msgspec.DecodeError as error:
             raise InternalError(f"{self.endpoints[0]} is not an agent: {error}", read=not write) from None
 
@@ -151,7 +154,7 @@ class Fleet:
                 await self._loaded.wait()
         except TimeoutError:
             await self.__aexit__(None, None, None)
-            raise NoAgent(f"no agent answers at {self.agent.endpoints[0]}; {_REMEDY}") from None
+            raise NoAgent(f"no agent answers at {self.agent.endpoints[0]}; {_NO_AGENT_ADVICE}") from None
         return self
 
     async def __aexit__(

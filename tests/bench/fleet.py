@@ -104,7 +104,7 @@ def main() -> None:
     parser.add_argument("--agents", type=int, default=200)
     parser.add_argument("--changes", type=int, default=200)
     options = parser.parse_args()
-    fleet_agent._SAVE_REGISTRY_S = 3_600.0
+    fleet_agent._SAVE_REGISTRY_INTERVAL_S = 3_600.0
     with tempfile.TemporaryDirectory() as directory:
         cluster = bring_up(Path(directory) / "store", 3)
         try:

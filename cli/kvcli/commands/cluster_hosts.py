@@ -215,7 +215,7 @@ def set_(assignments: tuple[str, ...], path: Path | None) -> None:
     directory = _open(path)
     plan = directory.plan
     before = {name: plan.node_settings(name) for name in plan.members}
-    plan.assign(assignments)
+    plan.change_settings(assignments)
     directory.write()
     changed = [name for name in plan.members if plan.node_settings(name) != before[name]]
     _print_bundles(directory, changed, _ONE_AT_A_TIME if changed else "the bundles had these settings already")

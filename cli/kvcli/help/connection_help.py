@@ -117,12 +117,12 @@ def _from_environment(endpoints: Sequence[str]) -> bool:
 
 def _cluster_of(endpoint: str) -> "Cluster | None":
     """The cluster of this machine with a node at `endpoint`."""
-    from kvcluster.reservations import reserved_by
+    from kvcluster.reservations import reserving_cluster_file
 
     where = urlsplit(endpoint)
     if where.hostname not in _LOOPBACK or where.port is None:
         return None
-    file = reserved_by(where.port)
+    file = reserving_cluster_file(where.port)
     named = os.environ.get(CLUSTER_DIR)
     for directory in (None if file is None else file.parent, Path(named) if named else None):
         cluster = None if directory is None else _cluster_in(directory)

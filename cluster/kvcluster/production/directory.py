@@ -104,7 +104,7 @@ class Directory:
         self.plan.check()
         software = wheel.pack()
         self._issue_certificates(renew_days)
-        _write(self.plan_file, msgspec.json.format(msgspec.json.encode(self.plan)) + b"\n")
+        _write_file(self.plan_file, msgspec.json.format(msgspec.json.encode(self.plan)) + b"\n")
         for name in self.plan.members:
             bundle.write(self.bundle(name), self.plan, name, self._ca, software, backup)
         self._write_profile()
@@ -118,7 +118,7 @@ class Directory:
         self.plan.start_from_backup(hosts)
         self.plan.check()
         copy = self.path / f"cluster-until-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}.json"
-        _write(copy, self.plan_file.read_bytes())
+        _write_file(copy, self.plan_file.read_bytes())
         for name, member in former.items():
             if name not in self.plan.members or self.plan.members[name].host != member.host:
                 self.remove_files(name)
@@ -146,7 +146,7 @@ class Directory:
         certificate, key = authority.paths(self._ca.relative_to(self.path), f"client-{ROOT}")
         profile = {"endpoints": self.plan.endpoints(), "cacert": "ca/ca.pem", "cert": str(certificate), "key": str(key)}
         lines = [f"{name} = {json.dumps(value)}\n" for name, value in profile.items()]
-        _write(self.profile, "".join(["[client]\n", *lines]).encode())
+        _write_file(self.profile, "".join(["[client]\n", *lines]).encode())
 
     def _write_prometheus(self) -> None:
         folder = self.prometheus.parent
@@ -158,13 +158,13 @@ class Directory:
             ("kvstore-ca.pem", self._ca / "ca.pem"),
             ("kvstore-client.pem", certificate),
         ):
-            _write(folder / name, source.read_bytes(), 0o644)
-        _write(folder / "kvstore-client-key.pem", key.read_bytes())
+            _write_file(folder / name, source.read_bytes(), 0o644)
+        _write_file(folder / "kvstore-client-key.pem", key.read_bytes())
         targets = [{"targets": [str(self.plan.address(name, "http")) for name in self.plan.members]}]
-        _write(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
+        _write_file(folder / "kvstore-targets.json", json.dumps(targets).encode() + b"\n", 0o644)
         if not self.prometheus.exists():  # the operator adds an Alertmanager to it
-            _write(self.prometheus, _PROMETHEUS_CONFIG.encode(), 0o644)
+            _write_file(self.prometheus, _PROMETHEUS_CONFIG.encode(), 0o644)
 
 
-def _write(path: Path, content: bytes, mode: int = 0o600) -> None:
+def _write_file(path: Path, content: bytes, mode: int = 0o600) -> None:
     write_atomically(path, content, mode=mode)

@@ -45,7 +45,7 @@ SECRET_FILES: Final = {
 }
 """The name of the bundle's file for each of these node settings."""
 
-_USER: Final = "kvstore"
+_SERVICE_USER: Final = "kvstore"
 _DATA_ID_FILE: Final = "bundle-data-id"
 _READY_TIMEOUT_S: Final = 60.0
 # How long a new member looks for the other first members, which may not be installed yet.
@@ -168,7 +168,7 @@ class _Installation:
         if self._on_host:
             self._create_user()
         self._create_folders()
-        if self._has_other_data():
+        if self._has_other_member_data():
             self._move_data_aside()
         settings, unit, drop_in = self._render_settings(), self._archive.read(UNIT_FILE), self._render_drop_in()
         for file in SECRET_FILES.values():
@@ -176,14 +176,14 @@ class _Installation:
         self._write(self._config, settings, 0o640, self._owner[1])
         self._write(self._units / UNIT_FILE, unit, 0o644)
         self._write(self._units / f"{self._service}.service.d" / "bundle.conf", drop_in, 0o644)
-        if not self._has_own_data():
+        if not self._has_this_member_data():
             self._create_data()
         if self._systemd:
-            self._start(hashlib.sha256(settings + unit + drop_in + self._wheel_digest.encode()).hexdigest())
+            self._start_service(hashlib.sha256(settings + unit + drop_in + self._wheel_digest.encode()).hexdigest())
         else:
             command = [*self._kv, "serve", "--config", str(self._config)]
             self._report("start the node, or restart it, with this command; systemd is not used:")
-            self._report(shlex.join(["runuser", "-u", _USER, "--", *command] if self._on_host else command))
+            self._report(shlex.join(["runuser", "-u", _SERVICE_USER, "--", *command] if self._on_host else command))
 
     def _announce_step(self, description: str) -> bool:
         """Print a step. Return True if it should be carried out, False in a dry run."""
@@ -199,16 +199,16 @@ class _Installation:
         paths = (program.resolve(), *([program] if self._options.kv else []))
         if self._systemd and any(path.is_relative_to(hidden) for path in paths for hidden in _PATHS_HIDDEN_BY_UNIT):
             raise InstallError(f"the service cannot see {program}; use the system's Python, or one below /opt", 2)
-        if self._has_other_data() and not self._options.replace_data:
+        if self._has_other_member_data() and not self._options.replace_data:
             raise InstallError(
                 f"{self._data} has the data of an earlier {name}, or of another cluster. Nothing was changed. If this "
                 "is the newest bundle, add --replace-data: it stops that node and renames its directory"
             )
-        if self._has_other_data() and not self._systemd and self._data_is_locked():
+        if self._has_other_member_data() and not self._systemd and self._data_is_locked():
             raise InstallError(f"a node is running in {self._data}; stop it first")
         if (
             self._manifest.origin == "restore"
-            and not self._has_own_data()
+            and not self._has_this_member_data()
             and BACKUP_FILE not in self._archive.namelist()
         ):
             raise InstallError(
@@ -239,13 +239,13 @@ class _Installation:
         stamp.write_bytes(wanted)
 
     def _create_user(self) -> None:
-        if not _has_user(_USER):
-            if not self._announce_step(f"create the user {_USER}"):
+        if not _has_user(_SERVICE_USER):
+            if not self._announce_step(f"create the user {_SERVICE_USER}"):
                 return
             useradd = shutil.which("useradd", path=f"/usr/sbin:/sbin:{os.defpath}") or "useradd"
             home = ["--home-dir", str(self._data.parent), "--shell", "/usr/sbin/nologin"]
-            _run([useradd, "--system", "--user-group", *home, _USER])
-        user = pwd.getpwnam(_USER)
+            _run([useradd, "--system", "--user-group", *home, _SERVICE_USER])
+        user = pwd.getpwnam(_SERVICE_USER)
         self._owner = (user.pw_uid, user.pw_gid)
 
     def _create_folders(self) -> None:
@@ -285,12 +285,12 @@ class _Installation:
 
     # -- data
 
-    def _has_own_data(self) -> bool:
+    def _has_this_member_data(self) -> bool:
         return _read_if_exists(self._data / _DATA_ID_FILE) == self._manifest.data_id.encode()
 
-    def _has_other_data(self) -> bool:
+    def _has_other_member_data(self) -> bool:
         in_use = any((self._data / file).exists() for file in ("identity.json", _DATA_ID_FILE))
-        return in_use and not self._has_own_data()
+        return in_use and not self._has_this_member_data()
 
     def _data_is_locked(self) -> bool:
         try:
@@ -324,12 +324,12 @@ class _Installation:
 
     # -- the service
 
-    def _start(self, digest: str) -> None:
+    def _start_service(self, digest: str) -> None:
         """Start the service, or restart it if `digest` has changed. `digest` is a hash of the settings, the unit files
         and the software. It omits the certificates, because the node reloads them without a restart.
         """
         stamp = self._etc / "started-with"
-        running = _succeeds("systemctl", "is-active", self._service)
+        running = _command_succeeds("systemctl", "is-active", self._service)
         if running and _read_if_exists(stamp) == digest.encode():
             if not self._options.dry_run:
                 _run(["systemctl", "reload", self._service])
@@ -346,7 +346,7 @@ class _Installation:
         waiting = _NO_QUORUM_REASON if BACKUP_FILE in self._archive.namelist() else _FIRST_ELECTION_REASON
         waiting_since = None
         while (reason := self._readiness_error()) is not None:
-            if not _succeeds("systemctl", "is-active", self._service):
+            if not _command_succeeds("systemctl", "is-active", self._service):
                 command = ["journalctl", "--unit", self._service, "--lines", "10", "--output", "cat", "--no-pager"]
                 log = subprocess.run(command, capture_output=True, text=True, errors="replace").stdout
                 raise InstallError(f"{self._service} has exited. From journalctl -u {self._service}:\n{log}")
@@ -416,7 +416,7 @@ def _quote_for_unit(word: str) -> str:
     return json.dumps(word, ensure_ascii=False).replace("%", "%%")
 
 
-def _succeeds(*command: str) -> bool:
+def _command_succeeds(*command: str) -> bool:
     return subprocess.run(command, capture_output=True).returncode == 0
 
 

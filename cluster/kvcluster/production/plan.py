@@ -115,7 +115,7 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True):
             raise PlanError(f"there is no member {name}; the members are {', '.join(self.members)}")
         return self.members[name]
 
-    def assign(self, assignments: Sequence[str]) -> None:
+    def change_settings(self, assignments: Sequence[str]) -> None:
         """Change node settings. Each assignment is SETTING=VALUE for all members, or MEMBER:SETTING=VALUE for one
         member. An empty value restores the default. Raises PlanError.
         """
@@ -186,7 +186,7 @@ def new_plan(
         raise PlanError("each protocol needs a port of its own")
     for member in members:
         plan.add(member, "first")
-    plan.assign(settings)
+    plan.change_settings(settings)
     plan.check()
     return plan
 

@@ -53,7 +53,7 @@ from kvstore.telemetry.metrics import agent_exposition
 
 log = structlog.get_logger("kvfleet")
 
-_JSON: Final = "application/json"
+_JSON_CONTENT_TYPE: Final = "application/json"
 _WATCH_PROGRESS_S: Final = 5.0
 _POLL_S: Final = 0.02
 
@@ -216,7 +216,7 @@ class AgentApi:
         registry = self._agent.registry
         body = [
             {
-                "targets": [_address(each.instance)],
+                "targets": [_host_and_port(each.instance)],
                 "labels": {
                     "service": name,
                     "instance_id": each.instance.id,
@@ -364,7 +364,7 @@ def instance_to_json(registered: RegisteredInstance, service: Service) -> dict[s
     }
 
 
-def _address(instance: ServiceInstance) -> str:
+def _host_and_port(instance: ServiceInstance) -> str:
     return f"[{instance.host}]:{instance.port}" if ":" in instance.host else f"{instance.host}:{instance.port}"
 
 
@@ -374,7 +374,7 @@ def _encode_event(name: str, body: Any) -> bytes:
 
 def json_response(body: Any, headers: dict[str, str] | None = None) -> web.Response:
     """A JSON response."""
-    return web.Response(body=msgspec.json.encode(body), content_type=_JSON, headers=headers)
+    return web.Response(body=msgspec.json.encode(body), content_type=_JSON_CONTENT_TYPE, headers=headers)
 
 
 def _problem_response(error: KvError, request: web.Request) -> web.Response:

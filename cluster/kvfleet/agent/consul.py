@@ -22,7 +22,7 @@ from kvstore.errors import BadRequest, Unavailable
 _CONSUL_VERSION: Final = "1.15.0"  # the Consul version whose responses are imitated
 _SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0}
 _DURATION_PART: Final = re.compile(rf"([0-9]{{1,12}}(?:\.[0-9]{{1,9}})?)({'|'.join(_SECONDS_PER_UNIT)})")
-_BOOLEANS: Final = dict.fromkeys(("", "1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
+_BOOLEAN_BY_TEXT: Final = dict.fromkeys(("", "1", "t", "true"), True) | dict.fromkeys(("0", "f", "false"), False)
 _UNSUPPORTED_PARAMETERS: Final = ("filter", "peer", "sameness-group", "ns", "partition")
 _DEFAULT_WAIT_S: Final = 300.0
 
@@ -111,7 +111,7 @@ class ConsulApi:
         whether their hosts are alive.
         """
         service = await self._query_service(request)
-        passing = _BOOLEANS.get(request.query.get("passing", "false").lower())
+        passing = _BOOLEAN_BY_TEXT.get(request.query.get("passing", "false").lower())
         if passing is None:
             raise BadRequest("'passing' must be true or false")
         body = []
@@ -129,7 +129,7 @@ class ConsulApi:
                 "CreateIndex": service.index,
                 "ModifyIndex": service.index,
             }
-            checks = [self._check_json(each, usable=each in service.healthy)]
+            checks = [self._health_check_json(each, usable=each in service.healthy)]
             body.append({"Node": self._instance_node_json(each), "Service": entry, "Checks": checks})
         return self._respond(body, service.index)
 
@@ -139,7 +139,7 @@ class ConsulApi:
         if wanted not in ("any", "passing", "warning", "critical"):
             raise BadRequest(f"{wanted!r} is not one of any, passing, warning, critical")
         body = [
-            self._check_json(each, usable=each in service.healthy)
+            self._health_check_json(each, usable=each in service.healthy)
             for name in self._registry.names()
             for service in (self._registry.service(name),)
             for each in self._filter_instances(request, service.instances)
@@ -158,11 +158,11 @@ class ConsulApi:
 
     def _matches_node_meta(self, request: web.Request, host: str) -> bool:
         wanted = (each.partition(":") for each in request.query.getall("node-meta", []))
-        return all(self._labels(host).get(key) == value for key, _, value in wanted)
+        return all(self._host_labels(host).get(key) == value for key, _, value in wanted)
 
     # -- response formats
 
-    def _labels(self, name: str) -> dict[str, str]:
+    def _host_labels(self, name: str) -> dict[str, str]:
         host = self._registry.hosts.get(name)
         return {} if host is None or host.roles is None else host.roles.labels
 
@@ -177,10 +177,10 @@ class ConsulApi:
             "Address": address,
             "Datacenter": self._datacenter,
             "TaggedAddresses": {"lan": address, "wan": address},
-            "Meta": self._labels(name),
+            "Meta": self._host_labels(name),
         }
 
-    def _check_json(self, registered: RegisteredInstance, *, usable: bool) -> dict[str, Any]:
+    def _health_check_json(self, registered: RegisteredInstance, *, usable: bool) -> dict[str, Any]:
         instance = registered.instance
         return {
             "Node": registered.host_name,

@@ -27,7 +27,7 @@ from kvfleet.deploy.releases import DeploymentStrategy, ServiceSpec
 from kvfleet.proxy.haproxy import find_executable
 from kvstore.client import AsyncClient
 
-_PACKAGE: Final = "datasette"
+_DEMO_PACKAGE: Final = "datasette"
 _GOOD_VERSIONS: Final = ("0.65.2", "0.65.5")
 _BAD_VERSION: Final = "0.65.1"  # fails: it needs a package that current environments no longer include
 _CLIENT_COUNT: Final = 8
@@ -55,7 +55,7 @@ class LoadGenerator:
         os.kill(pid, signal.SIGKILL)
         self._kills += 1
 
-    async def _request(self, session: aiohttp.ClientSession) -> None:
+    async def _send_requests(self, session: aiohttp.ClientSession) -> None:
         while True:
             kills = self._kills
             try:
@@ -75,7 +75,7 @@ class LoadGenerator:
     async def running(self) -> AsyncIterator[None]:
         """Run the clients while the block executes."""
         async with aiohttp.ClientSession() as session:
-            clients = [asyncio.create_task(self._request(session)) for _ in range(_CLIENT_COUNT)]
+            clients = [asyncio.create_task(self._send_requests(session)) for _ in range(_CLIENT_COUNT)]
             try:
                 yield
             finally:
@@ -103,8 +103,8 @@ async def run(write: Callable[[str], None]) -> bool:
         write(f"{time.monotonic() - started_at:4.0f} s  {text}")
 
     versions = (*_GOOD_VERSIONS, _BAD_VERSION)
-    report(f"{_PACKAGE} {', '.join(versions)} and their dependencies are being resolved")
-    locked = await asyncio.gather(*(lock(f"{_PACKAGE}=={version}") for version in versions))
+    report(f"{_DEMO_PACKAGE} {', '.join(versions)} and their dependencies are being resolved")
+    locked = await asyncio.gather(*(lock(f"{_DEMO_PACKAGE}=={version}") for version in versions))
     with TemporaryDirectory(prefix="kv-demo-") as name:
         directory = Path(name)
         directory.chmod(0o755)  # HAProxy and the services may run as another user
@@ -146,7 +146,7 @@ async def run(write: Callable[[str], None]) -> bool:
 
 async def _deploy(client: AsyncClient, version: str, requirements: str, report: Callable[[str], None]) -> None:
     spec = ServiceSpec(
-        package=f"{_PACKAGE}=={version}",
+        package=f"{_DEMO_PACKAGE}=={version}",
         command="exec datasette --port $PORT",
         health="/-/versions.json",
         route="/",
@@ -154,8 +154,8 @@ async def _deploy(client: AsyncClient, version: str, requirements: str, report: 
         strategy=DeploymentStrategy(min_ready_s=1.0),
     )
     deployments = Deployments(client)
-    number = await deployments.deploy(_PACKAGE, spec, requirements=requirements)
-    latest = [each async for each in deployments.follow(_PACKAGE, number)][-1]
+    number = await deployments.deploy(_DEMO_PACKAGE, spec, requirements=requirements)
+    latest = [each async for each in deployments.follow(_DEMO_PACKAGE, number)][-1]
     report(f"kv deploy {latest.version}: {latest.status}" + (f", {latest.reason}" if latest.reason else ""))
     lines = [line for line in latest.log if not line.startswith("[agent]")]
     if lines:
@@ -170,7 +170,7 @@ async def _run_agent(directory: Path, store: str) -> AsyncIterator[_Addresses]:
     user = pwd.getpwuid(os.geteuid()).pw_name
     config.write_text(
         f'[agent]\nlisten = "{agent}"\nlisten_proxy = "{proxy}"\naddress = "127.0.0.1"\n'
-        f'data_dir = "{data}"\nservices = ["{_PACKAGE}"]\nuser = "{user}"\n'
+        f'data_dir = "{data}"\nservices = ["{_DEMO_PACKAGE}"]\nuser = "{user}"\n'
     )
     command = [sys.executable, "-m", "kvcli", "--endpoints", store, "agent", "--config", str(config)]
     with (directory / "agent.log").open("wb") as log:
@@ -194,4 +194,4 @@ async def _instance_pid(addresses: _Addresses) -> int:
     """The pid of one instance of the demo's service."""
     async with AgentClient(addresses.agent) as client:
         tasks = (await client.ask("GET", "/v1/tasks"))["tasks"]
-    return next(int(each["pid"]) for each in tasks if each["service"] == _PACKAGE and each["pid"] is not None)
+    return next(int(each["pid"]) for each in tasks if each["service"] == _DEMO_PACKAGE and each["pid"] is not None)

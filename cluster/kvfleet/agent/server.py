@@ -93,7 +93,7 @@ async def serve(
         await agent.start()
         stack.push_async_callback(agent.stop)
         local = local_assignments(services)
-        await _register_configured(agent, settings, services)
+        await _register_external_services(agent, settings, services)
         runner = Runner(agent, Path(settings.data_dir), user=settings.user)
         assignments = await _start_service_components(stack, client, agent, runner, settings, local)
         await _start_event_components(stack, client, agent, settings, assignments)
@@ -248,7 +248,7 @@ def _read_pid_file(directory: Path) -> processes.Process | None:
         return None
 
 
-async def _register_configured(agent: Agent, settings: Settings, services: dict[str, LocalService]) -> None:
+async def _register_external_services(agent: Agent, settings: Settings, services: dict[str, LocalService]) -> None:
     """Register the externally managed services: those in the configuration file that have no `command`. Deregister any
     that have been removed from the file.
     """

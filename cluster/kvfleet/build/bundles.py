@@ -97,7 +97,7 @@ def unpack(data: bytes, directory: Path, user: User | None) -> None:
     directory.chmod(0o711)  # last: until now the user could not reach, and replace, any of it
 
 
-def is_stored(name: str, bundle: Bundle) -> txn.Comparison:
+def is_stored_condition(name: str, bundle: Bundle) -> txn.Comparison:
     """A transaction condition: the bundle is still in the store."""
     return txn.exists(_index_key(name, bundle.digest))
 
@@ -110,7 +110,7 @@ async def upload(client: AsyncClient, name: str, bundle: Bundle, archive: bytes)
     await client.put(_index_key(name, bundle.digest), b"")
     for offset in offsets:
         part = txn.Put(_part_key(name, bundle, offset), archive[offset : offset + _PART_BYTES])
-        if not (await client.txn([is_stored(name, bundle)], [part])).succeeded:
+        if not (await client.txn([is_stored_condition(name, bundle)], [part])).succeeded:
             raise PreconditionFailed(f"another deployment of {name!r} is in progress; try again")
 
 

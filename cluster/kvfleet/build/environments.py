@@ -28,8 +28,8 @@ BUNDLE_URL_PREFIX: Final = "bundle:"
 
 # As pip does. By default uv takes a package only from the first index that has its name.
 _SEARCH_ALL_INDEXES_FLAG: Final = "--index-strategy=unsafe-best-match"
-_CACHE_PREFIX: Final = "cache-"
-_PYTHONS_PREFIX: Final = "python-"
+_CACHE_DIR_PREFIX: Final = "cache-"
+_PYTHON_DOWNLOADS_DIR_PREFIX: Final = "python-"
 _READY_FILE: Final = "ready"
 
 
@@ -56,7 +56,7 @@ async def resolve(lines: Sequence[str], python: str, user: User | None = None, d
         if "PIP_EXTRA_INDEX_URL" in os.environ or any(line.startswith("--extra-index-url") for line in lines):
             command += [] if "UV_INDEX_STRATEGY" in os.environ else [_SEARCH_ALL_INDEXES_FLAG]
         return await installers.run(command, directory, stdin=text, user=user)
-    if (interpreter := installers.pythons().get(python)) is None:
+    if (interpreter := installers.python_interpreters().get(python)) is None:
         raise CannotInstall(f"packages for Python {python} cannot be resolved here: install it, or uv")
     options = ["--dry-run", "--ignore-installed", "--quiet", "--report", "-", "-r", "/dev/stdin"]
     report = await installers.run([*installers.pip(interpreter), "install", *options], directory, stdin=text, user=user)
@@ -124,7 +124,7 @@ class Environments:
                 return venv / "bin"
             self._directory.mkdir(parents=True, exist_ok=True)
             if self._free_bytes() < limits.FLEET_DISK_FREE_BYTES_MIN:  # downloads can be repeated
-                for cache in self._directory.glob(f"{_CACHE_PREFIX}*"):
+                for cache in self._directory.glob(f"{_CACHE_DIR_PREFIX}*"):
                     await asyncio.to_thread(shutil.rmtree, cache, ignore_errors=True)
             if (free := self._free_bytes()) < limits.FLEET_DISK_FREE_BYTES_MIN:
                 raise CannotInstall(f"not enough disk space: {free >> 20} MiB are free at {self._directory}")
@@ -149,10 +149,10 @@ class Environments:
         """
         requirements, user, _ = environment
         cache = self._make_owned_dir(
-            venv.with_name(f"{_CACHE_PREFIX}{os.geteuid() if user is None else user.uid}"), user
+            venv.with_name(f"{_CACHE_DIR_PREFIX}{os.geteuid() if user is None else user.uid}"), user
         )
         env = {"HOME": str(cache), "UV_CACHE_DIR": str(cache), "PIP_CACHE_DIR": str(cache)}
-        await self._create(self._make_owned_dir(venv, user), environment, env)
+        await self._create_venv(self._make_owned_dir(venv, user), environment, env)
         if not requirements.strip():
             return
         if wheels is not None:
@@ -166,14 +166,14 @@ class Environments:
             command = [*installers.pip(python), "install", "--no-input", *options]
         await installers.run(command, "/", stdin=requirements, user=user, env=env | dict(indexes))
 
-    async def _create(self, venv: Path, environment: Environment, env: dict[str, str]) -> None:
+    async def _create_venv(self, venv: Path, environment: Environment, env: dict[str, str]) -> None:
         """Create an empty virtual environment. If it needs another Python version than the agent's, and uv is
         installed, uv finds or downloads that version.
         """
         _, user, python = environment
-        installed, uv = installers.pythons(), installers.uv()
+        installed, uv = installers.python_interpreters(), installers.uv()
         if python != PYTHON and uv:
-            downloads = venv.with_name(f"{_PYTHONS_PREFIX}{os.geteuid() if user is None else user.uid}")
+            downloads = venv.with_name(f"{_PYTHON_DOWNLOADS_DIR_PREFIX}{os.geteuid() if user is None else user.uid}")
             env = {"UV_PYTHON_INSTALL_DIR": str(self._make_owned_dir(downloads, user))} | env
             command = [uv, "venv", "--quiet", "--no-project", "--allow-existing", "--python", python, str(venv)]
         else:
@@ -204,7 +204,9 @@ class Environments:
         ready = sorted(self._directory.glob(f"*/{_READY_FILE}"), key=lambda path: path.lstat().st_mtime, reverse=True)
         unused = [path.parent for path in ready if path.parent / "bin" not in used]
         venvs = {
-            each for each in self._directory.iterdir() if not each.name.startswith((_CACHE_PREFIX, _PYTHONS_PREFIX))
+            each
+            for each in self._directory.iterdir()
+            if not each.name.startswith((_CACHE_DIR_PREFIX, _PYTHON_DOWNLOADS_DIR_PREFIX))
         }
         for venv in (*unused[limits.FLEET_ENVIRONMENTS_KEPT :], *(venvs - {path.parent for path in ready})):
             shutil.rmtree(venv, ignore_errors=True)

@@ -19,7 +19,7 @@ async def git(folder: Path, *arguments: str) -> str:
         raise CannotInstall("git is not installed") from None
 
 
-async def top_level(folder: Path) -> Path | None:
+async def work_tree_root(folder: Path) -> Path | None:
     """The root of the work tree that contains `folder`; None outside a repository. Raises CannotInstall."""
     try:
         return Path((await git(folder, "rev-parse", "--show-toplevel")).removesuffix("\n"))
@@ -29,7 +29,7 @@ async def top_level(folder: Path) -> Path | None:
         return None
 
 
-async def listed_files(folder: Path) -> list[str]:
+async def unignored_files(folder: Path) -> list[str]:
     """The paths in a work tree that git does not ignore, relative to `folder`. A submodule is listed as a single path,
     without its files.
     """

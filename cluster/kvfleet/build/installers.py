@@ -41,7 +41,7 @@ def pip(python: str = sys.executable) -> list[str]:
     return [sys.executable, "-I", "-m", "pip", *(() if python == sys.executable else ("--python", python))]
 
 
-def pythons() -> dict[str, str]:
+def python_interpreters() -> dict[str, str]:
     """The path of each Python interpreter on the PATH, and of the running one, by version (such as "3.12")."""
     paths = [path for folder in reversed(os.get_exec_path()) for path in Path(folder).glob("python3.*")]
     named = {match[1]: str(path) for path in paths if (match := _PYTHON_COMMAND.fullmatch(path.name))}

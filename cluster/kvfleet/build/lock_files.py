@@ -66,10 +66,10 @@ async def _read(project: Project, name: str, groups: Sequence[str]) -> Dependenc
             hashed = any("--hash" in line for line in lines)
             if hashed and groups:
                 raise CannotInstall(f"{name} is locked without groups: export it again with {groups[0]!r}")
-            return Dependencies(name, [*lines, *_declared_groups(project, groups)], hashed)
+            return Dependencies(name, [*lines, *_group_requirements(project, groups)], hashed)
     _require_lock_file(project)
     lines = [] if project.is_package else project.table("project").get("dependencies", [])
-    return Dependencies("", [*lines, *_declared_groups(project, groups)], False)
+    return Dependencies("", [*lines, *_group_requirements(project, groups)], False)
 
 
 def _require_lock_file(project: Project) -> None:
@@ -96,7 +96,7 @@ def _check_groups(groups: Sequence[str], known: Collection[str]) -> None:
             raise CannotInstall(f"the project has no dependency group {group!r}{others}")
 
 
-def _declared_groups(project: Project, groups: Sequence[str]) -> Sequence[str]:
+def _group_requirements(project: Project, groups: Sequence[str]) -> Sequence[str]:
     """The requirements of `groups` in [dependency-groups] (PEP 735)."""
     _check_groups(groups, declared := project.table("dependency-groups"))
     return resolve_dependency_groups(declared, *groups)

@@ -14,7 +14,7 @@ from kvfleet.build import git
 from kvfleet.build.installers import CannotInstall
 
 # Never shipped: secrets, and what belongs to one machine. Without git, also what it would usually ignore.
-_PRIVATE_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
+_NEVER_SHIPPED_PATTERNS: Final = (".env", ".env.*", ".envrc", ".git", ".venv", "__pycache__")
 _GENERATED_PATTERNS: Final = ("node_modules", "*.egg-info", ".*_cache", ".tox", ".hg", "*.sqlite3")
 # setuptools adds these to the next wheel, although their sources may have been deleted since.
 _STALE_BUILD_OUTPUT: Final = re.compile(r"build/(lib|lib\..*|bdist\..*|temp\..*|scripts-.*)/|(.*/)?[^/]*\.egg-info/")
@@ -24,12 +24,12 @@ async def shipped_files(folder: Path) -> list[str]:
     """The files of a project that a release ships, relative to `folder`. In a git repository, these are the files that
     git does not ignore. Raises CannotInstall.
     """
-    if await git.top_level(folder) is None:
-        return _walk(folder, _PRIVATE_PATTERNS + _GENERATED_PATTERNS)
+    if await git.work_tree_root(folder) is None:
+        return _list_files(folder, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
     names = []
-    for name in await git.listed_files(folder):
+    for name in await git.unignored_files(folder):
         path = folder / name
-        if _is_private(name):
+        if _is_never_shipped(name):
             continue
         if path.is_symlink() and not path.resolve().is_relative_to(folder):
             raise CannotInstall(f"{name!r} is a link that leads out of the project: ignore it in git, or copy the file")
@@ -52,8 +52,13 @@ def included_files(folder: Path, patterns: Sequence[str]) -> list[str]:
         except ValueError as error:
             raise CannotInstall(f"include: {pattern!r}: {error}") from None
         files = [path for path in paths if path.is_file()]
-        files += [path / name for path in paths if path.is_dir() for name in _walk(path.resolve(), _PRIVATE_PATTERNS)]
-        matches = [name for path in files if not _is_private(name := path.relative_to(folder).as_posix())]
+        files += [
+            path / name
+            for path in paths
+            if path.is_dir()
+            for name in _list_files(path.resolve(), _NEVER_SHIPPED_PATTERNS)
+        ]
+        matches = [name for path in files if not _is_never_shipped(name := path.relative_to(folder).as_posix())]
         if not matches:
             raise CannotInstall(f"include: {pattern!r} matches no file that may be shipped; build it first")
         names += matches
@@ -67,13 +72,13 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
     the project is in a git repository, the whole repository is copied with its history, because build backends read
     versions from it. Otherwise `root`, which contains `folder`, is copied.
     """
-    top = await git.top_level(folder)
-    if top is not None and await git.listed_files(folder):
+    top = await git.work_tree_root(folder)
+    if top is not None and await git.unignored_files(folder):
         root, names = top, await _repository_files(top)
         await git.git(top, "clone", "--quiet", "--shared", "--no-checkout", "--", ".", str(target))
         await git.git(target, "reset", "--quiet")
     else:
-        names = _walk(root, _PRIVATE_PATTERNS + _GENERATED_PATTERNS)
+        names = _list_files(root, _NEVER_SHIPPED_PATTERNS + _GENERATED_PATTERNS)
     for path in {*(root / name for name in names), *extra}:
         stale = path.is_relative_to(folder) and _STALE_BUILD_OUTPUT.match(path.relative_to(folder).as_posix())
         if path.is_relative_to(root) and not stale:
@@ -90,7 +95,7 @@ async def clean_copy(folder: Path, root: Path, target: Path, extra: Iterable[Pat
 async def _repository_files(folder: Path) -> list[str]:
     """The files and links of a repository, including those of its submodules."""
     names = []
-    for name in await git.listed_files(folder):
+    for name in await git.unignored_files(folder):
         if (path := folder / name).is_symlink() or path.is_file():
             names.append(name)
         elif (path / ".git").exists():
@@ -98,11 +103,11 @@ async def _repository_files(folder: Path) -> list[str]:
     return names
 
 
-def _is_private(name: str) -> bool:
-    return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _PRIVATE_PATTERNS)
+def _is_never_shipped(name: str) -> bool:
+    return any(fnmatch(part, pattern) for part in Path(name).parts for pattern in _NEVER_SHIPPED_PATTERNS)
 
 
-def _walk(folder: Path, skipped: Sequence[str]) -> list[str]:
+def _list_files(folder: Path, skipped: Sequence[str]) -> list[str]:
     names = []
     for root, folders, files in os.walk(folder):
         kept = {each for each in (*folders, *files) if not any(fnmatch(each, pattern) for pattern in skipped)}

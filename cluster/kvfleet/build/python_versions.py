@@ -20,7 +20,7 @@ async def pinned_version(folder: Path) -> str:
     """The Python version in the nearest `.python-version` file; "" if there is none. The search goes from `folder`
     upwards, and stops at the root of the git repository.
     """
-    top = await git.top_level(folder)
+    top = await git.work_tree_root(folder)
     for directory in (folder, *folder.parents):
         if (file := directory / ".python-version").is_file():
             return version[1] if (version := _PINNED_VERSION.search(read_text(file))) else ""
@@ -36,10 +36,10 @@ def choose(requested: str, constraints: Iterable[str]) -> str:
     version, then the oldest version that fits.
     """
     constraints = [*dict.fromkeys(filter(None, constraints))]
-    candidates = [PYTHON, *installers.pythons(), *(f"3.{minor}" for minor in _MINOR_VERSIONS)]
-    fitting = (version for version in candidates if all(_allows(each, version) for each in constraints))
+    candidates = [PYTHON, *installers.python_interpreters(), *(f"3.{minor}" for minor in _MINOR_VERSIONS)]
+    fitting = (version for version in candidates if all(_constraint_allows(each, version) for each in constraints))
     required = " and ".join(constraints)
-    if requested and all(_allows(each, requested) for each in constraints):
+    if requested and all(_constraint_allows(each, requested) for each in constraints):
         return requested
     if (version := next(fitting, None)) is None:
         raise CannotInstall(f"the project requires Python {required}, which no version satisfies")
@@ -48,7 +48,7 @@ def choose(requested: str, constraints: Iterable[str]) -> str:
     return version
 
 
-def _allows(constraint: str, version: str) -> bool:
+def _constraint_allows(constraint: str, version: str) -> bool:
     """Whether a patch release of `version` satisfies `constraint`, which is in the syntax of PEP 440 or of Poetry."""
     try:
         alternatives = [SpecifierSet(_to_pep_440(each)) for each in re.split(r"\|\|?", constraint)]

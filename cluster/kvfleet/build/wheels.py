@@ -45,7 +45,7 @@ class Wheels:
 
     def __init__(self, scratch: Path, python: str, included: Sequence[Path] = ()) -> None:
         self._scratch = scratch
-        self._interpreter = installers.pythons().get(python)
+        self._interpreter = installers.python_interpreters().get(python)
         self._included = included
         self._folder = scratch / WHEELS_DIR
         self._folder.mkdir()

@@ -251,7 +251,7 @@ class ReleaseStore:
         if first.bundle is not None:
             if archive:
                 await bundles.upload(self._client, owner, first.bundle, archive)
-            compare.append(bundles.is_stored(owner, first.bundle))
+            compare.append(bundles.is_stored_condition(owner, first.bundle))
         if not (await self._client.txn(compare, steps)).succeeded:
             for name in group:
                 if before[name] is None and await self.is_being_removed(name):

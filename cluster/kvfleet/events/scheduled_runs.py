@@ -45,7 +45,7 @@ log = structlog.get_logger("kvfleet")
 
 _RETRY_S: Final = 2.0
 _POLL_S: Final = 0.2
-_open_private: Final = partial(os.open, mode=0o600)
+_open_owner_only: Final = partial(os.open, mode=0o600)
 
 
 class RunFiles:
@@ -60,9 +60,9 @@ class RunFiles:
         self._record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in (self._record, self._log):
             path.unlink(missing_ok=True)  # a daemon that the last run left behind may still hold them
-        with open(self._record, "w", opener=_open_private) as record:
+        with open(self._record, "w", opener=_open_owner_only) as record:
             print(_run_label(run), file=record)
-        with open(self._record) as lock, open(self._log, "ab", opener=_open_private) as output:
+        with open(self._record) as lock, open(self._log, "ab", opener=_open_owner_only) as output:
             fcntl.flock(lock, fcntl.LOCK_EX)
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-I", "-S", job.__file__, str(self._record), str(lock.fileno())),
@@ -157,7 +157,7 @@ class ScheduledRuns:
                     while True:
                         self._changed.clear()
                         for name, entry in [*self._runs.items()]:
-                            await self._handle(name, entry)
+                            await self._claim_or_resume_run(name, entry)
                         self.problem = ""
                         with suppress(TimeoutError):  # this host may have got the release that a due run needs
                             async with asyncio.timeout(_RETRY_S):
@@ -170,7 +170,7 @@ class ScheduledRuns:
                 log.exception("internal error")
             await asyncio.sleep(random.uniform(_RETRY_S / 2, _RETRY_S))
 
-    async def _handle(self, name: str, entry: Entry[Run]) -> None:
+    async def _claim_or_resume_run(self, name: str, entry: Entry[Run]) -> None:
         schedule, run = self._schedules.get(name), entry.row
         if schedule is None or schedule.row.program is None or name in self._running:
             return
@@ -210,12 +210,12 @@ class ScheduledRuns:
                 await asyncio.sleep(_POLL_S)
             if entry is not None:
                 state, reason = (RunState.FAILED, failure) if failure else files.outcome(entry.row)
-                await self._report(name, entry, finished_run(entry.row, state, reason, wall_ms()))
+                await self._report_outcome(name, entry, finished_run(entry.row, state, reason, wall_ms()))
         finally:
             self._running.pop(name, None)
             self._changed.set()
 
-    async def _report(self, name: str, entry: Entry[Run], run: Run) -> None:
+    async def _report_outcome(self, name: str, entry: Entry[Run], run: Run) -> None:
         """Write the final state of a run to the store, unless the run has been declared lost in the meantime."""
         log.info("scheduled command has ended", schedule=name, state=run.state, reason=run.reason)
         table = last_runs_table(self._client)

@@ -46,7 +46,7 @@ LAST_RUNS_PREFIX: Final = "fleet/scheduled/"
 _WRITE_TIMEOUT_S: Final = 2.0
 # Errors that concern only one schedule, or the row of its last run.
 _SCHEDULE_ERRORS: Final = (BadRequest, Forbidden, StreamFull, TooLarge, UpgradeIncomplete, ValueError, OverflowError)
-_CRON_FIELDS: Final = 5
+_CRON_FIELD_COUNT: Final = 5
 _CRON_MACROS: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -57,7 +57,7 @@ _CRON_MACROS: Final = {
     "@hourly": "0 * * * *",
 }
 _CLOCK_JUMP_THRESHOLD_S: Final = 1.0
-_LATE_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
+_START_DELAY_MS_MAX: Final = int(limits.SCHEDULE_LATE_S_MAX * 1_000)
 
 
 class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -75,6 +75,7 @@ class Schedule(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     program: Program | None = None
     retry: int = 0
     since_ms: int = 0
+    """Only due times after this time are run."""
     service: str = ""
 
 
@@ -98,6 +99,7 @@ class Run(msgspec.Struct, frozen=True, omit_defaults=True):
     attempt: int = 1
     host: str = ""
     agent: str = ""
+    """The id of the agent that has claimed the run."""
     changed_at_ms: int = 0
     reason: str = ""
 
@@ -130,9 +132,10 @@ def validate_schedule(schedule: Schedule) -> Schedule:
         raise BadRequest("a schedule in the release of a service needs a command, and runs as that service's user")
     if not 0 <= schedule.retry <= limits.SCHEDULE_RETRY_MAX:
         raise BadRequest(f"retry must be 0 to {limits.SCHEDULE_RETRY_MAX}")
-    if len(schedule.cron.split()) != _CRON_FIELDS:  # the library also supports a seconds field, which 0.3.0 accepted
+    # the library also supports a seconds field, which 0.3.0 accepted
+    if len(schedule.cron.split()) != _CRON_FIELD_COUNT:
         raise BadRequest(
-            f"{schedule.cron[:64]!r} is not a cron schedule: give {_CRON_FIELDS} fields, or @hourly, @daily, ..."
+            f"{schedule.cron[:64]!r} is not a cron schedule: give {_CRON_FIELD_COUNT} fields, or @hourly, @daily, ..."
         )
     next_due_ms(schedule, wall_ms())
     return schedule
@@ -180,7 +183,7 @@ def last_due_ms(schedule: Schedule, after_ms: int, now_ms: int) -> int | None:
     """The latest due time that is after `after_ms` and not after `now_ms`. Returns None if there is no such time, or if
     it lies more than SCHEDULE_LATE_S_MAX in the past.
     """
-    begin = max(after_ms, now_ms - _LATE_MS_MAX)
+    begin = max(after_ms, now_ms - _START_DELAY_MS_MAX)
     due_ms = None
     while (due := next_due_ms(schedule, begin)) <= now_ms:
         due_ms = begin = due
@@ -224,7 +227,7 @@ class Scheduler(ElectedWorker):
                 del self._next_due[name]
             rows = [(name, entry.row) for name, entry in self._schedules.items()]
             # Step all schedules concurrently: a write that the store does not accept is retried for a while.
-            steps = (self._try_step(name, row, election, now_ms) for name, row in rows)
+            steps = (self._try_advance_schedule(name, row, election, now_ms) for name, row in rows)
             next_ms = now_ms + 1_000
             for result in await asyncio.gather(*steps, return_exceptions=True):
                 if isinstance(result, BaseException):
@@ -232,12 +235,12 @@ class Scheduler(ElectedWorker):
                 next_ms = min(next_ms, result)
             await self._wait_for_change(max(next_ms - self._now_ms(), 1) / 1_000)
 
-    async def _try_step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
-        """Call `_step` for one schedule. An error that affects only this schedule is recorded instead of raised.
-        Returns the time at which to look at the schedule again.
+    async def _try_advance_schedule(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
+        """Call `_advance_schedule` for one schedule. An error that affects only this schedule is recorded instead of
+        raised. Returns the time at which to look at the schedule again.
         """
         try:
-            next_ms = await self._step(name, schedule, election, now_ms)
+            next_ms = await self._advance_schedule(name, schedule, election, now_ms)
             self._set_problem(name, "")
             return next_ms
         except _SCHEDULE_ERRORS as error:  # the other schedules continue
@@ -263,23 +266,27 @@ class Scheduler(ElectedWorker):
         if ahead_s > limits.SCHEDULE_AHEAD_S_MAX:
             raise LocalError(f"the clock of this host is {ahead_s:,.0f} s ahead of the store's")
 
-    async def _step(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
+    async def _advance_schedule(self, name: str, schedule: Schedule, election: AsyncElection, now_ms: int) -> int:
         """Take the next action for one schedule, if any: mark its last run as lost, retry that run, or start a new run.
         Returns the time at which to look at the schedule again.
         """
         last = self._runs.get(name)
         if last is not None and last.row.state is RunState.RUNNING:
-            if lost := self._lost_reason(last.row):
-                await self._write(name, last, finished_run(last.row, RunState.LOST, lost, now_ms), election)
+            if lost := self._lost_run_reason(last.row):
+                await self._write_run(name, last, finished_run(last.row, RunState.LOST, lost, now_ms), election)
             return now_ms + 1_000
-        if last is not None and last.row.state is RunState.DUE and now_ms - last.row.changed_at_ms > _LATE_MS_MAX:
-            await self._write(
+        if (
+            last is not None
+            and last.row.state is RunState.DUE
+            and now_ms - last.row.changed_at_ms > _START_DELAY_MS_MAX
+        ):
+            await self._write_run(
                 name, last, finished_run(last.row, RunState.LOST, "no host has started it", now_ms), election
             )
             return now_ms + 1
         if last is not None and _should_retry(schedule, last.row):
             run = Run(last.row.due_ms, attempt=last.row.attempt + 1, changed_at_ms=now_ms)
-            await self._write(name, last, run, election)
+            await self._write_run(name, last, run, election)
             return now_ms + 1_000
         after_ms = schedule.since_ms
         if last is not None:
@@ -301,10 +308,10 @@ class Scheduler(ElectedWorker):
             run = msgspec.structs.replace(run, state=RunState.DONE, host=self._host)
             due = datetime.fromtimestamp(due_ms / 1_000, UTC).isoformat()
             steps.append(txn.Append(schedule.stream, {"schedule": name, "due": due, **schedule.fields}))
-        await self._write(name, last, run, election, *steps, lost=before)
+        await self._write_run(name, last, run, election, *steps, lost=before)
         return now_ms + 1
 
-    def _lost_reason(self, run: Run) -> str:
+    def _lost_run_reason(self, run: Run) -> str:
         """The reason to consider a run lost: its host is unresponsive, or has a different agent now. Returns "" if the
         run is not lost.
         """
@@ -316,7 +323,7 @@ class Scheduler(ElectedWorker):
         silent_s = now - self._silent_since.setdefault(run.host, now)
         return f"{run.host} is silent" if silent_s >= limits.SCHEDULE_LOST_S else ""
 
-    async def _write(
+    async def _write_run(
         self,
         name: str,
         known: Entry[Run] | None,

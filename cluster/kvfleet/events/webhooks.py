@@ -79,6 +79,7 @@ class Webhook(msgspec.Struct, frozen=True, omit_defaults=True):
     structured: bool = False
     secret: str = ""
     tries: int = limits.WEBHOOK_TRIES_DEFAULT
+    """The number of delivery attempts after which an event becomes a dead letter."""
     timeout_s: float = 10.0
 
     @property
@@ -359,7 +360,7 @@ class WebhookSender:
                     log.info("event not accepted", webhook=self._name, id=event.id, tries=deliveries, why=str(error))
                     requested_s = min(error.after_s, limits.WEBHOOK_PAUSE_S_MAX)
                     if deliveries >= self._webhook.tries:
-                        await self._dead_letter(event, str(error), deliveries)
+                        await self._publish_dead_letter(event, str(error), deliveries)
                         await asyncio.sleep(requested_s)  # Retry-After applies to the next event too
                         break
                     await asyncio.sleep(max(backoff_s(deliveries), requested_s))
@@ -376,7 +377,7 @@ class WebhookSender:
         if ids:
             await self._commit_as_leader([txn.Acknowledge(self._webhook.stream, self._group, ids)])
 
-    async def _dead_letter(self, event: Event, reason: str, tries: int) -> None:
+    async def _publish_dead_letter(self, event: Event, reason: str, tries: int) -> None:
         """Append an undeliverable event to the dead-letter stream, and acknowledge the event in the same
         transaction.
         """

@@ -98,7 +98,7 @@ class AssignmentSync:
         self._status = HostStatus(services, dict(labels), installers.PYTHON)
         if services:
             self._status = msgspec.structs.replace(
-                self._status, pythons=(*installers.pythons(),), uv=installers.uv() is not None
+                self._status, pythons=(*installers.python_interpreters(),), uv=installers.uv() is not None
             )
         self._preparer = ReleasePreparer(
             client,

@@ -15,7 +15,7 @@ import sys
 from contextlib import suppress
 from typing import Any, Final
 
-_LOG_CHECK_S: Final = 2.0
+_LOG_SIZE_CHECK_INTERVAL_S: Final = 2.0
 
 
 def run(task: dict[str, Any], lock: int) -> str:
@@ -37,7 +37,7 @@ def run(task: dict[str, Any], lock: int) -> str:
         return f"cannot be started: {error}"
     while process.returncode is None:
         with suppress(subprocess.TimeoutExpired):
-            process.wait(_LOG_CHECK_S)
+            process.wait(_LOG_SIZE_CHECK_INTERVAL_S)
         if process.returncode is None:
             truncate_log(sys.stdout.fileno(), task["log_bytes_max"])
     code = process.returncode

@@ -12,8 +12,8 @@ from kvcluster.topology import free_ports
 from kvfleet import limits
 from kvstore.errors import LocalError
 
-_ESTABLISHED: Final = "01"
-_LISTEN: Final = "0A"
+_TCP_STATE_ESTABLISHED: Final = "01"
+_TCP_STATE_LISTEN: Final = "0A"
 _PORT_MAX: Final = 65_535
 
 
@@ -53,12 +53,12 @@ def is_free(port: int, address: str = "0.0.0.0") -> bool:
 
 def is_listening(port: int) -> bool:
     """Whether a process listens at a port, on any address."""
-    return _count_sockets(port, _LISTEN) > 0
+    return _count_sockets(port, _TCP_STATE_LISTEN) > 0
 
 
 def connection_count(port: int) -> int:
     """The number of connections to a port of this host."""
-    return _count_sockets(port, _ESTABLISHED)
+    return _count_sockets(port, _TCP_STATE_ESTABLISHED)
 
 
 def _count_sockets(port: int, state: str) -> int:

@@ -17,7 +17,7 @@ from kvfleet.process.supervisor import Supervisor
 from kvstore.errors import LocalError
 
 RELEASE_PROCESS_TYPE: Final = "release"
-_DIRECTORY: Final = "procfile"
+_RELEASE_TASK_DIR: Final = "procfile"
 _POLL_S: Final = 0.05
 
 
@@ -34,7 +34,7 @@ async def run_release(program: Program, others: Iterable[str], directory: Path, 
     """
     if any(Supervisor(directory / TASKS_DIR).status(task_id).state != "ended" for task_id in others):
         return
-    supervisor = Supervisor(directory / _DIRECTORY)
+    supervisor = Supervisor(directory / _RELEASE_TASK_DIR)
     try:
         # If the command is still running, an earlier agent was killed while waiting for it.
         if supervisor.status(RELEASE_PROCESS_TYPE).state == "ended":

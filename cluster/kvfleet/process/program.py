@@ -74,6 +74,7 @@ class Task(msgspec.Struct, frozen=True):
     log_bytes_max: int
     log_files: int
     lease: bool = False
+    """Whether the task may run only until the deadline in its lease file."""
     stop_signal: int = 15
     once: bool = False
 

@@ -32,10 +32,10 @@ log = structlog.get_logger("kvfleet")
 
 TASKS_DIR: Final = "tasks"
 _ENDED_STATUS: Final = Status("ended")
-_DRAIN_S: Final = 10.0
+_DRAIN_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.05
 _PUBLISH_TIMEOUT_S: Final = 2.0
-_HEARTBEAT_S: Final = 5.0
+_HEARTBEAT_INTERVAL_S: Final = 5.0
 _CHECK_TTL_S: Final = 30.0
 _DRAINING_REASON: Final = "ends"
 _PORT_RELEASE_WAIT_S: Final = 0.2
@@ -60,7 +60,7 @@ class Assignment(msgspec.Struct, frozen=True):
     tags: tuple[str, ...] = ()
     weight: int = 1
     metadata: dict[str, str] = {}
-    drain_s: float = _DRAIN_S
+    drain_s: float = _DRAIN_TIMEOUT_S
     path: Path | None = None
     version: str = ""
     lease: bool = False
@@ -172,7 +172,7 @@ class Runner:
         for task_id in self.problems.keys() - self._desired.keys() - self._actions.keys():
             del self.problems[task_id]
             self.blocked.pop(task_id, None)
-        self._prune_exited(tasks)
+        self._prune_exited_tasks(tasks)
 
     def _start_action(self, task_id: str, action: Callable[[], Awaitable[None]]) -> None:
         """Run `action` in the background, unless another action is in progress for the same task. In that case, a later
@@ -209,7 +209,7 @@ class Runner:
             if registered is not None:  # its check would reach the other program
                 await self._agent.deregister(task_id)
             raise
-        extra = self._extra_ports(assignment, port, registered, status)
+        extra = self._choose_extra_ports(assignment, port, registered, status)
         task = self._build_task(task_id, assignment, port, extra)
         if status.state in ("running", "waiting") and status.digest != task.digest:
             log.info("task has changed", task=task_id)
@@ -236,7 +236,7 @@ class Runner:
         self.blocked.pop(task_id, None)
         exact = assignment.port if assignment.exact_port else 0
         current_port = exact or (0 if registered is None else registered.port)
-        if current_port and (status.state != "ended" or self.supervisor.orphan(task_id) is not None):
+        if current_port and (status.state != "ended" or self.supervisor.orphaned_process(task_id) is not None):
             return current_port
         # The kernel considers the port of a restarting instance free, but no other instance may take it.
         holders = {each.port: each for each in self._agent.instances if each.id != task_id and not each.configured}
@@ -255,7 +255,7 @@ class Runner:
         except ports.PortInUse as error:
             raise ports.PortInUse(f"{error} by {'another program' if holder is None else holder.id}") from None
 
-    def _extra_ports(
+    def _choose_extra_ports(
         self, assignment: Assignment, port: int, registered: ServiceInstance | None, status: Status
     ) -> dict[str, str]:
         """Choose the instance's extra ports, and return them as metadata: {"port_NAME": port}. A running process keeps
@@ -303,7 +303,7 @@ class Runner:
         if (
             instance.check.kind == "ttl"
             and steady
-            and now - self._last_heartbeat_s.get(instance.id, 0.0) >= _HEARTBEAT_S
+            and now - self._last_heartbeat_s.get(instance.id, 0.0) >= _HEARTBEAT_INTERVAL_S
         ):
             self._agent.beat(instance.id)
             self._last_heartbeat_s[instance.id] = now
@@ -313,7 +313,7 @@ class Runner:
         kept = self._started_assignments.pop(task_id, None)
         if status.state == "running" and instance is not None and instance.check.kind != "ttl":
             await self._agent.maintain(task_id, _DRAINING_REASON)
-            await self._drain(instance.port, _DRAIN_S if kept is None else kept.drain_s)
+            await self._drain(instance.port, _DRAIN_TIMEOUT_S if kept is None else kept.drain_s)
         if status.state != "ended":
             log.info("stopping task", task=task_id)
         await self.supervisor.stop(task_id)
@@ -331,7 +331,7 @@ class Runner:
         while ports.connection_count(port) and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(0.1)
 
-    def _prune_exited(self, tasks: Mapping[str, tuple[Status, ServiceInstance | None]]) -> None:
+    def _prune_exited_tasks(self, tasks: Mapping[str, tuple[Status, ServiceInstance | None]]) -> None:
         """Delete the directories and logs of ended tasks, except the latest FLEET_EXITED_TASKS_KEPT."""
         ended = [(status.since_ms, task_id) for task_id, (status, _) in tasks.items() if status.state == "ended"]
         for _, task_id in sorted(ended)[: -limits.FLEET_EXITED_TASKS_KEPT]:

@@ -38,9 +38,9 @@ _LEASE_FILE: Final = "lease"
 _PIPE_BYTES: Final = 1 << 20
 _BACKOFF_S_MIN: Final = 0.5
 _BACKOFF_S_MAX: Final = 60.0
-_BACKOFF_RESET_S: Final = 10.0
-_MEMORY_CHECK_S: Final = 1.0
-_LEASE_CHECK_S: Final = 0.2
+_BACKOFF_RESET_AFTER_S: Final = 10.0
+_MEMORY_CHECK_INTERVAL_S: Final = 1.0
+_LEASE_CHECK_INTERVAL_S: Final = 0.2
 _EXIT_CANNOT_START: Final = 127
 _EXIT_SIGNAL_BASE: Final = 128
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -70,7 +70,7 @@ class RotatingLog:
         if data:
             self._append(data)
 
-    def note(self, text: str) -> None:
+    def write_shim_message(self, text: str) -> None:
         """Write a message from the shim itself to the log."""
         self.write(b"\n" * (not self._at_line_end) + f"[agent] {text}\n".encode())
 
@@ -187,7 +187,7 @@ class Shim:
         ):
             used = memory_bytes(self._pid, limit)
             if used > limit:
-                self._log.note(f"uses {used >> 20} MiB of memory, more than {limit >> 20}: restarting it")
+                self._log.write_shim_message(f"uses {used >> 20} MiB of memory, more than {limit >> 20}: restarting it")
                 self._stop_reason = f"exceeded its memory limit of {limit >> 20} MiB"
                 self._stop()
         if not self._pid and not self._shutting_down and self._start_at is not None and now >= self._start_at:
@@ -197,15 +197,15 @@ class Shim:
         due = [at for at in (self._kill_at if self._pid else None, None if self._pid else self._start_at) if at]
         pause_s = min(due) - time.monotonic() if due else 3600.0
         if self._exit_code is not None:  # no signal arrives when an orphan leaves orphans of its own
-            pause_s = min(pause_s, _LEASE_CHECK_S)
+            pause_s = min(pause_s, _LEASE_CHECK_INTERVAL_S)
         if self._pid and self._task["memory_bytes_max"]:
-            pause_s = min(pause_s, _MEMORY_CHECK_S)
+            pause_s = min(pause_s, _MEMORY_CHECK_INTERVAL_S)
         if self._task["lease"]:
-            pause_s = min(pause_s, _LEASE_CHECK_S)
+            pause_s = min(pause_s, _LEASE_CHECK_INTERVAL_S)
         return max(0, int(pause_s * 1000) + 1)
 
     def _shut_down(self, reason: str) -> None:
-        self._log.note(reason)
+        self._log.write_shim_message(reason)
         self._shutting_down = True
         self._status["last"] = reason
         self._stop()
@@ -222,7 +222,7 @@ class Shim:
         signal_group(self._pid, signal.SIGKILL)
         for pid in descendants(os.getpid())[1:]:
             signal_process(pid, signal.SIGKILL)
-        self._kill_at = time.monotonic() + _MEMORY_CHECK_S
+        self._kill_at = time.monotonic() + _MEMORY_CHECK_INTERVAL_S
 
     def _start(self) -> None:
         ready, set_ready = os.pipe()
@@ -278,7 +278,7 @@ class Shim:
     def _on_exit(self, code: int) -> None:
         self._copy_output()
         reason = self._stop_reason or (f"ended with status {code}" if code >= 0 else f"ended by {signal_name(-code)}")
-        if time.monotonic() - self._started_at >= _BACKOFF_RESET_S:
+        if time.monotonic() - self._started_at >= _BACKOFF_RESET_AFTER_S:
             self._backoff_s = _BACKOFF_S_MIN
         self._pid, self._kill_at, self._exit_code, self._stop_reason, self._signalled = 0, None, None, "", set()
         self._status["process"] = None
@@ -286,9 +286,9 @@ class Shim:
             self._shutting_down = True
             self._status |= {"last": reason, "code": code if code >= 0 else _EXIT_SIGNAL_BASE - code}
         elif self._shutting_down:
-            self._log.note(reason)
+            self._log.write_shim_message(reason)
         else:
-            self._log.note(f"{reason}; starts again in {self._backoff_s:g} s")
+            self._log.write_shim_message(f"{reason}; starts again in {self._backoff_s:g} s")
             self._start_at = time.monotonic() + self._backoff_s
             self._backoff_s = min(2 * self._backoff_s, _BACKOFF_S_MAX)
             self._status |= {
@@ -319,7 +319,7 @@ class Shim:
                 json.dump(self._status, file)
             os.rename(path + ".new", path)
         except OSError as error:
-            self._log.note(f"{path}: {error.strerror}")
+            self._log.write_shim_message(f"{path}: {error.strerror}")
             return False
         return True
 

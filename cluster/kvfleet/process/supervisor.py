@@ -52,11 +52,13 @@ class _StatusFile(msgspec.Struct):
     """The status file of a shim. The shim may be of another version, so no field may be renamed."""
 
     task: str
+    """The digest of the task's configuration."""
     shim: Process
     process: Process | None
     since_ms: int
     exits: int
     last: str
+    """How the process last exited."""
     code: int | None = None
 
 
@@ -131,10 +133,10 @@ class Supervisor:
         while self.status(task_id).state != "ended":
             self.request_stop(task_id)
             await asyncio.sleep(_POLL_S)
-        if self.orphan(task_id) is not None:
+        if self.orphaned_process(task_id) is not None:
             await asyncio.to_thread(shim.kill_leftovers, str(self.task_dir(task_id)), time.sleep)
 
-    def orphan(self, task_id: str) -> Process | None:
+    def orphaned_process(self, task_id: str) -> Process | None:
         """The task's process, if it is still running although its shim (the supervising process) has died; otherwise
         None.
         """

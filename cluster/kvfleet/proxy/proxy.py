@@ -191,7 +191,7 @@ class Proxy:
         applied, update_at = (0, 0, 0), 0.0
         while True:
             # keep the file on disk until the agent has current data
-            if not self._agent.up_to_date or (self._agent.has_registry and not self._deployed.loaded):
+            if not self._agent.is_registry_current or (self._agent.has_registry and not self._deployed.loaded):
                 await asyncio.sleep(_POLL_S)
                 continue
             inputs = self._registry.index, self._resolver.changes, self._deployed.changes

@@ -50,7 +50,7 @@ log = structlog.get_logger("kvfleet")
 
 _STATE_FILE: Final = "agent.json"
 _REGISTRY_FILE: Final = "registry.json"
-_SAVE_REGISTRY_S = 10.0
+_SAVE_REGISTRY_INTERVAL_S = 10.0
 _RETRY_S: Final = 1.0
 
 
@@ -72,6 +72,7 @@ class AgentState(msgspec.Struct):
     """The agent's persistent state on this host's disk."""
 
     agent: str
+    """The agent's unique id."""
     lease: int = 0
     published: LastWrite = LastWrite()
     instances: dict[str, ServiceInstance] = {}
@@ -82,8 +83,10 @@ class SavedRegistry(msgspec.Struct, frozen=True):
 
     hosts: dict[str, Host]
     placed: dict[str, HostInstances]
+    """The instances of each host, by host name."""
     revision: int
     at_ms: int
+    """The time at which this copy was last known to be current."""
 
 
 class Component(Protocol):
@@ -143,8 +146,8 @@ class Agent:
     async def start(self) -> None:
         """Resume from the state on disk and start the background tasks, whether or not the store is reachable."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._state = _read(self._directory / _STATE_FILE, AgentState) or self._state
-        if (saved := _read(self._directory / _REGISTRY_FILE, SavedRegistry)) is not None:
+        self._state = _read_json_file(self._directory / _STATE_FILE, AgentState) or self._state
+        if (saved := _read_json_file(self._directory / _REGISTRY_FILE, SavedRegistry)) is not None:
             self._saved_at_ms = saved.at_ms
             hosts, placed = saved.hosts, saved.placed
             self.registry.update(hosts, placed, saved.revision, {*hosts, *placed})
@@ -156,9 +159,9 @@ class Agent:
             (self._watch_store, limits.FLEET_HOST_EXPIRY_S / 60),
             (self._renew_lease, limits.FLEET_LEASE_S / 3),
             (self._publish, limits.FLEET_PUBLISH_S_MIN),
-            (self._save_registry, _SAVE_REGISTRY_S),
+            (self._save_registry, _SAVE_REGISTRY_INTERVAL_S),
         ):
-            self._tasks.append(asyncio.create_task(self._repeat(work, every_s)))
+            self._tasks.append(asyncio.create_task(self._run_periodically(work, every_s)))
 
     async def stop(self) -> None:
         """Stop the agent. Instances keep running, and the lease is left to expire. Idempotent."""
@@ -171,11 +174,11 @@ class Agent:
         await self._hosts.end()
         await self._instance_rows.end()
         await self._checker.close()
-        await self._save()
+        await self._save_state()
         await self._save_registry()
         self._disk_executor.shutdown()
 
-    async def _repeat(self, work: Callable[[], Coroutine[None, None, None]], every_s: float) -> None:
+    async def _run_periodically(self, work: Callable[[], Coroutine[None, None, None]], every_s: float) -> None:
         """Run `work` repeatedly, pausing up to `every_s` after a success and up to `_RETRY_S` after a failure."""
         while True:
             try:
@@ -228,7 +231,7 @@ class Agent:
             raise Overloaded(f"{limits.FLEET_INSTANCES_MAX} instances are registered on this host already")
         if before is not None and _is_same_registration(before, instance):
             if self._unsaved:
-                await self._save()
+                await self._save_state()
             return next(each for each in self.instances if each.id == instance.id)
         same_address = before is not None and (before.host, before.port) == (instance.host, instance.port)
         instance = msgspec.structs.replace(
@@ -243,7 +246,7 @@ class Agent:
         if before is None or not same_address or before.check != instance.check:
             self._stop_check(instance.id)
             self._start_check(instance, replaced=True)
-        await self._save()
+        await self._save_state()
         self._changed.set()
         return instance
 
@@ -252,7 +255,7 @@ class Agent:
         if instance_id not in self._state.instances:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._remove_instance(instance_id)
-        await self._save()
+        await self._save_state()
         self._changed.set()
 
     async def maintain(self, instance_id: str, reason: str) -> ServiceInstance:
@@ -263,7 +266,7 @@ class Agent:
         if instance is None:
             raise NotFound(f"no instance {instance_id!r} is registered on {self.name}")
         self._state.instances[instance_id] = msgspec.structs.replace(instance, maintenance=reason)
-        await self._save()
+        await self._save_state()
         self._changed.set()
         return next(each for each in self.instances if each.id == instance_id)
 
@@ -310,8 +313,8 @@ class Agent:
 
     async def _probe(self, instance: ServiceInstance, health: HealthTracker) -> None:
         while True:
-            self._record_check(instance.id, await self._checker.problem(instance))
-            await asyncio.sleep(health.next_check_s * random.uniform(0.9, 1.0))
+            self._record_check(instance.id, await self._checker.run_check(instance))
+            await asyncio.sleep(health.next_check_delay_s * random.uniform(0.9, 1.0))
 
     async def _await_heartbeats(self, instance: ServiceInstance) -> None:
         beat = self._heartbeats[instance.id]
@@ -348,10 +351,10 @@ class Agent:
         if lease_alive:
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
         row = self._hosts.get(self.name)
-        if lease_alive and self._is_current(row):
+        if lease_alive and self._is_host_row_current(row):
             return
         stored = await table.get(self.name)
-        if lease_alive and self._is_current(stored):
+        if lease_alive and self._is_host_row_current(stored):
             return
         if stored is not None and stored.row.agent != self._state.agent:
             conflict = f"another agent named {self.name} is alive at {stored.row.address}"
@@ -366,10 +369,10 @@ class Agent:
         if (await self._client.txn([unchanged], [table.step(self.name, self._host_row(), lease=lease)])).succeeded:
             self._state.lease = lease
             self.alive_until_boot_s = sent_s + limits.FLEET_LEASE_S
-            await self._save()
+            await self._save_state()
             self._changed.set()
 
-    def _is_current(self, entry: Entry[Host] | None) -> bool:
+    def _is_host_row_current(self, entry: Entry[Host] | None) -> bool:
         """Whether `entry`, the host's record in the store, has this agent's current lease and settings. The record can
         be outdated if the agent was restarted with a different version or different roles.
         """
@@ -389,7 +392,7 @@ class Agent:
         published, entry = self._state.published, self._instance_rows.get(self.name)
         if self._instance_rows.revision < published.revision:
             return  # the cache has not seen the last write yet; `_changed` is set when it does
-        row = self._row()
+        row = self._instances_row()
         if entry is None and not row.instances:
             return
         if entry is not None and entry.revision == published.revision and entry.row == row:
@@ -408,12 +411,12 @@ class Agent:
         else:
             await self._apply_external_edits()
             self._changed.set()
-        await self._save()
+        await self._save_state()
 
     def _host_row(self) -> Host:
         return Host(self.address, self._state.agent, __version__, self._started_ms, self._roles)
 
-    def _row(self) -> HostInstances:
+    def _instances_row(self) -> HostInstances:
         return HostInstances(tuple(sorted(self.instances, key=lambda each: each.id)))
 
     async def _apply_external_edits(self) -> None:
@@ -439,7 +442,7 @@ class Agent:
     # -- following the other hosts
 
     @property
-    def up_to_date(self) -> bool:
+    def is_registry_current(self) -> bool:
         """Whether `registry` is current enough to act on. After a restart this is False until the agent has reached the
         store, because the saved registry may lack the latest changes.
         """
@@ -485,16 +488,16 @@ class Agent:
     def _update_registry(self, hosts: dict[str, Host], placed: dict[str, HostInstances], changed: set[str]) -> None:
         """Update `registry`. For its own host the agent uses its local state, which the store may not have yet."""
         if self.name in changed:
-            hosts[self.name], placed[self.name] = self._host_row(), self._row()
+            hosts[self.name], placed[self.name] = self._host_row(), self._instances_row()
         self.registry.update(hosts, placed, max(self._hosts.revision, self._instance_rows.revision), changed)
 
     # -- persistence
 
-    async def _save(self) -> None:
+    async def _save_state(self) -> None:
         """Write the agent's state to disk, and wait until the write has finished."""
         self._state.instances = {each.id: each for each in self.instances}
         self._unsaved = True
-        await self._write(_STATE_FILE, self._state)
+        await self._write_file(_STATE_FILE, self._state)
         self._unsaved = False
 
     async def _save_registry(self) -> None:
@@ -507,9 +510,9 @@ class Agent:
             max(self._hosts.revision, self._instance_rows.revision),
             wall_ms() - int(1000 * self.age_s()),
         )
-        await self._write(_REGISTRY_FILE, snapshot)
+        await self._write_file(_REGISTRY_FILE, snapshot)
 
-    async def _write(self, name: str, content: msgspec.Struct) -> None:
+    async def _write_file(self, name: str, content: msgspec.Struct) -> None:
         write = partial(write_atomically, self._directory / name, msgspec.json.encode(content).decode(), mode=0o600)
         await asyncio.get_running_loop().run_in_executor(self._disk_executor, write)
 
@@ -532,7 +535,7 @@ def _is_same_registration(before: ServiceInstance, now: ServiceInstance) -> bool
     return msgspec.structs.replace(same, restarts=before.restarts) == before
 
 
-def _read(path: Path, kind: type[Row]) -> Row | None:
+def _read_json_file(path: Path, kind: type[Row]) -> Row | None:
     """Decode a JSON file; None if it does not exist. Raises LocalError if it cannot be decoded."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)

@@ -75,7 +75,7 @@ class HealthTracker:
         self._starting = status.status is not HealthState.HEALTHY if replaced else status.status is HealthState.UNKNOWN
 
     @property
-    def next_check_s(self) -> float:
+    def next_check_delay_s(self) -> float:
         """How long to wait before the next check."""
         return min(self._check.interval_s, _STARTUP_CHECK_INTERVAL_S) if self._starting else self._check.interval_s
 
@@ -112,7 +112,7 @@ class HealthChecker:
         if self._http is not None:
             await self._http.close()
 
-    async def problem(self, instance: ServiceInstance) -> str | None:
+    async def run_check(self, instance: ServiceInstance) -> str | None:
         """Run the instance's check; return the reason for a failure, or None if it passes."""
         check = instance.check
         async with self._semaphore:

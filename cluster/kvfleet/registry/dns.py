@@ -32,10 +32,10 @@ _TCP_BYTES_MAX: Final = 0x3FFF  # the largest offset of a name compression point
 _RECORD_BYTES_MIN: Final = 16
 _CACHED_ORDERINGS_PER_RESPONSE: Final = 8
 _CACHE_ENTRIES_MAX: Final = 1_000
-_TCP_IDLE_S: Final = 10.0
-_ID_BYTES: Final = 2
-_PORT_TRIES: Final = 5
-_BADVERS: Final = 1  # the upper bits of response code 16
+_TCP_IDLE_TIMEOUT_S: Final = 10.0
+_QUERY_ID_BYTES: Final = 2
+_BIND_ATTEMPTS: Final = 5
+_EDNS_BAD_VERSION: Final = 1  # the upper bits of response code 16
 _IP_PKTINFO: Final = 8  # Linux; the module socket has it from Python 3.12 on
 _PKTINFO_BYTES_MAX: Final = 64
 
@@ -48,7 +48,7 @@ class Target(NamedTuple):
     weight: int = 1
 
 
-class _Records(NamedTuple):
+class _AnswerRecords(NamedTuple):
     """An answer record, and the additional record that must be sent with it."""
 
     answer: RR
@@ -78,9 +78,9 @@ class DnsResponder:
         if self._state != state or len(self._cache) > _CACHE_ENTRIES_MAX:
             self._state = state
             self._cache.clear()
-        cached = self._cache.setdefault(packet[_ID_BYTES:] + (b"u" if udp else b"t"), [])
+        cached = self._cache.setdefault(packet[_QUERY_ID_BYTES:] + (b"u" if udp else b"t"), [])
         if len(cached) >= _CACHED_ORDERINGS_PER_RESPONSE:
-            return packet[:_ID_BYTES] + random.choice(cached)
+            return packet[:_QUERY_ID_BYTES] + random.choice(cached)
         try:
             query = DNSRecord.parse(packet)
             if query.header.qr or len(query.questions) != 1:
@@ -88,7 +88,7 @@ class DnsResponder:
             response = self._respond(query, udp=udp)
         except (DNSError, ValueError, struct.error):
             return None
-        cached.append(response[_ID_BYTES:])
+        cached.append(response[_QUERY_ID_BYTES:])
         return response
 
     def _respond(self, query: DNSRecord, *, udp: bool) -> bytes:
@@ -96,14 +96,14 @@ class DnsResponder:
         edns = next((each for each in query.ar if each.rtype == QTYPE.OPT), None)
         size = _UDP_BYTES_DEFAULT if edns is None else min(max(edns.edns_len, _UDP_BYTES_DEFAULT), _UDP_BYTES_MAX)
         if edns is not None and edns.edns_ver:
-            return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_BADVERS)])
+            return _pack(reply, [], [EDNS0(udp_len=_UDP_BYTES_MAX, ext_rcode=_EDNS_BAD_VERSION)])
         options: list[RR] = [] if edns is None else [EDNS0(udp_len=_UDP_BYTES_MAX)]
         if query.header.opcode:
             reply.header.opcode, reply.header.rcode = query.header.opcode, RCODE.NOTIMP
             return _pack(reply, [], options)
         return _pack_truncated(reply, self._resolve(reply), options, size if udp else _TCP_BYTES_MAX)
 
-    def _resolve(self, reply: DNSRecord) -> list[_Records]:
+    def _resolve(self, reply: DNSRecord) -> list[_AnswerRecords]:
         """Look up the DNS records that answer the question in `reply`, and return them in a stable order. Also sets the
         response code of `reply`.
         """
@@ -111,7 +111,7 @@ class DnsResponder:
         if labels[-len(self._domain) :] != self._domain:
             reply.header.rcode = RCODE.REFUSED
             return []
-        targets = self._targets(labels[: -len(self._domain)])
+        targets = self._find_targets(labels[: -len(self._domain)])
         if not targets and not self._has_registry():
             reply.header.rcode = RCODE.SERVFAIL
             return []
@@ -119,13 +119,13 @@ class DnsResponder:
             reply.header.rcode = RCODE.NXDOMAIN
         # Ordered by hash, so that adding or removing an instance displaces at most one other from a truncated response.
         ordered = sorted(set(targets or ()), key=lambda each: hashlib.sha256(repr(each[:2]).encode()).digest())
-        records = self._records(reply.q.qname, reply.q.qtype, ordered)
+        records = self._build_records(reply.q.qname, reply.q.qtype, ordered)
         if not records:  # the SOA's last field is the negative caching TTL: 0
             origin = SOA(f"ns.{self._zone}", f"hostmaster.{self._zone}", (1, 1, 1, 1, 0))
             reply.add_auth(RR(self._zone, QTYPE.SOA, ttl=_TTL, rdata=origin))
         return records
 
-    def _targets(self, labels: tuple[str, ...]) -> list[Target] | None:
+    def _find_targets(self, labels: tuple[str, ...]) -> list[Target] | None:
         """The instances or hosts that a DNS name refers to; None if the name does not exist. `labels` are the parts of
         the name before the domain.
         """
@@ -141,32 +141,32 @@ class DnsResponder:
                 with suppress(ValueError):
                     return [Target(str(ipaddress.ip_address(bytes.fromhex(encoded))))]
             case (name, tag, "service") | (name, tag) if name.startswith("_") and tag.startswith("_"):
-                return self._instances(name[1:], "" if tag == "_tcp" else tag[1:])
+                return self._instance_targets(name[1:], "" if tag == "_tcp" else tag[1:])
             case (*tags, name, "service"):
-                return self._instances(name, ".".join(tags))
+                return self._instance_targets(name, ".".join(tags))
         return None
 
-    def _instances(self, name: str, tag: str) -> list[Target] | None:
+    def _instance_targets(self, name: str, tag: str) -> list[Target] | None:
         service = self._registry.service(name)
         healthy = (each.instance for each in service.healthy)
         tagged = [each for each in healthy if not tag or tag in map(str.lower, each.tags)]
         return [Target(each.host, each.port, each.weight) for each in tagged] if service.instances else None
 
-    def _records(self, name: DNSLabel, kind: int, targets: list[Target]) -> list[_Records]:
+    def _build_records(self, name: DNSLabel, kind: int, targets: list[Target]) -> list[_AnswerRecords]:
         if kind == QTYPE.SRV:
-            return [self._service_records(name, each) for each in targets if each.port]
+            return [self._srv_records(name, each) for each in targets if each.port]
         hosts = [*dict.fromkeys(each.host for each in targets)]
         addresses = [record for host in hosts if (record := _address_record(name, host)) is not None]
         if hosts and not addresses and kind in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME, QTYPE.ANY):
-            return [_Records(RR(name, QTYPE.CNAME, ttl=_TTL, rdata=CNAME(hosts[0])))]
-        return [_Records(each) for each in addresses if kind in (each.rtype, QTYPE.ANY)]
+            return [_AnswerRecords(RR(name, QTYPE.CNAME, ttl=_TTL, rdata=CNAME(hosts[0])))]
+        return [_AnswerRecords(each) for each in addresses if kind in (each.rtype, QTYPE.ANY)]
 
-    def _service_records(self, name: DNSLabel, target: Target) -> _Records:
+    def _srv_records(self, name: DNSLabel, target: Target) -> _AnswerRecords:
         host = target.host
         with suppress(ValueError):  # an instance that is registered by name
             host = f"{ipaddress.ip_address(host).packed.hex()}.addr.{self._zone}"
         answer = RR(name, QTYPE.SRV, ttl=_TTL, rdata=SRV(1, target.weight, target.port, host))
-        return _Records(answer, _address_record(host, target.host))
+        return _AnswerRecords(answer, _address_record(host, target.host))
 
 
 def _address_record(name: str | DNSLabel, host: str) -> RR | None:
@@ -179,7 +179,7 @@ def _address_record(name: str | DNSLabel, host: str) -> RR | None:
     return RR(name, kind, ttl=_TTL, rdata=data)
 
 
-def _pack_truncated(reply: DNSRecord, records: list[_Records], options: list[RR], size: int) -> bytes:
+def _pack_truncated(reply: DNSRecord, records: list[_AnswerRecords], options: list[RR], size: int) -> bytes:
     """Encode a response with as many of the leading `records` as fit into `size` bytes (RFC 6891, section 7)."""
     count = min(len(records), size // _RECORD_BYTES_MIN)
     if len(_pack(reply, records[:count], options)) > size:
@@ -188,7 +188,7 @@ def _pack_truncated(reply: DNSRecord, records: list[_Records], options: list[RR]
     return _pack(reply, random.sample(records[:count], count), options)
 
 
-def _pack(reply: DNSRecord, records: list[_Records], options: list[RR]) -> bytes:
+def _pack(reply: DNSRecord, records: list[_AnswerRecords], options: list[RR]) -> bytes:
     # An address is repeated for each instance on its host: HAProxy gives every additional record to one server only.
     additional = [each.additional for each in records if each.additional is not None]
     reply.rr, reply.ar = [each.answer for each in records], [*additional, *options]
@@ -206,7 +206,7 @@ class DnsServer:
 
     async def start(self, host: str, port: int) -> int:
         """Start listening, and return the port. Raises OSError."""
-        for _ in range(_PORT_TRIES - 1 if port == 0 else 0):  # one that is free for TCP may be taken for UDP
+        for _ in range(_BIND_ATTEMPTS - 1 if port == 0 else 0):  # one that is free for TCP may be taken for UDP
             try:
                 return await self._listen(host, port)
             except OSError:
@@ -250,7 +250,7 @@ class DnsServer:
         self._connections += 1
         try:
             while self._connections <= limits.FLEET_BLOCKING_REQUESTS_MAX:
-                async with asyncio.timeout(_TCP_IDLE_S):
+                async with asyncio.timeout(_TCP_IDLE_TIMEOUT_S):
                     (size,) = struct.unpack("!H", await reader.readexactly(2))
                     response = self._names.answer(await reader.readexactly(size), udp=False)
                     if response is None:

@@ -21,7 +21,7 @@ SERVICES_STREAM: Final = "services"
 _EVENTS_KEPT: Final = 10_000
 _RETRY_S: Final = 60.0
 # A node that predates streams knows neither their routes nor their step in a transaction.
-_EVENT_REFUSALS: Final = (Forbidden, StreamFull, UpgradeIncomplete, RouteNotFound, BadRequest, TooLarge)
+_EVENT_REFUSED_ERRORS: Final = (Forbidden, StreamFull, UpgradeIncomplete, RouteNotFound, BadRequest, TooLarge)
 
 log = structlog.get_logger("kvfleet")
 
@@ -67,7 +67,7 @@ class EventWriter:
                 result = await self._client.txn(compare, [*steps, *events], timeout_s=timeout_s)
                 self._refusal = ""
                 return result
-            except _EVENT_REFUSALS as error:
+            except _EVENT_REFUSED_ERRORS as error:
                 self._retry_at_s = now_s + _RETRY_S
                 if not self._quiet and self._refusal != str(error):
                     log.warning("cannot publish events", stream=self._stream, problem=str(error))

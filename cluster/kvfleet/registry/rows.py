@@ -128,6 +128,7 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
 
     address: str
     agent: str
+    """The unique id of the host's agent."""
     version: str
     started_at_ms: int
     roles: Roles | None = None

@@ -204,7 +204,7 @@ class _Supervisor:
     def remove(self, task_id: str) -> None:
         self._homes.discard(task_id)
 
-    def orphan(self, _task_id: str) -> None:
+    def orphaned_process(self, _task_id: str) -> None:
         return None
 
     def statuses(self) -> dict[str, Status]:
@@ -377,7 +377,7 @@ def loaded_hosts(nodes: tuple[str, ...], seed: int) -> Iterator[LoadedHosts]:
         for owner, name, substitute in (
             (limits, "FLEET_RECONCILE_S", 2.0),  # agents poll less often, to save CPU time
             (agents, "is_own_address", lambda _: True),
-            (HealthChecker, "problem", hosts.check),
+            (HealthChecker, "run_check", hosts.check),
             (Resolver, "_refresh", mock.AsyncMock()),  # there is no DNS
             (proxy, "find_executable", lambda: "haproxy"),
             (Proxy, "_validate", mock.AsyncMock()),

@@ -43,7 +43,7 @@ def failure_modes(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
         port = str(cluster.topology.node(name).http_port)
         return [sys.executable, "-c", FAKE_NODE_PROGRAM, port, chosen.get(name, "good")]
 
-    monkeypatch.setattr(Cluster, "_command", command)
+    monkeypatch.setattr(Cluster, "_command_line", command)
     return chosen
 
 
@@ -76,7 +76,7 @@ def test_token_is_not_on_the_command_line(directory: Path, monkeypatch: pytest.M
     assert f"KV_CLUSTER_TOKEN={token}\0".encode() in Path(f"/proc/{process.pid}/environ").read_bytes()
     assert (directory / FILE_NAME).stat().st_mode & 0o077 == 0
     monkeypatch.undo()  # removes the stand-in
-    assert token not in " ".join(cluster._command("n1"))
+    assert token not in " ".join(cluster._command_line("n1"))
 
 
 def test_another_process_can_see_and_stop_the_started_nodes(directory: Path) -> None:

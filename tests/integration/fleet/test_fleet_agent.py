@@ -82,7 +82,7 @@ async def test_service_listening_only_on_loopback_is_reported(
         f"listens at 127.0.0.1:{listening_port} alone, which other hosts do not reach, "
         f"and not at 127.0.0.2:{listening_port}"
     )
-    assert await checker.problem(elsewhere) == expected
+    assert await checker.run_check(elsewhere) == expected
 
 
 async def test_instance_changes_are_published_once(agents: Callable, client: AsyncClient) -> None:
@@ -273,7 +273,7 @@ async def test_failure_in_one_agent_task_is_reported_and_stops_nothing(
 ) -> None:
     one, other = await agents("one"), await agents("other")
     with monkeypatch.context() as patch:
-        patch.setattr(one, "_row", Mock(side_effect=ZeroDivisionError))
+        patch.setattr(one, "_instances_row", Mock(side_effect=ZeroDivisionError))
         await one.register(instance("shop", listening_port))
         await eventually(lambda: one.problems.get("_publish") == "internal error in the agent: ZeroDivisionError")
     await one.register(instance("news", listening_port))

@@ -233,7 +233,7 @@ async def test_the_response_to_a_failed_check_is_published_without_secrets(
 ) -> None:
     padding = "x" * (limits.FLEET_TEXT_CHARS_MAX - 32)  # shortening it first would leave a part of the second
     monkeypatch.setattr(
-        HealthChecker, "problem", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2")
+        HealthChecker, "run_check", AsyncMock(return_value=f"500: hunter2-hunter2 {padding} hunter2-hunter2")
     )
     one, deployments = await hosts("one"), Deployments(client)
     monkeypatch.setattr(one.runner.supervisor, "start", Mock())

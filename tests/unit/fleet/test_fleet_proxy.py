@@ -214,8 +214,8 @@ async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
         good, bad = (
             instance_with_check(route, timeout_s=60.0, port=server.port) for route in ("shop.example", "a.example")
         )
-        assert await checker.problem(good) is None
-        assert "400" in await checker.problem(bad)
+        assert await checker.run_check(good) is None
+        assert "400" in await checker.run_check(bad)
     await checker.close()
     assert common_probe([good]) == probe_for(good)
 
@@ -352,7 +352,7 @@ async def test_check_reaches_the_health_page_behind_a_redirect(path: str, proble
 
     checker = HealthChecker()
     async with RawTestServer(broken) as server:
-        found = await checker.problem(instance_with_check("shop.example", path, 60.0, server.port))
+        found = await checker.run_check(instance_with_check("shop.example", path, 60.0, server.port))
     await checker.close()
     assert found is None if problem is None else problem in found
 

@@ -154,7 +154,7 @@ async def test_groups_are_added_to_the_main_dependencies(tmp_path: Path) -> None
 )  # fmt: skip
 def test_python_choice_prefers_current_then_installed_then_oldest_compatible(constraint, version, monkeypatch) -> None:
     monkeypatch.setattr(python_versions, "PYTHON", "3.11")
-    monkeypatch.setattr(installers, "pythons", lambda: {"3.11": "python3.11", "3.13": "python3.13"})
+    monkeypatch.setattr(installers, "python_interpreters", lambda: {"3.11": "python3.11", "3.13": "python3.13"})
     assert python_versions.choose("", [constraint]) == version
 
 
