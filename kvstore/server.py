@@ -51,7 +51,7 @@ from kvstore.runtime.loop_lag import LoopLag
 from kvstore.runtime.monitoring import Monitor
 from kvstore.runtime.open_files import raise_limit
 from kvstore.storage.disk import DiskThread, OsDisk
-from kvstore.storage.segments import NO_ROOM
+from kvstore.storage.segments import DISK_FULL_ERRNOS
 from kvstore.telemetry.audit import AuditLog
 from kvstore.telemetry.logging import set_up as set_up_logging
 from kvstore.telemetry.metrics import Metrics, Recording
@@ -124,7 +124,7 @@ def _abort_stop() -> None:
 def _explained(error: OSError | KvError, data_dir: str) -> str:
     """The reason for a failed start; for a problem with the data directory, also its path and a remedy."""
     number = error.errno if isinstance(error, OSError) else None
-    if isinstance(error, StorageFull) or number in NO_ROOM:
+    if isinstance(error, StorageFull) or number in DISK_FULL_ERRNOS:
         return (
             f"{error}: there is no room on the disk of {data_dir} (df -h {data_dir}), and a start writes a little "
             "there; remove something else from that disk, and start the node again"

@@ -3,8 +3,8 @@
 PySyncObj: `SyncObj.__onMessageReceived` deletes everything after prevLogIdx. A leader moves nextIndex back on every
 acknowledgement, and so resends entries that the follower already has.
 
-kvstore: `rules.normalise_append` truncates only at a conflict, and `Leadership.append_reply` never moves the next index
-back on success.
+kvstore: `rules.normalise_append` truncates only at a conflict, and `Leadership.on_append_reply` never moves the next
+index back on success.
 """
 
 from pathlib import Path

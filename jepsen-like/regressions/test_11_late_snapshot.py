@@ -3,8 +3,8 @@
 PySyncObj: `SyncObj.__onMessageReceived` (serialized) loads any snapshot. `SyncObj._onTick` accepts a compacted log
 without a dump.
 
-kvstore: `Follower.snapshot_chunk` ignores a snapshot at or below the commit index, and a node refuses to start without
-the snapshot that its log needs.
+kvstore: `Follower.on_snapshot_chunk` ignores a snapshot at or below the commit index, and a node refuses to start
+without the snapshot that its log needs.
 """
 
 import pytest

@@ -60,7 +60,7 @@ from kvstore.node.store import Written
 from kvstore.node.watches import Watch, WatchTarget
 from kvstore.node.writes import Writes
 from kvstore.raft.context import RaftSettings
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.follower import Diverged
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.raft.node import RaftNode
@@ -392,7 +392,7 @@ class Node(AppliedState):
         frames = None if snapshot is None else self._snapshots.frames(snapshot)
         self._subscribers += (subscriber,)
         self._hints.overlay.subscribers = self._subscribers
-        applied = ((index, term, entry[1:] if entry[:1] == REGULAR else None) for entry, index, term in after)
+        applied = ((index, term, entry[1:] if entry[:1] == REGULAR_ENTRY else None) for entry, index, term in after)
         return InitialState(frames, applied, self._hints.overlay.hints())
 
     def unsubscribe(self, subscriber: Subscriber) -> None:

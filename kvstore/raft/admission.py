@@ -12,13 +12,13 @@ delete while a majority has room inside it. Two bounds keep accepted entries fro
 
 from kvstore import limits, write_failures
 from kvstore.raft.context import Context
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import Host
 from kvstore.raft.leader import Leadership
 from kvstore.raft.proposals import PendingProposals
 
 
-class Appender:
+class ProposalAppender:
     """Appends the service layer's proposals to the leader's log, as long as a majority has disk space for them.
 
     `requested` is true while the service layer has proposals that are not appended yet.
@@ -30,7 +30,7 @@ class Appender:
         self._pending = pending
         self.requested = False
 
-    def take(self, lead: Leadership) -> bool:
+    def append_waiting(self, lead: Leadership) -> bool:
         """Append the waiting proposals to the log.
 
         Returns False if another node should lead, because this node's disk is full while a majority still has space.
@@ -57,7 +57,7 @@ class Appender:
         self.requested = False
         for command, done in self._host.proposals(full=full):
             size += len(command)
-            if full and (size > bytes_max or not journal.fits(len(REGULAR) + len(command))):
+            if full and (size > bytes_max or not journal.fits_with_reserve(len(REGULAR_ENTRY) + len(command))):
                 refusal = write_failures.error(
                     write_failures.STORAGE_FULL,
                     "the disks of a majority are full, and their reserve for deletes is used up",
@@ -65,5 +65,5 @@ class Appender:
                 self._pending.refuse(done, refusal)
                 continue
             index += 1
-            journal.append(REGULAR + command, index, core.term)
+            journal.append(REGULAR_ENTRY + command, index, core.term)
             self._pending.add(index, core.term, done)

@@ -2,7 +2,7 @@
 
 from kvstore import limits
 from kvstore.raft.context import Context
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import Host
 from kvstore.raft.proposals import PendingProposals
 from kvstore.util.clock import Clock
@@ -30,7 +30,7 @@ class Applier:
         base = entries[0][1]
         for command, index, term in entries[first - base : last + 1 - base]:
             result = None
-            if command[:1] == REGULAR:
+            if command[:1] == REGULAR_ENTRY:
                 result = host.apply(index, term, command[1:])
             else:
                 host.skip(index, term)

@@ -75,7 +75,7 @@ class Context:
         return [name for name in self.journal.configuration.names if name != self.name]
 
     @property
-    def last(self) -> tuple[int, int]:
+    def last_term_and_index(self) -> tuple[int, int]:
         """(term, index) of the last entry. Comparing these tuples tells which log is more up to date (Raft 5.4.1)."""
         _, index, term = self.journal.entries[-1]
         return term, index
@@ -143,8 +143,8 @@ class Context:
         if self.journal.fits_current_segment(self.burst_bytes):
             self.full = self.reserve_used = False
         else:
-            self.full = not self.journal.room(self.burst_bytes)
-            self.reserve_used = not self.journal.fits(self.burst_bytes)
+            self.full = not self.journal.has_room(self.burst_bytes)
+            self.reserve_used = not self.journal.fits_with_reserve(self.burst_bytes)
 
     def count_dropped_message(self) -> None:
         """Count a peer message that was dropped as stale or malformed."""

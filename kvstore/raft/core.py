@@ -34,10 +34,10 @@ LEADER: Final = 2
 ROLE_NAMES: Final = ("follower", "candidate", "leader")
 
 # First byte of a log entry. 2 and 3 are the library's own pickled kinds: never written, refused from the wire.
-REGULAR: Final = b"\x00"
+REGULAR_ENTRY: Final = b"\x00"
 NO_OP: Final = b"\x01"
 CONFIGURATION: Final = b"\x04"
-KINDS: Final = frozenset(REGULAR + NO_OP + CONFIGURATION)
+ENTRY_KINDS: Final = frozenset(REGULAR_ENTRY + NO_OP + CONFIGURATION)
 
 PRIVATE_NAMES: Final = (
     "__raftState", "__raftCurrentTerm", "__votedForNodeId", "__raftLeader", "__raftElectionDeadline", "__raftLog",
@@ -82,7 +82,7 @@ class _NoPoller:
         """Return at once, because there are no sockets to poll."""
 
 
-class _Outbox(EngineTransport):
+class _CallbackTransport(EngineTransport):
     """A PySyncObj transport that passes every outgoing message to the callback `sink` instead of a socket."""
 
     ready = True
@@ -240,7 +240,7 @@ class Core(SyncObj):
             dynamicMembershipChange=False,
             useFork=False,
         )
-        super().__init__(_Peer(name), [], conf, transport=_Outbox(sink))
+        super().__init__(_Peer(name), [], conf, transport=_CallbackTransport(sink))
         self._poller = _NoPoller()
         self._SyncObj__raftLog = _EngineLog(store)
         self._SyncObj__raftCurrentTerm = store.term
@@ -278,7 +278,7 @@ class Core(SyncObj):
 
     # -- entering the engine
 
-    def _enter(self, call: Callable[..., None], *arguments: Any) -> None:
+    def _call_library(self, call: Callable[..., None], *arguments: Any) -> None:
         global _now_s
         _now_s = self.now_s
         call(*arguments)
@@ -289,11 +289,11 @@ class Core(SyncObj):
     def tick(self) -> None:
         """Start an election if its timeout has expired. Does nothing on a leader."""
         if self.role != LEADER:
-            self._enter(self._onTick, 0.0)
+            self._call_library(self._onTick, 0.0)
 
     def deliver(self, peer: str, message: dict[str, Any]) -> None:
         """Pass a received message to PySyncObj. The message must have passed the checks in `kvstore.raft.rules`."""
-        self._enter(self._SyncObj__onMessageReceived, self._peers[peer], message)
+        self._call_library(self._SyncObj__onMessageReceived, self._peers[peer], message)
 
     def follows(self, peer: str, term: int) -> bool:
         """Whether `term` is the current term and this node is a follower of `peer` in it."""

@@ -57,7 +57,7 @@ class FirstElection:
     @property
     def waits_for(self) -> tuple[str, ...]:
         """The initial members that keep this node from voting: they have a log, or have not connected yet."""
-        if self._missing and self._context.last[1] > 1:
+        if self._missing and self._context.last_term_and_index[1] > 1:
             self._missing.clear()
             self._founds = False
         return tuple(sorted(self._missing & self._have_logs if self._incomplete else self._missing))
@@ -99,7 +99,7 @@ class Elections:
         self._pre_votes.clear()
         self._pre_vote_won = self._deferred = False
 
-    def leader_lost(self) -> None:
+    def on_leader_disconnected(self) -> None:
         """Handle the leader closing its connection: campaign soon, without waiting for the election timeout."""
         self._leader_contact_s = float("-inf")
         self._context.core.hasten_election(2 * self._context.settings.heartbeat_s)
@@ -156,7 +156,7 @@ class Elections:
         self._pre_votes = {context.name}
         self._pre_term = core.term + 1
         context.trace("pre_vote", term=self._pre_term)
-        term, index = context.last
+        term, index = context.last_term_and_index
         for peer in context.voters:
             if peer != context.name:
                 context.send(peer, VoteRequest(self._pre_term, index, term, pre=True, transfer=False))
@@ -172,7 +172,7 @@ class Elections:
 
     # -- messages
 
-    def vote_request(self, peer: str, message: VoteRequest) -> None:
+    def on_vote_request(self, peer: str, message: VoteRequest) -> None:
         """Handle a vote or pre-vote request (R6 to R9).
 
         Requests are ignored while a leader is alive. This method answers pre-votes, requests with a stale term and
@@ -194,15 +194,15 @@ class Elections:
             return
         candidate_last = (message.last_term, message.last_index)
         if message.pre:
-            if rules.grants_pre_vote(core.term, message.term, context.last, candidate_last):
+            if rules.grants_pre_vote(core.term, message.term, context.last_term_and_index, candidate_last):
                 context.send(peer, VoteReply(message.term, granted=True, pre=True))
             else:
                 context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=True))
                 if message.term > core.term:
-                    self._campaign_in_its_place()
+                    self._campaign_instead_of_lagging_voter()
         elif message.term < core.term:
             context.send_after_sync(peer, VoteReply(core.term, granted=False, pre=False))
-        elif rules.repeats_vote(core.term, core.voted_for, peer, message.term):
+        elif rules.already_voted_for(core.term, core.voted_for, peer, message.term):
             context.send_after_sync(peer, VoteReply(core.term, granted=True, pre=False))
         else:
             core.deliver(
@@ -215,7 +215,7 @@ class Elections:
                 },
             )
 
-    def _campaign_in_its_place(self) -> None:
+    def _campaign_instead_of_lagging_voter(self) -> None:
         """Start an election early, because another voter is asking for pre-votes but its log is too old to win."""
         context = self._context
         if context.core.leader is not None or (self._deferred and not self._pre_votes):
@@ -223,7 +223,7 @@ class Elections:
             rivals = max(len(context.voters) - 3, 0)  # all but the leader, that voter and this one
             context.core.hasten_election(rivals * context.settings.heartbeat_s)
 
-    def vote_reply(self, peer: str, message: VoteReply) -> None:
+    def on_vote_reply(self, peer: str, message: VoteReply) -> None:
         """Handle the reply to a vote or pre-vote request. Each voter counts once, in the current election only (R5)."""
         context = self._context
         core = context.core

@@ -5,9 +5,9 @@ from collections.abc import Callable, Sequence
 from kvstore.errors import CorruptData, StorageFull
 from kvstore.raft import membership, rules
 from kvstore.raft.context import Context
-from kvstore.raft.core import FOLLOWER, KINDS, LEADER, REGULAR
+from kvstore.raft.core import ENTRY_KINDS, FOLLOWER, LEADER, REGULAR_ENTRY
 from kvstore.raft.interfaces import Host, SnapshotLoad
-from kvstore.raft.staleness import UNCONFIRMED_US, StalenessTracker
+from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US, StalenessTracker
 from kvstore.storage import journal_format as form
 from kvstore.storage.snapshots import IncomingSnapshot, SnapshotInfo
 from kvstore.transport.messages import (
@@ -36,11 +36,11 @@ def _is_valid_command(command: bytes) -> bool:
 
     The entry kinds that PySyncObj would unpickle are rejected.
     """
-    if command[:1] == b"" or command[0] not in KINDS:
+    if command[:1] == b"" or command[0] not in ENTRY_KINDS:
         return False
-    if command[0] == membership.KIND:
+    if command[0] == membership.CONFIGURATION_KIND:
         try:
-            membership.from_command(command)
+            membership.decode_configuration(command)
         except ValueError:
             return False
     return True
@@ -135,21 +135,21 @@ class Follower:
                 if message.term != term or message.prev_index != last or message.sync_commit or message.reserve:
                     return False
                 for entry_term, command in message.entries:
-                    if entry_term != term or command[:1] != REGULAR:
+                    if entry_term != term or command[:1] != REGULAR_ENTRY:
                         return False
                     last += 1
             elif type(message) is not ReadRound or message.term != term:
                 return False
         return True
 
-    def read_round(self, peer: str, message: ReadRound) -> None:
+    def on_read_round(self, peer: str, message: ReadRound) -> None:
         """Answer a ReadIndex request if this node still follows `peer` (R11). Keepalives use the same message type."""
         if message.round == KEEPALIVE:
-            self._keepalive(peer, message.term)
+            self._on_keepalive(peer, message.term)
         elif self._context.core.follows(peer, message.term):
             self._context.send(peer, ReadRoundReply(message.term, message.round))
 
-    def _keepalive(self, peer: str, term: int) -> None:
+    def _on_keepalive(self, peer: str, term: int) -> None:
         """Handle a keepalive that the leader sent during a large transfer (R15).
 
         It postpones the election, and is answered at most once per heartbeat interval.
@@ -184,13 +184,13 @@ class Follower:
             message.commit_index,
         )
         if (
-            isinstance(fit, rules.Accept)
+            isinstance(fit, rules.AcceptedAppend)
             and not verified
             and message.prev_index + len(message.entries) < core.commit_index
         ):
             _, *known = journal.entries[core.commit_index - journal.entries[0][1]]
-            fit = rules.Reject(*known)  # it fits, but does not reach the commit index: request the rest
-        if isinstance(fit, rules.Reject):
+            fit = rules.RejectedAppend(*known)  # it fits, but does not reach the commit index: request the rest
+        if isinstance(fit, rules.RejectedAppend):
             self._record_contact(peer, message.term)
             self._reply(peer, message, success=False, index=fit.hint_index, hint_term=fit.hint_term)
             return
@@ -203,7 +203,9 @@ class Follower:
             core.extend(fit.entries, fit.commit)
         else:
             self._replace_tail(peer, message.term, fit)
-        if journal.configuration.index > fit.prev_index or any(entry[0][0] == membership.KIND for entry in fit.entries):
+        if journal.configuration.index > fit.prev_index or any(
+            entry[0][0] == membership.CONFIGURATION_KIND for entry in fit.entries
+        ):
             self._reconfigure()  # a configuration takes effect when appended or truncated (M1)
         self._on_leader_message()
         self.sync_commit = self.sync_commit or message.sync_commit
@@ -217,7 +219,7 @@ class Follower:
             reply = AppendReply(self._context.core.term, message.seq, success, index, hint_term, 0, 0)
             self._context.send_after_sync(peer, reply)
 
-    def _replace_tail(self, peer: str, term: int, fit: rules.Accept) -> None:
+    def _replace_tail(self, peer: str, term: int, fit: rules.AcceptedAppend) -> None:
         """Let PySyncObj append the entries. This slow path handles a new leader or term, and conflicting entries."""
         self._context.core.deliver(
             peer,
@@ -234,8 +236,8 @@ class Follower:
             raise EngineFault(f"the engine refused an append that fits, from index {fit.prev_index} on")
 
     def _record_freshness(self, message: Append) -> None:
-        made_s = self._context.tokens.seconds(message.echo, self._context.now_s)
-        if made_s is not None and message.majority_age_us < UNCONFIRMED_US:
+        made_s = self._context.tokens.decode(message.echo, self._context.now_s)
+        if made_s is not None and message.majority_age_us < UNKNOWN_MAJORITY_AGE_US:
             self.staleness.record(message.commit_index, made_s - message.majority_age_us / 1e6)
 
     def _has_room_for(self, entries: list[rules.LogEntry], reserve: bool) -> bool:
@@ -254,12 +256,12 @@ class Follower:
         if journal.fits_current_segment(size + context.burst_bytes):
             context.full = context.reserve_used = False
             return True
-        fits = not entries or journal.room(size)
+        fits = not entries or journal.has_room(size)
         context.update_free_space_flags()
         context.full = context.full or not fits
         if fits or not reserve:
             return fits
-        fits = journal.fits(size, kept=all(command[:1] != REGULAR for command, _, _ in entries))
+        fits = journal.fits_with_reserve(size, kept=all(command[:1] != REGULAR_ENTRY for command, _, _ in entries))
         context.reserve_used = context.reserve_used or not fits
         return fits
 
@@ -271,7 +273,7 @@ class Follower:
         self._context.core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": 0})
         self._on_leader_message()
 
-    def snapshot_chunk(self, peer: str, message: SnapshotChunk) -> None:
+    def on_snapshot_chunk(self, peer: str, message: SnapshotChunk) -> None:
         """Handle one chunk of a snapshot from the leader (InstallSnapshot).
 
         If this node has already committed all that the snapshot covers, it reports success and stores nothing.

@@ -17,7 +17,7 @@ from kvstore.raft.interfaces import Backlog, DoneCallback, ReadCallback
 from kvstore.raft.lone_writes import LoneWrites
 from kvstore.raft.progress import Progress, SnapshotTransfer
 from kvstore.raft.reads import ReadRounds
-from kvstore.raft.staleness import UNCONFIRMED_US
+from kvstore.raft.staleness import UNKNOWN_MAJORITY_AGE_US
 from kvstore.transport.messages import (
     COMMIT_NOTICES,
     NO_MESSAGE,
@@ -40,8 +40,8 @@ _NEVER = float("inf")
 _get_match_index = attrgetter("match")
 _get_has_room = attrgetter("room")
 _get_has_reserve = attrgetter("reserve")
-_silent_since_s = attrgetter("silent_since_s")
-_confirmed_s = attrgetter("confirmed_s")
+_get_silent_since_s = attrgetter("silent_since_s")
+_get_confirmed_s = attrgetter("confirmed_s")
 
 
 class Leadership:
@@ -61,7 +61,7 @@ class Leadership:
         self._is_voter = False
         self._voters_total = 0
         # Replication starts at this leader's own first entry.
-        self._track_members(context.last[1])
+        self._track_members(context.last_term_and_index[1])
         self.heartbeat_at = context.now_s + context.settings.heartbeat_s
         self._majority_until_s = -_NEVER  # a lower bound of when check-quorum fails
         self.reads = ReadRounds(context)
@@ -71,11 +71,11 @@ class Leadership:
         self._seq = 0
         self.level_all_waiters: list[tuple[int, DoneCallback]] = []
         self._sent_commit = 0
-        self._last_index = context.last[1]
+        self._last_index = context.last_term_and_index[1]
         self._appended_s = -_NEVER
         self._appending_often = False
         self.send_commit_at = _NEVER  # deadline for sending the commit index without entries
-        self._majority_age_us = UNCONFIRMED_US
+        self._majority_age_us = UNKNOWN_MAJORITY_AGE_US
         self._frees_room = False
 
     def end(self) -> None:
@@ -89,7 +89,7 @@ class Leadership:
             all_done(NoLeader("the leader changed"))
 
     @property
-    def next_step_s(self) -> float:
+    def next_deadline_s(self) -> float:
         """The monotonic time at which this leader next has to send something, such as a heartbeat."""
         return min(self.heartbeat_at, self.send_commit_at, self.lone_writes.batch_at, self._repeat_round_at)
 
@@ -123,7 +123,7 @@ class Leadership:
         """Handle a membership change: start replicating to new members, and stop replicating to removed ones."""
         for removed in self.progress.keys() - set(self._context.others):
             self.progress.pop(removed).drop_snapshot()
-        self._track_members(self._context.last[1] + 1)
+        self._track_members(self._context.last_term_and_index[1] + 1)
 
     def _track_members(self, next_index: int) -> None:
         context = self._context
@@ -146,7 +146,7 @@ class Leadership:
         """
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
-            self.progress[peer].reconnected(self._context.last[1], self._seq + 1)
+            self.progress[peer].reconnected(self._context.last_term_and_index[1], self._seq + 1)
 
     def disconnected(self, peer: str) -> None:
         """Abort any snapshot transfer to `peer`, whose connection has closed.
@@ -156,7 +156,7 @@ class Leadership:
         if peer in self.progress:
             self.progress[peer].drop_snapshot()
 
-    def lag_s(self, peer: str) -> float:
+    def seconds_since_reply(self, peer: str) -> float:
         """Seconds since `peer` last replied to an append or a snapshot chunk."""
         return self._context.now_s - self.progress[peer].last_reply_s
 
@@ -179,9 +179,9 @@ class Leadership:
         such an entry is committed, the commit index may not cover all writes that earlier leaders acknowledged.
         """
         core, log = self._context.core, self._context.journal.entries
-        if not rules.may_read(rules.term_at(log, core.commit_index), self.term):
+        if not rules.has_committed_in_term(rules.term_at(log, core.commit_index), self.term):
             return float("-inf")
-        return self._majority_contact_time_s(map(_confirmed_s, self._voters))
+        return self._majority_contact_time_s(map(_get_confirmed_s, self._voters))
 
     def _majority_contact_time_s(self, others_s: Iterable[float]) -> float:
         """The latest time at which a majority was in contact with this leader.
@@ -202,7 +202,7 @@ class Leadership:
             for _, progress in self._followers:
                 progress.excused_until_s = min(progress.silent_since_s + late_s, context.now_s)
         self._majority_until_s = (
-            self._majority_contact_time_s(map(_silent_since_s, self._voters)) + context.election_s_min
+            self._majority_contact_time_s(map(_get_silent_since_s, self._voters)) + context.election_s_min
         )
         return self._context.now_s < self._majority_until_s
 
@@ -271,7 +271,7 @@ class Leadership:
         core, journal = self._context.core, self._context.journal
         others = map(_get_match_index, self._voters)
         held = [journal.durable_index, *others] if self._is_voter else [*others]
-        index = rules.committed(journal.entries, core.commit_index, self.term, held)
+        index = rules.new_commit_index(journal.entries, core.commit_index, self.term, held)
         if index > core.commit_index:
             core.commit_index = index
             journal.set_commit(index)
@@ -320,7 +320,7 @@ class Leadership:
                 continue
             if not begun:
                 begun, age_s = True, now_s - self.confirmed_s()
-                self._majority_age_us = int(age_s * 1e6) + 1 if age_s < 1e6 else UNCONFIRMED_US
+                self._majority_age_us = int(age_s * 1e6) + 1 if age_s < 1e6 else UNKNOWN_MAJORITY_AGE_US
                 self._frees_room = self.storage_full
             served += self._replicate_to(peer, progress, due)
         # Entries count as a heartbeat, except that they do not repeat a read round or a request of level ALL.
@@ -371,11 +371,13 @@ class Leadership:
         if prev_term is None or progress.snapshot is not None:
             return
         if handshake.features < COMMIT_NOTICES:
-            self._majority_age_us = UNCONFIRMED_US  # what was computed for earlier appends is out of date
+            self._majority_age_us = UNKNOWN_MAJORITY_AGE_US  # what was computed for earlier appends is out of date
             self._send_append(peer, progress, [], 0)
             return
         progress.commit_sent = commit
-        context.send(peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, UNCONFIRMED_US))
+        context.send(
+            peer, Append(self.term, NO_MESSAGE, prev, prev_term, commit, False, False, [], 0, UNKNOWN_MAJORITY_AGE_US)
+        )
 
     def _send_entries(self, peer: str, progress: Progress, due: bool) -> bool:
         log = self._context.journal.entries
@@ -406,7 +408,7 @@ class Leadership:
         prev = progress.next - 1 if progress.next > first else first
         self._seq += 1
         progress.on_sent(self._seq, context.now_s, len(entries), size)
-        age_us = UNCONFIRMED_US
+        age_us = UNKNOWN_MAJORITY_AGE_US
         if not self.lone_writes.defers_commit(progress):
             progress.commit_sent, age_us = context.core.commit_index, self._majority_age_us
         context.transport.send(
@@ -444,7 +446,7 @@ class Leadership:
 
     # -- replies
 
-    def append_reply(self, peer: str, message: AppendReply) -> None:
+    def on_append_reply(self, peer: str, message: AppendReply) -> None:
         """Handle a follower's reply to an append. The caller has checked that it belongs to this term (R4)."""
         log = self._context.journal.entries
         progress = self.progress.get(peer)
@@ -464,11 +466,11 @@ class Leadership:
             progress.snapshot.resend_if_lost(message.seq)
         elif progress.is_current_rejection(message.seq):
             if message.index < progress.previous_match:
-                self._log_lost_entries(peer, progress, message.index)
+                self._report_lost_entries(peer, progress, message.index)
             following = rules.next_after_reject(log, progress.match, message.index, message.hint_term)
             progress.restart(following, self._seq + 1)
 
-    def _log_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
+    def _report_lost_entries(self, peer: str, progress: Progress, index: int) -> None:
         """Log an error because a follower no longer has entries that it once acknowledged.
 
         This means that its data directory has reverted to an earlier state. The caller resends the entries.
@@ -483,7 +485,7 @@ class Leadership:
         )
         progress.previous_match = 0
 
-    def snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
+    def on_snapshot_reply(self, peer: str, message: SnapshotReply) -> None:
         """Handle a follower's reply to a snapshot chunk. Once it has installed the snapshot, resume sending entries."""
         progress = self.progress.get(peer)
         if progress is None or progress.snapshot is None or progress.snapshot.info.index != message.index:
@@ -516,7 +518,7 @@ class Leadership:
         previous round, and to the remaining voters if that majority is slow to reply.
         """
         core, now_s, responders = self._context.core, self._context.now_s, self.reads.confirmed_by
-        if not rules.may_read(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
+        if not rules.has_committed_in_term(rules.term_at(self._context.journal.entries, core.commit_index), self.term):
             return
         number = self.reads.start(core.commit_index)
         if number is None:
@@ -537,7 +539,7 @@ class Leadership:
             for peer in self.peers:
                 self._context.send(peer, ReadRound(self.term, number))
 
-    def read_reply(self, peer: str, message: ReadRoundReply) -> None:
+    def on_read_reply(self, peer: str, message: ReadRoundReply) -> None:
         """Handle a follower's reply to a ReadIndex request or keepalive. A keepalive only proves that it is alive."""
         if (progress := self.progress.get(peer)) is not None:
             progress.last_message_s = self._context.now_s
@@ -566,10 +568,10 @@ class Leadership:
         """Whether a level ALL write is waiting for this leader to sync its own commit index to disk."""
         return any(index > self._context.journal.durable_commit for index, _ in self.level_all_waiters)
 
-    def resolve(self) -> None:
+    def complete_waiters(self) -> None:
         """Complete the reads that a majority has confirmed, and the level ALL writes that every voter has applied."""
         if self.reads.in_round:
-            confirmed, index = self.reads.confirmed()
+            confirmed, index = self.reads.pop_confirmed_reads()
             if confirmed:
                 self._repeat_round_at = _NEVER
                 self.send_read_round()  # for the reads that arrived meanwhile

@@ -30,20 +30,20 @@ from kvstore.raft.context import Context
 from kvstore.raft.interfaces import Objection, ProposalCallback
 from kvstore.raft.proposals import PendingProposals
 
-KIND: Final = 4
+CONFIGURATION_KIND: Final = 4
 # A learner is promoted when it lacks at most this many entries.
-PROMOTE_ENTRIES_MAX: Final = 256
+PROMOTION_LAG_ENTRIES_MAX: Final = 256
 
 LogEntry = tuple[bytes, int, int]
 
 
-def to_command(configuration: Configuration) -> bytes:
+def encode_configuration(configuration: Configuration) -> bytes:
     """Encode `configuration` as a log entry's command."""
     packed: bytes = msgpack.packb(configuration.as_wire())
-    return bytes((KIND,)) + packed
+    return bytes((CONFIGURATION_KIND,)) + packed
 
 
-def from_command(command: bytes) -> Configuration:
+def decode_configuration(command: bytes) -> Configuration:
     """Decode the command of a configuration entry. Raises ValueError if it is malformed."""
     try:
         wire = msgpack.unpackb(command[1:], strict_map_key=True)
@@ -58,12 +58,12 @@ def latest_configuration(entries: Sequence[LogEntry], below: Configuration, up_t
     If `up_to` is given, entries with a higher index are ignored.
     """
     for command, index, _ in reversed(entries):
-        if command[0] == KIND and (up_to is None or index <= up_to):
-            return from_command(command)
+        if command[0] == CONFIGURATION_KIND and (up_to is None or index <= up_to):
+            return decode_configuration(command)
     return below
 
 
-def objection(
+def find_objection(
     present: Configuration, members: tuple[Member, ...], *, commit_index: int, own_term_committed: bool
 ) -> Objection | None:
     """The reason why the membership cannot change from `present` to `members` now, or None if it can.
@@ -106,7 +106,7 @@ def with_promoted_learner(present: Configuration, name: str) -> tuple[Member, ..
     return tuple(member._replace(voter=True) if member.name == name else member for member in present.members)
 
 
-def without(present: Configuration, name: str) -> tuple[Member, ...]:
+def without_member(present: Configuration, name: str) -> tuple[Member, ...]:
     """The members except `name`."""
     return tuple(member for member in present.members if member.name != name)
 
@@ -134,9 +134,9 @@ class ActiveConfiguration:
         """Make `configuration` the active one, unless it already is."""
         if configuration != self._context.journal.configuration:
             self._context.journal.set_configuration(configuration)
-            self.on_replaced()
+            self.on_configuration_replaced()
 
-    def learn(self, configuration: Configuration) -> None:
+    def adopt_if_joining(self, configuration: Configuration) -> None:
         """On a joining node, adopt a member list obtained from the cluster, unless its log has a configuration.
 
         Members may have been added since the node started. It needs to know them, because it must accept the current
@@ -145,7 +145,7 @@ class ActiveConfiguration:
         if self._context.journal.configuration.index == 0:
             self.adopt(configuration)
 
-    def on_replaced(self) -> None:
+    def on_configuration_replaced(self) -> None:
         """Tell PySyncObj and the service layer that the journal has a new configuration."""
         self.apply_to_engine()
         self._changed()
@@ -154,7 +154,7 @@ class ActiveConfiguration:
         """Recompute the configuration from the log, after a configuration entry was appended or truncated (M1)."""
         self.adopt(latest_configuration(self._context.journal.entries, self._configuration_before_log()))
 
-    def at(self, index: int) -> Configuration:
+    def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
         return latest_configuration(self._context.journal.entries, self._configuration_before_log(), index)
 
@@ -166,15 +166,17 @@ class ActiveConfiguration:
         Returns None, or the reason why the change is not allowed now (M2, M3).
         """
         core, journal = self._context.core, self._context.journal
-        own_term_committed = leads and rules.may_read(rules.term_at(journal.entries, core.commit_index), core.term)
-        why_not = objection(
+        own_term_committed = leads and rules.has_committed_in_term(
+            rules.term_at(journal.entries, core.commit_index), core.term
+        )
+        why_not = find_objection(
             journal.configuration, members, commit_index=core.commit_index, own_term_committed=own_term_committed
         )
         if why_not is not None:
             return why_not
         index = journal.entries[-1][1] + 1
         configuration = Configuration(index, tuple(sorted(members)))
-        journal.append(to_command(configuration), index, core.term)
+        journal.append(encode_configuration(configuration), index, core.term)
         pending.add(index, core.term, done)
         self.adopt(configuration)
         return None

@@ -32,7 +32,7 @@ from typing import Any, Final
 from kvstore import limits, write_failures
 from kvstore.errors import NoLeader, StorageFull
 from kvstore.model.membership import Configuration, Member
-from kvstore.raft.admission import Appender
+from kvstore.raft.admission import ProposalAppender
 from kvstore.raft.applier import Applier
 from kvstore.raft.context import Context, RaftSettings
 from kvstore.raft.core import LEADER, ROLE_NAMES, Core
@@ -46,8 +46,8 @@ from kvstore.raft.membership import ActiveConfiguration
 from kvstore.raft.proposals import PendingProposals
 from kvstore.raft.staleness import FreshnessWaiters, TokenClock
 from kvstore.raft.timer import StepTimer
-from kvstore.raft.tracing import RoleState, end_of_leadership_reason, trace_change
-from kvstore.raft.transfer import LeadershipTransfer, best_target
+from kvstore.raft.tracing import RoleState, end_of_leadership_reason, trace_role_change
+from kvstore.raft.transfer import LeadershipTransfer, best_transfer_target
 from kvstore.storage.disk import DiskExecutor
 from kvstore.storage.journal import Journal
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore
@@ -56,7 +56,7 @@ from kvstore.transport import messages as wire
 from kvstore.transport.interfaces import Peer, Transport
 from kvstore.util.clock import Clock
 
-_CALLS: Final = (wire.Call, wire.Return)
+_RPC_MESSAGE_TYPES: Final = (wire.Call, wire.Return)
 
 
 class RaftNode:
@@ -93,12 +93,16 @@ class RaftNode:
         self._journal_sync = JournalSync(context, clock, executor, synced, self._on_synced)
         self._configuration_tracker = ActiveConfiguration(context, initial, self._members_changed)
         self._follower = Follower(
-            context, host, self._elections.on_leader_message, self._configuration_tracker.recompute, self._install
+            context,
+            host,
+            self._elections.on_leader_message,
+            self._configuration_tracker.recompute,
+            self._install_snapshot,
         )
         self.leadership: Leadership | None = None  # exactly while this node leads
         self._inbox: list[tuple[str, wire.Message]] = []
         self._pending = PendingProposals()
-        self._appender = Appender(context, host, self._pending)
+        self._appender = ProposalAppender(context, host, self._pending)
         self._applier = Applier(context, clock, host, self._pending)
         self._transfer: LeadershipTransfer | None = None
         self._append_due = False
@@ -224,7 +228,7 @@ class RaftNode:
 
     def configuration_at(self, index: int) -> Configuration:
         """The configuration that was in effect at log index `index`, for a snapshot that ends there."""
-        return self._configuration_tracker.at(index)
+        return self._configuration_tracker.configuration_at(index)
 
     def count_voters_holding(self, index: int) -> int:
         """The number of voters that are known to have the log entry `index` on disk."""
@@ -255,7 +259,7 @@ class RaftNode:
             lead is not None
             and lead.has_replied_since(name, since_s)
             and self._context.transport.peer(name) is not None
-            and lead.lag_s(name) <= self._context.election_s_min
+            and lead.seconds_since_reply(name) <= self._context.election_s_min
         )
 
     def has_contact_within(self, name: str, seconds: float) -> bool:
@@ -292,27 +296,27 @@ class RaftNode:
             done(0, NoLeader("this node does not lead", read=True))
             return
         self.leadership.read(done, count)
-        self._wake()
+        self._schedule_step()
 
     def probe(self) -> float:
         """Send every follower a heartbeat now. Returns the time, to be passed to `is_responsive` as `since_s`."""
         self._append_due = True
-        self._wake()
+        self._schedule_step()
         return math.nextafter(self._clock.monotonic(), -math.inf)
 
     def send_commit(self, peer: str | None = None) -> None:
         """If this node leads, send the commit index to `peer` at once, or to every follower in the next step."""
         if self.leadership is not None and self.leadership.send_commit(peer):
-            self._wake()
+            self._schedule_step()
 
     def when_fresh(self, staleness_s_max: float, done: Callable[[], None]) -> None:
         """Call `done` once the applied state is at most `staleness_s_max` old. There is no timeout."""
         self._freshness_waiters.add(staleness_s_max, done)
-        self._wake()
+        self._schedule_step()
 
     def cancel_when_fresh(self, done: Callable[[], None]) -> None:
         """Unregister the callback `done` that was passed to `when_fresh`."""
-        self._freshness_waiters.forget(done)
+        self._freshness_waiters.cancel(done)
 
     def when_all_have(self, index: int, done: DoneCallback) -> None:
         """Call `done` once every voter has applied `index` and recorded its commit on disk, or with an error."""
@@ -320,7 +324,7 @@ class RaftNode:
             done(NoLeader("this node does not lead"))
             return
         self.leadership.when_all_have(index, done)
-        self._wake()
+        self._schedule_step()
 
     def transfer(self, target: str | None, done: DoneCallback) -> None:
         """Transfer leadership to `target` (default: the best voter). Calls `done` with None or with an error."""
@@ -334,24 +338,24 @@ class RaftNode:
                 )
             )
             return
-        target = target or best_target(self._context, self.leadership)
+        target = target or best_transfer_target(self._context, self.leadership)
         if target not in self.leadership.peers:
             done(NoLeader("there is no other voter to hand over to"))
             return
         self._transfer = LeadershipTransfer(self._context, self.leadership, target, done)
         self._context.trace("handover", term=self._core.term, to=target)
-        self._wake()
+        self._schedule_step()
 
     def change(self, members: tuple[Member, ...], done: ProposalCallback) -> Objection | None:
         """Change the membership to `members`, effective at once. Returns None, or why the change is not allowed now."""
         self._read_clock()
         objection = self._configuration_tracker.change(members, self._pending, done, leads=self.leads)
-        self._wake()
+        self._schedule_step()
         return objection
 
     def learn_members(self, configuration: Configuration) -> None:
         """On a joining node, adopt a member list obtained from the cluster, unless its log has a configuration."""
-        self._configuration_tracker.learn(configuration)
+        self._configuration_tracker.adopt_if_joining(configuration)
 
     def send(self, peer: str, message: wire.Call | wire.Return) -> bool:
         """Send an RPC request or response to the service layer of `peer`. Returns False if it is not connected."""
@@ -368,7 +372,7 @@ class RaftNode:
         if self.leadership is not None:
             self.leadership.connected(peer.name)
             self._append_due = True
-        self._wake()
+        self._schedule_step()
 
     def peer_disconnected(self, name: str) -> None:
         """Called by the transport when the outgoing connection to `name` has closed. Messages in flight are lost."""
@@ -381,8 +385,8 @@ class RaftNode:
         """Called by the transport when the peer `name` has closed its connection to this node."""
         if name == self._core.leader:
             self._read_clock()
-            self._elections.leader_lost()
-            self._wake()
+            self._elections.on_leader_disconnected()
+            self._schedule_step()
         self._host.peer_gone(name)
 
     def peer_message(self, name: str, message: wire.Message, more: bool = False) -> None:
@@ -390,14 +394,14 @@ class RaftNode:
 
         RPC requests and responses go straight to the service layer; Raft messages are queued for the next step.
         """
-        if isinstance(message, _CALLS):
+        if isinstance(message, _RPC_MESSAGE_TYPES):
             self._host.call(name, message)
             return
         self._inbox.append((name, message))
         if not (more or self._scheduled) or len(self._inbox) >= limits.INBOX_MESSAGES_MAX:
             self._step()
         else:
-            self._wake()
+            self._schedule_step()
 
     # -- scheduling
 
@@ -413,7 +417,7 @@ class RaftNode:
         self._core.postpone_election()
         if self._context.voters == (self.name,):
             self._core.expire_election_timeout()
-        self._wake()
+        self._schedule_step()
 
     def stop(self) -> None:
         """Stop running Raft. Journal records that are not synced yet are lost, as in a crash."""
@@ -426,9 +430,9 @@ class RaftNode:
     def notify_proposals(self) -> None:
         """Tell Raft that `Host.proposals` has new commands to append."""
         self._appender.requested = True
-        self._wake()
+        self._schedule_step()
 
-    def _wake(self) -> None:
+    def _schedule_step(self) -> None:
         """Schedule a step after the loop's ready callbacks, so that simultaneous events are batched."""
         if not self._scheduled and not self._stopped:
             self._scheduled = True
@@ -449,12 +453,12 @@ class RaftNode:
             else:
                 self._lean_leader_step(self.leadership)
         except StorageFull:
-            self._stall()
+            self._stall_on_full_disk()
         except Exception as error:
             self._fail(error)
         else:
             lead = self.leadership
-            due_s = self._core.election_deadline if lead is None else lead.next_step_s
+            due_s = self._core.election_deadline if lead is None else lead.next_deadline_s
             self._timer.schedule(due_s)
 
     def _allows_lean_step(self) -> bool:
@@ -475,7 +479,7 @@ class RaftNode:
             if type(message) is wire.Append:
                 self._follower.append(peer, message)
             elif type(message) is wire.ReadRound:
-                self._follower.read_round(peer, message)
+                self._follower.on_read_round(peer, message)
         if journal.dirty or journal.failed or journal.background_sync:
             self._journal_sync.sync(None, commit_too=False, blocking=False)
         if self._context.held:
@@ -485,7 +489,7 @@ class RaftNode:
         if self._pending.completions:
             self._pending.resolve()
         if core.applied_index < core.commit_index:
-            self._wake()
+            self._schedule_step()
 
     def _lean_leader_step(self, lead: Leadership) -> None:
         core, journal = self._core, self._journal
@@ -493,17 +497,17 @@ class RaftNode:
         highest = journal.durable_index  # the highest acknowledged index: only a new one moves the commit index
         for peer, message in inbox:
             if type(message) is wire.AppendReply:
-                lead.append_reply(peer, message)
+                lead.on_append_reply(peer, message)
                 if message.index > highest:
                     highest = message.index
             elif type(message) is wire.ReadRoundReply:
-                lead.read_reply(peer, message)
+                lead.on_read_reply(peer, message)
         if highest > core.commit_index:
             lead.commit()
         if core.applied_index < core.commit_index:
             self._applier.apply_slice()
         if self._appender.requested:
-            self._appender.take(lead)
+            self._appender.append_waiting(lead)
         if lead.reads.waiting:
             lead.send_read_round()
         lead.replicate(False)
@@ -512,9 +516,9 @@ class RaftNode:
         if self._pending.completions:
             self._pending.resolve()
         if lead.reads.in_round or lead.level_all_waiters:
-            lead.resolve()
+            lead.complete_waiters()
         if core.applied_index < core.commit_index:
-            self._wake()
+            self._schedule_step()
 
     def _full_step(self) -> None:
         if self._stalled:
@@ -531,15 +535,15 @@ class RaftNode:
         replies_first = self.leadership is None and not self._follower.sync_commit
         if not replies_first:
             self._applier.apply_slice()
-        self._sync_role()
+        self._handle_role_change()
         if self.leadership is not None:
-            self._take_proposals(self.leadership)
+            self._append_proposals(self.leadership)
             self._send_to_followers(self.leadership)
         self._sync()
         self._context.send_held_messages()
         if replies_first:
             self._applier.apply_slice()
-        self._resolve()
+        self._complete_waiters()
 
     def _receive(self, peer: str, message: wire.Message) -> None:
         core = self._core
@@ -552,13 +556,13 @@ class RaftNode:
             case wire.Append():
                 self._follower.append(peer, message)
             case wire.SnapshotChunk():
-                self._follower.snapshot_chunk(peer, message)
+                self._follower.on_snapshot_chunk(peer, message)
             case wire.VoteRequest():
-                self._elections.vote_request(peer, message)
+                self._elections.on_vote_request(peer, message)
             case wire.VoteReply():
-                self._elections.vote_reply(peer, message)
+                self._elections.on_vote_reply(peer, message)
             case wire.ReadRound():
-                self._follower.read_round(peer, message)
+                self._follower.on_read_round(peer, message)
             case wire.TimeoutNow():
                 if message.term == core.term and peer == core.leader:
                     self._elections.campaign_for_transfer()
@@ -575,11 +579,11 @@ class RaftNode:
         elif lead is None or message.term != lead.term or self._core.term != lead.term:
             self._context.count_dropped_message()
         elif isinstance(message, wire.AppendReply):
-            lead.append_reply(peer, message)
+            lead.on_append_reply(peer, message)
         elif isinstance(message, wire.SnapshotReply):
-            lead.snapshot_reply(peer, message)
+            lead.on_snapshot_reply(peer, message)
         else:
-            lead.read_reply(peer, message)
+            lead.on_read_reply(peer, message)
 
     def _advance_leader(self, lead: Leadership) -> None:
         """On the leader: commit (R13), step down without a majority (R10), and schedule heartbeats."""
@@ -591,7 +595,7 @@ class RaftNode:
         elif lead.heartbeat_due():
             self._append_due = True
 
-    def _sync_role(self) -> None:
+    def _handle_role_change(self) -> None:
         """Create or end the `Leadership` if this node's role has changed, and notify the service layer."""
         core = self._core
         leads = core.role == LEADER
@@ -607,7 +611,7 @@ class RaftNode:
         if seen != self._last_role_state:
             if seen[2] is not None and core.term != self._last_leader_term:  # not the same leader, found again
                 self.leader_changes_total, self._last_leader_term = self.leader_changes_total + 1, core.term
-            trace_change(self._context.trace, self._last_role_state, seen)
+            trace_role_change(self._context.trace, self._last_role_state, seen)
             self._last_role_state = seen
             self._host.leadership_changed()
 
@@ -622,7 +626,7 @@ class RaftNode:
         self._reads_before = self.reads_served()
         self.leadership = None
         if self._transfer is not None:
-            self._pending.defer(self._transfer.ended)
+            self._pending.defer(self._transfer.report_success)
             self._transfer = None
         lead.end()
 
@@ -631,18 +635,20 @@ class RaftNode:
         lead, journal = self.leadership, self._journal
         may_commit = lead is not None and journal.durable_index > self._core.commit_index and lead.sync_could_commit()
         if may_commit or journal.dirty or journal.failed or self._context.held or self._transfer is not None:
-            self._wake()
+            self._schedule_step()
 
     def _fail_stale_proposals(self) -> None:
         """Fail the proposals of earlier leaderships that are still pending, reporting their outcome as unknown."""
-        self._pending.fail_unknown(write_failures.LEADERSHIP_LOST, but_term=self._core.term if self.leads else None)
+        self._pending.fail_with_unknown_outcome(
+            write_failures.LEADERSHIP_LOST, but_term=self._core.term if self.leads else None
+        )
         self._pending.resolve()
 
-    def _take_proposals(self, lead: Leadership) -> None:
+    def _append_proposals(self, lead: Leadership) -> None:
         """Append the waiting proposals. Also rechecks disk space, at each heartbeat and while the disk is full."""
         if self._transfer is not None or not (self._appender.requested or self._append_due or self._context.full):
             return
-        if not self._appender.take(lead) and self._append_due:
+        if not self._appender.append_waiting(lead) and self._append_due:
             self.transfer(None, lambda _error: None)  # waiting proposals go to the next leader
 
     def _send_to_followers(self, lead: Leadership) -> None:
@@ -653,7 +659,7 @@ class RaftNode:
         self._append_due = False
         if self._transfer is not None and not self._transfer.step():
             self._transfer = None
-            self._wake()
+            self._schedule_step()
 
     def _sync(self) -> None:
         lead = self.leadership
@@ -661,37 +667,34 @@ class RaftNode:
         self._follower.sync_commit = False
         self._journal_sync.sync(lead, commit_too=commit_too, blocking=self._transfer is not None)
 
-    def _stall(self) -> None:
-        """Pause Raft until the disk has space: write nothing, and send no message that depends on a sync.
-
-        This happens only when even the space reserved for elections is used up, after hundreds of elections.
-        """
+    def _stall_on_full_disk(self) -> None:
+        """Pause Raft because even the space reserved for elections is full. Nothing that needs a sync is sent."""
         self._stalled = self._context.full = self._context.reserve_used = True
         self._context.discard_held_messages()
         self._inbox.clear()
         if self.leadership is not None and self.leadership.peers:
             self._core.step_down(self._core.term)
-            self._sync_role()
+            self._handle_role_change()
         if self._stall_timer is None:
             self._stall_timer = self._loop.call_later(self._settings.heartbeat_s, self._retry_after_stall)
 
     def _retry_after_stall(self) -> None:
         self._stall_timer = None
-        self._wake()
+        self._schedule_step()
 
-    def _resolve(self) -> None:
+    def _complete_waiters(self) -> None:
         self._pending.resolve()
         if self._freshness_waiters.waiting:
-            for done in self._freshness_waiters.due(self.staleness_s()):
+            for done in self._freshness_waiters.pop_satisfied(self.staleness_s()):
                 done()
         if self.leadership is not None:
-            self.leadership.resolve()
+            self.leadership.complete_waiters()
         if self._core.applied_index < self._core.commit_index:
-            self._wake()
+            self._schedule_step()
 
     def _fail(self, error: Exception) -> None:
         self.stop()
-        self._pending.fail_unknown(write_failures.STOPPED)
+        self._pending.fail_with_unknown_outcome(write_failures.STOPPED)
         self._pending.resolve()
         self._host.failed(error)
 
@@ -705,15 +708,15 @@ class RaftNode:
 
     # -- snapshots
 
-    def _install(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
+    def _install_snapshot(self, info: SnapshotInfo, replace_state: Callable[[], None]) -> None:
         """Install a received snapshot. The log is replaced too, unless it contains the snapshot's last entry."""
         core, journal = self._core, self._journal
         offset = info.index - journal.entries[0][1]
         log_matches = 0 <= offset < len(journal.entries) and journal.entries[offset][2] == info.term
         if not log_matches:
             journal.reset(info.index, info.term, info.configuration)
-            self._configuration_tracker.on_replaced()
-        self._pending.fail_unknown(write_failures.COVERED, up_to=info.index)
+            self._configuration_tracker.on_configuration_replaced()
+        self._pending.fail_with_unknown_outcome(write_failures.COVERED, up_to=info.index)
         replace_state()
         core.applied_index = info.index
         core.commit_index = max(core.commit_index, info.index)

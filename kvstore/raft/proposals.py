@@ -27,7 +27,7 @@ class PendingProposals:
     def add(self, index: int, term: int, done: ProposalCallback) -> None:
         """Register the callback `done` of a proposal that was appended at `index` in `term`."""
         if index in self._open:  # an earlier leadership's entry at this index was overwritten
-            self.fail_unknown(write_failures.OVERWRITTEN, but_term=term, up_to=index)
+            self.fail_with_unknown_outcome(write_failures.OVERWRITTEN, but_term=term, up_to=index)
         self._open[index] = (term, done)
 
     def on_applied(self, index: int, term: int, result: Any) -> None:
@@ -41,7 +41,9 @@ class PendingProposals:
         else:
             self.completions.append((done, None, index, write_failures.error(write_failures.REPLACED)))
 
-    def fail_unknown(self, failure: WriteFailure, *, but_term: int | None = None, up_to: int | None = None) -> None:
+    def fail_with_unknown_outcome(
+        self, failure: WriteFailure, *, but_term: int | None = None, up_to: int | None = None
+    ) -> None:
         """Fail the pending proposals with `failure`, because their outcome cannot be determined.
 
         Proposals made in the term `but_term`, or at an index above `up_to`, stay pending.

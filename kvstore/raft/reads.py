@@ -12,7 +12,7 @@ from kvstore.raft.interfaces import ReadCallback
 from kvstore.raft.rules import is_majority
 
 
-class Group(Protocol):
+class VoterView(Protocol):
     """The part of the Raft group's state that ReadIndex needs: this node's name and the current voters."""
 
     name: str
@@ -28,7 +28,7 @@ class ReadRounds:
     It does no I/O: its owner sends the rounds and reports the replies.
     """
 
-    def __init__(self, group: Group) -> None:
+    def __init__(self, group: VoterView) -> None:
         self._group = group
         self.waiting: list[ReadCallback] = []
         self.in_round: list[ReadCallback] = []
@@ -68,7 +68,7 @@ class ReadRounds:
         if self.in_round and number == self.round:
             self.confirmed_by.add(peer)
 
-    def confirmed(self) -> tuple[list[ReadCallback], int]:
+    def pop_confirmed_reads(self) -> tuple[list[ReadCallback], int]:
         """Remove and return the current round's reads and their read index, if a majority has confirmed the round.
 
         Otherwise returns ([], 0).

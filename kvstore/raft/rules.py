@@ -46,7 +46,7 @@ from typing import NamedTuple
 LogEntry = tuple[bytes, int, int]
 
 
-class Accept(NamedTuple):
+class AcceptedAppend(NamedTuple):
     """The result of checking an append that matches the follower's log.
 
     `entries` are the entries that the follower lacks, and follow the entry (`prev_index`, `prev_term`). `matched` is
@@ -60,7 +60,7 @@ class Accept(NamedTuple):
     commit: int
 
 
-class Reject(NamedTuple):
+class RejectedAppend(NamedTuple):
     """A rejected append. (`hint_index`, `hint_term`) is where the leader should try next (R3)."""
 
     hint_index: int
@@ -73,7 +73,7 @@ def term_at(log: Sequence[LogEntry], index: int) -> int | None:
     return log[offset][2] if 0 <= offset < len(log) else None
 
 
-def last_at_or_below_term(log: Sequence[LogEntry], index: int, term: int) -> tuple[int, int]:
+def last_entry_up_to_term(log: Sequence[LogEntry], index: int, term: int) -> tuple[int, int]:
     """The (index, term) of the last entry whose index is at most `index` and whose term is at most `term` (R3).
 
     If there is no such entry, returns those of the log's first entry.
@@ -91,7 +91,7 @@ def normalise_append(
     prev_term: int,
     entries: Sequence[tuple[int, bytes]],
     leader_commit: int,
-) -> Accept | Reject:
+) -> AcceptedAppend | RejectedAppend:
     """Check an AppendEntries request against `log`, and strip the entries that the follower already has (R1 to R3).
 
     Given the result, PySyncObj truncates only conflicting entries and commits only matched ones.
@@ -107,7 +107,7 @@ def normalise_append(
         prev_index, prev_term = commit, log[commit - first][2]
         matched = max(matched, commit)
     elif prev_index > last or log[prev_index - first][2] != prev_term:
-        return Reject(*last_at_or_below_term(log, min(prev_index, last), prev_term))
+        return RejectedAppend(*last_entry_up_to_term(log, min(prev_index, last), prev_term))
     same = 0
     for term, _ in entries:
         offset = prev_index + 1 + same - first
@@ -119,7 +119,7 @@ def normalise_append(
         before = log[prev_index + same - first]
     else:
         before = log[-1]  # nothing is new: the engine must not drop what follows, so it is given the end of its own log
-    return Accept(before[1], before[2], new, matched, min(leader_commit, matched))
+    return AcceptedAppend(before[1], before[2], new, matched, min(leader_commit, matched))
 
 
 def find_divergence(
@@ -145,13 +145,13 @@ def next_after_reject(log: Sequence[LogEntry], match: int, hint_index: int, hint
     The result is above `match`, and at least 2 because every log begins with the same entry 1. A result at or below the
     first index of `log` means that the follower needs a snapshot.
     """
-    index, term = last_at_or_below_term(log, hint_index, hint_term)
+    index, term = last_entry_up_to_term(log, hint_index, hint_term)
     if term > hint_term:
         index -= 1
     return max(match, min(index, hint_index), 1) + 1
 
 
-def committed(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[int]) -> int:
+def new_commit_index(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[int]) -> int:
     """The leader's new commit index: the highest index that a majority has on disk, if that entry is of `term`.
 
     Otherwise, or if that index is not higher, returns the current commit index `commit` (R13). `held` has each voter's
@@ -161,7 +161,7 @@ def committed(log: Sequence[LogEntry], commit: int, term: int, held: Sequence[in
     return index if index > commit and term_at(log, index) == term else commit
 
 
-def log_is_current(own: tuple[int, int], other: tuple[int, int]) -> bool:
+def is_log_up_to_date(own: tuple[int, int], other: tuple[int, int]) -> bool:
     """Whether a log whose last (term, index) is `other` is at least as up to date as `own` (Raft 5.4.1)."""
     return other >= own
 
@@ -188,14 +188,14 @@ def considers_vote_request(*, transfer: bool, leads: bool, since_leader_s: float
 
 def grants_pre_vote(term: int, candidate_term: int, own_log: tuple[int, int], other_log: tuple[int, int]) -> bool:
     """Whether this node would vote for the candidate in `candidate_term` (R8). The answer is not binding."""
-    return candidate_term > term and log_is_current(own_log, other_log)
+    return candidate_term > term and is_log_up_to_date(own_log, other_log)
 
 
-def repeats_vote(term: int, voted_for: str | None, candidate: str, candidate_term: int) -> bool:
+def already_voted_for(term: int, voted_for: str | None, candidate: str, candidate_term: int) -> bool:
     """Whether this node has already voted for `candidate` in this term (R6)."""
     return candidate_term == term and voted_for == candidate
 
 
-def may_read(commit_term: int | None, term: int) -> bool:
+def has_committed_in_term(commit_term: int | None, term: int) -> bool:
     """Whether the leader has committed an entry of its own term, which ReadIndex requires (R11)."""
     return commit_term == term

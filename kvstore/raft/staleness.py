@@ -18,10 +18,10 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-UNCONFIRMED_US: Final = (1 << 62) - 1
+UNKNOWN_MAJORITY_AGE_US: Final = (1 << 62) - 1
 """The `majority_age` of a leader that is not yet confirmed, or has committed nothing, in its term."""
 
-_RECORDS_MAX: Final = 64
+_UNAPPLIED_COMMITS_MAX: Final = 64
 
 
 class TokenClock:
@@ -38,7 +38,7 @@ class TokenClock:
         """Encode the time `now_s` as a token: the microseconds since startup, plus the random offset."""
         return self._base + int((now_s - self._start_s) * 1e6)
 
-    def seconds(self, token: int, now_s: float) -> float | None:
+    def decode(self, token: int, now_s: float) -> float | None:
         """Decode `token` into a monotonic time. Returns None if this process cannot have created it."""
         elapsed_us = token - self._base
         if not 0 <= elapsed_us <= (now_s - self._start_s) * 1e6 + 1:
@@ -62,7 +62,7 @@ class StalenessTracker:
         records = self._records
         while records and records[-1][0] >= commit_index and records[-1][1] <= as_of_s:
             records.pop()
-        if len(records) < _RECORDS_MAX:
+        if len(records) < _UNAPPLIED_COMMITS_MAX:
             records.append((commit_index, as_of_s))
 
     def as_of(self, applied_index: int) -> float:
@@ -82,11 +82,11 @@ class FreshnessWaiters:
         self._cancelled: set[Callable[[], None]] = set()
 
     def add(self, staleness_s_max: float, done: Callable[[], None]) -> None:
-        """Register `done`; `due` returns it once the state is at most `staleness_s_max` old."""
+        """Register `done`; `pop_satisfied` returns it once the state is at most `staleness_s_max` old."""
         self._count += 1
         heappush(self.waiting, (-staleness_s_max, self._count, done))
 
-    def forget(self, done: Callable[[], None]) -> None:
+    def cancel(self, done: Callable[[], None]) -> None:
         """Cancel the wait of `done`. Cancelled waits are removed from the heap once they make up half of it."""
         self._cancelled.add(done)
         if 2 * len(self._cancelled) > len(self.waiting):
@@ -94,7 +94,7 @@ class FreshnessWaiters:
             heapify(self.waiting)
             self._cancelled.clear()
 
-    def due(self, staleness_s: float) -> list[Callable[[], None]]:
+    def pop_satisfied(self, staleness_s: float) -> list[Callable[[], None]]:
         """Remove and return the callbacks whose staleness bound is met."""
         met = []
         while self.waiting and staleness_s <= -self.waiting[0][0]:

@@ -7,7 +7,7 @@ RoleState = tuple[int, int, str | None]
 """Role, term, leader."""
 
 
-def trace_change(trace: Trace, before: RoleState, now: RoleState) -> None:
+def trace_role_change(trace: Trace, before: RoleState, now: RoleState) -> None:
     """Record a change of role, term or leader in the protocol trace.
 
     The only voter of a cluster goes straight from follower to leader; an election event is recorded for it as well.

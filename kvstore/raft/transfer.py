@@ -45,12 +45,12 @@ class LeadershipTransfer:
             context.send(self.target, TimeoutNow(self._lead.term))
         return True
 
-    def ended(self) -> None:
+    def report_success(self) -> None:
         """Report to the caller that the transfer has succeeded, because this node has stepped down."""
         self._done(None)
 
 
-def best_target(context: Context, lead: Leadership) -> str | None:
+def best_transfer_target(context: Context, lead: Leadership) -> str | None:
     """The best voter to transfer leadership to, among responsive voters with disk space; None if there is none.
 
     Voters that are not lagging are preferred, then a higher leader priority, then a longer log.
@@ -59,7 +59,9 @@ def best_target(context: Context, lead: Leadership) -> str | None:
     alive = [
         peer
         for peer in lead.peers
-        if lead.lag_s(peer) <= context.election_s_min and lead.progress[peer].room and lead.progress[peer].match > 0
+        if lead.seconds_since_reply(peer) <= context.election_s_min
+        and lead.progress[peer].room
+        and lead.progress[peer].match > 0
     ]
     behind = lead.backlogs()
 

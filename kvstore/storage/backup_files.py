@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.storage.disk import OsDisk, OsFile
 
-_END: Final = struct.Struct("<8sQ32s")
+_TRAILER_FIELDS: Final = struct.Struct("<8sQ32s")
 _MAGIC: Final = b"\r\nkvend\n"
 _DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
@@ -25,8 +25,8 @@ class BackupTrailer:
     def __init__(self, size: int) -> None:
         self._size = size
         self._digest = hashlib.sha256()
-        self._zeros = -(size + _END.size - _DIGEST_BYTES) % _SECTOR_BYTES
-        self.size = self._zeros + _END.size
+        self._zeros = -(size + _TRAILER_FIELDS.size - _DIGEST_BYTES) % _SECTOR_BYTES
+        self.size = self._zeros + _TRAILER_FIELDS.size
 
     def add(self, part: bytes) -> None:
         """Add the next part of the backup to the checksum."""
@@ -34,7 +34,7 @@ class BackupTrailer:
 
     def finish(self) -> bytes:
         """The trailer, once the whole backup has been added."""
-        before = bytes(self._zeros) + _END.pack(_MAGIC, self._size, b"")[:-_DIGEST_BYTES]
+        before = bytes(self._zeros) + _TRAILER_FIELDS.pack(_MAGIC, self._size, b"")[:-_DIGEST_BYTES]
         self.add(before)
         return before + self._digest.digest()
 
@@ -45,16 +45,16 @@ class BackupDisk(OsDisk):
     def open(self, path: str, *, create: bool = False) -> OsFile:
         if create:
             raise ValueError("backups are not made here")
-        return _Backup(os.open(path, os.O_CLOEXEC | os.O_RDONLY))
+        return _BackupFile(os.open(path, os.O_CLOEXEC | os.O_RDONLY))
 
 
-class _Backup(OsFile):
+class _BackupFile(OsFile):
     def __init__(self, fd: int) -> None:
         super().__init__(fd)
         self._size = whole = super().size()
-        if whole % _SECTOR_BYTES == _DIGEST_BYTES and whole >= _END.size:
-            magic, size, _ = _END.unpack(super().pread(_END.size, whole - _END.size))
-            if magic == _MAGIC and size <= whole - _END.size:
+        if whole % _SECTOR_BYTES == _DIGEST_BYTES and whole >= _TRAILER_FIELDS.size:
+            magic, size, _ = _TRAILER_FIELDS.unpack(super().pread(_TRAILER_FIELDS.size, whole - _TRAILER_FIELDS.size))
+            if magic == _MAGIC and size <= whole - _TRAILER_FIELDS.size:
                 self._size = size
 
     def pread(self, size: int, offset: int) -> bytes:

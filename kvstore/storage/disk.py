@@ -200,7 +200,7 @@ def write_file_atomically(disk: Disk, directory: str, name: str, pieces: Iterabl
 
 # A thread for the disk, so that requests are served while it works.
 
-_Done = Callable[[OSError | None], None]
+_WorkDoneCallback = Callable[[OSError | None], None]
 
 
 class DiskThread:
@@ -211,12 +211,12 @@ class DiskThread:
         self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._busy = threading.Lock()  # held while work is in progress
         self._failed: OSError | None = None
-        self._done: _Done | None = None
+        self._done: _WorkDoneCallback | None = None
         self._number = 0
         self._thread = threading.Thread(target=self._run, name="disk", daemon=True)
         self._thread.start()
 
-    def start(self, work: Callable[[], None], done: _Done) -> None:
+    def start(self, work: Callable[[], None], done: _WorkDoneCallback) -> None:
         assert self._done is None
         self._busy.acquire()
         self._failed, self._done = None, done

@@ -5,7 +5,7 @@
 
 The format of the inner file is opaque here. The last chunk may be empty. A chunk's nonce consists of the chunk number
 and a flag that marks the last chunk. The chunk's checksum covers the nonce too. So damage and truncation can be
-detected without the key (`check_stored`). Tampering that also corrects the checksums is detected on decryption.
+detected without the key (`verify_checksums`). Tampering that also corrects the checksums is detected on decryption.
 """
 
 import struct
@@ -22,7 +22,7 @@ from kvstore.storage.disk import Disk, File
 
 MAGIC: Final = b"kvseal\r\n"
 FORMAT_VERSION: Final = 1
-_ADVICE: Final = (
+_CORRUPTION_ADVICE: Final = (
     "Do not delete it. Put back a good copy of the file; if it is of a node, and the others form a majority, replace "
     "this member by a new one."
 )
@@ -32,7 +32,7 @@ _PREAMBLE = struct.Struct("<8sII")
 _HEADER = struct.Struct("<HHI")
 _CRC = struct.Struct("<I")
 _NONCE = struct.Struct("<Q?3x")
-_CONTEXT: Final = b"kvstore sealed chunk"
+_CHUNK_ASSOCIATED_DATA: Final = b"kvstore sealed chunk"
 _HEADER_BYTES: Final = _PREAMBLE.size + _HEADER.size + WRAPPED_BYTES
 _CHUNK_BYTES: Final = limits.ENCRYPTED_CHUNK_BYTES
 _STORED_CHUNK_BYTES: Final = _CRC.size + _CHUNK_BYTES + TAG_BYTES
@@ -51,14 +51,14 @@ def is_encrypted(data: bytes) -> bool:
     return data[: len(MAGIC)] == MAGIC
 
 
-def stored_size(size: int) -> int:
+def encrypted_size(size: int) -> int:
     """The size on disk of an encrypted file with `size` bytes of plaintext."""
     full, rest = divmod(size, _CHUNK_BYTES)
     # A multiple of the chunk size ends with a full chunk; an empty file has one empty chunk.
     return _HEADER_BYTES + full * _STORED_CHUNK_BYTES + (_CRC.size + rest + TAG_BYTES if rest or not full else 0)
 
 
-def check_stored(file: File, path: str) -> int:
+def verify_checksums(file: File, path: str) -> int:
     """Verify all checksums of an encrypted file without decrypting it, and return its key id. Raises CorruptData."""
     key_id = _read_header(file, path).key_id
     size = file.size()
@@ -75,7 +75,7 @@ def check_if_encrypted(disk: Disk, path: str) -> int:
     """
     file = disk.open(path)
     try:
-        return check_stored(file, path) if is_encrypted(file.pread(len(MAGIC), 0)) else PLAIN
+        return verify_checksums(file, path) if is_encrypted(file.pread(len(MAGIC), 0)) else PLAIN
     finally:
         file.close()
 
@@ -91,7 +91,7 @@ def open_decrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
             return file, PLAIN
         header = _read_header(file, path)
         cipher = vault.unwrap(path, header.key_id, header.wrapped, header.context)
-        return _Reader(file, path, cipher), header.key_id
+        return _DecryptingReader(file, path, cipher), header.key_id
     except BaseException:
         file.close()
         raise
@@ -116,19 +116,19 @@ def create_encrypted(disk: Disk, path: str, vault: Vault) -> tuple[File, int]:
         file.close()
         disk.remove(path)
         raise
-    return _Writer(file, cipher), key_id
+    return _EncryptingWriter(file, cipher), key_id
 
 
 def _read_header(file: File, path: str) -> _Header:
     data = file.pread(_HEADER_BYTES, 0)
     if not is_encrypted(data):
-        raise CorruptData(path, 0, "this does not begin like an encrypted file", _ADVICE)
+        raise CorruptData(path, 0, "this does not begin like an encrypted file", _CORRUPTION_ADVICE)
     if len(data) < _HEADER_BYTES:
-        raise CorruptData(path, len(data), "the file ends within its header", _ADVICE)
+        raise CorruptData(path, len(data), "the file ends within its header", _CORRUPTION_ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
     version, flags, key_id = _HEADER.unpack_from(data, _PREAMBLE.size)
     if _crc32c(data[12:]) != crc:
-        raise CorruptData(path, len(MAGIC), "the header of the encrypted file has a wrong checksum", _ADVICE)
+        raise CorruptData(path, len(MAGIC), "the header of the encrypted file has a wrong checksum", _CORRUPTION_ADVICE)
     if version != FORMAT_VERSION or flags or length != _HEADER_BYTES or not key_id:
         raise NewerFormat(
             path, 16, f"format version {version}, flags {flags} of an encrypted file", _NEWER_VERSION_ADVICE
@@ -140,7 +140,7 @@ def _read_header(file: File, path: str) -> _Header:
 def _chunk_count(size: int, path: str) -> int:
     full, rest = divmod(size - _HEADER_BYTES, _STORED_CHUNK_BYTES)
     if size <= _HEADER_BYTES or 0 < rest < _CRC.size + TAG_BYTES:
-        raise CorruptData(path, size, "the file ends within a chunk", _ADVICE)
+        raise CorruptData(path, size, "the file ends within a chunk", _CORRUPTION_ADVICE)
     return full + (rest > 0)
 
 
@@ -151,7 +151,7 @@ def _read_chunk(file: File, path: str, number: int, chunks: int) -> bytes:
     sealed = data[_CRC.size :]
     if len(sealed) < TAG_BYTES or _CRC.pack(_checksum(sealed, number, number == chunks - 1)) != data[: _CRC.size]:
         raise CorruptData(
-            path, offset, "an encrypted chunk has a wrong checksum, or is not where the file ends", _ADVICE
+            path, offset, "an encrypted chunk has a wrong checksum, or is not where the file ends", _CORRUPTION_ADVICE
         )
     return sealed
 
@@ -161,7 +161,7 @@ def _checksum(sealed: bytes, number: int, last: bool) -> int:
     return crc
 
 
-class _Reader:
+class _DecryptingReader:
     """Read-only access to the decrypted content."""
 
     def __init__(self, file: File, path: str, cipher: Cipher) -> None:
@@ -192,11 +192,13 @@ class _Reader:
         if self._cached[0] != number:
             sealed = _read_chunk(self._file, self._path, number, self._chunk_count)
             try:
-                plain = self._cipher.open(_NONCE.pack(number, number == self._chunk_count - 1), sealed, _CONTEXT)
+                plain = self._cipher.open(
+                    _NONCE.pack(number, number == self._chunk_count - 1), sealed, _CHUNK_ASSOCIATED_DATA
+                )
             except BrokenSeal:
                 offset = _HEADER_BYTES + number * _STORED_CHUNK_BYTES
                 problem = "an encrypted chunk was changed, or belongs to another place, although its checksum is right"
-                raise CorruptData(self._path, offset, problem, _ADVICE) from None
+                raise CorruptData(self._path, offset, problem, _CORRUPTION_ADVICE) from None
             self._cached = (number, plain)
         return self._cached[1]
 
@@ -216,7 +218,7 @@ class _Reader:
         """Does nothing: the file is read-only."""
 
 
-class _Writer:
+class _EncryptingWriter:
     """Encrypts sequential writes, a chunk at a time. After a failure it rejects all writes."""
 
     def __init__(self, file: File, cipher: Cipher) -> None:
@@ -232,7 +234,7 @@ class _Writer:
         return self._size
 
     def allocate(self, size: int) -> None:
-        self._file.allocate(stored_size(size))
+        self._file.allocate(encrypted_size(size))
 
     def pwrite(self, data: bytes, offset: int) -> None:
         if self._failed is not None:
@@ -255,7 +257,9 @@ class _Writer:
 
     def _write_chunk(self, *, last: bool) -> None:
         number = self._chunk_count
-        sealed = self._cipher.seal(_NONCE.pack(number, last), bytes(self._buffer[:_CHUNK_BYTES]), _CONTEXT)
+        sealed = self._cipher.seal(
+            _NONCE.pack(number, last), bytes(self._buffer[:_CHUNK_BYTES]), _CHUNK_ASSOCIATED_DATA
+        )
         try:
             self._file.pwrite(
                 _CRC.pack(_checksum(sealed, number, last)) + sealed, _HEADER_BYTES + number * _STORED_CHUNK_BYTES

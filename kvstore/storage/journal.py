@@ -5,11 +5,11 @@ write and a single fdatasync. No change may be acknowledged before `sync` return
 and crash recovery, `segments` the files.
 
 **A full disk.** Space is preallocated, so `sync` raises StorageFull only before it writes any of the group; the records
-stay buffered and the next `sync` retries. `room` predicts this: call it before accepting a put. One segment is held in
-reserve; `sync(reserve=True)` and `reset` may use it, so that a full node can still accept deletes, terms, votes and
-snapshots. The reserve is recreated as soon as there is room. Deletes may use only as much of it as `fits` allows: its
-last part is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for hundreds of
-elections on a permanently full disk.
+stay buffered and the next `sync` retries. `has_room` predicts this: call it before accepting a put. One segment is held
+in reserve; `sync(reserve=True)` and `reset` may use it, so that a full node can still accept deletes, terms, votes and
+snapshots. The reserve is recreated as soon as there is room. Deletes may use only as much of it as `fits_with_reserve`
+allows: its last part is kept for elections and reads (terms, votes, commit indices, no-ops), which is enough for
+hundreds of elections on a permanently full disk.
 
 **Background syncs.** `sync_in_background` hands the fdatasync of a group that holds only entries to a thread, and
 returns; `durable_index` advances when it completes. Only one background sync runs at a time. Any call that would write
@@ -34,28 +34,36 @@ from kvstore.errors import LocalError, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, DiskExecutor
-from kvstore.storage.journal_format import NOOP, SEAL_BYTES, Entry, sealed_group
-from kvstore.storage.segments import RESERVE, Recovered, Segment, SegmentFiles, first_segment, recover, state_header
+from kvstore.storage.journal_format import ENCRYPTION_OVERHEAD_BYTES, NOOP, Entry, sealed_group
+from kvstore.storage.segments import (
+    RESERVE_FILE,
+    RecoveredJournal,
+    Segment,
+    SegmentFiles,
+    create_first_segment,
+    recover,
+    state_header,
+)
 
 _NOT_AN_ENTRY: Final = 0
 
 
-def _read_only(name: str) -> Any:
+def _read_only_property(name: str) -> Any:
     """A read-only property for the private attribute `name`, without the cost of a Python call."""
     return property(attrgetter(name))
 
 
-State = tuple[int, str | None, int, Configuration]
+RaftState = tuple[int, str | None, int, Configuration]
 """Term, vote, commit index, configuration."""
 
-WrittenGroup = tuple[int, tuple[int, int], State, list[tuple[int, int]], bool]
+WrittenBatch = tuple[int, tuple[int, int], RaftState, list[tuple[int, int]], bool]
 """The state that is durable once a written group is synced: its end offset, (index, term) of the last entry, the
-`State`, the group's `truncations`, and whether it began a new segment.
+`RaftState`, the group's `truncations`, and whether it began a new segment.
 """
 
 
-class Group:
-    """The buffered journal records that the next sync will write together, in a single write.
+class WriteBatch:
+    """The buffered journal records that the next sync will write together, as one group (see `journal_format`).
 
     `size` is their size in bytes. `truncations` has, for each truncation record, the (index, term) of the last entry
     that it keeps. `only_entries` is true if all records are log entries. `pieces` holds two byte strings for each
@@ -79,7 +87,7 @@ class Group:
         self.indices.append(_NOT_AN_ENTRY)
         self.size += len(record)
 
-    def forget_from(self, index: int) -> None:
+    def drop_entries_from(self, index: int) -> None:
         """Drop the buffered entries from `index` on, as if they had never been appended."""
         pieces, indices = self.pieces, self.indices
         kept = [place for place, entry in enumerate(indices) if entry < index]
@@ -89,7 +97,7 @@ class Group:
             self.size = sum(map(len, self.pieces))
             self.any = bool(kept)
 
-    def data(self, head: bytes, last: bytes, cipher: Cipher | None, entropy: Callable[[int], bytes]) -> bytes:
+    def encode(self, head: bytes, last: bytes, cipher: Cipher | None, entropy: Callable[[int], bytes]) -> bytes:
         """Join the group's header record `head`, the buffered records and the final record `last` for writing.
 
         With a `cipher`, everything after `head` is encrypted.
@@ -99,8 +107,8 @@ class Group:
         return sealed_group(cipher, entropy(NONCE_BYTES), head, b"".join((*self.pieces, last)))
 
 
-_CLOSED: Final = "it is closed"
-_FREED_ENTRIES_MAX: Final = limits.JOURNAL_FREED_ENTRIES_MAX
+_CLOSED_REASON: Final = "it is closed"
+_ENTRIES_FREED_PER_CALL_MAX: Final = limits.JOURNAL_FREED_ENTRIES_MAX
 
 
 class JournalFailed(LocalError):
@@ -114,39 +122,39 @@ class Journal:
     the no-op with which every log begins. The list is never empty, and is always modified in place.
     """
 
-    term: int = _read_only("_term")
+    term: int = _read_only_property("_term")
     """Current term."""
 
-    voted_for: str | None = _read_only("_voted_for")
+    voted_for: str | None = _read_only_property("_voted_for")
     """The candidate that this node voted for in the current term."""
 
-    commit_index: int = _read_only("_commit_index")
+    commit_index: int = _read_only_property("_commit_index")
     """Highest index known to be committed; at least that of the base."""
 
-    configuration: Configuration = _read_only("_configuration")
+    configuration: Configuration = _read_only_property("_configuration")
     """The configuration in effect, as last set."""
 
-    durable_index: int = _read_only("_durable_index")
+    durable_index: int = _read_only_property("_durable_index")
     """Last index up to which the log in memory is durable; a truncation lowers it at once."""
 
-    durable_commit: int = _read_only("_durable_commit")
+    durable_commit: int = _read_only_property("_durable_commit")
     """The commit index as of the last sync."""
 
-    dirty: bool = _read_only("_group.any")
+    dirty: bool = _read_only_property("_group.any")
     """Whether `sync` has something to write. The commit index alone does not count: it goes with the next group."""
 
-    only_entries: bool = _read_only("_group.only_entries")
+    only_entries: bool = _read_only_property("_group.only_entries")
     """Whether all buffered records are entries."""
 
-    failed: str | None = _read_only("_failed")
+    failed: str | None = _read_only_property("_failed")
     """Why the journal rejects all calls, or None."""
 
-    _written: State
+    _written: RaftState
 
-    background_sync: DiskExecutor | None = _read_only("_executor")
+    background_sync: DiskExecutor | None = _read_only_property("_executor")
     """The executor of the background sync in progress, or None."""
 
-    def __init__(self, files: SegmentFiles, found: Recovered, entropy: Callable[[int], bytes]) -> None:
+    def __init__(self, files: SegmentFiles, found: RecoveredJournal, entropy: Callable[[int], bytes]) -> None:
         """Use `Journal.open` instead of calling this."""
         state = found.state
         self._files = files
@@ -158,7 +166,7 @@ class Journal:
         self._salt = found.salt
         self._capacity = found.file.size()
         self._offset = self._durable_offset = found.end
-        self._unmarked = found.end > found.last_group + form.GROUP_BYTES
+        self._unmarked = found.end > found.last_group + form.GROUP_RECORD_BYTES
 
         self.entries: list[Entry] = state.entries
         self._term, self._voted_for = state.term, state.voted_for
@@ -174,11 +182,15 @@ class Journal:
         # Small segments set aside a smaller part of the reserve.
         self._election_reserve_bytes = min(limits.JOURNAL_KEPT_BYTES, files.segment_bytes // 8)
         # The bytes of a group in addition to its records.
-        self._group_overhead_bytes = form.GROUP_BYTES + form.COMMIT_BYTES + (SEAL_BYTES if files.vault.has_keys else 0)
+        self._group_overhead_bytes = (
+            form.GROUP_RECORD_BYTES
+            + form.COMMIT_RECORD_BYTES
+            + (ENCRYPTION_OVERHEAD_BYTES if files.vault.has_keys else 0)
+        )
 
         self._drop_below = 0  # segments with a lower number are not needed any more
         self._compacted = False  # since it was opened; the first time also removes what a crash has left
-        self._group = Group()
+        self._group = WriteBatch()
         self._durable_index = 0
         self._mark_all_durable()
 
@@ -210,14 +222,14 @@ class Journal:
             files.open_preallocated()
         else:
             files.open_preallocated()
-            found = first_segment(files, entropy)
+            found = create_first_segment(files, entropy)
         found.make_durable(segment_bytes)
         disk.sync_dir(directory)
         journal = cls(files, found, entropy)
         journal._write_durability_mark()
         with suppress(StorageFull):
             journal.switch_to_active_key()
-        files.replenish()
+        files.preallocate_missing_files()
         return journal
 
     @property
@@ -257,7 +269,7 @@ class Journal:
         if index != last_index + 1 or term < last_term:
             raise ValueError(f"entry {index} of term {term} cannot follow entry {last_index} of term {last_term}")
         size = form.ENTRY_OVERHEAD_BYTES + len(command)
-        group.pieces += (form.entry_head(command, index, term), command)
+        group.pieces += (form.entry_record_prefix(command, index, term), command)
         group.indices.append(index)
         group.size += size
         group.any = True
@@ -274,7 +286,7 @@ class Journal:
         if keep >= len(self.entries):
             return
         del self.entries[keep:], self._bytes[keep:]
-        self._group.forget_from(index)
+        self._group.drop_entries_from(index)
         if index <= self._durable_index:
             _, last_index, last_term = self.entries[-1]
             self._group.add(form.truncate_record(last_index, last_term))
@@ -350,7 +362,7 @@ class Journal:
         self._executor = executor
         executor.start(self._file.sync, partial(self._background_sync_done, written, done))
 
-    def _background_sync_done(self, written: WrittenGroup, done: Callable[[], None], error: OSError | None) -> None:
+    def _background_sync_done(self, written: WrittenBatch, done: Callable[[], None], error: OSError | None) -> None:
         self._executor = None
         try:
             if error is not None:
@@ -369,38 +381,42 @@ class Journal:
     def fits_current_segment(self, size: int) -> bool:
         """Whether another command of `size` bytes fits into the current segment, and the reserve is unused.
 
-        This is a cheap test. If it is true, `room` and `fits` are true as well.
+        This is a cheap test. If it is true, `has_room` and `fits_with_reserve` are true as well.
         """
         needed = self._group.size + self._group_overhead_bytes + form.ENTRY_OVERHEAD_BYTES + size
-        return self._failed is None and self._offset + needed <= self._capacity and RESERVE in self._files.preallocated
+        return (
+            self._failed is None
+            and self._offset + needed <= self._capacity
+            and RESERVE_FILE in self._files.preallocated
+        )
 
-    def room(self, size: int = 0) -> bool:
+    def has_room(self, size: int = 0) -> bool:
         """Whether another command of `size` bytes can be synced without using the reserve.
 
         False while the reserve is in use, so that ordinary writes do not exhaust it.
         """
         self.check()
-        if RESERVE not in self._files.preallocated:
-            with self._failing_on_os_error():
-                self._files.replenish()
-            if RESERVE not in self._files.preallocated:
+        if RESERVE_FILE not in self._files.preallocated:
+            with self._fail_journal_on_os_error():
+                self._files.preallocate_missing_files()
+            if RESERVE_FILE not in self._files.preallocated:
                 return False
-        needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
+        needed = self._next_write_bytes + form.ENTRY_OVERHEAD_BYTES + size
         if self._offset + needed <= self._capacity:
             return True
-        with self._failing_on_os_error():
+        with self._fail_journal_on_os_error():
             return self._files.spare_fits(needed)
 
-    def fits(self, size: int, *, kept: bool = False) -> bool:
+    def fits_with_reserve(self, size: int, *, kept: bool = False) -> bool:
         """Whether another command of `size` bytes can be synced if the reserve segment may be used.
 
         The last part of the reserve is kept for elections, and counts as available only if `kept` is true.
         """
-        needed = self._group_bytes + form.ENTRY_OVERHEAD_BYTES + size
+        needed = self._next_write_bytes + form.ENTRY_OVERHEAD_BYTES + size
         kept_bytes = 0 if kept else self._election_reserve_bytes
-        if not self._files.next_bytes:
+        if not self._files.next_segment_capacity:
             return self._offset + needed + kept_bytes <= self._capacity
-        return self._offset + needed <= self._capacity or self._files.next_bytes >= needed + kept_bytes
+        return self._offset + needed <= self._capacity or self._files.next_segment_capacity >= needed + kept_bytes
 
     def switch_to_active_key(self) -> None:
         """Begin a new segment unless the current one is encrypted with the active key.
@@ -440,7 +456,7 @@ class Journal:
         self._wait_for_background_sync()
         if index < self._commit_index:
             raise ValueError(f"a snapshot up to entry {index} would take back entries up to {self._commit_index}")
-        state = state_header(form.STARTS_LOG, (index, term), self._term, self._voted_for, index, configuration)
+        state = state_header(form.FLAG_STARTS_LOG, (index, term), self._term, self._voted_for, index, configuration)
         self._begin_segment(state, 0, reserve=True)
         del self._segments[:-1]
         self._dropped += self.entries
@@ -462,37 +478,37 @@ class Journal:
 
         If no records are buffered, the latest commit index is saved first, provided that there is space for it.
         """
-        if self._failed == _CLOSED:
+        if self._failed == _CLOSED_REASON:
             return
         if self._executor is not None:
             self._executor.finish()
         try:
             if not self._failed and not self._group.any:
-                if self._offset + self._group_bytes <= self._capacity:
+                if self._offset + self._next_write_bytes <= self._capacity:
                     self.sync(force_commit=True)
                 self._write_durability_mark()
-                with self._failing_on_os_error():
+                with self._fail_journal_on_os_error():
                     self._file.sync()
         finally:
-            self._failed = _CLOSED
+            self._failed = _CLOSED_REASON
             self._file.close()
             self._files.close()
 
     # -- writing groups
 
     @property
-    def _group_bytes(self) -> int:
+    def _next_write_bytes(self) -> int:
         return self._group.size + self._group_overhead_bytes
 
-    def _write_group(self, commits: bool, reserve: bool) -> WrittenGroup:
-        size = self._group_bytes
+    def _write_group(self, commits: bool, reserve: bool) -> WrittenBatch:
+        size = self._next_write_bytes
         new_segment = self._offset + size > self._capacity
         if new_segment:
             self._roll_segment(size, reserve)
-        group, self._group = self._group, Group()
+        group, self._group = self._group, WriteBatch()
         head = form.group_record(self._salt, self._offset, self._durable_offset)
         commit = form.commit_record(self._commit_index) if commits else b""
-        data = group.data(head, commit, self._segments[-1].cipher, self._entropy)
+        data = group.encode(head, commit, self._segments[-1].cipher, self._entropy)
         try:
             self._file.pwrite(data, self._offset)
         except OSError as error:
@@ -502,20 +518,20 @@ class Journal:
         state = (self._term, self._voted_for, self._commit_index, self._configuration)
         return self._offset, self.entries[-1][1:], state, group.truncations, new_segment
 
-    def _mark_durable(self, written: WrittenGroup) -> None:
+    def _mark_durable(self, written: WrittenBatch) -> None:
         self._durable_offset, self._written_last, self._written, truncations, new_segment = written
         self._durable_index, self._durable_commit = self._written_last[0], self._written[2]
         for cut in truncations:
             for segment in self._segments:
-                segment.cut(*cut)
+                segment.on_log_truncated(*cut)
         if new_segment:
-            with self._failing_on_os_error():
-                self._files.replenish()
+            with self._fail_journal_on_os_error():
+                self._files.preallocate_missing_files()
 
     def _mark_all_durable(self) -> None:
         """Record that the whole in-memory state is durable, and clear the buffer."""
         _, index, term = self.entries[-1]
-        self._group = Group()
+        self._group = WriteBatch()
         self._durable_index, self._written_last = index, (index, term)
         self._written = (self._term, self._voted_for, self._commit_index, self._configuration)
         self._durable_commit = self._commit_index
@@ -535,7 +551,7 @@ class Journal:
     def _begin_segment(self, state: form.SegmentHeader, room: int, *, reserve: bool) -> None:
         salt = self._entropy(form.SALT_BYTES)
         header = state._replace(sequence=self._segments[-1].sequence + 1, previous_end=self._offset, salt=salt)
-        with self._failing_on_os_error():
+        with self._fail_journal_on_os_error():
             if self._offset > self._durable_offset:
                 self._file.sync()  # a mark at the end, which the new header is about to call durable
             segment, file, start = self._files.begin(header, room, reserve=reserve)
@@ -547,7 +563,7 @@ class Journal:
 
     def _free_dropped_entries(self) -> None:
         """Do a bounded part of the compaction work: free some dropped entries, and remove at most one segment."""
-        del self._dropped[-_FREED_ENTRIES_MAX:]
+        del self._dropped[-_ENTRIES_FREED_PER_CALL_MAX:]
         if self._drop_below:
             self._drop_segment()
 
@@ -561,20 +577,20 @@ class Journal:
             del self.entries[:gone], self._bytes[:gone]
         if segments[0].sequence >= self._drop_below:
             self._drop_below = 0
-        with self._failing_on_os_error():
+        with self._fail_journal_on_os_error():
             self._files.remove_obsolete(segments[0].sequence)
-            self._files.replenish()
+            self._files.preallocate_missing_files()
 
     def _write_durability_mark(self) -> None:
         """Append a marker (a group without records) which states that everything before it is durable.
 
         Recovery can then tell damage in the last records from a torn write. The marker itself needs no sync.
         """
-        if not self._unmarked or self._offset + form.GROUP_BYTES > self._capacity:
+        if not self._unmarked or self._offset + form.GROUP_RECORD_BYTES > self._capacity:
             return
-        with self._failing_on_os_error():
+        with self._fail_journal_on_os_error():
             self._file.pwrite(form.group_record(self._salt, self._offset, self._durable_offset), self._offset)
-        self._offset += form.GROUP_BYTES
+        self._offset += form.GROUP_RECORD_BYTES
         self._unmarked = False
 
     # -- failure
@@ -592,7 +608,7 @@ class Journal:
         raise JournalFailed(f"the journal could not be written: {error}") from error
 
     @contextmanager
-    def _failing_on_os_error(self) -> Iterator[None]:
+    def _fail_journal_on_os_error(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:

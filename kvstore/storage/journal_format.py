@@ -71,7 +71,7 @@ NOOP: Final = b"\x01"
 MAGIC: Final = b"kvjrnl\r\n"
 FORMAT_VERSION: Final = 1
 ENCRYPTED_VERSION: Final = 2
-STARTS_LOG: Final = 1
+FLAG_STARTS_LOG: Final = 1
 SALT_BYTES: Final = 8
 
 KIND_GROUP: Final = 1
@@ -82,18 +82,18 @@ KIND_COMMIT: Final = 5
 KIND_CONFIGURATION: Final = 6
 KIND_SEALED: Final = 7
 
-ADVICE: Final = (
+CORRUPTION_ADVICE: Final = (
     "Do not delete it. If the other nodes form a majority, remove this node from the cluster, move its data directory "
     "away and add it again as a new member; else put back a good copy of the file."
 )
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 
-_BLOCK: Final = 4096
+_BLOCK_BYTES: Final = 4096
 _PREAMBLE = struct.Struct("<8sII")  # magic, checksum of the rest, length of all of it
 _HEADER = struct.Struct("<HHIIQ8sQQQQQ")
 _CRC = struct.Struct("<I")
 _RECORD = struct.Struct("<IIB")
-_KIND = struct.Struct("<IB")
+_LENGTH_AND_KIND = struct.Struct("<IB")
 _ENTRY = struct.Struct("<IBQQ")
 _GROUP = struct.Struct("<8sQQ")
 _TERM = struct.Struct("<QB")
@@ -107,9 +107,9 @@ _pack_entry = _ENTRY.pack
 _pack_group = struct.Struct("<IB8sQQ").pack
 _pack_commit = struct.Struct("<IBQ").pack
 
-_ENTRY_FIXED = 1 + _TWO_INTEGERS.size
-GROUP_BYTES: Final = _RECORD.size + _GROUP.size
-COMMIT_BYTES: Final = _RECORD.size + _ONE_INTEGER.size
+_ENTRY_FIELDS_BYTES = 1 + _TWO_INTEGERS.size
+GROUP_RECORD_BYTES: Final = _RECORD.size + _GROUP.size
+COMMIT_RECORD_BYTES: Final = _RECORD.size + _ONE_INTEGER.size
 ENTRY_OVERHEAD_BYTES: Final = _RECORD.size + _TWO_INTEGERS.size
 
 Entry = tuple[bytes, int, int]
@@ -162,7 +162,7 @@ def encode_sealed_header(header: SegmentHeader, vault: Vault, key_id: int) -> tu
 def _header_parts(header: SegmentHeader, version: int, key_id: int, more: int) -> tuple[bytes, bytes]:
     tail: bytes = msgpack.packb([header.voted_for, header.configuration.as_wire()])
     length = _PREAMBLE.size + _HEADER.size + more + len(tail)
-    start = max(limits.SEGMENT_HEADER_BYTES, (length + 2 * _BLOCK - 1) // _BLOCK * _BLOCK)
+    start = max(limits.SEGMENT_HEADER_BYTES, (length + 2 * _BLOCK_BYTES - 1) // _BLOCK_BYTES * _BLOCK_BYTES)
     fixed = _HEADER.pack(
         version,
         header.flags,
@@ -190,15 +190,15 @@ def _header_region(body: bytes) -> bytes:
 def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     """The header in a segment's bytes, and the offset of its first record. Raises CorruptData."""
     if data[: len(MAGIC)] != MAGIC:
-        raise CorruptData(path, 0, "this does not begin like a journal segment", ADVICE)
+        raise CorruptData(path, 0, "this does not begin like a journal segment", CORRUPTION_ADVICE)
     if len(data) < _PREAMBLE.size + _HEADER.size:
-        raise CorruptData(path, len(data), "the file ends within its header", ADVICE)
+        raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
     if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
-        raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", ADVICE)
+        raise CorruptData(path, len(MAGIC), "the segment header has a wrong checksum", CORRUPTION_ADVICE)
     version, flags, key_id, start, sequence, salt, *numbers = _HEADER.unpack_from(data, _PREAMBLE.size)
     tail_at = _PREAMBLE.size + _HEADER.size
-    if version != (ENCRYPTED_VERSION if key_id else FORMAT_VERSION) or flags & ~STARTS_LOG:
+    if version != (ENCRYPTED_VERSION if key_id else FORMAT_VERSION) or flags & ~FLAG_STARTS_LOG:
         raise CorruptData(
             path, 16, f"format version {version}, flags {flags}, key {key_id} are not known here", _NEWER_VERSION_ADVICE
         )
@@ -210,12 +210,12 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     padding = data[length:start]
     if padding.count(0) != len(padding):
         offset = length + len(padding) - len(padding.lstrip(b"\0"))
-        raise CorruptData(path, offset, "the padding after the segment header is not all zeros", ADVICE)
+        raise CorruptData(path, offset, "the padding after the segment header is not all zeros", CORRUPTION_ADVICE)
     try:
         voted_for, wire = msgpack.unpackb(data[tail_at:length])
         configuration = Configuration.from_wire(wire)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise CorruptData(path, 16, f"the segment header is malformed: {error}", ADVICE) from error
+        raise CorruptData(path, 16, f"the segment header is malformed: {error}", CORRUPTION_ADVICE) from error
     previous_end, base_index, base_term, term, commit_index = numbers
     header = SegmentHeader(
         flags, sequence, salt, previous_end, base_index, base_term, term, voted_for, commit_index, configuration, key
@@ -223,9 +223,9 @@ def decode_header(data: bytes, path: str) -> tuple[SegmentHeader, int]:
     return header, start
 
 
-def entry_head(command: bytes, index: int, term: int) -> bytes:
+def entry_record_prefix(command: bytes, index: int, term: int) -> bytes:
     """Encode the part of a log entry's record that precedes `command`: checksum, length, kind, index and term."""
-    head = _pack_entry(_ENTRY_FIXED + len(command), KIND_ENTRY, index, term)
+    head = _pack_entry(_ENTRY_FIELDS_BYTES + len(command), KIND_ENTRY, index, term)
     return _pack_crc(_extend_crc32c(_crc32c(head), command)) + head
 
 
@@ -261,7 +261,7 @@ def configuration_record(configuration: Configuration) -> bytes:
 
 
 def _record(kind: int, body: bytes) -> bytes:
-    rest = _KIND.pack(1 + len(body), kind) + body
+    rest = _LENGTH_AND_KIND.pack(1 + len(body), kind) + body
     return _pack_crc(_crc32c(rest)) + rest
 
 
@@ -316,7 +316,7 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
     entries = state.entries
     append = entries.append
     unpack_record, unpack_two, value = _RECORD.unpack_from, _TWO_INTEGERS.unpack_from, _crc32c
-    fixed, body_at = _ENTRY_FIXED, _RECORD.size
+    fixed, body_at = _ENTRY_FIELDS_BYTES, _RECORD.size
     index = entries[-1][1]
     while position + body_at <= size:
         crc, length, kind = unpack_record(data, position)
@@ -327,32 +327,34 @@ def replay(data: bytes, start: int, salt: bytes, state: LogState, path: str) -> 
             found, term = unpack_two(data, position + body_at)
             index += 1
             if found != index:
-                raise CorruptData(path, position, f"found entry {found} where entry {index} was expected", ADVICE)
+                raise CorruptData(
+                    path, position, f"found entry {found} where entry {index} was expected", CORRUPTION_ADVICE
+                )
             append((data[position + 25 : after], index, term))
         elif kind == KIND_GROUP:
             last_group = position
-            mark = read_group(data[position:after], salt, position, path)
+            mark = read_durable_offset(data[position:after], salt, position, path)
         else:
-            problem = _apply(state, kind, data[position + body_at : after])
+            problem = _apply_record(state, kind, data[position + body_at : after])
             if problem:
-                raise CorruptData(path, position, problem, ADVICE)
+                raise CorruptData(path, position, problem, CORRUPTION_ADVICE)
             index = entries[-1][1]
         position = after
     return ReplayResult(position, mark, last_group)
 
 
-def read_group(record: bytes, salt: bytes, position: int, path: str) -> int:
+def read_durable_offset(record: bytes, salt: bytes, position: int, path: str) -> int:
     """Decode a GROUP record, and return the offset up to which it declares the segment durable.
 
     Raises CorruptData if the record was not written for this segment (`salt`) and this `position`.
     """
     mark = 0
-    valid = len(record) == GROUP_BYTES
+    valid = len(record) == GROUP_RECORD_BYTES
     if valid:
         found_salt, offset, mark = _GROUP.unpack_from(record, _RECORD.size)
         valid = found_salt == salt and offset == position and mark <= position
     if not valid:
-        raise CorruptData(path, position, "this group was written for another segment or offset", ADVICE)
+        raise CorruptData(path, position, "this group was written for another segment or offset", CORRUPTION_ADVICE)
     return mark
 
 
@@ -379,7 +381,7 @@ def _set_configuration(state: LogState, body: bytes) -> str | None:
     return None
 
 
-_APPLY: dict[int, Callable[[LogState, bytes], str | None]] = {
+_RECORD_HANDLERS: dict[int, Callable[[LogState, bytes], str | None]] = {
     KIND_TERM: _set_term,
     KIND_TRUNCATE: _truncate,
     KIND_COMMIT: _set_commit,
@@ -387,9 +389,9 @@ _APPLY: dict[int, Callable[[LogState, bytes], str | None]] = {
 }
 
 
-def _apply(state: LogState, kind: int, body: bytes) -> str | None:
+def _apply_record(state: LogState, kind: int, body: bytes) -> str | None:
     """Apply a term, truncation, commit or configuration record to `state`. Returns an error message, or None."""
-    apply = _APPLY.get(kind)
+    apply = _RECORD_HANDLERS.get(kind)
     if apply is None:
         return f"a record of kind {kind} is not known here"
     try:
@@ -398,7 +400,7 @@ def _apply(state: LogState, kind: int, body: bytes) -> str | None:
         return f"a record of kind {kind} is malformed: {error}"
 
 
-def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
+def find_proof_of_durability(data: bytes, bad: int, salt: bytes) -> int | None:
     """Search after the damage at offset `bad` for a GROUP record which declares that offset durable.
 
     Returns the record's offset, or None. Such a record proves that the damage is corruption and not a torn write.
@@ -406,7 +408,9 @@ def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
     place = data.find(salt, bad)
     while place >= 0:
         position = place - _RECORD.size
-        if position > bad and data[position : position + GROUP_BYTES] == _group_at(data, position, salt):
+        if position > bad and data[position : position + GROUP_RECORD_BYTES] == _expected_group_record(
+            data, position, salt
+        ):
             _, _, mark = _GROUP.unpack_from(data, place)
             if mark > bad:
                 return position
@@ -414,18 +418,18 @@ def find_later_mark(data: bytes, bad: int, salt: bytes) -> int | None:
     return None
 
 
-def _group_at(data: bytes, position: int, salt: bytes) -> bytes | None:
+def _expected_group_record(data: bytes, position: int, salt: bytes) -> bytes | None:
     """The bytes that a valid GROUP record at `position` would have, for comparison with the actual bytes.
 
     Its durable offset (mark) is taken from `data`. Returns None if `data` ends within the record.
     """
-    body: Any = data[position + _RECORD.size : position + GROUP_BYTES]
+    body: Any = data[position + _RECORD.size : position + GROUP_RECORD_BYTES]
     if len(body) < _GROUP.size:
         return None
     return group_record(salt, position, _GROUP.unpack(body)[2])
 
 
-SEAL_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES
+ENCRYPTION_OVERHEAD_BYTES: Final = _RECORD.size + NONCE_BYTES + TAG_BYTES
 _NO_SALT: Final = b""
 
 
@@ -437,7 +441,7 @@ def sealed_group(cipher: Cipher, nonce: bytes, group: bytes, records: bytes) -> 
     if not records:
         return group
     sealed = cipher.seal(nonce, records, group)
-    head = _KIND.pack(1 + NONCE_BYTES + len(sealed), KIND_SEALED) + nonce
+    head = _LENGTH_AND_KIND.pack(1 + NONCE_BYTES + len(sealed), KIND_SEALED) + nonce
     # Joined once: a group may be large.
     return b"".join((group, _CRC.pack(_extend_crc32c(_crc32c(head), sealed)), head, sealed))
 
@@ -454,25 +458,29 @@ def replay_sealed(data: bytes, start: int, salt: bytes, state: LogState, path: s
             break
         if kind == KIND_GROUP:
             group, last_group = data[position:after], position
-            mark = read_group(group, salt, position, path)
+            mark = read_durable_offset(group, salt, position, path)
         elif kind == KIND_SEALED and group:
-            _open_group(cipher, data[position + _RECORD.size : after], group, state, path, position)
+            _decrypt_and_replay_group(cipher, data[position + _RECORD.size : after], group, state, path, position)
             group = b""
         else:
-            raise CorruptData(path, position, f"an unencrypted record of kind {kind} in an encrypted segment", ADVICE)
+            raise CorruptData(
+                path, position, f"an unencrypted record of kind {kind} in an encrypted segment", CORRUPTION_ADVICE
+            )
         position = after
     return ReplayResult(position, mark, last_group)
 
 
-def _open_group(cipher: Cipher, body: bytes, group: bytes, state: LogState, path: str, position: int) -> None:
+def _decrypt_and_replay_group(
+    cipher: Cipher, body: bytes, group: bytes, state: LogState, path: str, position: int
+) -> None:
     try:
         records = cipher.open(body[:NONCE_BYTES], body[NONCE_BYTES:], group)
     except BrokenSeal:
         problem = "an encrypted group was changed, or belongs to another place, although its checksum is right"
-        raise CorruptData(path, position, problem, ADVICE) from None
+        raise CorruptData(path, position, problem, CORRUPTION_ADVICE) from None
     try:
         found = replay(records, 0, _NO_SALT, state, path)
     except CorruptData as error:
-        raise CorruptData(path, position, f"within an encrypted group: {error.problem}", ADVICE) from error
+        raise CorruptData(path, position, f"within an encrypted group: {error.problem}", CORRUPTION_ADVICE) from error
     if found.end != len(records):
-        raise CorruptData(path, position, "an encrypted group does not end with a record", ADVICE)
+        raise CorruptData(path, position, "an encrypted group does not end with a record", CORRUPTION_ADVICE)

@@ -23,10 +23,10 @@ from kvstore.storage import journal_format as form
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.journal_format import replay_sealed
 
-SPARE: Final = "spare"
-RESERVE: Final = "reserve"
+SPARE_FILE: Final = "spare"
+RESERVE_FILE: Final = "reserve"
 _SUFFIX: Final = ".seg"
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 class Segment:
@@ -56,7 +56,7 @@ class Segment:
         self.base_index = base_index
         self.base_term = base_term
 
-    def cut(self, last_index: int, last_term: int) -> None:
+    def on_log_truncated(self, last_index: int, last_term: int) -> None:
         """Record that the log was truncated after `last_index`: lower the segment's base entry if it was removed."""
         if last_index < self.base_index:
             self.base_index, self.base_term = last_index, last_term
@@ -91,16 +91,16 @@ class SegmentFiles:
 
         That run may have crashed after writing a segment header into one of them, but before renaming the file.
         """
-        for name in (RESERVE, SPARE):
+        for name in (RESERVE_FILE, SPARE_FILE):
             path = self._path_of(name)
             if self._disk.exists(path):
                 file = self._disk.open(path)
                 file.pwrite(bytes(min(file.size(), limits.SEGMENT_HEADER_BYTES * 4)), 0)
                 self.preallocated[name] = file
 
-    def replenish(self) -> bool:
+    def preallocate_missing_files(self) -> bool:
         """Preallocate the reserve file and then the spare file, if they are missing. Returns whether both exist now."""
-        for name in (RESERVE, SPARE):
+        for name in (RESERVE_FILE, SPARE_FILE):
             if name not in self.preallocated and not self._create(name):
                 return False
             if self.preallocated[name].size() < self.segment_bytes and not self._allocate(name, self.segment_bytes):
@@ -112,13 +112,13 @@ class SegmentFiles:
 
     def spare_fits(self, size: int) -> bool:
         """Whether the spare file can hold a segment with `size` bytes of records. It is enlarged if necessary."""
-        if SPARE not in self.preallocated and not self.replenish():
+        if SPARE_FILE not in self.preallocated and not self.preallocate_missing_files():
             return False
         needed = limits.SEGMENT_HEADER_BYTES + size
-        return self.preallocated[SPARE].size() >= needed or self._allocate(SPARE, needed)
+        return self.preallocated[SPARE_FILE].size() >= needed or self._allocate(SPARE_FILE, needed)
 
     @property
-    def next_bytes(self) -> int:
+    def next_segment_capacity(self) -> int:
         """The number of bytes of records that the next segment can hold; 0 if no file is preallocated for it."""
         return self.segment_bytes - limits.SEGMENT_HEADER_BYTES if self.preallocated else 0
 
@@ -128,9 +128,9 @@ class SegmentFiles:
         The reserve file is used only if `reserve` is true and there is no spare file. Returns the segment, its open
         file and the offset of its first record. Raises StorageFull, with nothing changed, if there is no disk space.
         """
-        self.replenish()
-        name = SPARE if SPARE in self.preallocated else RESERVE
-        if name not in self.preallocated or (name == RESERVE and not reserve):
+        self.preallocate_missing_files()
+        name = SPARE_FILE if SPARE_FILE in self.preallocated else RESERVE_FILE
+        if name not in self.preallocated or (name == RESERVE_FILE and not reserve):
             raise StorageFull("there is no room for another segment of the journal")
         key_id, cipher = self.vault.active, None
         if key_id == PLAIN:
@@ -179,7 +179,7 @@ class SegmentFiles:
         try:
             self.preallocated[name] = self._disk.open(self._path_of(name), create=True)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
             return False
         return True
@@ -188,13 +188,13 @@ class SegmentFiles:
         try:
             self.preallocated[name].allocate(size)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
             return False
         return True
 
 
-class Recovered:
+class RecoveredJournal:
     """The journal's state and segments, as `recover` read them from disk.
 
     `mark` is the offset up to which the last segment is known to be durable. Before any new write, `make_durable` must
@@ -217,7 +217,7 @@ class Recovered:
                 self.file.allocate(segment_bytes)
             except OSError as error:
                 # The file was truncated and the disk is full, so its current size has to suffice.
-                if error.errno not in NO_ROOM:
+                if error.errno not in DISK_FULL_ERRNOS:
                     raise
         if self.tail:
             self.file.pwrite(self.tail, self.mark)
@@ -246,19 +246,19 @@ def state_header(
     return form.SegmentHeader(flags, 1, bytes(form.SALT_BYTES), 0, *base, term, voted_for, commit_index, configuration)
 
 
-def first_segment(files: SegmentFiles, entropy: Callable[[int], bytes]) -> Recovered:
+def create_first_segment(files: SegmentFiles, entropy: Callable[[int], bytes]) -> RecoveredJournal:
     """Create the first segment of a new, empty journal. Raises StorageFull."""
     salt = entropy(form.SALT_BYTES)
-    header = state_header(form.STARTS_LOG, (1, 0), 0, None, 1, Configuration(0, ()))._replace(salt=salt)
+    header = state_header(form.FLAG_STARTS_LOG, (1, 0), 0, None, 1, Configuration(0, ()))._replace(salt=salt)
     segment, file, start = files.begin(header, 0, reserve=True)
-    found = Recovered(form.LogState(header), [segment], file, salt)
+    found = RecoveredJournal(form.LogState(header), [segment], file, salt)
     found.start = found.end = found.mark = found.last_group = start
     return found
 
 
-def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
+def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> RecoveredJournal:
     """Read the journal by the recovery rules of `journal_format`, without writing. Raises CorruptData and WrongKey."""
-    heads = _headers(disk, files, sequences)
+    heads = _read_live_headers(disk, files, sequences)
     ciphers = [files.cipher_of(head) for head in heads]
     state = form.LogState(heads[0])
     segments: list[Segment] = []
@@ -272,11 +272,13 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
                 f"the log before it ends with entry {index} of term {term}, "
                 f"not with entry {head.base_index} of term {head.base_term}"
             )
-            raise CorruptData(path, 0, problem, form.ADVICE)
+            raise CorruptData(path, 0, problem, form.CORRUPTION_ADVICE)
         file = disk.open(path)
         try:
             if file.size() > limits.SEGMENT_BYTES_MAX:
-                raise CorruptData(path, file.size(), "the file is larger than any segment can be", form.ADVICE)
+                raise CorruptData(
+                    path, file.size(), "the file is larger than any segment can be", form.CORRUPTION_ADVICE
+                )
             data = file.pread(file.size(), 0)
         except (OSError, CorruptData):
             file.close()
@@ -285,7 +287,7 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
             file.close()
             _replay_closed_segment(data, heads[place + 1].previous_end, state, path, cipher)
         else:
-            recovered = Recovered(state, segments, file, head.salt)
+            recovered = RecoveredJournal(state, segments, file, head.salt)
             try:
                 _replay_last_segment(data, recovered, path, cipher)
             except CorruptData:
@@ -293,20 +295,20 @@ def recover(disk: Disk, files: SegmentFiles, sequences: list[int]) -> Recovered:
                 raise
         for cut in state.truncations:
             for segment in segments:
-                segment.cut(*cut)
+                segment.on_log_truncated(*cut)
         state.truncations.clear()
     state.commit_index = max(state.commit_index, state.entries[0][1])
     if state.commit_index > state.entries[-1][1]:
         problem = f"the commit index is {state.commit_index}, but the log ends with entry {state.entries[-1][1]}"
-        raise CorruptData(segments[-1].path, recovered.end, problem, form.ADVICE)
+        raise CorruptData(segments[-1].path, recovered.end, problem, form.CORRUPTION_ADVICE)
     return recovered
 
 
-def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form.SegmentHeader]:
+def _read_live_headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form.SegmentHeader]:
     """The headers of the segments that make up the current log, oldest first.
 
     Obsolete segments are left out: those before a gap in the sequence numbers, and those before the last segment that
-    starts a new log (flag STARTS_LOG).
+    starts a new log (flag FLAG_STARTS_LOG).
     """
     heads: list[form.SegmentHeader] = []
     for sequence in reversed(sequences):
@@ -320,9 +322,9 @@ def _headers(disk: Disk, files: SegmentFiles, sequences: list[int]) -> list[form
         finally:
             file.close()
         if head.sequence != sequence:
-            raise CorruptData(path, 0, f"this is segment {head.sequence} under another name", form.ADVICE)
+            raise CorruptData(path, 0, f"this is segment {head.sequence} under another name", form.CORRUPTION_ADVICE)
         heads.append(head)
-        if head.flags & form.STARTS_LOG:
+        if head.flags & form.FLAG_STARTS_LOG:
             break
     heads.reverse()
     return heads
@@ -340,24 +342,26 @@ def _replay_closed_segment(data: bytes, end: int, state: form.LogState, path: st
     """Replay a segment other than the newest. It must be intact up to offset `end`, and hold only zeros after that."""
     head, start = form.decode_header(data, path)
     if end < start:
-        raise CorruptData(path, end, "the segment after it says that it ended within its header", form.ADVICE)
+        raise CorruptData(
+            path, end, "the segment after it says that it ended within its header", form.CORRUPTION_ADVICE
+        )
     found = _replay(data[:end], start, head.salt, state, path, cipher)
     if found.end != end:
-        raise CorruptData(path, found.end, "a record that was durable has changed", form.ADVICE)
+        raise CorruptData(path, found.end, "a record that was durable has changed", form.CORRUPTION_ADVICE)
     unused = data[end:]
     if unused.count(0) != len(unused):
         offset = len(data) - len(unused.lstrip(b"\0"))
-        raise CorruptData(path, offset, "the padding after the last record is not all zeros", form.ADVICE)
+        raise CorruptData(path, offset, "the padding after the last record is not all zeros", form.CORRUPTION_ADVICE)
 
 
-def _replay_last_segment(data: bytes, recovered: Recovered, path: str, cipher: Cipher | None) -> None:
+def _replay_last_segment(data: bytes, recovered: RecoveredJournal, path: str, cipher: Cipher | None) -> None:
     """Replay the newest segment, whose last write may be incomplete because of a crash."""
     head, start = form.decode_header(data, path)
     found = _replay(data, start, head.salt, recovered.state, path, cipher)
-    later = form.find_later_mark(data, found.end, head.salt)
+    later = form.find_proof_of_durability(data, found.end, head.salt)
     if later is not None:
         problem = f"a record that was durable has changed (the group at offset {later} says so)"
-        raise CorruptData(path, found.end, problem, form.ADVICE)
+        raise CorruptData(path, found.end, problem, form.CORRUPTION_ADVICE)
     recovered.start, recovered.end, recovered.mark, recovered.last_group = start, *found
     torn = data[found.end :].rstrip(b"\0")
     recovered.tail = data[found.mark : found.end] + bytes(len(torn))

@@ -32,25 +32,25 @@ from kvstore.errors import CorruptData, NewerFormat, StorageFull
 from kvstore.model.membership import Configuration
 from kvstore.storage.disk import Disk, File
 from kvstore.storage.encrypted_file import create_encrypted, open_decrypted
-from kvstore.storage.journal_format import ADVICE
-from kvstore.storage.segments import NO_ROOM
+from kvstore.storage.journal_format import CORRUPTION_ADVICE
+from kvstore.storage.segments import DISK_FULL_ERRNOS
 
 MAGIC: Final = b"kvsnap\r\n"
 FORMAT_VERSION: Final = 1
 _NEWER_VERSION_ADVICE: Final = "Start the version of kvstore that wrote it, or a later one."
 _SUFFIX: Final = ".snap"
-_TMP: Final = ".tmp"
+_TEMPORARY_SUFFIX: Final = ".tmp"
 
 _PREAMBLE = struct.Struct("<8sII")
 _HEADER = struct.Struct("<HHIQQ")
-_FRAME = struct.Struct("<III")
-_SIZES = struct.Struct("<II")
+_FRAME_HEADER = struct.Struct("<III")
+_FRAME_SIZES = struct.Struct("<II")
 _TRAILER = struct.Struct("<QQI")
 _CRC = struct.Struct("<I")
-_TRAILER_BYTES = _FRAME.size + _TRAILER.size
+_TRAILER_BYTES = _FRAME_HEADER.size + _TRAILER.size
 _HEADER_BYTES_MAX = limits.SEGMENT_HEADER_BYTES * 4
 # The worst-case size of an incompressible frame.
-_STORED_BYTES_MAX: Final = limits.DECOMPRESSED_BYTES_MAX + (limits.DECOMPRESSED_BYTES_MAX >> 7) + 1024
+_COMPRESSED_FRAME_BYTES_MAX: Final = limits.DECOMPRESSED_BYTES_MAX + (limits.DECOMPRESSED_BYTES_MAX >> 7) + 1024
 
 _crc32c = google_crc32c.value
 _extend_crc32c = google_crc32c.extend
@@ -75,9 +75,9 @@ def check_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> SnapshotInf
     """Read the whole snapshot at `path` and verify its checksums. Raises CorruptData and WrongKey."""
     file, key_id = open_decrypted(disk, path, vault)
     try:
-        for _ in _read(file, path, unpack=False):
+        for _ in _read_frames(file, path, unpack=False):
             pass
-        return _info(file, path, key_id)
+        return _read_info(file, path, key_id)
     finally:
         file.close()
 
@@ -86,7 +86,7 @@ def read_snapshot_header(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Snaps
     """Read only the header of the snapshot at `path`. Raises CorruptData and WrongKey."""
     file, key_id = open_decrypted(disk, path, vault)
     try:
-        return _info(file, path, key_id)
+        return _read_info(file, path, key_id)
     finally:
         file.close()
 
@@ -96,7 +96,7 @@ def read_snapshot(disk: Disk, path: str, vault: Vault = NO_KEYS) -> Generator[by
 
     Raises CorruptData and WrongKey.
     """
-    return _frames(open_decrypted(disk, path, vault)[0], path)
+    return _read_frames_and_close(open_decrypted(disk, path, vault)[0], path)
 
 
 class SnapshotStore:
@@ -118,7 +118,7 @@ class SnapshotStore:
         if not self._opened:  # later calls take no lock: the event loop must not wait for a writer's fsync
             with self._lock:
                 if not self._opened:
-                    self._latest = self._open()
+                    self._latest = self._recover_latest()
                     self._opened = True
         return self._latest
 
@@ -133,7 +133,7 @@ class SnapshotStore:
                 return None
             return self._latest, open_decrypted(self._disk, self._latest.path, self._vault)[0]
 
-    def open_stored(self) -> tuple[SnapshotInfo, File] | None:
+    def open_latest_raw(self) -> tuple[SnapshotInfo, File] | None:
         """Like `open_latest`, but the file and its size are as stored, without decryption."""
         self.latest()
         with self._lock:
@@ -175,21 +175,23 @@ class SnapshotStore:
         """Yield the decompressed frames of the snapshot file at `path`, verifying each checksum."""
         return read_snapshot(self._disk, path, self._vault)
 
-    def _open(self) -> SnapshotInfo | None:
+    def _recover_latest(self) -> SnapshotInfo | None:
         if not self._disk.exists(self._directory):
             self._disk.mkdir(self._directory)
             self._disk.sync_dir(os.path.dirname(self._directory) or ".")
         # Make durable any rename that an earlier process did not sync before it died.
         self._disk.sync_dir(self._directory)
         for name in self._disk.list(self._directory):
-            if name.endswith(_TMP):
+            if name.endswith(_TEMPORARY_SUFFIX):
                 self._disk.remove(os.path.join(self._directory, name))
-        names = self._names()
+        names = self._snapshot_file_names()
         if not names:
             return None
         info = self.check(os.path.join(self._directory, names[-1]))
         if self.final_path(info.index, info.term) != info.path:
-            raise CorruptData(info.path, 0, f"it holds entry {info.index} of term {info.term}, unlike its name", ADVICE)
+            raise CorruptData(
+                info.path, 0, f"it holds entry {info.index} of term {info.term}, unlike its name", CORRUPTION_ADVICE
+            )
         self._remove_older(names[-1])
         return info
 
@@ -224,18 +226,18 @@ class SnapshotStore:
         """The path of the finished snapshot that ends with the log entry (`index`, `term`)."""
         return os.path.join(self._directory, f"{index:020d}-{term:020d}{_SUFFIX}")
 
-    def _names(self) -> list[str]:
+    def _snapshot_file_names(self) -> list[str]:
         return sorted(name for name in self._disk.list(self._directory) if name.endswith(_SUFFIX))
 
     def _remove_older(self, newest: str) -> None:
-        for name in self._names():
+        for name in self._snapshot_file_names():
             if name < newest:
                 with suppress(FileNotFoundError):  # removed by a concurrent `put`
                     self._disk.remove(os.path.join(self._directory, name))
 
     def _create_temporary(self, index: int, term: int, origin: str) -> tuple[File, str, int]:
         self.latest()
-        path = f"{self.final_path(index, term)}.{origin}{_TMP}"
+        path = f"{self.final_path(index, term)}.{origin}{_TEMPORARY_SUFFIX}"
         self.discard(path)
         try:
             file, key_id = create_encrypted(self._disk, path, self._vault)
@@ -260,13 +262,13 @@ class _TemporarySnapshot:
             self._file = None
             self._store.discard(self._path)
 
-    def _open_file(self) -> File:
+    def _require_open_file(self) -> File:
         if self._file is None:
             raise ValueError("this snapshot was committed or aborted")
         return self._file
 
     def _finish(self, info: SnapshotInfo) -> SnapshotInfo:
-        file = self._open_file()
+        file = self._require_open_file()
         file.sync()
         file.close()
         self._file = None
@@ -295,19 +297,19 @@ class SnapshotWriter(_TemporarySnapshot):
         if not 0 < len(frame) <= limits.DECOMPRESSED_BYTES_MAX:
             raise ValueError(f"a frame of {len(frame)} bytes")
         stored = lz4.frame.compress(frame)
-        sizes = _SIZES.pack(len(stored), len(frame))
+        sizes = _FRAME_SIZES.pack(len(stored), len(frame))
         self._write(_CRC.pack(_extend_crc32c(_crc32c(sizes), stored)) + sizes + stored)
         self._frames += 1
 
     def commit(self) -> SnapshotInfo:
         """Sync the snapshot, give it its final name and remove older ones. Raises StorageFull and OSError."""
-        rest = _SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
+        rest = _FRAME_SIZES.pack(0, 0) + _TRAILER.pack(self._frames, self._offset + _TRAILER_BYTES, self._crc)
         self._write(_CRC.pack(_crc32c(rest)) + rest)
         return self._finish(self._info._replace(size=self._offset))
 
     def _write(self, data: bytes) -> None:
         try:
-            self._open_file().pwrite(data, self._offset)
+            self._require_open_file().pwrite(data, self._offset)
         except OSError as error:
             raise _as_storage_full(error) from error
         self._offset += len(data)
@@ -332,7 +334,7 @@ class IncomingSnapshot(_TemporarySnapshot):
     def allocate(self) -> None:
         """Allocate disk space for the whole file. If there is none, aborts the snapshot and raises StorageFull."""
         try:
-            self._open_file().allocate(self._size)
+            self._require_open_file().allocate(self._size)
         except OSError as error:
             self.abort()
             raise _as_storage_full(error) from error
@@ -341,17 +343,17 @@ class IncomingSnapshot(_TemporarySnapshot):
         """Add `data`. Raises ValueError unless `offset` is the current end and `data` fits the announced size."""
         if offset != self._offset or offset + len(data) > self._size:
             raise ValueError(f"{len(data)} bytes at {offset}: {self._offset} of {self._size} are here")
-        self._open_file().pwrite(data, offset)
+        self._require_open_file().pwrite(data, offset)
         self._offset += len(data)
 
     def frames(self) -> Generator[bytes, None, None]:
         """Yield the snapshot's decompressed frames. Call this only after the whole snapshot has been received."""
-        self._open_file().sync()  # writes the last chunk of an encrypted file
+        self._require_open_file().sync()  # writes the last chunk of an encrypted file
         return self._store.read(self._path)
 
     def commit(self) -> SnapshotInfo:
         """Verify the snapshot, sync it and install it. If it is damaged, removes the file and raises CorruptData."""
-        file = self._open_file()
+        file = self._require_open_file()
         try:
             if self._offset != self._size:
                 raise CorruptData(
@@ -369,10 +371,10 @@ class IncomingSnapshot(_TemporarySnapshot):
 
 
 def _as_storage_full(error: OSError) -> Exception:
-    return StorageFull(f"there is no room for a snapshot: {error}") if error.errno in NO_ROOM else error
+    return StorageFull(f"there is no room for a snapshot: {error}") if error.errno in DISK_FULL_ERRNOS else error
 
 
-def _info(file: File, path: str, key_id: int) -> SnapshotInfo:
+def _read_info(file: File, path: str, key_id: int) -> SnapshotInfo:
     index, term, configuration, _ = _read_header(file, path)
     return SnapshotInfo(index, term, file.size(), path, configuration, key_id)
 
@@ -381,12 +383,12 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
     """Read a snapshot's header. Returns its index, its term, its configuration and the raw header bytes."""
     data = file.pread(_HEADER_BYTES_MAX, 0)
     if data[: len(MAGIC)] != MAGIC:
-        raise CorruptData(path, 0, "this does not begin like a snapshot", ADVICE)
+        raise CorruptData(path, 0, "this does not begin like a snapshot", CORRUPTION_ADVICE)
     if len(data) < _PREAMBLE.size + _HEADER.size:
-        raise CorruptData(path, len(data), "the file ends within its header", ADVICE)
+        raise CorruptData(path, len(data), "the file ends within its header", CORRUPTION_ADVICE)
     _, crc, length = _PREAMBLE.unpack_from(data)
     if not _PREAMBLE.size + _HEADER.size <= length <= len(data) or _crc32c(data[12:length]) != crc:
-        raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", ADVICE)
+        raise CorruptData(path, len(MAGIC), "the snapshot's header has a wrong checksum", CORRUPTION_ADVICE)
     version, flags, key_id, index, term = _HEADER.unpack_from(data, _PREAMBLE.size)
     if version != FORMAT_VERSION or flags or key_id:
         raise NewerFormat(
@@ -395,54 +397,56 @@ def _read_header(file: File, path: str) -> tuple[int, int, Configuration, bytes]
     try:
         configuration = Configuration.from_wire(msgpack.unpackb(data[_PREAMBLE.size + _HEADER.size : length]))
     except (ValueError, msgpack.UnpackException) as error:
-        raise CorruptData(path, 16, f"the snapshot's header is malformed: {error}", ADVICE) from error
+        raise CorruptData(path, 16, f"the snapshot's header is malformed: {error}", CORRUPTION_ADVICE) from error
     return index, term, configuration, data[:length]
 
 
-def _read(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
+def _read_frames(file: File, path: str, *, unpack: bool) -> Iterator[bytes]:
     """Yield each frame after verifying it, then verify the trailer. Without `unpack`, frames stay compressed."""
     size = file.size()
     *_, head = _read_header(file, path)
     offset, frames, crc_all = len(head), 0, _crc32c(head)
     while True:
-        fixed = file.pread(_FRAME.size, offset)
-        if len(fixed) < _FRAME.size:
-            raise CorruptData(path, offset, "the file ends without its trailer", ADVICE)
-        crc, stored, plain = _FRAME.unpack(fixed)
+        fixed = file.pread(_FRAME_HEADER.size, offset)
+        if len(fixed) < _FRAME_HEADER.size:
+            raise CorruptData(path, offset, "the file ends without its trailer", CORRUPTION_ADVICE)
+        crc, stored, plain = _FRAME_HEADER.unpack(fixed)
         if not stored:
             break
-        too_large = stored > _STORED_BYTES_MAX or plain > limits.DECOMPRESSED_BYTES_MAX
+        too_large = stored > _COMPRESSED_FRAME_BYTES_MAX or plain > limits.DECOMPRESSED_BYTES_MAX
         if offset + len(fixed) + stored > size or too_large:
-            raise CorruptData(path, offset, "a frame reaches beyond the end, or is too large", ADVICE)
+            raise CorruptData(path, offset, "a frame reaches beyond the end, or is too large", CORRUPTION_ADVICE)
         body = file.pread(stored, offset + len(fixed))
         if _extend_crc32c(_crc32c(fixed[4:]), body) != crc:
-            raise CorruptData(path, offset, "a frame has a wrong checksum", ADVICE)
+            raise CorruptData(path, offset, "a frame has a wrong checksum", CORRUPTION_ADVICE)
         crc_all = _extend_crc32c(_extend_crc32c(crc_all, fixed), body)
         frames += 1
         if unpack:
-            yield _unpack(body, plain, path, offset)
+            yield _decompress_frame(body, plain, path, offset)
         else:
             yield body
         offset += len(fixed) + stored
     body = file.pread(_TRAILER.size, offset + len(fixed))
     if len(body) < _TRAILER.size or _extend_crc32c(_crc32c(fixed[4:]), body) != crc:
-        raise CorruptData(path, offset, "the trailer has a wrong checksum", ADVICE)
+        raise CorruptData(path, offset, "the trailer has a wrong checksum", CORRUPTION_ADVICE)
     if _TRAILER.unpack(body) != (frames, size, crc_all) or plain:
-        raise CorruptData(path, offset, "the trailer does not fit the frames before it, or the file's size", ADVICE)
+        raise CorruptData(
+            path, offset, "the trailer does not fit the frames before it, or the file's size", CORRUPTION_ADVICE
+        )
 
 
-def _frames(file: File, path: str) -> Generator[bytes, None, None]:
+def _read_frames_and_close(file: File, path: str) -> Generator[bytes, None, None]:
     try:
-        yield from _read(file, path, unpack=True)
+        yield from _read_frames(file, path, unpack=True)
     finally:
         file.close()
 
 
-def _unpack(body: bytes, plain: int, path: str, offset: int) -> bytes:
+def _decompress_frame(body: bytes, plain: int, path: str, offset: int) -> bytes:
     try:
         frame = lz4.frame.LZ4FrameDecompressor().decompress(body, max_length=plain)
     except RuntimeError as error:
-        raise CorruptData(path, offset, f"a frame cannot be unpacked: {error}", ADVICE) from error
+        raise CorruptData(path, offset, f"a frame cannot be unpacked: {error}", CORRUPTION_ADVICE) from error
     if len(frame) != plain:
-        raise CorruptData(path, offset, f"a frame unpacks to {len(frame)} bytes, not {plain}", ADVICE)
+        raise CorruptData(path, offset, f"a frame unpacks to {len(frame)} bytes, not {plain}", CORRUPTION_ADVICE)
     return frame

@@ -309,7 +309,7 @@ def test_removal_does_not_count_on_a_voter_without_log(monkeypatch):
     cluster.start_all()
     run_until(cluster, lambda: any(cluster.node(name) and cluster.node(name).engine.leads for name in NODES))
     leader, other, empty = leader_and_followers(cluster)
-    for check in ("fits_current_segment", "room", "fits"):
+    for check in ("fits_current_segment", "has_room", "fits_with_reserve"):
         monkeypatch.setattr(cluster.node(empty).engine._journal, check, lambda *_, **__: False)
     cluster.run_for(1.0)
     assert cluster.node(leader).engine.is_responsive(empty)
@@ -325,7 +325,7 @@ def test_unresponsive_learner_is_not_promoted(monkeypatch):
     cluster = SimCluster(NODES, seed=1, spares=("n4",))
     cluster.start_all()
     cluster.run_for(2.0)
-    monkeypatch.setattr(membership, "PROMOTE_ENTRIES_MAX", -1)  # no learner counts as caught up
+    monkeypatch.setattr(membership, "PROMOTION_LAG_ENTRIES_MAX", -1)  # no learner counts as caught up
     leader = cluster.leader()
     cluster.run(cluster.call(leader, lambda node: node.membership.add("n4", "n4:8481", 2.0)))
     cluster.start("n4")

@@ -33,14 +33,14 @@ def truncate_without_conflict() -> Iterator[None]:
 
     Each acknowledgement also moves the leader's next index back. The published PySyncObj has this bug.
     """
-    normalise, reply = rules.normalise_append, Leadership.append_reply
+    normalise, reply = rules.normalise_append, Leadership.on_append_reply
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
-        if isinstance(fit, rules.Reject) or prev < log[0][1]:
+        if isinstance(fit, rules.RejectedAppend) or prev < log[0][1]:
             return fit
         new = [(command, prev + 1 + place, term) for place, (term, command) in enumerate(entries)]
-        return rules.Accept(prev, prev_term, new, fit.matched, fit.commit)
+        return rules.AcceptedAppend(prev, prev_term, new, fit.matched, fit.commit)
 
     def handle_reply(self: Leadership, peer: str, message: AppendReply) -> None:
         reply(self, peer, message)
@@ -49,7 +49,7 @@ def truncate_without_conflict() -> Iterator[None]:
 
     with (
         mock.patch.object(rules, "normalise_append", normalise_append),
-        mock.patch.object(Leadership, "append_reply", handle_reply),
+        mock.patch.object(Leadership, "on_append_reply", handle_reply),
     ):
         yield
 
@@ -61,7 +61,7 @@ def commit_beyond_match() -> Iterator[None]:
 
     def normalise_append(log: Any, commit: int, prev: int, prev_term: int, entries: Any, leader_commit: int) -> Any:
         fit = normalise(log, commit, prev, prev_term, entries, leader_commit)
-        if isinstance(fit, rules.Reject):
+        if isinstance(fit, rules.RejectedAppend):
             return fit
         return fit._replace(commit=min(leader_commit, max(log[-1][1], fit.matched)))
 
@@ -95,12 +95,12 @@ def no_fsync() -> Iterator[None]:
 @contextmanager
 def counted_before_fsync() -> Iterator[None]:
     """A leader counts its own copy of an entry before it is synced, as the published engine does."""
-    committed = rules.committed
+    committed = rules.new_commit_index
 
     def count_own_log(log: Any, commit: int, term: int, held: list[int]) -> int:
         return committed(log, commit, term, [log[-1][1], *held[1:]])
 
-    with mock.patch.object(rules, "committed", count_own_log):
+    with mock.patch.object(rules, "new_commit_index", count_own_log):
         yield
 
 
@@ -137,26 +137,26 @@ def vote_forgotten() -> Iterator[None]:
 @contextmanager
 def repeated_votes() -> Iterator[None]:
     """Deliver every vote twice. A correct node tolerates this; it triggers the bug `counted-votes`."""
-    original = Elections.vote_reply
+    original = Elections.on_vote_reply
 
-    def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
+    def on_vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
         original(self, peer, message)
         original(self, peer, message)
 
-    with mock.patch.object(Elections, "vote_reply", vote_reply):
+    with mock.patch.object(Elections, "on_vote_reply", on_vote_reply):
         yield
 
 
 @contextmanager
 def duplicate_votes_counted() -> Iterator[None]:
     """A candidate counts vote replies instead of distinct voters, as the published PySyncObj does."""
-    original = Elections.vote_reply
+    original = Elections.on_vote_reply
 
-    def vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
+    def on_vote_reply(self: Elections, peer: str, message: VoteReply) -> None:
         self._votes.discard(peer)
         original(self, peer, message)
 
-    with mock.patch.object(Elections, "vote_reply", vote_reply), repeated_votes():
+    with mock.patch.object(Elections, "on_vote_reply", on_vote_reply), repeated_votes():
         yield
 
 
@@ -178,7 +178,7 @@ def cleared_log() -> Iterator[None]:
 @contextmanager
 def repeated_snapshots() -> Iterator[None]:
     """Send every installed snapshot again. A correct node tolerates this; it triggers the bug `late-snapshot`."""
-    reply = Leadership.snapshot_reply
+    reply = Leadership.on_snapshot_reply
 
     def handle_reply(self: Leadership, peer: str, message: SnapshotReply) -> None:
         progress = self.progress.get(peer)
@@ -193,14 +193,14 @@ def repeated_snapshots() -> Iterator[None]:
         self._seq += 1
         self._context.send(peer, SnapshotChunk(self.term, self._seq, info.index, info.term, 0, info.size, data))
 
-    with mock.patch.object(Leadership, "snapshot_reply", handle_reply):
+    with mock.patch.object(Leadership, "on_snapshot_reply", handle_reply):
         yield
 
 
 @contextmanager
 def late_snapshot() -> Iterator[None]:
     """A follower installs a snapshot older than its commit index, as the published PySyncObj does."""
-    receive = Follower.snapshot_chunk
+    receive = Follower.on_snapshot_chunk
 
     def handle_message(self: Follower, peer: str, message: SnapshotChunk) -> None:
         core, log = self._context.core, self._context.journal
@@ -208,7 +208,7 @@ def late_snapshot() -> Iterator[None]:
             core.commit_index = log._commit_index = message.index - 1
         receive(self, peer, message)
 
-    with mock.patch.object(Follower, "snapshot_chunk", handle_message), repeated_snapshots():
+    with mock.patch.object(Follower, "on_snapshot_chunk", handle_message), repeated_snapshots():
         yield
 
 

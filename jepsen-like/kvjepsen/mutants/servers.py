@@ -192,8 +192,8 @@ def commit_without_followers() -> Iterator[None]:
     def committed(log: Any, commit: int, term: int, held: list[int]) -> int:
         return original(log, commit, term, [held[0]] * len(held))
 
-    original = rules.committed
-    with mock.patch.object(rules, "committed", committed):
+    original = rules.new_commit_index
+    with mock.patch.object(rules, "new_commit_index", committed):
         yield
 
 
@@ -402,7 +402,7 @@ def older_term_commit() -> Iterator[None]:
     def committed(_log: Any, commit: int, _term: int, held: list[int]) -> int:
         return max(commit, sorted(held)[(len(held) - 1) // 2])
 
-    with mock.patch.object(rules, "committed", committed):
+    with mock.patch.object(rules, "new_commit_index", committed):
         yield
 
 

@@ -278,12 +278,12 @@ def torn_group(segment: Segment, rng: random.Random) -> bytes:
     """Return the bytes that a power loss might leave of a write of one log entry at the end of the segment."""
     command = rng.randbytes(_COMMAND_BYTES)
     group = form.group_record(segment.salt, segment.end, segment.end)
-    records = form.entry_head(command, segment.last_index + 1, segment.last_term) + command
+    records = form.entry_record_prefix(command, segment.last_index + 1, segment.last_term) + command
     if segment.cipher is None:
         whole = group + records
     else:
         whole = sealed_group(segment.cipher, rng.randbytes(NONCE_BYTES), group, records)
     if rng.random() < 0.5:
-        return whole[: rng.randint(form.GROUP_BYTES + 4, len(whole) - 1)]
+        return whole[: rng.randint(form.GROUP_RECORD_BYTES + 4, len(whole) - 1)]
     lost = rng.randrange(len(whole) // _SECTOR_BYTES)
     return whole[: lost * _SECTOR_BYTES] + bytes(_SECTOR_BYTES) + whole[(lost + 1) * _SECTOR_BYTES :]

@@ -65,7 +65,7 @@ def _tight_bounds() -> Iterator[None]:
     with (
         mock.patch.multiple(limits, **TIGHT_LIMITS),
         mock.patch.object(snapshot, "SNAPSHOT_FRAME_RECORDS", 2),
-        mock.patch.object(membership, "PROMOTE_ENTRIES_MAX", 5),
+        mock.patch.object(membership, "PROMOTION_LAG_ENTRIES_MAX", 5),
     ):
         yield
 

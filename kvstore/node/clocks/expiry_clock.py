@@ -16,7 +16,7 @@ from typing import Final
 from kvstore.model import commands
 from kvstore.model.commands import KIND_OPS, ClockReading, Op
 from kvstore.model.features import DEADLINES, FEATURE_LEVEL
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import MachineOwner
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
@@ -89,7 +89,7 @@ class ExpiryClock:
         self._led_term, self._led_offset_ms = term, self._offset_ms
         self._resumed, self._is_logged = not self._is_current, False
         for data, _, entry_term in unapplied:
-            if data[:1] == REGULAR and (command := commands.decode(data[1:])).kind == KIND_OPS:
+            if data[:1] == REGULAR_ENTRY and (command := commands.decode(data[1:])).kind == KIND_OPS:
                 if command.clock is not None:
                     self._is_logged = True
                     offset_ms = command.clock.ms - self._monotonic() * 1000

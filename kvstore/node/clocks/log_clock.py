@@ -26,7 +26,7 @@ from kvstore.model.features import CLOCK_STEPS
 from kvstore.model.primitives import HybridClock, Stamp
 from kvstore.node.context import NodeContext
 from kvstore.node.proposals import Features
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.raft.interfaces import ProposalCallback
 from kvstore.util.clock import Clock
 
@@ -144,7 +144,7 @@ class LogClock:
     def begin(self) -> None:
         """Start keeping log time as the leader. If it needs a correction, writes wait for `release_writes`."""
         machine = self._state.machine
-        stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR)
+        stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR_ENTRY)
         last, self._inherited_index = next(stamped, (None, 0))
         founding = last is None and not machine.last_time[0]
         if last is not None:

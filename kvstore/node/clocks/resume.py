@@ -3,7 +3,7 @@
 from kvstore.model import commands
 from kvstore.model.primitives import HybridClock
 from kvstore.node.recovery.directory import DataDirectory
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 
 
 def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
@@ -16,7 +16,7 @@ def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
     last = machine.last_stamp[:2]
     first = machine.applied_index + 1 - opened.journal.entries[0][1]
     for command, _, _ in opened.journal.entries[max(first, 0) :]:
-        if command[:1] != REGULAR:
+        if command[:1] != REGULAR_ENTRY:
             continue
         entry = commands.decode(command[1:])
         last = max(entry.stamp[:2], (last[0], last[1] + 1))

@@ -195,7 +195,7 @@ class HintLog:
             raise Overloaded(f"{len(self)} writes at level one wait for a leader already")
         if self._bytes + size > limits.HINTS_PENDING_BYTES_MAX:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
-        if not self._journal.room(size):
+        if not self._journal.has_room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
         if kind == OP_PUT and self._quota is not None and (full := self._quota.put_refusal(key, self._bytes)):
             raise full
@@ -361,7 +361,7 @@ class HintLog:
     def _compact(self) -> None:
         """Drop the records of applied hints from disk and memory, but keep the clock's last value."""
         self._dropped_bytes = 0
-        if not self._journal.room(limits.HINT_OVERHEAD_BYTES):
+        if not self._journal.has_room(limits.HINT_OVERHEAD_BYTES):
             return
         try:
             self._write_state_record()

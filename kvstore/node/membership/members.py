@@ -149,7 +149,7 @@ class Membership:
 
     def _members_without(self, current: Configuration, name: str, since_s: float) -> tuple[Member, ...]:
         self._check_remaining_majority(name, since_s)
-        return membership.without(current, name)
+        return membership.without_member(current, name)
 
     async def _wait_for_remaining_majority(self, name: str, at: float) -> float:
         """Probe the voters, and raise MembershipRefused unless a majority would remain without `name`.
@@ -279,7 +279,7 @@ class Membership:
             status = self._engine.status()
             for member in present.members:
                 match = status.match.get(member.name, 0)
-                caught_up = match > 0 and status.last_index - match <= membership.PROMOTE_ENTRIES_MAX
+                caught_up = match > 0 and status.last_index - match <= membership.PROMOTION_LAG_ENTRIES_MAX
                 if not member.voter and member.identity and caught_up and self._engine.is_responsive(member.name):
                     wanted = membership.with_promoted_learner(present, member.name)
                     break

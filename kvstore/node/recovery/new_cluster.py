@@ -42,7 +42,7 @@ from kvstore.node.recovery.directory import (
     open_directory,
     write_identity,
 )
-from kvstore.raft.core import REGULAR
+from kvstore.raft.core import REGULAR_ENTRY
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.state.snapshot import CorruptSnapshot, is_newer
 from kvstore.storage.backup_files import BackupDisk
@@ -235,7 +235,7 @@ def _apply_all(opened: DataDirectory) -> None:
     """Apply the whole log, including entries that are not known to be committed."""
     entries, machine = opened.journal.entries, opened.machine
     for command, index, term in entries[machine.applied_index + 1 - entries[0][1] :]:
-        if command[:1] == REGULAR:
+        if command[:1] == REGULAR_ENTRY:
             machine.apply(index, term, commands.decode(command[1:]))
         else:
             machine.skip(index, term)

@@ -90,7 +90,7 @@ class Compaction:
         """
         wanted = state.machine.applied_index
         while True:
-            newest = self._snapshots.open_stored()
+            newest = self._snapshots.open_latest_raw()
             if newest is not None:
                 if newest[0].index >= wanted and self._snapshots.uses_active_key:
                     return newest

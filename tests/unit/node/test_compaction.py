@@ -26,7 +26,7 @@ class _FailingSnapshotStore:
     def latest(self) -> None:
         """No snapshot exists."""
 
-    open_stored = latest
+    open_latest_raw = latest
 
     def writer(self, *_: Any) -> Any:
         self.attempts += 1

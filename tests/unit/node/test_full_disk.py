@@ -172,10 +172,10 @@ def test_record_group_larger_than_a_segment_needs_free_disk_space(lab: Lab) -> N
     node = lab.elect()
     size = 2 * SEGMENT_BYTES
     fill_disk(node)
-    assert node.journal.room(1_000)
-    assert not node.journal.room(size)
+    assert node.journal.has_room(1_000)
+    assert not node.journal.has_room(size)
     node.disk.capacity_bytes = 1 << 40
-    assert node.journal.room(size)
+    assert node.journal.has_room(size)
     node.journal.append(b"\x00" + bytes(size), node.journal.entries[-1][1] + 1, node.member.term)
     node.journal.sync()
 
@@ -184,8 +184,8 @@ def test_refused_entries_are_resent_only_at_heartbeats(lab: Lab, monkeypatch: py
     leader = lab.elect()
     for node in other_nodes(lab, leader):
         monkeypatch.setattr(node.journal, "fits_current_segment", lambda _size: False)
-        monkeypatch.setattr(node.journal, "room", lambda _size: False)
-        monkeypatch.setattr(node.journal, "fits", lambda _size, kept=False: False)
+        monkeypatch.setattr(node.journal, "has_room", lambda _size: False)
+        monkeypatch.setattr(node.journal, "fits_with_reserve", lambda _size, kept=False: False)
     leader.propose(PUT)
     sent = 0
     for _ in range(50):

@@ -132,7 +132,7 @@ def test_a_disk_without_room_gives_507_and_nothing_is_kept() -> None:
     node.add(b"k")
     fill_disk(disk)
     taken = 1
-    while node.journal.room(limits.HINT_OVERHEAD_BYTES + 51):
+    while node.journal.has_room(limits.HINT_OVERHEAD_BYTES + 51):
         node.add(b"k", bytes(50))
         taken += 1
     with pytest.raises(StorageFull) as raised:
@@ -148,7 +148,7 @@ def test_disk_full_at_fsync_gives_507_to_all_waiters(monkeypatch) -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     kept = node.add(b"kept")
-    monkeypatch.setattr(node.journal, "room", lambda _size=0: True)
+    monkeypatch.setattr(node.journal, "has_room", lambda _size=0: True)
     fill_disk(disk)
     futures = [node.submit(b"k", bytes(SEGMENT_BYTES)) for _ in range(3)]
     node.loop.turn()
@@ -336,7 +336,7 @@ def test_compaction_is_skipped_without_room_for_the_clock_record(monkeypatch) ->
     disk = node_disk()
     node = HintLogFixture(disk)
     node.add(b"k", bytes(200))
-    monkeypatch.setattr(node.journal, "room", lambda _size=0: False)
+    monkeypatch.setattr(node.journal, "has_room", lambda _size=0: False)
     node.settle_all()
     assert node.journal.entries[0][1] == 1
     assert node.failures == []
@@ -367,7 +367,7 @@ def test_failure_to_persist_retirement_is_reported_and_blocks_writes() -> None:
     disk = node_disk()
     node = HintLogFixture(disk)
     fill_disk(disk)
-    while node.journal.fits(limits.HINT_OVERHEAD_BYTES, kept=True):
+    while node.journal.fits_with_reserve(limits.HINT_OVERHEAD_BYTES, kept=True):
         node.journal.append(bytes(200), node.journal.entries[-1][1] + 1, 1)
         node.journal.sync(reserve=True)
 

@@ -44,7 +44,7 @@ from kvstore.node.recovery.new_cluster import (
     restore,
     verify,
 )
-from kvstore.raft.core import NO_OP, REGULAR
+from kvstore.raft.core import NO_OP, REGULAR_ENTRY
 from kvstore.state.machine import Compacted, Machine
 from kvstore.state.new_cluster import REVISIONS_SKIPPED
 from kvstore.storage.backup_files import BackupDisk, BackupTrailer
@@ -277,12 +277,12 @@ def write_old_member(directory: Path) -> None:
     journal = found.journal
     journal.set_term(3, "n1")
     journal.append(NO_OP, 2, 3)
-    journal.append(REGULAR + encode([put(b"a", b"committed")], Stamp(1_000, 0, "n1", 0)), 3, 3)
+    journal.append(REGULAR_ENTRY + encode([put(b"a", b"committed")], Stamp(1_000, 0, "n1", 0)), 3, 3)
     own = Origin("n1", 5, 0, 1, 1_001)
     applied = encode_hints([hint_put(b"one", b"applied", 1_001)], Stamp(1_001, 0, "n1", 0), own)
-    journal.append(REGULAR + applied, 4, 3)
+    journal.append(REGULAR_ENTRY + applied, 4, 3)
     journal.set_commit(4)
-    journal.append(REGULAR + encode([put(b"b", b"perhaps")], Stamp(1_002, 0, "n1", 0)), 5, 3)
+    journal.append(REGULAR_ENTRY + encode([put(b"b", b"perhaps")], Stamp(1_002, 0, "n1", 0)), 5, 3)
     journal.sync(force_commit=True)
     found.hints.append(msgpack.packb((5, 1, hint_put(b"one", b"applied", 1_001))), 2, 1)
     found.hints.append(msgpack.packb((5, 2, hint_put(b"two", b"pending", 1_003))), 3, 1)

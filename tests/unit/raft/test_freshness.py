@@ -17,29 +17,29 @@ NEVER = float("-inf")
 def test_token_decodes_to_its_creation_time() -> None:
     clock = TokenClock(start_s=100.0, base=1 << 39)
     token = clock.token(123.456789)
-    assert clock.seconds(token, now_s=130.0) == pytest.approx(123.456789, abs=1e-6)
-    assert clock.seconds(clock.token(100.0), now_s=100.0) == 100.0
+    assert clock.decode(token, now_s=130.0) == pytest.approx(123.456789, abs=1e-6)
+    assert clock.decode(clock.token(100.0), now_s=100.0) == 100.0
 
 
 def test_token_from_future_or_before_start_is_rejected() -> None:
     clock = TokenClock(start_s=100.0, base=1 << 39)
-    assert clock.seconds(clock.token(131.0), now_s=130.0) is None
-    assert clock.seconds((1 << 39) - 1, now_s=130.0) is None
-    assert clock.seconds(0, now_s=130.0) is None
+    assert clock.decode(clock.token(131.0), now_s=130.0) is None
+    assert clock.decode((1 << 39) - 1, now_s=130.0) is None
+    assert clock.decode(0, now_s=130.0) is None
 
 
 def test_token_of_another_process_is_rejected() -> None:
     former = TokenClock(start_s=100.0, base=700 << 30)
     present = TokenClock(start_s=150.0, base=3 << 30)
     for now_s in (150.0, 160.0, 1_000.0):
-        assert present.seconds(former.token(140.0), now_s) is None
+        assert present.decode(former.token(140.0), now_s) is None
 
 
 @given(start_s=st.floats(0, 1e6), after_s=st.floats(0, 1e6), later_s=st.floats(0, 1e3), base=st.integers(0, 1 << 40))
 def test_token_never_decodes_to_a_later_time(start_s: float, after_s: float, later_s: float, base: int) -> None:
     clock = TokenClock(start_s, base)
     created_s = start_s + after_s
-    found = clock.seconds(clock.token(created_s), created_s + later_s)
+    found = clock.decode(clock.token(created_s), created_s + later_s)
     assert found is not None
     assert created_s - 2e-6 <= found <= created_s + 1e-6
 

@@ -15,20 +15,20 @@ def members(*voters: str, learners: tuple[str, ...] = ()) -> tuple[Member, ...]:
 
 
 def entry(index: int, configuration: Configuration) -> membership.LogEntry:
-    return membership.to_command(configuration), index, 1
+    return membership.encode_configuration(configuration), index, 1
 
 
 THREE_VOTERS = Configuration(1, members("a", "b", "c"))
 
 
 def test_configuration_round_trips_through_the_log() -> None:
-    assert membership.from_command(membership.to_command(THREE_VOTERS)) == THREE_VOTERS
+    assert membership.decode_configuration(membership.encode_configuration(THREE_VOTERS)) == THREE_VOTERS
 
 
 @pytest.mark.parametrize("junk", [b"\x04", b"\x04\xc1", b"\x04\x01", b"\x04\x92\x01\x91\x91\x01", b"\x04\x92\xff\x90"])
 def test_malformed_entry_is_not_a_configuration(junk: bytes) -> None:
     with pytest.raises(ValueError, match="not a configuration"):
-        membership.from_command(junk)
+        membership.decode_configuration(junk)
 
 
 def test_last_configuration_in_the_log_is_effective() -> None:
@@ -41,7 +41,7 @@ def test_last_configuration_in_the_log_is_effective() -> None:
 
 def test_one_voter_changes_at_a_time_after_previous_commit() -> None:
     def objection(new: tuple[Member, ...], commit: int = 1, own_term_committed: bool = True) -> str | None:
-        found = membership.objection(THREE_VOTERS, new, commit_index=commit, own_term_committed=own_term_committed)
+        found = membership.find_objection(THREE_VOTERS, new, commit_index=commit, own_term_committed=own_term_committed)
         return None if found is None else found.text
 
     assert objection(members("a", "b", "c", "d")) is None
@@ -76,7 +76,7 @@ def test_lag_of_a_new_member_is_measured_from_its_addition(lab: Lab) -> None:
     lab.now += 0.02  # time passes without a step
     change(leader, membership.with_learner(leader.member.configuration, "n4", ""))
     assert leader.member.leadership is not None
-    assert leader.member.leadership.lag_s("n4") == 0.0
+    assert leader.member.leadership.seconds_since_reply("n4") == 0.0
     assert not leader.member.is_responsive("n4"), "it has not answered anything"
 
 
@@ -140,7 +140,7 @@ def test_truncated_configuration_is_rolled_back(lab: Lab) -> None:
 def test_removed_member_neither_counts_nor_disrupts(lab: Lab) -> None:
     leader = lab.elect()
     gone = next(node for node in lab.nodes.values() if node is not leader)
-    outcome = change(leader, membership.without(leader.member.configuration, gone.name))
+    outcome = change(leader, membership.without_member(leader.member.configuration, gone.name))
     lab.advance(0.3)
     assert outcome == [None]
     term = leader.member.term

@@ -5,7 +5,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvstore.raft import rules
-from kvstore.raft.rules import Accept, Reject
+from kvstore.raft.rules import AcceptedAppend, RejectedAppend
 
 
 def log(*terms: int, first: int = 1) -> list[rules.LogEntry]:
@@ -19,12 +19,12 @@ def wire_entries(*terms: int) -> list[tuple[int, bytes]]:
 
 def test_a_late_append_does_not_truncate_what_follows_it() -> None:
     result = rules.normalise_append(log(0, 1, 1, 1), 1, 1, 0, wire_entries(1), 4)
-    assert result == Accept(4, 1, [], matched=2, commit=2)
+    assert result == AcceptedAppend(4, 1, [], matched=2, commit=2)
 
 
 def test_only_a_conflict_truncates_and_only_from_there_on() -> None:
     result = rules.normalise_append(log(0, 1, 1, 1), 1, 1, 0, wire_entries(1, 2, 2), 2)
-    assert isinstance(result, Accept)
+    assert isinstance(result, AcceptedAppend)
     assert (result.prev_index, result.prev_term) == (2, 1)
     assert [(index, term) for _, index, term in result.entries] == [(3, 2), (4, 2)]
     assert (result.matched, result.commit) == (4, 2)
@@ -32,23 +32,23 @@ def test_only_a_conflict_truncates_and_only_from_there_on() -> None:
 
 def test_the_commit_index_goes_no_further_than_what_was_matched() -> None:
     result = rules.normalise_append(log(0, 1, 1, 1), 1, 2, 1, [], 4)
-    assert isinstance(result, Accept)
+    assert isinstance(result, AcceptedAppend)
     assert result.commit == result.matched == 2
 
 
 def test_committed_entries_are_never_compared_or_changed() -> None:
     compacted = log(3, 3, 4, first=10)
     result = rules.normalise_append(compacted, 11, 5, 2, wire_entries(3, 3, 3, 3, 3, 3, 4), 12)
-    assert result == Accept(12, 4, [], matched=12, commit=12)
-    assert rules.normalise_append(compacted, 11, 5, 2, [], 12) == Accept(12, 4, [], matched=11, commit=11)
+    assert result == AcceptedAppend(12, 4, [], matched=12, commit=12)
+    assert rules.normalise_append(compacted, 11, 5, 2, [], 12) == AcceptedAppend(12, 4, [], matched=11, commit=11)
 
 
 def test_an_append_beyond_the_log_is_rejected_with_the_end_of_the_log() -> None:
-    assert rules.normalise_append(log(0, 1, 1), 1, 7, 2, wire_entries(2), 9) == Reject(3, 1)
+    assert rules.normalise_append(log(0, 1, 1), 1, 7, 2, wire_entries(2), 9) == RejectedAppend(3, 1)
 
 
 def test_a_rejection_skips_a_whole_term_at_once() -> None:
-    assert rules.normalise_append(log(0, 1, 4, 4, 4, 4), 1, 6, 3, [], 0) == Reject(2, 1)
+    assert rules.normalise_append(log(0, 1, 4, 4, 4, 4), 1, 6, 3, [], 0) == RejectedAppend(2, 1)
     assert rules.next_after_reject(log(0, 1, 1, 2, 2, 3), 0, 5, 1) == 4
 
 
@@ -94,7 +94,7 @@ def test_repeated_appends_converge_logs_and_keep_committed_entries(
         prev = next_index - 1
         entries = [(term, command) for command, _, term in leader_log[next_index - 1 :]]
         result = rules.normalise_append(follower_log, commit, prev, leader_log[prev - 1][2], entries, len(leader_log))
-        if isinstance(result, Reject):
+        if isinstance(result, RejectedAppend):
             moved = rules.next_after_reject(retained, 0, *result)
             assert moved < next_index
             next_index = moved
@@ -137,10 +137,10 @@ def test_a_pre_vote_needs_a_higher_term_and_a_current_log() -> None:
 
 
 def test_vote_is_repeated_only_for_same_candidate_and_term() -> None:
-    assert rules.repeats_vote(5, "a", "a", 5)
-    assert not rules.repeats_vote(5, "a", "b", 5)
-    assert not rules.repeats_vote(5, "a", "a", 6)
-    assert not rules.repeats_vote(5, None, "a", 5)
+    assert rules.already_voted_for(5, "a", "a", 5)
+    assert not rules.already_voted_for(5, "a", "b", 5)
+    assert not rules.already_voted_for(5, "a", "a", 6)
+    assert not rules.already_voted_for(5, None, "a", 5)
 
 
 def test_next_index_after_a_rejection_is_clamped_to_the_start_of_the_log() -> None:
@@ -160,11 +160,11 @@ def test_next_index_after_a_rejection_is_clamped_to_the_start_of_the_log() -> No
 )
 def test_a_leader_commits_what_a_majority_has_on_its_disk(durable: list[int], index: int) -> None:
     log = [(b"", number, 1) for number in range(1, 6)]
-    assert rules.committed(log, 1, 1, durable) == index
+    assert rules.new_commit_index(log, 1, 1, durable) == index
 
 
 def test_leader_commits_no_older_term_entry_by_counting_replicas() -> None:
     log = [(b"", 1, 0), (b"", 2, 1), (b"", 3, 1), (b"", 4, 3)]
-    assert rules.committed(log, 1, 3, [4, 3, 3]) == 1
-    assert rules.committed(log, 1, 3, [4, 4, 3]) == 4
-    assert rules.committed(log, 3, 3, [4, 2, 2]) == 3, "nothing is taken back"
+    assert rules.new_commit_index(log, 1, 3, [4, 3, 3]) == 1
+    assert rules.new_commit_index(log, 1, 3, [4, 4, 3]) == 4
+    assert rules.new_commit_index(log, 3, 3, [4, 2, 2]) == 3, "nothing is taken back"

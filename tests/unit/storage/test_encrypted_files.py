@@ -15,7 +15,7 @@ from kvstore.errors import CorruptData
 from kvstore.model.membership import Configuration
 from kvstore.storage import journal_format as form
 from kvstore.storage.disk import OsDisk
-from kvstore.storage.encrypted_file import check_if_encrypted, create_encrypted, open_decrypted, stored_size
+from kvstore.storage.encrypted_file import check_if_encrypted, create_encrypted, encrypted_size, open_decrypted
 from kvstore.storage.journal import Journal
 from kvstore.storage.segments import last_index_before_key
 from kvstore.storage.snapshots import SnapshotStore, check_snapshot
@@ -161,7 +161,7 @@ def test_plaintext_records_are_refused_in_an_encrypted_segment() -> None:
     data = disk.read(FIRST_SEGMENT)
     end = list(record_starts(data))[-1][0]
     command = b"\0forged"
-    record = form.entry_head(command, journal.entries[-1][1] + 1, 1) + command
+    record = form.entry_record_prefix(command, journal.entries[-1][1] + 1, 1) + command
     with pytest.raises(CorruptData, match="an unencrypted record"):
         open_journal(rewrite(disk, FIRST_SEGMENT, data[:end] + record + data[end + len(record) :]), vault(1))
 
@@ -283,10 +283,10 @@ def test_backup_is_the_stored_encrypted_file(tmp_path: Path) -> None:
     disk = node_disk()
     store = SnapshotStore(disk, "data/snapshots", vault(5))
     info = save(store, 10, FRAMES)
-    opened = store.open_stored()
+    opened = store.open_latest_raw()
     assert opened is not None
     data = opened[1].pread(1 << 20, 0)
-    assert opened[0].size == len(data) == len(disk.read(info.path)) == stored_size(info.size)
+    assert opened[0].size == len(data) == len(disk.read(info.path)) == encrypted_size(info.size)
     (tmp_path / "backup").write_bytes(data)
     path = str(tmp_path / "backup")
     assert check_if_encrypted(OsDisk(), path) == 5
@@ -313,7 +313,7 @@ def test_reads_and_writes_work_in_any_chunk_sizes(tmp_path: Path, size: int) -> 
     file.close()
     found, found_id = open_decrypted(OsDisk(), path, vault(4))
     assert (found.size(), key_id, found_id) == (size, 4, 4)
-    assert Path(path).stat().st_size == stored_size(size)
+    assert Path(path).stat().st_size == encrypted_size(size)
     assert found.pread(size + 10, 0) == content
     for _ in range(20):
         at, many = rng.randint(0, size + 5), rng.randint(0, 2 * CHUNK_BYTES)

@@ -359,7 +359,7 @@ def test_full_disk_is_reported_before_any_of_the_group_is_written() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk)
-    while journal.room(120):
+    while journal.has_room(120):
         fill(journal, 1)
     synced = list(journal.entries)
     fill(journal, 30, sync=False)
@@ -376,13 +376,13 @@ def test_refused_group_is_written_once_space_returns() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk)
-    while journal.room(120):
+    while journal.has_room(120):
         fill(journal, 1)
     fill(journal, 10, sync=False)
     with pytest.raises(StorageFull):
         journal.sync()
     disk.capacity_bytes += 10 * SEGMENT_BYTES
-    assert journal.room(120)
+    assert journal.has_room(120)
     journal.sync()
     assert open_journal(disk.after_crash(LOST)).entries == journal.entries
 
@@ -391,7 +391,7 @@ def test_reserve_is_used_only_on_request_and_refilled_first() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk)
-    while journal.room(120):
+    while journal.has_room(120):
         fill(journal, 1)
     fill(journal, 10, sync=False)
     with pytest.raises(StorageFull):
@@ -404,7 +404,7 @@ def test_reserve_is_used_only_on_request_and_refilled_first() -> None:
         journal.sync(reserve=True)
     journal.truncate(journal.durable_index + 1)
     disk.capacity_bytes += SEGMENT_BYTES
-    assert not journal.room(1 << 20)
+    assert not journal.has_room(1 << 20)
     assert "reserve" in disk.list(DIRECTORY)
     assert "spare" not in disk.list(DIRECTORY)
 
@@ -413,11 +413,11 @@ def test_compaction_on_a_full_disk_makes_room_again() -> None:
     disk = node_disk()
     journal = open_journal(disk)
     fill_disk(disk, left=3 * SEGMENT_BYTES)
-    while journal.room(120):
+    while journal.has_room(120):
         fill(journal, 1)
     journal.set_commit(journal.durable_index)
     compact(journal, journal.commit_index, keep_bytes=0)
-    assert journal.room(120)
+    assert journal.has_room(120)
     fill(journal, 10)
 
 
@@ -426,7 +426,7 @@ def test_disk_filling_during_allocation_leaves_no_partial_file(operation: str) -
     disk = node_disk()
     journal = open_journal(disk)
     disk.failing[operation] = errno.ENOSPC
-    while journal.room(120):
+    while journal.has_room(120):
         fill(journal, 1)
     assert "spare" not in disk.list(DIRECTORY)
     fill(journal, 10, sync=False)
@@ -465,7 +465,7 @@ JOURNAL_CALLS: list[Callable[[Journal], object]] = [
     lambda journal: journal.sync(),
     lambda journal: journal.compact(2, 0),
     lambda journal: journal.reset(50, 1, TWO_MEMBERS),
-    lambda journal: journal.room(),
+    lambda journal: journal.has_room(),
 ]
 
 

@@ -134,7 +134,7 @@ def test_repeated_reopening_does_not_grow_the_journal() -> None:
     size = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
     for _ in range(10):
         open_journal(disk).close()
-    assert list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0] <= size + form.GROUP_BYTES
+    assert list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0] <= size + form.GROUP_RECORD_BYTES
 
 
 def test_bit_flip_in_a_finished_segment_is_refused() -> None:
@@ -229,7 +229,7 @@ def test_records_that_were_cut_off_never_come_back() -> None:
     file.sync()
     journal = open_journal(disk)
     assert journal.entries == [(form.NOOP, 1, 0)]
-    journal.append(b"\0" + b"b" * (2000 - form.GROUP_BYTES), 2, 1)
+    journal.append(b"\0" + b"b" * (2000 - form.GROUP_RECORD_BYTES), 2, 1)
     journal.sync()
     assert open_journal(disk.after_crash(LOST)).entries == journal.entries
 
@@ -242,7 +242,7 @@ def test_lost_unsynced_durability_marker_is_not_treated_as_corruption() -> None:
     for size in range(300, 300 + SECTOR_BYTES):
         disk, journal = write_journal([[size]])
         end = list(record_starts(disk.read(FIRST_SEGMENT)))[-1][0]
-        if end % SECTOR_BYTES == SECTOR_BYTES - form.GROUP_BYTES:
+        if end % SECTOR_BYTES == SECTOR_BYTES - form.GROUP_RECORD_BYTES:
             break
     disk = disk.after_crash(KEPT)
     journal = open_journal(disk)
@@ -250,9 +250,9 @@ def test_lost_unsynced_durability_marker_is_not_treated_as_corruption() -> None:
     journal.append(b"\0in flight", 3, 1)
     journal.sync()
     found = disk.after_crash(KEPT)
-    assert found.read(FIRST_SEGMENT)[end : end + form.GROUP_BYTES] != bytes(form.GROUP_BYTES)
+    assert found.read(FIRST_SEGMENT)[end : end + form.GROUP_RECORD_BYTES] != bytes(form.GROUP_RECORD_BYTES)
     file = found.open(FIRST_SEGMENT)
-    file.pwrite(bytes(form.GROUP_BYTES), end)
+    file.pwrite(bytes(form.GROUP_RECORD_BYTES), end)
     file.sync()
     assert open_journal(found).entries == synced
 
