@@ -46,7 +46,7 @@ class Alarm(NamedTuple):
 
 
 class Alarms:
-    """The newest alarm for each code and node, up to ALARMS_MAX."""
+    """The active alarms of a node, at most ALARMS_MAX. For each code and member, only the newest one is kept."""
 
     def __init__(self) -> None:
         self._raised: dict[tuple[str, str], Alarm] = {}
@@ -76,7 +76,7 @@ class Alarms:
             del self._raised[raised]
 
     def counts(self) -> dict[str, float]:
-        """The number of alarms of every code, for metrics."""
+        """The number of active alarms for each alarm code, for metrics."""
         counts: dict[str, float] = dict.fromkeys(CODES, 0)
         for alarm in self._raised.values():
             counts[alarm.code] += 1
@@ -84,7 +84,10 @@ class Alarms:
 
 
 def minority_nodes(contents: Mapping[str, object], own: str) -> list[str]:
-    """The nodes whose content differs from the most common one. A tie is decided in favor of this node, `own`."""
+    """The names of the nodes whose value in `contents` differs from the most common value.
+
+    `own` is the name of this node. If several values are equally common, this node's value is preferred.
+    """
     counts = Counter(contents.values())
     most = max(counts.values())
     likely = [content for content, count in counts.items() if count == most]

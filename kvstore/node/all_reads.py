@@ -30,7 +30,7 @@ INSPECT_S_MAX: Final = 5.0
 
 
 class _KeyReport(NamedTuple):
-    """One voter's `revision` and `digest` of the key, at its `applied_index`."""
+    """One voter's report on a key: the key's revision and digest, and the voter's applied index at that time."""
 
     voter: str
     applied_index: int
@@ -39,7 +39,7 @@ class _KeyReport(NamedTuple):
 
 
 class AllReads:
-    """Compares a key across all voters."""
+    """Checks, for a read at level ALL, that every voter holds the same value of the key."""
 
     def __init__(
         self,
@@ -58,7 +58,11 @@ class AllReads:
         context.calls.serve(CALL_INSPECT, self._serve)
 
     async def check(self, key: bytes, at: float) -> None:
-        """Return once this node may answer a read of `key` at level ALL. Raises MembersUnreachable, Divergence."""
+        """Wait until every voter is up to date, and verify that they all hold the same value of `key`.
+
+        This node may then answer a read at level ALL. Raises MembersUnreachable if a voter does not respond by loop
+        time `at`, and Divergence if the replicas differ.
+        """
         while True:
             voters = await self._drains.all(at, read=True)
             await self._wait_applied(await self._reads.index(at), at)

@@ -13,10 +13,11 @@ from kvstore.util.memory_budget import MemoryBudget
 
 
 class AppliedState:
-    """The owner of a process's state machine (`MachineOwner`), and the base class of a node and of a worker's replica.
+    """Holds a process's state machine, and notifies watches and other waiters when it changes.
 
-    Subclasses call `_notify_applied` after each entry that they apply. To install a snapshot they call `_set_machine`,
-    then `_notify_replaced`.
+    It implements `MachineOwner`, and is the base class of `Node` and of the replica in a worker process. Subclasses
+    call `_notify_applied` after each entry that they apply. To install a snapshot they call `_set_machine`, then
+    `_notify_replaced`.
     """
 
     def __init__(
@@ -38,15 +39,15 @@ class AppliedState:
         self._collections_listeners: list[CollectionsListener] = []
 
     def on_auth_changed(self, listener: Callable[[], None]) -> None:
-        """See NodeStore."""
+        """Register `listener` to be called after every change of users or roles."""
         self._auth_listeners.append(listener)
 
     def on_collections_changed(self, listener: CollectionsListener) -> None:
-        """See NodeStore."""
+        """Register `listener` to be called when a list or sorted set gains elements, or a message is published."""
         self._collections_listeners.append(listener)
 
     async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
-        """See NodeStore."""
+        """Wait until users and roles are applied up to `auth_revision`. Raises DeadlineExceeded."""
         at = self._loop.time() + timeout_s
         await self._auth_waits.catch_up(self.deadlines, auth_revision, self.auth.revision, at)
 

@@ -23,7 +23,10 @@ from kvstore.util.request_context import REQUEST, RequestContext, context_of
 
 
 class _AwaitedWrite(Pending):
-    """Lets a coroutine await a write. The future yields each operation's result or error, and the `Entry`."""
+    """Lets a coroutine await a write.
+
+    `future` yields a pair: each operation's result or error, and the metadata of the log entry.
+    """
 
     __slots__ = ("_request", "future")
 
@@ -42,7 +45,10 @@ class _AwaitedWrite(Pending):
 def submit_future(
     writer: Writer, ops: Sequence[Op], level: Level, at: float
 ) -> "asyncio.Future[tuple[Sequence[Result], Entry]]":
-    """Submit `ops`, and return a future that yields each operation's result or error, and the `Entry`."""
+    """Submit `ops` with the deadline `at`, and return a future for their outcome.
+
+    The future yields a pair: each operation's result or error, and the metadata of the log entry.
+    """
     waiting = _AwaitedWrite(asyncio.get_running_loop())
     writer.submit(waiting, ops, level, at)
     return waiting.future
@@ -84,7 +90,7 @@ async def transact(store: DataStore, op: Op, *, level: Level = Level.QUORUM, tim
 def without_traceback(error: KvError) -> KvError:
     """A copy of `error` without its traceback.
 
-    An error that is held by a frame of its own traceback forms a reference cycle, which would keep the values of the
-    write until the next full garbage collection.
+    A traceback refers to stack frames, and a frame may refer back to the error. That reference cycle would keep the
+    written values in memory until the next full garbage collection.
     """
     return copy.copy(error.with_traceback(None))

@@ -47,7 +47,7 @@ class Calls:
         traces: Callable[[str], bool] = lambda _peer: False,
         slow: SlowRequests | None = None,
     ) -> None:
-        """`traces(peer)` tells whether the peer's version accepts calls with a request context."""
+        """Create the service. `traces(peer)` returns whether that peer's version accepts a request context in calls."""
         self._loop = loop
         self._deadlines = deadlines
         self._send = send
@@ -60,12 +60,14 @@ class Calls:
 
     @property
     def served(self) -> int:
-        """The number of peers' calls that are in progress."""
+        """The number of calls from peers that this node is handling now."""
         return len(self._tasks)
 
     def serve(self, method: str, handler: Handler, *, served_max: int = limits.CALLS_SERVED_MAX) -> None:
-        """Registers `handler(peer, body)` for calls of `method`; it validates the body itself. Calls of this method are
-        refused while `served_max` calls of any method are being served.
+        """Register `handler(peer, body)` for incoming calls of `method`.
+
+        The handler must validate the body. A new call of `method` is refused if this node is already handling
+        `served_max` calls, counting all methods.
         """
         self._handlers[method] = handler, served_max
 
@@ -142,7 +144,7 @@ class Calls:
             self._slow.note("slow_call", took_s, method=message.method, of=peer, **fields)
 
     def peer_gone(self, peer: str) -> None:
-        """A connection from or to `peer` ended."""
+        """Fail the outstanding calls to `peer` with PeerGone, because a connection to or from it has ended."""
         for callee, future, _ in list(self._open.values()):
             if callee == peer and not future.done():
                 future.set_exception(PeerGone(peer))

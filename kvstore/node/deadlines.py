@@ -44,9 +44,10 @@ class Deadlines:
         return bucket
 
     def _schedule(self, number: int) -> None:
-        """Make sure that a sweep runs when bucket `number` is due.
+        """Set the timer so that it fires no later than the deadline of the time bucket `number`.
 
-        An overdue bucket gets another `bucket_s`, in which the last step of a request usually completes.
+        If that deadline has already passed, the timer is set `bucket_s` from now. That is usually enough for a request
+        to finish its last step.
         """
         due, now = number * self._bucket_s, self.loop.time()
         if due <= now:
@@ -59,7 +60,7 @@ class Deadlines:
         self._timer = self.loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
 
     async def wait(self, future: "asyncio.Future[Any]", at: float) -> Any:
-        """The result of `future`, which fails with Expired at loop time `at`."""
+        """Await `future` and return its result. Raises Expired if it is not done by loop time `at`."""
         bucket = self.enter(future, at)
         try:
             return await future
@@ -101,12 +102,12 @@ class AppliedWaits:
         self._forgotten = 0
 
     def add(self, position: int, future: Any) -> None:
-        """Completes `future`, or a `Pending`, once `position` is reached."""
+        """Register `future` (a future or a `Pending`) to be completed when the index or revision reaches `position`."""
         self._count += 1
         heapq.heappush(self.waiting, (position, self._count, future))
 
     async def wait(self, deadlines: Deadlines, position: int, at: float) -> None:
-        """Return once `position` is reached. Raises Expired at loop time `at`."""
+        """Wait until the applied index or revision reaches `position`. Raises Expired at loop time `at`."""
         future: asyncio.Future[None] = deadlines.loop.create_future()
         self.add(position, future)
         try:
@@ -127,7 +128,10 @@ class AppliedWaits:
         return len(self.waiting)
 
     def forget(self) -> None:
-        """Count a waiter that has timed out. Once half of all waiters have, they are removed from the heap."""
+        """Note that one waiter has timed out.
+
+        Timed-out waiters stay in the heap until they make up more than half of it, and are then removed together.
+        """
         self._forgotten += 1
         if 2 * self._forgotten > len(self.waiting):
             self.waiting = [entry for entry in self.waiting if not entry[2].done()]
@@ -135,7 +139,7 @@ class AppliedWaits:
             self._forgotten = 0
 
     def reached(self, position: int) -> None:
-        """Completes the waiters up to `position`."""
+        """Complete every waiter whose index or revision is at most `position`."""
         while self.waiting and self.waiting[0][0] <= position:
             future = heapq.heappop(self.waiting)[2]
             if not future.done():

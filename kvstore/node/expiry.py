@@ -36,11 +36,11 @@ class KeyExpiry:
 
     @property
     def overdue_s(self) -> float:
-        """The seconds since the earliest deadline of a key passed; 0 if none has."""
+        """How many seconds the earliest expiry time of any key lies in the past; 0 if no key is overdue."""
         return max(self._clock.now_ms() - self._state.machine.deadlines.find_earliest(), 0) / 1000
 
     def check(self) -> None:
-        """Reschedule the timer if it must fire earlier.
+        """Set the expiry timer, or move it to an earlier time if necessary.
 
         Call it after entries were applied or the leader has changed.
         """
@@ -59,7 +59,10 @@ class KeyExpiry:
         self._timer, self._timer_at = loop.call_later(at - loop.time(), self._on_timer), at
 
     def _wait_ms(self) -> int | None:
-        """The time until this node may have to propose an entry; None if it does not lead, or no deadline exists."""
+        """The milliseconds until the next expiry entry may be due.
+
+        Returns None if this node is not the leader, or if nothing has an expiry time.
+        """
         deadlines = self._state.machine.deadlines
         if not self._context.engine.leads or not len(deadlines):
             return None
@@ -83,7 +86,7 @@ class KeyExpiry:
         self.check()
 
     def _has_backlog(self) -> bool:
-        """Whether more keys are due than the entries in flight will delete."""
+        """Whether more keys have expired than the expiry entries already proposed will delete."""
         now_ms, taken = self._clock.now_ms(), self._in_flight * limits.KEYS_EXPIRED_AT_ONCE_MAX
         due = takewhile(lambda key: key[0] < now_ms, self._state.machine.deadlines.ascending())
         return any(islice(due, taken, taken + 1))

@@ -30,8 +30,8 @@ DIVERGENCE_ADVICE: Final = (
 class Fence:
     """Holds the reason why this node must not serve requests, if there is one.
 
-    It also raises an alarm for each data directory that two processes use. Such an alarm is cleared some time after the
-    last refused connection.
+    It also raises an alarm when two processes use the same member's data directory. Peers refuse the connections of the
+    older process, and the alarm is cleared some time after the last such refusal.
     """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, alarms: Alarms) -> None:
@@ -50,7 +50,7 @@ class Fence:
         self.reason = self._diverged or self.removed or (None if duplicate is None else duplicate[0])
 
     def refusal(self, *, read: bool, level: Level | None = None) -> NotAVoter | None:
-        """The error for any request while the node is fenced, or None."""
+        """The error with which to refuse a request if this node is fenced (barred from serving); otherwise None."""
         reason = self.reason
         return None if reason is None else NotAVoter(f"{reason}: ask another node", read=read, level=level)
 
@@ -60,14 +60,14 @@ class Fence:
             raise refusal
 
     def on_diverged(self, detail: str) -> None:
-        """The engine has detected divergence and stopped."""
+        """Fence this node and raise an alarm, because its committed log differs from the cluster's."""
         self._diverged = detail
         self._update_reason()
         self._alarms.set(Alarm(DIVERGENCE, self._name, detail))
         log.error("diverged", node=self._name, problem=detail, advice=DIVERGENCE_ADVICE)
 
     def set_removed(self, removed: bool) -> None:
-        """The leader has reported whether this node is still a member."""
+        """Fence this node if the leader reports that it was `removed` from the cluster; otherwise lift that fence."""
         self.removed = f"{self._name} was removed from the cluster" if removed else None
         self._update_reason()
         if self.removed:
@@ -81,7 +81,7 @@ class Fence:
         self.runs_twice(self._name, reason)
 
     def accepted_by(self, peer: str) -> None:
-        """`peer` has accepted this node."""
+        """Note that `peer` has accepted this node's connection. Lifts a fence that this peer's refusal had caused."""
         if peer == self._refused_by:
             self._refused_by = ""
             self._clear_duplicate(self._name)
@@ -102,6 +102,6 @@ class Fence:
             self._alarms.clear(DUPLICATE_PROCESS, name)
 
     def close(self) -> None:
-        """Cancels its timers."""
+        """Cancel the timers that clear the alarms about duplicate processes."""
         for _, timer in self._duplicates.values():
             timer.cancel()

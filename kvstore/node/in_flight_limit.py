@@ -11,7 +11,10 @@ from kvstore.node.context import NodeContext
 
 
 class InFlightLimit:
-    """Limits the bytes in flight to `bytes_max`, or to one larger item. Waiters are served in order."""
+    """Limits the bytes in flight to `bytes_max`. Waiters are admitted in order of arrival.
+
+    An item larger than `bytes_max` is admitted when nothing else is in flight.
+    """
 
     def __init__(self, context: NodeContext, bytes_max: int) -> None:
         self._context = context

@@ -20,7 +20,10 @@ _RETRY_PAUSE_S: Final = 0.05
 
 
 class LeaderTracker:
-    """Tracks the leader and how long there has been none, and wakes the requests that wait for a change."""
+    """Tracks the current leader, and wakes the requests that wait for a change of leader.
+
+    It also records since when the cluster has been without a leader.
+    """
 
     def __init__(
         self,
@@ -113,6 +116,6 @@ class LeaderTracker:
             self._changed.pop(future, None)
 
     async def pause(self, at: float = math.inf) -> None:
-        """Pause before a retry: until the leadership changes, or briefly, but not beyond loop time `at`."""
+        """Sleep briefly before a retry. The sleep ends early if the leader changes, or at loop time `at`."""
         with suppress(KvError):
             await self.wait_change(min(at, self._loop.time() + _RETRY_PAUSE_S), read=True)

@@ -20,8 +20,8 @@ STALE_HEAP_ENTRIES_MAX: Final = 1_000
 class LeaseTimers:
     """Tracks when each lease expires.
 
-    `on_due` receives a bounded number of expired leases, and is not called again before `resume`. `clock_ms` reads the
-    expiry clock.
+    `on_due` is called with a batch of expired leases, and is not called again until `resume` has been called.
+    `clock_ms` returns the current value of the expiry clock.
     """
 
     def __init__(
@@ -92,9 +92,10 @@ class LeaseTimers:
             self._timer.cancel()
 
     def _initial_s(self, lease: int) -> float:
-        """The seconds that a lease's timer starts with.
+        """The number of seconds with which the timer of `lease` starts.
 
-        That is the time left at its last checkpoint, but at least min(TTL, LONG_LEASE_MS) (LK2).
+        This is the remaining time according to the lease's replicated checkpoint, but at least the smaller of its TTL
+        and LONG_LEASE_MS (rule LK2).
         """
         machine = self._state.machine
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
@@ -125,9 +126,10 @@ class LeaseTimers:
         self._loading = self._loop.create_task(self._load(list(self._expires_at)))
 
     def _now(self) -> float:
-        """The loop time, not counting the time in which this process was stalled (LK4).
+        """The loop time, minus the time for which this process was stalled (rule LK4).
 
-        A stall is assumed to have begun in the middle of the timer interval in which it was noticed.
+        A timer that is very late indicates a stall. The stall is assumed to have begun halfway between the time at
+        which the timer was set and the time at which it was due.
         """
         now = self._loop.time()
         if self._timer is not None and now - self._timer_at > limits.LEASE_STALL_S_MIN:

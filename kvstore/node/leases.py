@@ -88,7 +88,10 @@ class LeaseKeeper:
         return [ttl_ms for ttl_ms, _ in await self._query(leases, self._context.deadline_in(timeout_s), renew=True)]
 
     async def _query(self, leases: Sequence[int], at: float, *, renew: bool) -> list[tuple[int, int]]:
-        """(TTL, remaining time) of each lease in milliseconds, from the leader. Safe to repeat."""
+        """Get the (TTL, remaining time) of each lease in milliseconds from the leader, and with `renew` renew it.
+
+        The request is idempotent, so it is retried until loop time `at`.
+        """
         while True:
             leader = self._engine.leader
             try:
@@ -168,7 +171,10 @@ class LeaseKeeper:
         ]
 
     async def _renew(self, timers: LeaseTimers, term: int, ttls_ms: dict[int, int], at: float) -> None:
-        """Renew the timers, and commit a checkpoint for long leases before they are acknowledged (LK1)."""
+        """Restart the timers of the leases in `ttls_ms`.
+
+        For long leases, also commit the new remaining time to the log, which must precede the response (rule LK1).
+        """
         for lease, ttl_ms in ttls_ms.items():
             timers.renew(lease, ttl_ms / 1000)
         long = [(lease, ttl_ms) for lease, ttl_ms in ttls_ms.items() if ttl_ms > limits.LONG_LEASE_MS]
@@ -186,7 +192,7 @@ class LeaseKeeper:
             timers.renew(lease, ttl_ms / 1000)
 
     def leadership_changed(self) -> None:
-        """Restart the timers for a new leadership, or stop them. Called during a step of the engine."""
+        """Stop the lease timers, and start new ones if this node is now the leader. Called from the Raft engine."""
         self.close()
         if self._engine.leads:
             self._leader_task = self._context.loop.create_task(self._run_as_leader())
@@ -216,7 +222,10 @@ class LeaseKeeper:
         self._timers = self._leader_task = None
 
     async def _run_as_leader(self) -> None:
-        """Start the timers, then checkpoint long leases that lack one, until leadership changes (LK2, LK5)."""
+        """Start the lease timers, then keep writing missing checkpoints until this node loses leadership.
+
+        A checkpoint records the remaining time of a long lease in the log (rules LK2 and LK5).
+        """
         term = self._engine.status().term
         while self._timers is None:
             with suppress(KvError):
@@ -249,7 +258,10 @@ class LeaseKeeper:
                 raise
 
     def _expire(self, leases: list[int]) -> None:
-        """Propose the expiry of `leases`, valid only in this term. Keepalives wait for its outcome (LK3)."""
+        """Propose an operation that expires `leases`, and that takes effect only in the current term.
+
+        Keepalives of these leases wait for the outcome of that operation (rule LK3).
+        """
         timers = self._timers
         future = self._proposals.add(commands.expire(self._engine.status().term, leases))
         for lease in leases:

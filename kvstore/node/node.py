@@ -90,14 +90,14 @@ class Subscriber(OverlaySubscriber, Protocol):
         """The leader, the term or the members have changed."""
 
     def on_state_discarded(self, reason: str) -> None:
-        """The copy is no longer valid."""
+        """Called when the subscriber's copy of the state is no longer valid, with the reason."""
 
 
 class InitialState(NamedTuple):
     """The applied state at the start of a subscription.
 
-    It consists of the frames of the latest snapshot, if any, the log entries after it, and the pending writes at level
-    ONE. The entries have the form that `Subscriber.on_entry` takes.
+    `frames` yields the latest snapshot, or is None if there is none. `entries` yields the applied log entries after the
+    snapshot, as (index, term, command). `hints` lists the pending writes at level ONE.
     """
 
     frames: Iterator[bytes] | None
@@ -106,7 +106,10 @@ class InitialState(NamedTuple):
 
 
 class Node(AppliedState):
-    """Implements `NodeStore`, `kvstore.raft.interfaces.Host` and `TransportEvents`."""
+    """One member of the cluster: connects the Raft engine, the state machine and the node's services.
+
+    It implements `NodeStore`, `kvstore.raft.interfaces.Host` and `TransportEvents`.
+    """
 
     _next_lease_id: int
 
@@ -128,8 +131,10 @@ class Node(AppliedState):
         on_members: Callable[[Configuration], None],
         on_failure: Callable[[Exception], None],
     ) -> None:
-        """`synced`, `hints_synced` and `committed` receive durations in seconds: of a journal sync, of a hint log
-        sync, and from the creation of an entry on the leader until it is applied there.
+        """Create the Raft engine and the services on the data directory `opened`.
+
+        Three callbacks receive durations in seconds. `synced` gets that of each journal sync, and `hints_synced` that
+        of each hint log sync. On the leader, `committed` gets the time from creating an entry to applying it.
         """
         super().__init__(loop, Deadlines(loop), opened.machine, clock.monotonic)
         self.name = opened.identity.name
@@ -343,7 +348,7 @@ class Node(AppliedState):
         log.info("handed_over", leader=self.engine.leader, refused=None if refused is None else str(refused))
 
     async def close(self) -> None:
-        """Stops. Requests that still wait end with an unknown outcome."""
+        """Stop all services and close the files. Requests that are still waiting end with an unknown outcome."""
         self._end_waits()
         self.leases.close()
         self.expiry.close()
@@ -447,10 +452,11 @@ class Node(AppliedState):
         return await self._overview.view()
 
     def ready(self) -> str | None:
-        """None if the node is ready to serve, otherwise the reason.
+        """None if the node is ready to serve, otherwise the reason why it is not.
 
-        It is ready once a leader is known, the configuration lists its data directory, and it has applied everything
-        that was committed at its start. From then on it serves level ONE, even after a restart without peers.
+        The node is ready when a leader is known, the configuration lists the node's data directory, and the node has
+        applied everything that was committed when it started. A node that has been ready once can serve level ONE even
+        if it restarts and reaches no peer.
         """
         if not self._overview.http:  # the protocols listen before `start`, which needs their ports
             return "the node is starting"
@@ -499,7 +505,7 @@ class Node(AppliedState):
 
     @property
     def journal_bytes(self) -> int:
-        """The size of the segments in use."""
+        """The size in bytes of the journal's segment files that are in use."""
         return len(self._journal.segments) * self._journal.segment_bytes
 
     def _peer_accepts_traces(self, name: str) -> bool:
@@ -517,7 +523,7 @@ class Node(AppliedState):
 
     @property
     def failed_write_bytes(self) -> int:
-        """The size of all writes of this node's clients that were refused or timed out."""
+        """The total size in bytes of the client writes that were refused or have timed out on this node."""
         return self._writes.failed_bytes_total
 
     # -- the host of the engine
@@ -579,7 +585,7 @@ class Node(AppliedState):
             self.compaction.snapshot_if_log_grew(self.machine)
 
     def proposals(self, *, full: bool) -> list[tuple[bytes, ProposalCallback]]:
-        """The entries to append next."""
+        """Take the log entries that the Raft engine should append next. `full` says whether the disks are full."""
         if self._log_clock.holding:
             return self._log_clock.take_clock_step()
         return self._proposals.take(full=full, quota=self.quota)
@@ -607,7 +613,11 @@ class Node(AppliedState):
             subscriber.on_consensus_changed()
 
     def leadership_changed(self) -> None:
-        """Wakes the requests that wait for a leader, and returns queued writes for forwarding."""
+        """Notify the services of a change of role, term or leader.
+
+        Requests that wait for a leader are woken. If this node no longer leads, its queued writes are sent to the next
+        leader.
+        """
         status = self.engine.status()
         log.info("leadership", role=status.role, term=status.term, leader=status.leader)
         if not self.engine.leads:
@@ -626,8 +636,10 @@ class Node(AppliedState):
         self._calls.on_message(peer, message)
 
     def failed(self, error: Exception) -> None:
-        """The engine has stopped for good. A node that has diverged keeps running: a restart would not help, and this
-        way it can report what happened.
+        """Handle a fatal error of the Raft engine or of the storage, usually by stopping the node.
+
+        If the error is that this node's log has diverged, the process keeps running but refuses requests. A restart
+        would not help, and a running node can report what happened.
         """
         if isinstance(error, Diverged):
             self.fence.on_diverged(str(error))
@@ -669,7 +681,7 @@ class Node(AppliedState):
         self.fence.on_refused(name, reason)
 
     def peer_runs_twice(self, name: str, detail: str) -> None:
-        """This node refused an older process that uses the same data directory as `name`."""
+        """Raise an alarm, because this node has refused an older process that also runs as the member `name`."""
         self.fence.runs_twice(name, detail)
 
     def peer_gone(self, peer: str) -> None:

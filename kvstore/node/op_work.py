@@ -16,7 +16,10 @@ _SEARCHING_STEPS: Final = (steps.LIST_REMOVE, steps.LIST_INSERT, steps.LIST_SET)
 
 
 def estimate_changes(op: Op, machine: Machine) -> int:
-    """A cheap estimate of the keys or elements that `op`, or a step of a transaction, changes; at least 1."""
+    """A cheap estimate of how many keys or elements `op` changes; at least 1.
+
+    `op` is an operation, or one step of a transaction.
+    """
     kind = op[0]
     if kind <= commands.OP_DELETE:
         return 1

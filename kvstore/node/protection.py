@@ -15,7 +15,7 @@ _ALWAYS_PROTECTED: Final = (PROTECTED_PREFIXES, b"fleet/")
 
 
 def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
-    """All protected prefixes."""
+    """The key prefixes that FLUSHDB and FLUSHALL do not delete: the built-in ones and the configured ones."""
     markers = machine.names(PROTECTED_PREFIXES, prefix_end(PROTECTED_PREFIXES))
     return (*_ALWAYS_PROTECTED, *filter(None, (marker.removeprefix(PROTECTED_PREFIXES) for marker in markers)))
 
@@ -23,8 +23,8 @@ def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
 def has_client_lease(machine: Machine, key: bytes) -> bool:
     """Whether `key` is attached to a lease that a client granted explicitly, as for a lock or an election.
 
-    Before feature level 8, the time to live of a Redis key was such a lease too. So a long lease from that time does
-    not count if it has only one key.
+    Before feature level 8, the time to live of a Redis key was stored as an ordinary lease. So a lease is assumed to be
+    only a time to live if it predates that level, is long, and has a single key.
     """
     record, leases, deadlines = machine.get(key), machine.leases, machine.deadlines
     if record is None or not record.lease or leases.ends_with_last_key(record.lease):

@@ -44,7 +44,7 @@ class State(NamedTuple):
         return self.machine.get(key) if self.overlay is None else self.overlay.record(self.machine, key)
 
     def remaining_ms(self, name: bytes, *, stream: bool = False) -> int | None:
-        """See `Machine.remaining_ms`."""
+        """The remaining time to live of the key or stream `name` in milliseconds; see `Machine.remaining_ms`."""
         return self.machine.remaining_ms(name, self.clock_ms, stream=stream)
 
 
@@ -95,7 +95,11 @@ def _length(result: object) -> int:
 def get(
     key: bytes, *, revision: int | None = None, min_revision: int | None = None, max_staleness_s: float | None = None
 ) -> Query[ReadAnswer]:
-    """The record of `key`, now or at `revision`. Raises Compacted, and Divergence at level ALL."""
+    """A query for the record of `key`, now or at `revision`.
+
+    The query raises Compacted if `revision` is no longer kept. At level ALL, it raises Divergence if the replicas
+    differ.
+    """
 
     def run(state: State) -> ReadAnswer:
         machine = state.machine
@@ -121,8 +125,10 @@ def key_range(
     count: int | None = None,
     bytes_max: int | None = None,
 ) -> Query[RangeAnswer]:
-    """One page of the keys in [start, end) that follow `after`, now or at `revision`; None as `end` is no bound.
-    `count`: the number of keys in the whole range, if an earlier page has returned it. Raises Compacted.
+    """A query for one page of the keys in [start, end), now or at `revision`.
+
+    If `end` is None, the range has no upper bound. To continue from an earlier page, pass its last key as `after`, and
+    the total number of keys that it reported as `count`. The query raises Compacted if `revision` is no longer kept.
     """
 
     def run(state: State) -> RangeAnswer:
@@ -191,13 +197,13 @@ def users_and_roles() -> Query[Auth]:
 
 
 def stream(name: bytes, read: Callable[[Stream | None], T], *, as_consumer: bool = False) -> Query[T]:
-    """Calls `read` with the stream `name`, or with None if there is none, and returns its result."""
+    """A query that calls `read` with the stream `name` (None if it does not exist), and returns the result."""
     need = permissions.consumer(name) if as_consumer else permissions.on_key(READ, name)
     return Query("stream", need, lambda state: read(state.machine.streams.get(name)), items=_length)
 
 
 def streams(prefix: bytes) -> Query[list[tuple[bytes, int, int]]]:
-    """(name, events, bytes) of the streams that begin with `prefix`, sorted by name."""
+    """A query for the streams whose names begin with `prefix`: sorted (name, event count, bytes) tuples."""
     return Query(
         "streams",
         permissions.on_prefix(READ, prefix),

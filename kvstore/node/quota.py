@@ -58,9 +58,10 @@ _CONSUMERS_RESERVE: Final = "consumers"
 
 
 class _Reserve:
-    """Tracks the use of the extra space above a storage limit that is kept for locks and consumers.
+    """Tracks the extra space that locks and queue consumers may still use after a storage limit is reached.
 
-    Its use is the number of bytes admitted since the limit was reached, capped at the actual growth of the data.
+    The space used is the number of bytes admitted since the limit was reached, but at most the amount by which the data
+    has actually grown.
     """
 
     def __init__(self, size: int, bytes_max: int) -> None:
@@ -89,7 +90,10 @@ class Quota:
         self._protected: tuple[bytes, ...] = ()
 
     def put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
-        """The error for a put at level ONE, given `pending_bytes` that are not applied yet; None if it may proceed."""
+        """The error for a put of `key` at level ONE if a storage limit is reached, otherwise None.
+
+        `pending_bytes` is the size of this node's unapplied writes, which counts toward the limit of the whole store.
+        """
         machine = self._state.machine
         if machine.data_bytes + pending_bytes >= self.bytes_max:
             return self._error(_WHOLE_STORE)
@@ -110,7 +114,7 @@ class Quota:
         return bool(reached)
 
     def refusal(self, op: Op) -> KvError | None:
-        """The error for `op`; None if it may proceed."""
+        """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
         op = commands.plain(op)
         pops = op[0] == OP_ATOMIC_BATCH and any(step[0] in _POP_STEPS for step in op[2])
         if op[0] in _ALWAYS_ADMITTED or (frees_room(op) and not pops):
@@ -137,9 +141,10 @@ class Quota:
         return None
 
     def _is_bookkeeping(self, name: bytes, step: steps.Step) -> bool:
-        """Whether `step` may be a consumer's record of a job that it has just popped (Q3).
+        """Whether `step` looks like a job library recording a job that it has just popped (rule Q3).
 
-        That is a change to a key other than a queue, in a database where the delivery of a pop is still unconfirmed.
+        Such a step changes a key `name` that is not a queue, while the delivery of a popped element in the same
+        database is still unconfirmed.
         """
         queues = self._state.machine.collections.handed_out
         return step[0] in _BOOKKEEPING_STEPS and name not in queues and database_of(name) in map(database_of, queues)
@@ -167,7 +172,7 @@ class Quota:
         return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; delete keys or raise the setting")
 
     def update_alarms(self) -> None:
-        """Raise the alarm that fits the size of the data, and clear the other one."""
+        """Raise or clear the alarms DATA_NEARLY_FULL and DATA_FULL, according to the size of the stored data."""
         size = self._state.machine.data_bytes
         usage = f"stored data takes {_mib(size)} of memory, and 'data_bytes_max' is {_mib(self.bytes_max)}"
         full = size >= self.bytes_max
@@ -182,7 +187,10 @@ class Quota:
 
 
 def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
-    """Yield (key name, part) for each part of `op` that may add data or that pops. A part is a step, or `op` itself."""
+    """Yield (key name, part) for each part of `op` that may add data or pop an element.
+
+    The parts of a batch or transaction are its steps. Any other operation is its own single part.
+    """
     if op[0] == OP_ATOMIC_BATCH:
         for step in op[2]:
             if step[0] in _POP_STEPS or not (step[0] in (steps.PUBLISH, steps.CONSUME) or steps.frees_room((step,))):

@@ -79,7 +79,7 @@ class QuorumReads:
                 return index
 
     async def _request_from_leader(self) -> None:
-        """Sends one request to the leader for all waiting reads, until none is left."""
+        """Request one read index from the leader for all waiting reads, and repeat while more reads are waiting."""
         try:
             while self._waiting:
                 waiting, self._waiting = self._waiting, []

@@ -80,7 +80,7 @@ class AwaitedFreshness(Pending):
 
 
 class Reads:
-    """Serves the reads of one node at every level, and bounds the number that wait."""
+    """Serves this node's reads at every consistency level, and limits how many may wait at a time."""
 
     def __init__(
         self,
@@ -158,7 +158,7 @@ class Reads:
                 self._applied.add(index, pending)
 
     def reached(self, pending: Pending) -> None:
-        """Complete a read, now that everything that it must see is applied."""
+        """Complete the read `pending`, because this node has now applied every write that the read must see."""
         pending.ended = True
         self.open -= 1
         if pending.deadline_bucket is not None:

@@ -53,7 +53,8 @@ from kvstore.model.results import (
 def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None = None) -> KvError | None:
     """The client's error for `result`; None if the operation succeeded or had nothing to do.
 
-    `of` is the operation. If it is given and is a delete, an absent key is an error.
+    The optional argument `of` is the operation that produced `result`. An absent key counts as an error only if that
+    operation is a delete.
     """
     explain = _ERRORS_BY_STATUS.get(result.status)
     if result.status == NOT_FOUND and of is not None and commands.plain(of)[0] == OP_DELETE:
@@ -83,9 +84,9 @@ _BOUND_DESCRIPTIONS: Final = {
 
 
 def _describe_bound(result: OpResult, fallback: str) -> str:
-    """The error message for the limit that `result` names.
+    """The error message for the exceeded limit that `result` names.
 
-    Older members do not name the limit. Then the message is `fallback`, which lists the possible ones.
+    Older versions do not name the limit. The message then uses `fallback`, a text that lists all possible limits.
     """
     setting = result.detail.decode()
     if setting == STREAM_BOUNDS:

@@ -24,8 +24,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Entry:
-    """Metadata shared by the writes of one log entry: its index, the required and acknowledged voter counts, and the
-    leader. A protocol may cache the common part of their responses in `shared`.
+    """Metadata shared by the writes of one log entry.
+
+    `at_index` is the entry's log index. `required` is the number of voters that had to acknowledge it, and `acked` the
+    number that did. A protocol handler may use `shared` to cache the common part of the writes' responses.
     """
 
     at_index: int
@@ -45,7 +47,10 @@ ONE, its receipt.
 
 
 class Written(NamedTuple):
-    """A write that has reached its consistency level: its result, and the `required` and `acked` numbers of voters."""
+    """A write that has reached its consistency level.
+
+    `required` is the number of voters that had to acknowledge it, and `acked` the number that did.
+    """
 
     result: OpResult
     required: int
@@ -57,11 +62,11 @@ CollectionsListener = Callable[[Iterable[bytes] | None, Sequence[tuple[bytes, by
 
 
 class Pending:
-    """A request that waits in the node, for a group of writes or for a read.
+    """A request that is in progress in the node: either one read, or one or more writes.
 
-    A protocol derives its request class from this one and sends the response from the callback, so that a request needs
-    no task and no future. Exactly one `on_` callback is called, possibly before `submit` or `read` returns. It must not
-    raise or block. The attributes belong to the node, which sets only those that the request needs.
+    Each protocol handler subclasses it and sends the response from a callback, so that a request needs no task or
+    future. The node calls exactly one of the `on_` methods, possibly before `submit` or `read` returns. That method
+    must not raise or block. Only the node sets the attributes, and only those that the request needs.
     """
 
     __slots__ = ("at", "count", "deadline_bucket", "ended", "key", "level", "ops", "owner", "read_index", "size")
@@ -141,14 +146,18 @@ class Watch(Protocol):
 
     @property
     def revision(self) -> int:
-        """All changes up to this revision have been returned."""
+        """The revision up to which `changes` has returned every change."""
 
     async def changes(self, at: float) -> list[Event] | WatchEnd:
-        """The next changes, in whole revisions; an empty list if there are none by loop time `at`."""
+        """Wait for the next changes and return them, or a `WatchEnd` if the watch has ended.
+
+        The changes of one revision are never split across calls. The list is empty if there are none by loop time `at`.
+        """
 
     def wake(self) -> None:
-        """Request a progress notification: `changes` returns an empty list once it has returned all changes applied so
-        far.
+        """Request a progress notification.
+
+        After `changes` has returned all changes that are applied now, it returns an empty list instead of waiting.
         """
 
     def close(self) -> None:
@@ -165,7 +174,7 @@ class Backup(Protocol):
     """Its size in bytes."""
 
     async def read(self, offset: int) -> bytes:
-        """The next bytes from `offset` on; none at the end."""
+        """The next chunk of the backup, starting at `offset`; empty at the end of the file."""
 
     def close(self) -> None:
         """Release the file. Idempotent."""
@@ -183,13 +192,13 @@ class Writer(Protocol):
 
 
 class DataStore(Writer, Protocol):
-    """Reads and writes. Every method raises KvError, and returns within `timeout_s`.
+    """The interface for reads and writes. Any method may raise KvError, and each returns within `timeout_s`.
 
-    A call is never cancelled because its client has disconnected: it runs to its end or its deadline.
+    If a client disconnects, its call is not cancelled: it runs until it completes or reaches its deadline.
     """
 
     async def write(self, op: Op, *, level: Level = Level.QUORUM, timeout_s: float) -> Written:
-        """Executes one operation at level QUORUM or ALL. A rejection by the state machine is raised too."""
+        """Execute one operation at level QUORUM or ALL. Raises KvError if it fails or the state machine rejects it."""
 
     async def view(self, query: Query[T], *, level: Level = Level.QUORUM, timeout_s: float) -> T:
         """Runs `query` (`kvstore.node.queries`) once the state is as fresh as `level` requires."""
@@ -208,7 +217,7 @@ class DataStore(Writer, Protocol):
 
 
 class NodeStore(DataStore, Protocol):
-    """Everything that the service layer needs from a node. `at` is a time of the event loop."""
+    """Everything that the service layer needs from a node. A parameter named `at` is a deadline in event loop time."""
 
     name: str
     budget: MemoryBudget
@@ -238,7 +247,7 @@ class NodeStore(DataStore, Protocol):
         """Waits until this node has applied `auth_revision`. Raises DeadlineExceeded."""
 
     def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:
-        """Calls `pending.on_fresh` once the state is as fresh as `level` requires, or `on_error`."""
+        """Call `pending.on_fresh` once the state is as fresh as `level` requires, or `pending.on_error` on failure."""
 
     def record_now(self, key: bytes, level: Level) -> Record | None:
         """The record of `key` in the applied state, without waiting. Level ONE also sees this node's pending writes."""
@@ -255,12 +264,14 @@ class NodeStore(DataStore, Protocol):
         within: tuple[bytes, bytes | None] | None = None,
         timeout_s: float,
     ) -> Watch:
-        """The changes of `key`, or of all keys that begin with it, from revision `start` on (None: from now). `within`
-        narrows them to a range. Raises Compacted, Overloaded.
+        """Open a watch on `key`, or with `prefix` on all keys that begin with `key`.
+
+        The watch starts at revision `start`, or with the next change if that is None. `within` restricts it to a key
+        range. Raises Compacted and Overloaded.
         """
 
     def end_watches(self) -> None:
-        """Ends every watch; its client can resume it."""
+        """End all watches on this node. Their clients can resume them from the last revision that they received."""
 
     async def backup(self, *, level: Level, timeout_s: float) -> Backup:
         """Open a backup that contains every acknowledged write; at level ONE, only what this node has applied.
@@ -280,13 +291,16 @@ class NodeStore(DataStore, Protocol):
         """The remaining time of each lease, 0 for one that does not exist."""
 
     async def receipt(self, text: str, *, timeout_s: float) -> Receipt:
-        """The outcome of a write at level ONE. Raises MembersUnreachable if only an unreachable node can know it."""
+        """The outcome of the write at level ONE whose receipt id is `text`.
+
+        Raises MembersUnreachable if only the node that accepted the write knows the outcome, and it is unreachable.
+        """
 
     def clock_ms(self) -> int:
         """This process's estimate of the expiry clock, for `Machine.remaining_ms`."""
 
     def stamp(self) -> Stamp:
-        """The highest stamp that this node has seen."""
+        """The highest hybrid clock timestamp that this node has seen."""
 
     def observe_stamp(self, stamp: Stamp) -> None:
         """Advance the hybrid clock past a client's stamp, unless that exceeds the allowed clock drift."""
@@ -295,7 +309,7 @@ class NodeStore(DataStore, Protocol):
         """None if the node can serve, otherwise the reason."""
 
     async def trace_lines(self, since: int, limit: int) -> bytes:
-        """At most `limit` of the kept consensus events from number `since` on, as JSON lines."""
+        """Up to `limit` events of the consensus trace as JSON lines, starting at the event number `since`."""
 
     # -- members
 
@@ -312,4 +326,4 @@ class NodeStore(DataStore, Protocol):
         """
 
     async def transfer_leader(self, name: str | None, *, timeout_s: float) -> ClusterView:
-        """Makes `name`, or the most current voter, the leader. Raises MembershipRefused."""
+        """Transfer leadership to `name`, or with None to the most up-to-date voter. Raises MembershipRefused."""

@@ -52,8 +52,9 @@ _revision: Final = itemgetter(0)
 
 
 class WatchTarget(NamedTuple):
-    """The target of a watch: one key, or a prefix. `within` restricts it to a range, whose end is exclusive (None:
-    unbounded).
+    """The keys that a watch covers: `key` itself or, if `prefix` is true, all keys that begin with it.
+
+    `within` optionally restricts them to the range [start, end). An end of None means no upper bound.
     """
 
     key: bytes
@@ -61,7 +62,7 @@ class WatchTarget(NamedTuple):
     within: _Range | None = None
 
     def simplified(self) -> "WatchTarget":
-        """The same target, without a range that excludes nothing."""
+        """An equivalent target, in which `within` is None if that range covers exactly the watched key or prefix."""
         whole = self.key, prefix_end(self.key) if self.prefix else successor(self.key)
         return self._replace(within=None) if self.within == whole else self
 
@@ -89,15 +90,18 @@ class Event(Change):
         return event
 
     def has_encoding(self, encode: Callable[[Change], bytes]) -> bool:
-        """Whether another watch has encoded it already."""
+        """Whether the result of `encode` for this event is already cached."""
         return encode in self._encodings
 
     def size_of(self) -> int:
-        """`size` as a function, for `slices.split`."""
+        """Return `size`. This method exists to be passed as a function to `slices.split`."""
         return self.size
 
     def encoded(self, encode: Callable[[Change], bytes]) -> bytes:
-        """`encode(self)`, computed only once. The function identifies the format, so it must not be a new closure."""
+        """Return `encode(self)`, which is computed once and then cached.
+
+        The function `encode` is the cache key, so pass the same function object each time.
+        """
         encoding = self._encodings.get(encode)
         if encoding is None:
             encoding = self._encodings[encode] = encode(self)
@@ -105,9 +109,9 @@ class Event(Change):
 
 
 class Batch:
-    """The events for one watched key or prefix in consecutive revisions.
+    """The events for one watched key or prefix, from a run of consecutive revisions.
 
-    `offsets[n]` is the size of the first n events.
+    `offsets[n]` is the total size in bytes of the first n events.
     """
 
     __slots__ = ("events", "offsets")
@@ -118,10 +122,10 @@ class Batch:
 
 
 class _Reader:
-    """A waiting call of `Watch.changes`.
+    """A call of `Watch.changes` that is waiting for events.
 
-    Thousands may become ready at once, so they are resumed a few at a time. `done` and `set_exception` let `Deadlines`
-    time the call out, like a future.
+    Thousands of such calls may become ready at once, so they are resumed a few at a time. The methods `done` and
+    `set_exception` imitate a future, so that `Deadlines` can end the wait.
     """
 
     __slots__ = ("_woken", "future")
@@ -170,8 +174,10 @@ class Watch:
         """The revision for which a progress notification was requested."""
 
     async def changes(self, at: float) -> list[Event] | WatchEnd:
-        """The next changes, in whole revisions. An empty list, at loop time `at` or after `wake`, means that everything
-        up to `revision` has been delivered.
+        """Wait for the next changes and return them, or a `WatchEnd` if the watch has ended.
+
+        The changes of one revision are never split across calls. An empty list is returned at loop time `at`, or after
+        a call of `wake`. It means that all changes up to `self.revision` have been delivered.
         """
         if not self._queue and self.ended is None:
             self._resume()
@@ -238,7 +244,7 @@ class Watch:
 
     @property
     def offered_revision(self) -> int:
-        """All changes up to this revision have been queued or delivered."""
+        """The revision up to which every change has been queued for this watch or delivered."""
         return max(self.position, self._watches.dispatched) if self.state == "synced" else self.position
 
     @property
@@ -289,13 +295,13 @@ class Watch:
             self.wake_reader()
 
     def wake_reader(self) -> None:
-        """Make a waiting `changes` return."""
+        """Wake the call of `changes` that is waiting, if there is one."""
         if self._reader is not None:
             self._reader.wake()
 
 
 class _WatchIndex:
-    """Watches by their target, so that a change finds them in a few lookups."""
+    """An index of watches by watched key or prefix, to find those that match a change in a few lookups."""
 
     def __init__(self) -> None:
         self.watches: dict[Watch, None] = {}
@@ -324,7 +330,7 @@ class _WatchIndex:
                     del self._prefix_lengths[len(key)]
 
     async def dispatch(self, changes: Sequence[RawChange], eligible: Container[Watch]) -> None:
-        """Offer `changes`, which are whole revisions, to the matching watches that are in `eligible`."""
+        """Offer `changes` to each matching watch that is in `eligible`. `changes` must consist of whole revisions."""
         events = _LazyEvents(changes)
         for target, positions in (await self._positions_by_target(changes)).items():
             by_key: list[int] = []
@@ -340,7 +346,7 @@ class _WatchIndex:
                     await _offer(Batch(await events.at(selected)), watches, eligible)
 
     async def _positions_by_target(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
-        """For each watched key and prefix, the positions of its changes."""
+        """A map from each watched (key, is prefix) pair to the indexes of the matching items in `changes`."""
         matched: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
         targets, lengths = self._targets, self._prefix_lengths
         async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_ITEM):
@@ -355,7 +361,7 @@ class _WatchIndex:
 
 
 class _LazyEvents(dict[int, Event]):
-    """The events of `changes` by position, each made when a watch first needs it."""
+    """Maps an index into `changes` to the `Event` for that change, which is created on first access."""
 
     def __init__(self, changes: Sequence[RawChange]) -> None:
         self._changes = changes
@@ -377,7 +383,10 @@ class _LazyEvents(dict[int, Event]):
         return self._changes[position][1]
 
     def within(self, by_key: list[int], within: _Range) -> list[int]:
-        """The ascending positions of the changes in a key range. `by_key` lists the candidates, sorted by key."""
+        """The indexes of the changes whose keys are in the range `within`, in ascending order.
+
+        `by_key` lists the indexes to choose from, sorted by the keys of their changes.
+        """
         start, end = within
         last = len(by_key) if end is None else bisect_left(by_key, end, key=self.key_at)
         return sorted(by_key[bisect_left(by_key, start, key=self.key_at) : last])
@@ -395,7 +404,7 @@ async def _offer(batch: Batch, watches: list[Watch], eligible: Container[Watch])
 
 
 class Watches:
-    """All watches of this process. One task dispatches changes to them, and runs only while there are any."""
+    """All watches of this process. A background task dispatches changes to them, and ends when it has no work."""
 
     def __init__(self, deadlines: Deadlines, budget: MemoryBudget, state: MachineOwner) -> None:
         self._loop = deadlines.loop
@@ -527,7 +536,10 @@ class Watches:
         self.dispatched = self._dispatching = self._captured = self.state.machine.revision
 
     def _copy_changes_to_backlog(self) -> None:
-        """Copy newly applied changes to the backlog. Any that do not fit are copied later, if still in the history."""
+        """Copy newly applied changes from the history to the backlog of changes to dispatch.
+
+        If the backlog is full, the rest is copied by a later call, unless the history has been compacted by then.
+        """
         machine, room = self.state.machine, limits.WATCH_BACKLOG_CHANGES_MAX - len(self._backlog)
         if room > 0 and self._captured >= machine.compacted:
             changes = machine.changes(self._captured, room)
@@ -551,10 +563,10 @@ class Watches:
         self.dispatched = self._dispatching
 
     async def _scan_history(self) -> None:
-        """Advance the scan of the history that all lagging watches share (W3).
+        """Read the next part of the history, and offer it to the watches that are catching up (rule W3).
 
-        A watch that starts before the scan's position waits for the next scan, so that new watches cannot keep the
-        others from catching up.
+        These watches share one scan. A watch that needs revisions that the scan has already passed waits for the next
+        scan, so that new watches cannot keep the others from catching up.
         """
         await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_ITEM)
         machine, waiting = self.state.machine, self._unsynced.watches

@@ -32,7 +32,7 @@ def encode_written(written: Written) -> list[Any]:
 
 
 def decode_written(wire: Any) -> Written | None:
-    """The inverse of `encode_written`; None for anything else."""
+    """The inverse of `encode_written`. Returns None if `wire` does not have that format."""
     match wire:
         case [int(), int(), int(), bytes(), int(required), int(acked)]:
             return Written(OpResult(*wire[:4]), required, acked)
@@ -56,7 +56,7 @@ def decode_attempt(leader: str, wire: Any) -> Attempt:
 
 
 def parse_write_call(body: list[Any]) -> tuple[list[Op], Level, int]:
-    """The single operation, level and timeout in milliseconds of a forwarded write. Raises BadRequest."""
+    """Parse a call that forwards one write into ([operation], level, timeout in milliseconds). Raises BadRequest."""
     match body:
         case [[*_] as op, name, timeout_ms]:
             return parse_writes_call([[op], name, timeout_ms])
@@ -97,9 +97,10 @@ def leader_lost_error(leader: str) -> KvError:
 
 
 def final_error(error: KvError, lost_leader: str | None) -> KvError:
-    """The error to report after a retry has failed with `error`.
+    """The error to report to the client after the last attempt of a write has failed with `error`.
 
-    If `lost_leader` may have proposed the first attempt, the write's outcome is unknown.
+    `lost_leader` names a leader that was lost during an earlier attempt, or is None. That leader may have proposed the
+    write, so the error must then report an unknown outcome.
     """
     return leader_lost_error(lost_leader) if lost_leader is not None and error.outcome == "not_applied" else error
 

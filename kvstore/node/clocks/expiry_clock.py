@@ -26,7 +26,10 @@ _ENABLE_DEADLINES_OP: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
 
 
 class ExpiryClock:
-    """Estimates the expiry clock on a follower, and drives it on the leader. `monotonic` returns seconds."""
+    """The clock against which keys expire. The leader advances it, and followers estimate its value.
+
+    `monotonic` returns the time of a monotonic clock in seconds.
+    """
 
     def __init__(self, monotonic: Callable[[], float], state: MachineOwner) -> None:
         self._monotonic = monotonic
@@ -64,7 +67,10 @@ class ExpiryClock:
         self._observe(machine.applied_term, machine.deadlines.clock_ms)
 
     def on_reading(self, term: int, ms: int) -> None:
-        """Record a reading from the leader. It counts only once this node has applied an entry of that term."""
+        """Record the clock value `ms` that the leader of `term` has sent.
+
+        The value is ignored unless this node's last applied entry is from `term`.
+        """
         if term == self._state.machine.applied_term:
             self._observe(term, ms)
             self._is_current = True
@@ -81,9 +87,9 @@ class ExpiryClock:
     # -- on the leader
 
     def lead(self, term: int, unapplied: Iterable[tuple[bytes, int, int]]) -> None:
-        """Start driving the clock as the leader of `term`.
+        """Take over the expiry clock, because this node has become the leader of `term`.
 
-        `unapplied` has the log's unapplied entries, newest first.
+        `unapplied` yields the log entries that are not applied yet, newest first.
         """
         self.on_applied()
         self._led_term, self._led_offset_ms = term, self._offset_ms
@@ -97,7 +103,7 @@ class ExpiryClock:
                 break
 
     def follow(self) -> None:
-        """Stop driving the clock, because this node is no longer the leader."""
+        """Go back to estimating the expiry clock, because this node is no longer the leader."""
         self._led_term = 0
 
     @property
@@ -106,17 +112,20 @@ class ExpiryClock:
         return bool(self._led_term) and not self._is_current
 
     def reading(self, ops: Sequence[Op]) -> ClockReading | None:
-        """The reading to put into the next entry, which holds `ops`; None below feature level 8."""
+        """The clock value to store in the next log entry, whose operations are `ops`.
+
+        Returns None below feature level 8, where entries carry no such value.
+        """
         self._is_logged = (
             self._is_logged or self._state.machine.feature_level >= DEADLINES or _ENABLE_DEADLINES_OP in ops
         )
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
     def reading_to_share(self) -> tuple[int, int] | None:
-        """The (term, clock value) to send to followers.
+        """The (term, clock value) that the leader sends to its followers, or None if it must not send one yet.
 
-        It is None until this leader has applied an entry of its term and has recorded any downtime in the log, where a
-        later leader can find it.
+        The leader must first apply an entry of its own term. After a downtime, it must also record that downtime in the
+        log, so that a later leader can find it.
         """
         machine = self._state.machine
         if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):

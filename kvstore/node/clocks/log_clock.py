@@ -36,11 +36,11 @@ _POLL_S: Final = 0.01
 
 
 class SteadyClock:
-    """A wall clock that ignores short jumps.
+    """A wall clock that ignores short-lived jumps of the system time.
 
-    It follows the wall clock of `clock` as long as that keeps pace with the monotonic clock. After a jump of more than
-    `drift_ms_max()` it continues by the monotonic clock, until the wall clock returns or has kept its new time for
-    `limits.CLOCK_JUMP_ACCEPTED_S`. It must be read at short intervals to notice either.
+    Normally it returns the wall time of `clock`. If that time jumps by more than `drift_ms_max()`, this clock advances
+    with the monotonic clock instead. It returns to the wall time when the jump is undone, or has lasted for
+    `limits.CLOCK_JUMP_ACCEPTED_S`. Both are noticed only when the clock is read, so read it often.
     """
 
     def __init__(self, clock: Clock, drift_ms_max: Callable[[], int]) -> None:
@@ -53,7 +53,7 @@ class SteadyClock:
 
     @property
     def jumped(self) -> bool:
-        """Whether the wall clock was being ignored at the last reading."""
+        """Whether the system's wall clock had jumped, and was therefore ignored, when this clock was last read."""
         return self._jump is not None
 
     def wall_ms(self) -> int:
@@ -70,10 +70,11 @@ class SteadyClock:
 
 
 class LogClock:
-    """Keeps log time, the clock that timestamps log entries.
+    """Maintains log time: the clock that timestamps log entries.
 
-    Followers track a lower bound of it, so that they can continue it when they are elected. While `holding` is set,
-    writes wait and the leader appends only what `take_clock_step` returns. `entries` is the Raft log.
+    A follower tracks a lower bound of log time, and continues from there if it is elected. While the attribute
+    `holding` is true, the leader delays all writes and appends only clock corrections (`take_clock_step`). `entries` is
+    the Raft log.
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class LogClock:
         self._offset_ms = ms - self._wall.monotonic() * 1000
 
     def on_applied(self, time: tuple[int, int]) -> None:
-        """Update a follower's log time after it has applied entries. `time` is the stamp of the last one."""
+        """Update a follower's log time. `time` is the (milliseconds, counter) timestamp of the last applied entry."""
         if time != self._applied_time:
             self._applied_time = time
             self.set(time[0])
@@ -134,7 +135,10 @@ class LogClock:
         return Stamp(ms, counter, name, 0)
 
     def reading(self) -> list[int]:
-        """[applied index, log time] for followers. The index is 0 while the log has unapplied entries."""
+        """The pair [applied index, log time in milliseconds] that the leader sends to its followers.
+
+        The index is 0 while the log has unapplied entries, or log time is being corrected.
+        """
         return [self._state.machine.applied_index if self._is_settled else 0, self.now_ms()]
 
     def unapplied(self) -> Sequence[tuple[bytes, int, int]]:
@@ -142,7 +146,10 @@ class LogClock:
         return self._entries[max(self._state.machine.applied_index + 1 - self._entries[0][1], 0) :][::-1]
 
     def begin(self) -> None:
-        """Start keeping log time as the leader. If it needs a correction, writes wait for `release_writes`."""
+        """Start keeping log time, because this node has become the leader.
+
+        If log time may need a correction, writes are delayed until `release_writes` is called.
+        """
         machine = self._state.machine
         stamped = ((command, index) for command, index, _ in self.unapplied() if command[:1] == REGULAR_ENTRY)
         last, self._inherited_index = next(stamped, (None, 0))
@@ -154,9 +161,10 @@ class LogClock:
         self.holding = founding or abs(self._gap_ms()) > self._wall.drift_ms_max()
 
     def end(self) -> None:
-        """Stop keeping log time as the leader.
+        """Stop keeping log time, because this node is no longer the leader.
 
-        Fall back to the applied time, because an uncommitted clock step may be lost.
+        If a correction is running or entries are unapplied, log time is reset to the time of the last applied entry: an
+        uncommitted correction may be lost.
         """
         self._applied_time = self._state.machine.last_time
         if not self._is_settled:
@@ -173,7 +181,7 @@ class LogClock:
             self._context.engine.notify_proposals()
 
     def correct_log_time(self) -> None:
-        """Bring log time to the wall clock. Call it once a majority has confirmed this leader's wall clock."""
+        """Move log time to this leader's wall clock time. Call it only after a majority has confirmed that clock."""
         gap_ms = abs(self._gap_ms())
         if self._task is not None or self._wall.jumped or gap_ms <= self._wall.drift_ms_max():
             return
@@ -184,7 +192,10 @@ class LogClock:
             self._task = self._context.loop.create_task(self._reconcile_with_wall_clock())
 
     def take_clock_step(self) -> list[tuple[bytes, ProposalCallback]]:
-        """The log entry for a pending clock step, as a proposal; empty if there is none."""
+        """Take the pending clock step (a log entry that sets log time), and return it as a list of one proposal.
+
+        The list is empty if no step is pending.
+        """
         step, self._step = self._step, None
         if step is None:
             return []
@@ -207,8 +218,8 @@ class LogClock:
     def _gap_ms(self) -> int:
         """How far the wall clock is ahead of log time, in milliseconds; negative if it is behind.
 
-        Log time counts as at least the last applied stamp minus the allowed drift. Writes at level ONE can push stamps
-        that far ahead.
+        Writes at level ONE can push the timestamps of entries ahead of log time, by up to the allowed clock drift. So
+        log time is taken to be at least the last applied timestamp minus that drift.
         """
         machine, log_ms = self._state.machine, self.now_ms()
         if machine.applied_index >= self._inherited_index:  # until then, a step back may still come
@@ -242,7 +253,10 @@ class LogClock:
             log.warning("log_time_stepped", by_ms=gap_ms)
 
     async def _all_support_steps(self) -> bool:
-        """Whether all members support clock steps. Waits briefly, because some connect late after a full restart."""
+        """Whether all members run a version that supports clock steps (log entries that set log time).
+
+        Waits briefly for members that are not connected, because some connect late after a restart of the cluster.
+        """
 
         def lacking() -> tuple[list[str], list[str]]:
             return self._features.unsupported_by(CLOCK_STEPS, self._context.engine.configuration.names)

@@ -39,9 +39,10 @@ ROUND_TRIP_SHARE_OF_DRIFT_MAX: Final = 0.5
 
 
 class ClockMonitor:
-    """Compares the voters' wall clocks on the leader, and answers the leader's clock requests on followers.
+    """Detects clock drift between the voters.
 
-    `clock` is the system clock. `offsets_ms` holds each voter's offset from this leader.
+    On the leader, it requests and compares the voters' wall clocks. On a follower, it answers those requests. `clock`
+    is the system clock. `offsets_ms` maps each voter to the offset of its clock from the leader's.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class ClockMonitor:
         context.calls.serve(CALL_CLOCK, self._serve)
 
     def start(self) -> None:
-        """Begin the periodic checks."""
+        """Schedule the next periodic check of the clocks."""
         self._timer = self._context.loop.call_later(CHECK_EVERY_S, self._check)
 
     def close(self) -> None:
@@ -83,7 +84,7 @@ class ClockMonitor:
                 running.cancel()
 
     def leadership_changed(self) -> None:
-        """Start or stop the leader's clocks after a change of leadership."""
+        """Take over the log clock and the expiry clock if this node was elected; give them up if it was deposed."""
         engine = self._context.engine
         term = engine.status().term if engine.leads else None
         if term == self._led_term:
@@ -138,7 +139,7 @@ class ClockMonitor:
                 self._log_clock.release_writes()
 
     def _release_writes_if_clock_confirmed(self) -> None:
-        """Release held writes as soon as a majority confirms this leader's clock."""
+        """Let the delayed writes proceed if a majority of the voters agrees with this leader's wall clock."""
         if self._log_clock.holding and self._act_on_offsets():
             self._log_clock.release_writes()
 

@@ -7,10 +7,11 @@ from kvstore.raft.core import REGULAR_ENTRY
 
 
 def resume_clock(clock: HybridClock, opened: DataDirectory) -> None:
-    """Advance `clock` past every stamp that this node may have applied before it stopped.
+    """Advance `clock` past every timestamp that this node may have applied before it stopped.
 
-    The commit index is synced lazily, so more entries may have been applied than a restart knows. The stamps of all
-    entries after the snapshot are therefore computed as the state machine would (its rules SM5 and SM8).
+    The commit index is written to disk lazily, so the node may have applied entries beyond the stored one. This
+    function therefore considers every entry after the snapshot, and computes its timestamp as the state machine does
+    (rules SM5 and SM8 of `kvstore.state.machine`).
     """
     machine = opened.machine
     last = machine.last_stamp[:2]

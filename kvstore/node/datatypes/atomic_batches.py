@@ -33,7 +33,10 @@ _TRANSIENT_ERRORS: Final = (NoLeader, NoQuorum, Discarded)
 
 
 class _Session:
-    """A session's number, and the sequence numbers that are in flight, ascending."""
+    """A session that lets the cluster recognize retried writes.
+
+    `number` is its id. `in_flight` holds the sequence numbers of its unanswered writes, in ascending order.
+    """
 
     def __init__(self, number: int, now_s: float) -> None:
         self.number = number
@@ -43,6 +46,7 @@ class _Session:
 
     @property
     def floor(self) -> int:
+        """The lowest sequence number that has not been answered yet."""
         return next(iter(self.in_flight), self.last + 1)
 
 
@@ -58,15 +62,15 @@ class AtomicBatchWriter:
 
     @property
     def auth_revision(self) -> int:
-        """The revision at which the node's own operations count as authorized; 0 while auth is disabled."""
+        """The auth revision to attach to the node's own operations so that they are authorized; 0 if auth is off."""
         auth = self._store.auth
         return auth.revision if auth.enabled else 0
 
     async def enable_deadlines(self, timeout_s: float) -> bool:
-        """Raise the feature level so that keys can have expiry deadlines.
+        """Raise the cluster's feature level so that keys can have expiry deadlines, and return True on success.
 
-        Returns False while a member is too old or unreachable. Raises KvError with the outcome "not applied", because
-        the caller's own write has not been sent yet.
+        Returns False if a member is too old or unreachable. Any other KvError is raised with its outcome set to
+        "not_applied", because the write that the caller is preparing has not been sent yet.
         """
         if self._store.machine.feature_level >= DEADLINES:
             return True

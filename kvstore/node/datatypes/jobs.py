@@ -27,7 +27,10 @@ _KOMBU_ROUTE_BYTES_MAX: Final = 1_024
 
 
 class QueueSizes(NamedTuple):
-    """The job counts of one queue; None where the keys do not reveal one. `running` includes prefetched jobs."""
+    """The number of jobs in each state, for one queue.
+
+    A count is None if it cannot be derived from the library's keys. `running` includes prefetched jobs.
+    """
 
     queue: bytes
     waiting: int | None
@@ -45,7 +48,10 @@ class JobQueue(NamedTuple):
 
 
 def job_queues(database: int | None, now_ms: int) -> Query[list[JobQueue]]:
-    """The queues in one database, or in all; sorted by database, library and name."""
+    """A query for the job queues in `database`, or in all databases if it is None.
+
+    The result is sorted by database, library and queue name.
+    """
 
     def run(state: State) -> list[JobQueue]:
         queues = (
@@ -60,7 +66,7 @@ def job_queues(database: int | None, now_ms: int) -> Query[list[JobQueue]]:
 
 
 class _Database(NamedTuple):
-    """The keys of one database, without its prefix."""
+    """A read-only view of one Redis database. Its methods take and return key names without the database's prefix."""
 
     machine: Machine
     prefix: bytes
@@ -80,7 +86,7 @@ class _Database(NamedTuple):
         return [name.removeprefix(start) for name in names]
 
     def folders(self, start: bytes) -> Iterator[bytes]:
-        """Each distinct NAME of the collections whose names have the form `start` + NAME + ":..."."""
+        """Yield each distinct NAME for which a collection's key begins with `start` + NAME + ":"."""
         first = start = self.prefix + start
         for _ in range(limits.JOB_KEYS_EXAMINED_MAX):
             name = next(self.machine.collections.names(first, prefix_end(start)), None)
@@ -97,7 +103,10 @@ def _members(collection: Set) -> Iterable[bytes]:
 
 
 def _arq_queues(keys: _Database) -> Iterator[QueueSizes]:
-    """The queues of arq. A job stays in its sorted set while it runs, scored by the time at which it is due."""
+    """The queues of the library arq.
+
+    Each queue is a sorted set of jobs, scored by due time. A job stays in the set while it runs.
+    """
     in_progress = dict.fromkeys(keys.suffixes(b"arq:in-progress:"))
     for name in sorted({b"arq:queue" + each.removesuffix(b":health-check") for each in keys.suffixes(b"arq:queue")}):
         jobs = keys.get(name, SortedSet)
@@ -115,7 +124,7 @@ def _bullmq_queues(keys: _Database) -> Iterator[QueueSizes]:
 
 
 def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
-    """The queues of Celery, found by their bindings. The hash `unacked` has the jobs that workers hold."""
+    """The queues of Celery, found through their Kombu bindings. Running jobs are counted in the hash `unacked`."""
     routes: dict[tuple[bytes, bytes], bytes] = {}
     for exchange in keys.suffixes(b"_kombu.binding."):
         for_control = exchange.endswith((b".pidbox", b"celeryev"))

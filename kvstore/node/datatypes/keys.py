@@ -27,8 +27,10 @@ _KEY_ITEMS: Final = 3
 
 
 class Usage(NamedTuple):
-    """One page of memory usage: [keys, bytes] for each prefix, the largest keys, and the key where the next page
-    starts.
+    """One page of a memory usage report.
+
+    `prefixes` maps each key prefix to [number of keys, bytes]. `largest` lists the largest keys. `following` is the
+    position at which the next page starts, or None on the last page.
     """
 
     prefixes: dict[bytes, list[int]]
@@ -37,7 +39,10 @@ class Usage(NamedTuple):
 
 
 class ExpiringCopies(MutableMapping[_CopyId, Copy]):
-    """The copies of large keys that are being dumped. The most recently stored ones are kept, for a limited time."""
+    """A cache of copies of large keys, so that a dump can read one key over several pages.
+
+    A copy expires after a fixed time. When the cache is full, the oldest copy is dropped.
+    """
 
     def __init__(self) -> None:
         self._copies: dict[_CopyId, tuple[Copy, asyncio.TimerHandle]] = {}
@@ -93,7 +98,10 @@ def _state_with_pending_writes(state: State, start: bytes, end: bytes | None) ->
 def listing(
     start: bytes, end: bytes | None, first: Position, limit: int
 ) -> Query[tuple[list[KeyInfo], Position | None, Counts]]:
-    """One page of the keys in [start, end), the key that follows it, and the counts of the whole range."""
+    """A query for one page of the keys in [start, end), beginning at `first`.
+
+    It returns the keys, the position of the next page (None on the last page), and the key counts of the whole range.
+    """
 
     def run(state: State) -> tuple[list[KeyInfo], Position | None, Counts]:
         machine = _state_with_pending_writes(state, start, end)
@@ -119,7 +127,10 @@ def dump(
 
 
 def usage(prefix: bytes, database: int | None, first: Position, depth: int, largest: int) -> Query[Usage]:
-    """The memory usage of one page of the keys with `prefix`, in one Redis database or in all."""
+    """A query for one page of the memory usage of the keys that begin with `prefix`.
+
+    If `database` is not None, only the keys of that Redis database are counted.
+    """
 
     def run(state: State) -> Usage:
         end, limit = prefix_end(prefix), limits.USAGE_PAGE_KEYS_MAX
@@ -137,7 +148,8 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
 def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], int]]:
     """A query for the next batch of a range delete.
 
-    It returns the first names in [start, end), as many as one write may delete, and the number of keys after them.
+    It returns the first keys in [start, end), limited to what one write may delete, and the number of keys that remain
+    in the range after them.
     """
 
     def run(state: State) -> tuple[list[bytes], int]:

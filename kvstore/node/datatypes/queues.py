@@ -37,7 +37,7 @@ class _Waiter:
 
 
 class Waiters:
-    """The blocked clients of one node. Their number is bounded by that of the connections."""
+    """The clients of this node that are blocked in a pop. There is at most one for each connection."""
 
     def __init__(self, store: NodeStore, loop: asyncio.AbstractEventLoop) -> None:
         self._store = store
@@ -56,10 +56,10 @@ class Waiters:
         timeout_s: float,
         interruptible: Interruptible | None = None,
     ) -> T | None:
-        """Call `attempt` whenever one of `names` has an element for this client, and return its first result.
+        """Wait until one of the queues `names` has an element, then call `attempt` to pop it, and return the result.
 
-        Returns None if there is no result within `wait_s`. `timeout_s` limits each read. Raises KvError, for example if
-        this node loses contact with the cluster.
+        If `attempt` returns None, the wait continues. Returns None if nothing was popped within `wait_s`. `timeout_s`
+        limits each read of the store. Raises KvError, for example if this node loses contact with the cluster.
         """
         until = self._loop.time() + wait_s
         waiter = _Waiter(kind, self._loop.create_future())
@@ -112,10 +112,11 @@ class Waiters:
 
 
 class Handouts:
-    """Settles hand-outs: popped elements that the store keeps until their delivery to the client is confirmed.
+    """Reports to the cluster whether popped elements have reached their clients.
 
-    They are released or returned to their queue in the background, many in one atomic batch. If that fails, the
-    elements return to their queue when the hand-out's lease ends.
+    The store keeps a popped element, called a hand-out, until its delivery is confirmed. This class drops delivered
+    elements and requeues undelivered ones, in the background and in batches. If that fails, the elements return to
+    their queue when the hand-out's lease ends.
     """
 
     def __init__(self, writer: AtomicBatchWriter, loop: asyncio.AbstractEventLoop) -> None:
@@ -125,13 +126,13 @@ class Handouts:
         self._task: asyncio.Task[None] | None = None
 
     def settle(self, handouts: Iterable[int], *, received: bool) -> None:
-        """Drop the popped elements in `handouts` if the client has `received` them, else requeue them."""
+        """Drop the popped elements with the ids `handouts` if the client has `received` them, else requeue them."""
         self._unsettled[RELEASE if received else RETURN] += handouts
         if self._task is None:
             self._task = self._loop.create_task(self._write_all())
 
     async def close(self, timeout_s: float) -> None:
-        """Wait at most `timeout_s` until the queued hand-outs are released or returned."""
+        """Wait at most `timeout_s` until all outcomes that were passed to `settle` have been written."""
         if self._task is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._task, timeout_s)

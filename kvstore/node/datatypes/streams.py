@@ -36,9 +36,9 @@ _WAKE_NEXT_CONSUMER_S: Final = 1.0
 
 
 def check_claim_bound(machine: Machine, op: Op) -> StreamFull | None:
-    """The error if a forced claim would exceed the group's bound on pending events, else None.
+    """Return an error if `op` is a forced claim that would give its consumer group too many pending events.
 
-    The check uses this node's applied state, so concurrent claims may exceed the bound together.
+    The check uses this node's applied state, so several concurrent claims may together exceed the limit.
     """
     op = plain(op)
     if op[0] != OP_CONSUME or op[1] != CONSUME_CLAIM:
@@ -123,8 +123,9 @@ class StreamWaits:
         appended.clear()
 
     def _wake_one(self, key: tuple[bytes, bytes | None]) -> None:
-        """Wakes the longest-waiting consumer of a group if there is an event for it; all of them if the group was
-        removed.
+        """Wake the longest-waiting consumer of the (stream, consumer group) `key`, if there is an event for it.
+
+        If the stream or the group no longer exists, wake all of the group's consumers.
         """
         stream = self._state.machine.streams.get(key[0])
         if stream is None or key[1] not in stream.groups:
@@ -138,7 +139,7 @@ class StreamWaits:
             self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_one, key)
 
     def wake_all(self) -> None:
-        """Wakes all waiters: a snapshot has replaced the state, or the node stops."""
+        """Wake all waiters. Called when a snapshot has replaced the state, and when the node stops."""
         for waiting in self._waiting.values():
             for woken in waiting:
                 _wake(woken)
@@ -164,10 +165,10 @@ async def next_events(
     timeout_s: float,
     waits: Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]] | None = None,
 ) -> dict[bytes, Delivered]:
-    """Deliver the next events of `group` to `consumer`, and return them by stream name.
+    """Deliver the next events of the consumer group `group` to `consumer`, and return them by stream name.
 
-    If there are none, wait up to `wait_s` for some; None means do not wait. `waits` wraps each wait, and may interrupt
-    it. Raises StreamNotFound.
+    If there are none, wait up to `wait_s` seconds; with None, do not wait. The optional function `waits` is given each
+    wait as a coroutine to await, so that it can interrupt the wait. Raises StreamNotFound.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + (wait_s or 0.0)
@@ -221,8 +222,9 @@ async def idle_events(
     count: int,
     timeout_s: float,
 ) -> Delivered:
-    """Delivers to `consumer` the events that any consumer of the group has had pending for `idle_ms`. Raises
-    StreamNotFound.
+    """Reassign to `consumer` the group's events that have been unacknowledged for at least `idle_ms`, and return them.
+
+    Raises StreamNotFound.
     """
     now_ms = SystemClock().wall_ms()
 

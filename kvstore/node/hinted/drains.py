@@ -22,9 +22,10 @@ ROUND_S_MAX: Final = 1.0
 
 
 class Drains:
-    """Waits until the voters' pending writes at level ONE are applied, and serves the same request from peers.
+    """Waits until every voter has applied its pending writes at level ONE, which is called draining.
 
-    `drained` holds the waiters for this node's own pending writes, by position in the hint log.
+    It also drains this node when a peer asks for that. `drained` holds the futures that wait for this node's own
+    pending writes, ordered by position in the hint log.
     """
 
     def __init__(self, context: NodeContext, hints: HintLog, drained: AppliedWaits) -> None:
@@ -109,6 +110,6 @@ class Drains:
         return []
 
     def close(self) -> None:
-        """Cancel the round of calls that is in progress."""
+        """Cancel the drain requests to the voters that are in progress."""
         if self._round is not None:
             self._round.cancel()

@@ -36,7 +36,10 @@ RESPONSE_S_MAX: Final = 5.0
 
 
 class Forwarder:
-    """Sends this node's hints to the leader. Its task runs only while hints are pending."""
+    """Sends this node's hints (acknowledged writes at level ONE) to the leader.
+
+    Its background task runs only while hints are pending.
+    """
 
     def __init__(
         self,
@@ -78,7 +81,10 @@ class Forwarder:
             self._task = None
 
     async def _send(self, epoch: int, sequence: int, ops: list[Op]) -> int:
-        """Submit a batch, and return its log index once the leader has applied it. Raises call and proposal errors."""
+        """Send a batch of hints to the leader, and return the batch's log index once the leader has applied it.
+
+        Errors of the remote call, or of the local proposal if this node leads, are passed on.
+        """
         self.batches_total += 1
         current, _ = self._context.state.machine.mark(self._context.engine.name)
         previous = current if current != epoch else 0

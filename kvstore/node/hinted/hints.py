@@ -58,8 +58,8 @@ _SETTLED_HINTS_MAX: Final = 1_024
 class Hint(NamedTuple):
     """A write that this node has acknowledged at level ONE.
 
-    `position` is its index in the hint log. `epoch` (one run of this process) and `sequence` identify it in the
-    cluster.
+    `position` is its index in the hint log. `epoch` identifies the run of the process that accepted it, and `sequence`
+    numbers the writes of that run. Together they identify the write across the cluster.
     """
 
     position: int
@@ -95,9 +95,11 @@ class HintLog:
         executor: Callable[[], DiskExecutor | None] = lambda: None,
         quota: Quota | None = None,
     ) -> None:
-        """`on_failure` is called when the log can no longer be written. `wake` is called whenever there is more to
-        forward, `synced` with the duration of each sync. `executor` returns the background executor to use while the
-        disk is too slow for the event loop. Raises CorruptData.
+        """Load the hints from `journal`. Raises CorruptData.
+
+        `on_failure` is called when the log can no longer be written. `wake` is called when there are new hints to
+        forward. `synced` gets the duration of each sync. `executor` returns an executor for background syncs
+        while the disk is too slow to sync on the event loop, and otherwise None.
         """
         self._journal = journal
         self._node = node
@@ -169,8 +171,10 @@ class HintLog:
         return self._pending[-1].position if self._pending else self.drained_position
 
     def enter(self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
-        """Accept a write; the future is done once it is durable. The call and the future may raise Overloaded,
-        StorageFull or IdempotencyConflict; nothing is stored then.
+        """Append a write to the hint log, and return a future that yields its `Hint` once it is durable.
+
+        Overloaded, StorageFull or IdempotencyConflict may be raised at once or through the future. In either case
+        nothing is stored.
         """
         if idempotency_key is not None and (known := self._by_idempotency_key.get(idempotency_key)) is not None:
             done: asyncio.Future[Hint] = self._loop.create_future()
@@ -236,7 +240,10 @@ class HintLog:
             self._loop.call_soon(self._flush)
 
     def _sync(self, *, reserve: bool = False) -> None:
-        """Make the accepted writes durable, then acknowledge them. `reserve`: the disk's reserve may be used."""
+        """Make the accepted writes durable, then acknowledge them.
+
+        If `reserve` is true, the sync may use the disk space that is reserved for a full disk.
+        """
         if self._journal.background_sync:
             self._journal.background_sync.finish()
         unsynced, self._unsynced = self._unsynced, []
@@ -309,8 +316,8 @@ class HintLog:
     def settle(self, applied_index: int, durable_index: int) -> None:
         """Drop the hints that this node has applied.
 
-        `applied_index` is its current applied index. `durable_index` is the index that it would recover after a
-        restart; only hints up to there are dropped from disk.
+        `applied_index` is the node's current applied index. `durable_index` is the applied index that the node would
+        recover after a restart. A hint is dropped from disk only if it was applied at or before `durable_index`.
         """
         epoch, mark = self._state.machine.mark(self._node)
         if epoch > self.epoch:
@@ -330,7 +337,10 @@ class HintLog:
             self._compact()
 
     def on_origin_forgotten(self) -> None:
-        """Renumber the pending writes in a new epoch, because the cluster has forgotten this node (rule O5)."""
+        """Renumber the pending writes in a new epoch, because the cluster has dropped its record of this node's writes.
+
+        See rule O5 of `kvstore.state.applied_hints`.
+        """
         if self._pending and self._pending[0].sequence > 1:
             self._start_new_epoch(self.epoch, since=0)
 
@@ -359,7 +369,7 @@ class HintLog:
             self._spans[hint.epoch] = (hint.sequence + 1, last)
 
     def _compact(self) -> None:
-        """Drop the records of applied hints from disk and memory, but keep the clock's last value."""
+        """Drop the records of applied hints from disk and memory. The hybrid clock's value is saved first."""
         self._dropped_bytes = 0
         if not self._journal.has_room(limits.HINT_OVERHEAD_BYTES):
             return
@@ -370,8 +380,9 @@ class HintLog:
             self._on_failure(error)
 
     def _write_state_record(self) -> None:
-        """Write a record with the clock and the retirement flag. Raises StorageFull, with nothing written, and
-        JournalFailed.
+        """Durably write a record with the hybrid clock's value and the `retired` flag.
+
+        Raises JournalFailed, or StorageFull, in which case nothing was written.
         """
         highest = self._clock.highest()
         record = msgpack.packb((highest.ms, highest.counter, int(self.retired), 0))
@@ -389,8 +400,9 @@ class HintLog:
         return self._journal.segments
 
     def switch_to_active_key(self, key_id: int) -> None:
-        """Continue in a segment encrypted with the active key `key_id`, and drop older segments that are no longer
-        needed. Raises StorageFull and JournalFailed.
+        """Start a new segment that is encrypted with the active key `key_id`, and drop unneeded older segments.
+
+        Raises StorageFull and JournalFailed.
         """
         self._journal.switch_to_active_key()
         behind = last_index_before_key(self._journal.segments, key_id)
@@ -401,7 +413,10 @@ class HintLog:
             self._journal.compact(behind, 0)
 
     def retire(self, retired: bool) -> None:
-        """Durably stop or resume accepting writes. Raises StorageFull and JournalFailed."""
+        """Durably set the `retired` flag. While it is true, this node accepts no writes at level ONE.
+
+        Raises StorageFull and JournalFailed.
+        """
         if retired != self.retired:
             self._sync()
             self.retired = retired
@@ -412,9 +427,10 @@ class HintLog:
                 raise
 
     def _start_new_epoch(self, above: int, since: int) -> None:
-        """Start an epoch greater than `above`, and renumber in it the unapplied writes of epoch `since` and later.
+        """Start an epoch (a new series of sequence numbers) greater than `above`, and move pending writes into it.
 
-        Writes of older epochs were applied, or belong to another copy of this directory.
+        Only unapplied writes whose epoch is at least `since` are moved. Writes of older epochs were applied, or belong
+        to another copy of this data directory.
         """
         self._sync()
         applied = self._state.machine.hint_result
@@ -443,12 +459,15 @@ class HintLog:
     # -- receipts
 
     def is_pending(self, epoch: int, sequence: int) -> bool:
-        """Whether this hint was acknowledged here and is not applied here yet."""
+        """Whether this node has acknowledged the write with this epoch and sequence number, but not applied it yet."""
         first, last = self._spans.get(epoch, (1, 0))
         return first <= sequence <= last
 
     def current_id(self, epoch: int, sequence: int) -> tuple[int, int]:
-        """The current (epoch, sequence number) of a hint. They change when it is renumbered in a new epoch."""
+        """The current (epoch, sequence number) of the hint that was acknowledged with the given ones.
+
+        They differ from the arguments if the hint has since been moved to a new epoch.
+        """
         name = (epoch, sequence)
         while (moved := self._moved.get(name)) is not None:
             name = moved
@@ -479,9 +498,10 @@ def _read_record(command: bytes, position: int) -> tuple[int, int, Op | None, in
 
 
 def _decode_record(command: bytes) -> tuple[int, int, Op | None, int, int]:
-    """The epoch, sequence number, operation and clock value of a record. A record without a hint has no operation,
-    and the retirement flag as its sequence number. Raises ValueError, TypeError or msgpack.UnpackException if it is
-    malformed.
+    """Decode a record of the hint log into (epoch, sequence number, operation, clock milliseconds, clock counter).
+
+    For a record that holds no write, the operation is None and the second field is the `retired` flag. Raises
+    ValueError, TypeError or msgpack.UnpackException if the record is malformed.
     """
     record = msgpack.unpackb(command, use_list=False)
     if len(record) == 4:

@@ -28,15 +28,15 @@ from kvstore.state.machine import MachineOwner
 class VoterStatus:
     """Decides whether this node may serve requests at level ONE locally.
 
-    It must be a voter with this data directory, and must not be retiring before its removal. A voter's reads at ONE
-    must see the writes acknowledged at level ALL. So it first applies everything that it had committed when it last
-    stopped, and everything committed before it became a voter.
+    The node must be a voter, be registered with its current data directory, and not be about to be removed. Its reads
+    at level ONE must also see every write acknowledged at level ALL. So before it serves them, it applies all entries
+    that were committed before its last stop, or before it became a voter.
     """
 
     def __init__(
         self, context: NodeContext, opened: DataDirectory, retirement: Retirement, committed: Configuration
     ) -> None:
-        """`committed`: the members at the commit index with which this node starts."""
+        """Derive the initial status. `committed` is the cluster configuration at this node's stored commit index."""
         self._context = context
         self._name = opened.identity.name
         self._identity = opened.identity.identity
@@ -50,8 +50,8 @@ class VoterStatus:
     def _is_voter(self) -> bool:
         """Whether this node is a voter, as far as it knows.
 
-        The first configuration has no directory identities. There, a voter of this name counts if this node is a
-        founding member.
+        A cluster's first configuration lists names, but not the identities of data directories. In that case a matching
+        name is enough, provided that this node is a founding member.
         """
         if self._listed_as_voter:
             return True
@@ -65,8 +65,10 @@ class VoterStatus:
         return self._is_voter and not self._retirement.retired
 
     def refusal(self, level: Level, *, read: bool) -> KvError | None:
-        """The reason to refuse a request, or None. A new node refuses level ONE: it may have lost its disk, in which
-        case it lacks data and its writes would never be handed off.
+        """The error with which to refuse a request at `level`, or None if it may proceed.
+
+        A fenced node refuses every request. A new node refuses level ONE until it has heard from its peers, because it
+        may be a member that has lost its disk. It would then lack data, and its writes would never be replicated.
         """
         if (fenced := self._context.fence.refusal(read=read, level=level)) is not None:
             return fenced
@@ -75,7 +77,7 @@ class VoterStatus:
         return NotAVoter(f"{self._name} is new, and has not heard from {', '.join(waits_for)}", level=level, read=read)
 
     def members_changed(self, configuration: Configuration) -> None:
-        """Adapt to a new configuration."""
+        """Update whether this node is a voter, after the cluster configuration has changed."""
         before, self._listed_as_voter = self._is_voter, self.votes_in(configuration)
         if self._listed_as_voter and not before:
             self.serves_from = configuration.index
@@ -83,7 +85,8 @@ class VoterStatus:
     def votes_in(self, configuration: Configuration) -> bool:
         """Whether `configuration` lists this node as a voter, with the identity of this data directory.
 
-        The name is not enough: a node that has lost its disk finds its old self in the log, under another identity.
+        A matching name is not enough: after a node has lost its disk, the log still lists its name with the identity of
+        the lost directory.
         """
         return any(
             member.voter and member.name == self._name and member.identity == self._identity
@@ -95,7 +98,7 @@ _LOCAL_ENTRY: Final = Entry(0, 1, 1)
 
 
 class LocalWrites:
-    """Writes at level ONE, which this node acknowledges by itself."""
+    """Accepts writes at level ONE, which this node acknowledges without contacting other nodes."""
 
     def __init__(self, name: str, hints: HintLog, status: VoterStatus, state: MachineOwner) -> None:
         self._name = name

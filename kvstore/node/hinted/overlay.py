@@ -19,7 +19,7 @@ from kvstore.state.past import Overrides
 
 
 class OverlayEntry(NamedTuple):
-    """One pending hint of a key; `value` is None for a delete."""
+    """A write at level ONE (a hint) that is acknowledged but not applied yet. `value` is None for a delete."""
 
     position: int
     stamp: Stamp
@@ -31,14 +31,14 @@ class OverlaySubscriber(Protocol):
     """A listener that mirrors the overlay of pending writes at level ONE."""
 
     def on_hint_added(self, key: bytes, hint: OverlayEntry) -> None:
-        """See `Overlay.add`."""
+        """Called when a write of `key` at level ONE has been added to the overlay."""
 
     def on_hints_removed(self, key: bytes, position: int) -> None:
-        """See `Overlay.remove`."""
+        """Called when the writes of `key` up to the hint log position `position` have left the overlay."""
 
 
 class Overlay:
-    """The pending hints of each key, oldest first."""
+    """This node's unapplied writes at level ONE (hints), by key and oldest first. Reads at level ONE see them."""
 
     def __init__(self) -> None:
         self._keys: SortedDict[bytes, deque[OverlayEntry]] = SortedDict()
@@ -48,7 +48,7 @@ class Overlay:
         return len(self._keys)
 
     def hints(self) -> list[tuple[bytes, OverlayEntry]]:
-        """All hints with their keys; those of one key oldest first."""
+        """All pending hints as (key, hint) pairs, sorted by key and then from oldest to newest."""
         return [(key, pending) for key, of_key in self._keys.items() for pending in of_key]
 
     def add(self, key: bytes, pending: OverlayEntry) -> None:
@@ -61,7 +61,7 @@ class Overlay:
             subscriber.on_hint_added(key, pending)
 
     def remove(self, key: bytes, position: int) -> None:
-        """Remove the key's hints up to `position`, which were applied or moved."""
+        """Remove the hints of `key` up to the hint log position `position`, after they were applied or renumbered."""
         of_key = self._keys.get(key)
         if of_key is None:
             return
@@ -95,5 +95,5 @@ class Overlay:
 
 
 def to_record(pending: OverlayEntry) -> Record | None:
-    """The record that a read returns for a hint, without revisions; None for a delete."""
+    """Convert a pending write to the record that a read returns, with its revisions set to 0; None for a delete."""
     return None if pending.value is None else Record(pending.value, 0, 0, 0, 0, pending.stamp)

@@ -39,7 +39,7 @@ class ReceiptId(NamedTuple):
 
 
 def receipt_id(node: str, hint: Hint) -> str:
-    """The id of the receipt for `hint` of `node`."""
+    """The receipt id, as text, of the write `hint` that the member `node` has acknowledged."""
     return str(ReceiptId(node, hint.epoch, hint.sequence))
 
 
@@ -134,7 +134,7 @@ class Receipts:
         return self._receipt_without_result(wanted)
 
     def _receipt_without_result(self, wanted: ReceiptId) -> Receipt:
-        """The receipt of a write without a result: either the result has expired, or the write was lost."""
+        """The receipt of a write for which no result is stored: the result has expired, or the write was lost."""
         name = wanted.epoch, wanted.sequence
         if wanted.node == self._context.engine.name:
             name = self._hints.current_id(*name)

@@ -31,7 +31,10 @@ DRAIN_S_MAX: Final = 1.0
 
 
 class Retirement:
-    """Makes a member stop serving level ONE before its removal. The leader sends the request; the member serves it."""
+    """Makes a member stop serving level ONE before it is removed from the cluster.
+
+    On the leader, this class sends the request to retire. On the member, it handles that request.
+    """
 
     def __init__(self, context: NodeContext, drains: Drains, hints: HintLog) -> None:
         self._context = context

@@ -44,7 +44,10 @@ NONE_ADVERTISED: Final[Mapping[str, AdvertisedAddress]] = {}
 
 
 class Connections:
-    """Keeps the transport in step with the configuration. `own`: the addresses in this node's settings, by name."""
+    """Opens and closes peer connections as the cluster configuration changes.
+
+    `own` maps member names to the peer addresses in this node's own settings.
+    """
 
     def __init__(
         self,
@@ -128,7 +131,10 @@ class Connections:
         )
 
     def accept_non_member(self, peer: Peer) -> bool:
-        """Whether a peer that is not a member is accepted; if so, it is dialed too. This node's own name is refused."""
+        """Decide whether to accept a connection from a peer that is not in this node's configuration.
+
+        An accepted peer is also dialed. A peer that has the same name as this node is refused.
+        """
         if self._transport is None or len(self._dialed) >= limits.PEERS_MAX or peer.name == self._name:
             return False
         try:
@@ -169,11 +175,15 @@ def addresses_to_dial(
     *,
     fixed: bool = False,
 ) -> dict[str, list[Address]]:
-    """The candidate addresses of each other member, in the order to try: from the settings (`own`), from the
-    configuration, and the advertised one if the identity matches. The advertised one comes first if the member has
-    moved. With `fixed`, only the settings count. Wildcard addresses are left out.
+    """For each other member, the addresses at which to dial it, in the order to try them.
 
-    Removes non-members from `own`: a member that is added later under the same name is a new one.
+    First comes the address in this node's settings (`own`), then the one in `configuration`, then the one that the
+    member has `advertised`. An advertised address is used only if it came from the member's registered data directory,
+    and is tried first if the member has moved. With `fixed`, an address in the settings is the only one tried. Wildcard
+    addresses are left out.
+
+    As a side effect, non-members are deleted from `own`, because a member that is later added under the same name is a
+    different node.
     """
     for former in own.keys() - set(configuration.names):
         del own[former]

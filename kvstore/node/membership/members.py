@@ -98,8 +98,9 @@ class Membership:
         return [lost]
 
     async def _execute(self, request: list[str], at: float) -> tuple[bool, int | None]:
-        """Execute `request` as leader. Returns whether it is done (otherwise the next leader must do it), and the
-        number of lost writes.
+        """Execute a membership request on the leader, and return (done, number of lost writes).
+
+        `done` is False if this node has transferred leadership instead. The next leader must then execute the request.
         """
         verb, name, detail = request
         if verb == TRANSFER:
@@ -125,8 +126,10 @@ class Membership:
         return True, lost
 
     async def _unreplicated_writes(self, name: str, at: float, *, force: bool) -> int | None:
-        """The number of acknowledged writes that would be lost with `name`, or None if unknown. Without `force`, raises
-        MembershipRefused unless it is 0.
+        """Make the member `name` stop accepting writes at level ONE, and return how many of them are unreplicated.
+
+        Those writes are lost if the member is removed. None means that the number is unknown. Without `force`, raises
+        MembershipRefused unless the number is 0.
         """
         member = self._engine.configuration.member(name)
         within_s = min(RETIRE_S_MAX, RETIRE_SHARE_MAX * (at - self._context.loop.time()))
@@ -152,9 +155,10 @@ class Membership:
         return membership.without_member(current, name)
 
     async def _wait_for_remaining_majority(self, name: str, at: float) -> float:
-        """Probe the voters, and raise MembershipRefused unless a majority would remain without `name`.
+        """Probe the voters, and raise MembershipRefused unless a majority would remain after removing `name`.
 
-        Telling a slow voter from a dead one takes up to an election timeout. Returns the time of the probe.
+        This can take an election timeout, which is needed to distinguish a slow voter from a dead one. Returns the time
+        at which the probe was sent.
         """
         since_s = self._engine.probe()
         while (
@@ -192,19 +196,20 @@ class Membership:
         return set(self._engine.configuration.voters) - {name}
 
     def _not_replicating(self, since_s: float) -> list[str]:
-        """The other voters that have not replied to an append sent after `since_s`, or have acknowledged no entry.
+        """The names of the other voters that are not known to be replicating the log.
 
-        Entry 1 does not count: it is in every new log, and a voter that has nothing else may not vote (M6).
+        A voter is listed if it has not replied to an append request sent after `since_s`, or has acknowledged no entry
+        beyond index 1. Every new log has entry 1, and a voter with only that entry may not vote (rule M6).
         """
         match = self._engine.status().match
         others = [voter for voter in self._engine.configuration.voters if voter != self._engine.name]
         return [voter for voter in others if not self._engine.is_responsive(voter, since_s) or match.get(voter, 0) <= 1]
 
     async def _change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
-        """Propose a membership change as soon as one is allowed, and wait until it is committed.
+        """Propose a membership change as soon as Raft allows one, and wait until it is committed.
 
-        `wanted` returns the new members. It is called again after each wait, because the previous change may have had
-        the same effect.
+        `wanted` computes the new members from the current configuration. It is called again before each attempt,
+        because another change may have altered the configuration meanwhile.
         """
         future: asyncio.Future[None] = self._context.loop.create_future()
 
@@ -223,7 +228,10 @@ class Membership:
         await self._context.deadlines.wait(future, at)
 
     async def _wait_for_next_entry(self, at: float) -> bool:
-        """Wait until this node has applied another entry, which may remove what blocks a membership change."""
+        """Wait until this node has applied one more entry, which may unblock a membership change.
+
+        Returns False if that does not happen by loop time `at`.
+        """
         try:
             await self._applied.wait(self._context.deadlines, self._engine.applied_index + 1, at)
         except Expired:

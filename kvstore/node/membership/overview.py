@@ -40,7 +40,7 @@ class Digests:
         self._kept: dict[int, int] = {}
 
     def record(self, machine: Machine) -> None:
-        """Keep the digest if the applied index is a multiple of DIGEST_EVERY."""
+        """Store the state digest of `machine` if its applied index is a multiple of DIGEST_EVERY."""
         if machine.applied_index % DIGEST_EVERY == 0:
             self._kept[machine.applied_index] = machine.digest
             if len(self._kept) > DIGESTS_KEPT:
@@ -67,7 +67,7 @@ class _StatusPoll(NamedTuple):
 
 
 class Overview:
-    """Queries the members and combines their responses."""
+    """Builds the status report of the cluster by querying every member."""
 
     def __init__(self, context: NodeContext, cluster_id: str, hints: HintLog, alarms: Alarms, priority: int) -> None:
         self._priority = priority
@@ -115,7 +115,7 @@ class Overview:
             return None
 
     async def view(self) -> ClusterView:
-        """The current view. Takes at most STATUS_TIMEOUT_S if a member does not respond."""
+        """Query all members, and return the cluster's status. Waits at most STATUS_TIMEOUT_S for their responses."""
         status = self._engine.status()
         members = self._engine.configuration.members
         poll = _StatusPoll({}, set())
@@ -139,8 +139,10 @@ class Overview:
         )
 
     def _compare_digests(self, names: list[str], answers: list[list[Any] | None]) -> None:
-        """Raise an alarm if two digests of one index differ. A member that has detected its own divergence is left out.
-        A node without a leader may be the one that diverged (R12), so it does not compare.
+        """Raise an alarm if two members report different state digests for the same log index.
+
+        Members that already report their own divergence are skipped. Nothing is compared while this node has no leader,
+        because it may itself be the one that has diverged (rule R12).
         """
         if self._engine.leader is None:
             return

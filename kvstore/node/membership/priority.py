@@ -53,7 +53,7 @@ class PriorityHandover:
             self._hand_over(max(settled, key=candidates.__getitem__), now_s)
 
     def _candidates(self, lead: Leadership) -> dict[str, int]:
-        """The healthy voters whose priority is above this node's, with that priority."""
+        """A map from name to leader priority, for the healthy voters whose priority is higher than this node's."""
         engine = self._engine
         unfit = {alarm.node for alarm in self._alarms} | engine.backlogs().keys()
         return {
@@ -67,7 +67,10 @@ class PriorityHandover:
         }
 
     def _hand_over(self, target: str, now_s: float) -> None:
-        """Start a transfer to `target`, with exponential backoff: each attempt pauses writes, and may fail."""
+        """Start a leadership transfer to `target`, and set the delay before the next attempt.
+
+        The delay grows exponentially, because each attempt pauses writes and may fail.
+        """
         repeated = now_s - self._attempted_s < 2 * limits.PRIORITY_PAUSE_S_MAX
         self._pause_s = min(2 * self._pause_s, limits.PRIORITY_PAUSE_S_MAX) if repeated else limits.PRIORITY_SETTLE_S
         self._attempted_s = now_s

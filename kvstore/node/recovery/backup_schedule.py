@@ -135,9 +135,9 @@ class ScheduledBackups:
                 self._alarms.clear(BACKUP_FAILED, self._node)
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
-        """Run `call` in the worker thread.
+        """Run `call` in the worker thread, and return its result.
 
-        A call that hangs cannot be interrupted, so this raises the backup alarm and keeps waiting.
+        A call that hangs cannot be interrupted. If it takes too long, the backup alarm is set and the wait continues.
         """
         stalled_s = min(max(self.schedule.every_s, limits.BACKUP_STALLED_S_MIN), limits.BACKUP_STALLED_S_MAX)
         timer = self._loop.call_later(stalled_s, self._raise_alarm, f"it has not responded for {stalled_s:g} s")

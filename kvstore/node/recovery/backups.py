@@ -42,8 +42,9 @@ class Backup:
 
 
 class Backups:
-    """Opens backups, a bounded number at a time. `catch_up` waits until this node has applied everything that was
-    acknowledged before.
+    """Opens backups for reading, and limits how many are open at a time.
+
+    The function `catch_up` must wait until this node has applied every write acknowledged before it was called.
     """
 
     def __init__(

@@ -39,9 +39,9 @@ FORMAT = 1
 class Bootstrap(NamedTuple):
     """How a node with an empty data directory becomes a member.
 
-    Either it founds a new cluster with `members` (name -> HOST:PORT), or it joins the cluster whose id is `joins`, as a
-    learner. A learner is promoted only through the log. `same_addresses` says whether the other members can be expected
-    to have the same `members`.
+    If `joins` is None, the node founds a new cluster with `members` (name -> HOST:PORT). Otherwise `joins` is the id of
+    an existing cluster, which the node joins as a learner until a log entry promotes it. `same_addresses` is true if
+    all founding members are expected to be configured with the same addresses.
     """
 
     name: str
@@ -60,7 +60,10 @@ def bootstrap_of(config: ServerConfig) -> Bootstrap:
 
 
 class Identity(NamedTuple):
-    """The cluster and member that a data directory belongs to. `incarnation` counts how often it was started."""
+    """The cluster and member that a data directory belongs to.
+
+    `identity` is a random id of the directory itself. `incarnation` counts how often a node was started on it.
+    """
 
     cluster_id: str
     name: str
@@ -110,8 +113,10 @@ def open_directory(
     segment_bytes: int = limits.SEGMENT_BYTES,
     vault: Vault = NO_KEYS,
 ) -> DataDirectory:
-    """Recover the directory, or initialize an empty one. New files are encrypted with `vault`. Raises WrongKey, and
-    CorruptData with file, offset and remedy.
+    """Open and recover a data directory, or initialize an empty one.
+
+    New files are encrypted with the keys in `vault`. Raises WrongKey if a file cannot be decrypted. Raises CorruptData,
+    which names the file, the offset and a remedy, if a file is damaged.
     """
     if disk.exists(os.path.join(directory, UNFINISHED_MARKER_FILE)):
         raise UnfinishedDirectory(
@@ -170,9 +175,9 @@ def _has_files(disk: Disk, directory: str) -> bool:
 
 
 def first_configuration(bootstrap: Bootstrap) -> Configuration:
-    """The configuration before the first log entry.
+    """The cluster configuration that applies before the first log entry.
 
-    The first leader adds the data directories' identities (rule M5).
+    Its members have no data directory identities yet; the first leader records those (rule M5).
     """
     joins = bootstrap.joins is not None
     members = [
@@ -214,9 +219,10 @@ def _load_identity(
 def _adopt_current_settings(
     disk: Disk, directory: str, identity: Identity, initial: Configuration, bootstrap: Bootstrap, rng: random.Random
 ) -> tuple[Identity, Configuration]:
-    """Adopt the current settings if a new cluster of several members never held an election.
+    """Replace the stored cluster id and members with those from `bootstrap`, and return the result.
 
-    The settings of its first start may have been wrong.
+    This is for a new cluster of several members that has never held an election, because the settings at its first
+    start may have been wrong. For a single or a joining node, nothing changes.
     """
     wanted = first_configuration(bootstrap)
     if initial.index != 1 or wanted.index != 1 or len(wanted.members) < 2:
@@ -265,7 +271,10 @@ def write_identity(
 
 
 def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore) -> Machine:
-    """Load the snapshot, and make the log continue from it (avoids facts 10 and 11 of jepsen-like/regressions)."""
+    """Load the newest snapshot into a state machine, and make the log continue from that snapshot.
+
+    This avoids the faults that jepsen-like/regressions lists as facts 10 and 11.
+    """
     info = snapshots.latest()
     base = journal.entries[0][1]
     if info is None:
@@ -292,9 +301,10 @@ def _load_state(directory: str, journal: Journal, snapshots: SnapshotStore) -> M
 
 
 def _continue_log_from(journal: Journal, info: SnapshotInfo) -> None:
-    """Keep the log's suffix if the log holds the snapshot's last entry; else the snapshot replaces the log.
+    """Make the log consistent with the snapshot `info`.
 
-    The latter happens after a crash between renaming a received snapshot and replacing the log.
+    If the log contains the snapshot's last entry, the log is kept. Otherwise it is discarded and restarts at the
+    snapshot. That is needed if the node crashed after it stored a received snapshot, but before it reset its log.
     """
     if journal.term < info.term:
         # Happens only in a restored directory (new_cluster): a node that received a snapshot knows its term.

@@ -79,9 +79,9 @@ class DiskRecovery:
             await self._drop_history()
 
     async def _drop_history(self) -> None:
-        """On the leader, compact the key history if its size prevents a snapshot on the full disks.
+        """On the leader, discard old revisions if the disks are too full for a snapshot that includes them.
 
-        A snapshot includes the history, which still holds the values that were just deleted.
+        Deleting keys does not free enough space, because the history still holds their values.
         """
         machine = self._state.machine
         worthwhile = machine.history_bytes >= limits.DISK_RECOVERY_HISTORY_BYTES_MIN

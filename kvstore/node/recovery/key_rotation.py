@@ -72,7 +72,7 @@ class KeyRotation:
             self._task.cancel()
 
     def in_use(self) -> Mapping[int, int]:
-        """The number of files by key number; 0 stands for unencrypted files."""
+        """A map from encryption key id to the number of files that use that key. Id 0 counts unencrypted files."""
         files = Counter(segment.key_id for segment in (*self._journal.segments, *self._hints.segments))
         if (newest := self._snapshots.latest()) is not None:
             files[newest.key_id] += 1

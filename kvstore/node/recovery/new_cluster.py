@@ -67,7 +67,11 @@ class NotEmpty(LocalError):
 
 
 class BackupSummary(NamedTuple):
-    """The summary of a backup. `keys` are of all types; `stamp_ms` is the wall clock time of its last write."""
+    """The summary of a backup.
+
+    `keys` counts the keys of all data types. `compacted` is the revision up to which the history was compacted.
+    `stamp_ms` is the wall clock time of the last write.
+    """
 
     snapshot: SnapshotInfo
     revision: int
@@ -81,8 +85,10 @@ class BackupSummary(NamedTuple):
 
 
 class SurvivorSummary(NamedTuple):
-    """The summary of a surviving member. `last_index` and `last_term` are those of its last log entry; `uncommitted`
-    entries are not known to be committed; `hints` counts its unapplied writes at level ONE.
+    """The summary of a member's data directory, after its cluster has lost the majority.
+
+    `last_index` and `last_term` describe its last log entry. `uncommitted` counts the entries that are not known to be
+    committed. `hints` counts its unapplied writes at level ONE.
     """
 
     identity: Identity
@@ -107,8 +113,9 @@ def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
 
 
 def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary, Machine]:
-    """The summary and the state of a backup, which is fully read, counted and hashed. Raises CorruptData and
-    WrongKey.
+    """Load and check the whole backup at `path`, and return its summary and its state machine.
+
+    Raises CorruptData and WrongKey.
     """
     with _as_backup_errors(disk, path, vault):
         info = read_snapshot_header(disk, path, vault)
@@ -129,8 +136,10 @@ def restore(
     *,
     without_auth: bool = False,
 ) -> Identity:
-    """Create `directory` for a member of a new cluster from the backup at `path`. `vault` has the keys for both.
-    `without_auth` disables auth. Raises CorruptData, WrongKey and NotEmpty.
+    """Create the data directory `directory` for a member of a new cluster, from the backup at `path`.
+
+    `vault` holds the encryption keys for reading the backup and for writing the directory. `without_auth` disables
+    authentication in the new cluster. Raises CorruptData, WrongKey and NotEmpty.
     """
     backup, machine = verify(BackupDisk(), path, vault)
     machine.reset_for_new_cluster(without_auth=without_auth)
@@ -172,8 +181,10 @@ def recover(
     *,
     without_auth: bool = False,
 ) -> Identity:
-    """Create `into` for the only member of a new cluster, with all data of the old `directory`. `vault` has the keys
-    for both. `without_auth` disables auth. Raises CorruptData, WrongKey and NotEmpty.
+    """Create the data directory `into` for a new single-member cluster, with all data of the old `directory`.
+
+    `vault` holds the encryption keys for both directories. `without_auth` disables authentication in the new cluster.
+    Raises CorruptData, WrongKey and NotEmpty.
     """
     opened = _open(disk, directory, bootstrap, rng, vault)
     try:
@@ -191,7 +202,10 @@ def recover(
 
 @contextmanager
 def _as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
-    """Report damage with the remedy for a backup, instead of that for a node's own files."""
+    """A context manager that re-raises corruption errors with advice that suits a backup file.
+
+    Their original advice is meant for the files in a node's data directory.
+    """
     try:
         yield
     except NewerFormat as newer:
@@ -251,7 +265,10 @@ def _write_directory(
     hints: str | None,
     vault: Vault,
 ) -> None:
-    """Write the new directory, marked as unfinished until it is durable. `hints`: a hint log to copy into it."""
+    """Write a new data directory. It contains a marker file until all of its contents are durable.
+
+    `hints` is the path of a hint log to copy into the directory, or None.
+    """
     entries = set(disk.list(directory)) - _IGNORED_ENTRIES if disk.exists(directory) else set()
     if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _UNFINISHED_ENTRIES):
         raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
@@ -274,7 +291,7 @@ def _write_directory(
 
 
 def _remove_unfinished_files(disk: Disk, directory: str) -> None:
-    """Remove the files of an interrupted attempt."""
+    """Remove the files that an interrupted restore or recovery has left in `directory`."""
     if has_identity(disk, directory):
         disk.remove(os.path.join(directory, IDENTITY_FILE))
     for part in (_SNAPSHOTS, HINTS_DIRECTORY):
@@ -285,7 +302,10 @@ def _remove_unfinished_files(disk: Disk, directory: str) -> None:
 
 @contextmanager
 def lock_or_copy_directory(directory: str) -> Iterator[str]:
-    """Lock the data directory and yield its path, or that of a copy if it is read-only. Raises DirectoryInUse."""
+    """Lock the data directory and yield its path. If it is read-only, yield the path of a temporary copy instead.
+
+    Raises DirectoryInUse.
+    """
     if os.access(directory, os.W_OK) and all(os.access(path, os.W_OK) for path, _ in _files(directory)):
         with lock_directory(directory):
             yield directory

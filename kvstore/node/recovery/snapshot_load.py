@@ -10,7 +10,8 @@ from kvstore.state.machine import Machine
 class MachineLoad:
     """Loads a snapshot into a new state machine; implements `kvstore.raft.interfaces.SnapshotLoad`.
 
-    The first slice of frames is loaded at once, and one more in each iteration of the event loop.
+    The constructor loads a limited number of bytes. Each iteration of the event loop then loads as many again, so that
+    the node stays responsive.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class MachineLoad:
         self._frames.close()
 
     def finish(self) -> Callable[[], None]:
-        """See SnapshotLoad."""
+        """Load the remaining frames, and return a function that installs the new state machine."""
         if self._error is not None:
             raise self._error
         for frame in self._frames:

@@ -30,9 +30,9 @@ Offload = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
 class Compaction:
-    """Takes a snapshot, one at a time, when the log has grown by `log_bytes` or the state has shrunk.
+    """Takes a snapshot when the log has grown by `log_bytes`, or when the state has shrunk.
 
-    `state_bytes` is the size of the state in the newest snapshot.
+    At most one snapshot is in progress at a time. `state_bytes` is the size of the state in the newest snapshot.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Compaction:
         self._task = self._loop.create_task(self._take(machine))
 
     def on_installed(self, machine: Machine) -> None:
-        """A leader's snapshot replaced the state, so a local one in progress is abandoned."""
+        """Abandon any local snapshot in progress, because a snapshot from the leader has replaced the state."""
         self._last_snapshot_index = max(self._last_snapshot_index, machine.applied_index)
         self._shrinkage.reset(machine.size_bytes)
         self._abandoned = True
@@ -140,7 +140,10 @@ class Compaction:
                     ended.set_result(None) if failed is None else ended.set_exception(failed)
 
     async def _write(self, machine: Machine) -> SnapshotInfo | None:
-        """The finished snapshot, or None if it was abandoned. An unfinished file is removed."""
+        """Write a snapshot of `machine`, and return its description.
+
+        Returns None if the snapshot was abandoned. An unfinished file is removed.
+        """
         writer = self._snapshots.writer(
             machine.applied_index, machine.applied_term, self._configuration_at(machine.applied_index)
         )
