@@ -311,4 +311,4 @@ class Authenticator:
                 reached = (await self.store.write(op, timeout_s=timeout_s)).result.revision
             except AuthChanged:
                 reached = at + 1
-            await self.store.auth_reached(reached, timeout_s=timeout_s)
+            await self.store.wait_for_auth_revision(reached, timeout_s=timeout_s)

@@ -287,7 +287,7 @@ class AuthService(Service):
             if missing is None:
                 raise
             raise EtcdError(*missing) from None
-        await self.gate.store.auth_reached(written.result.revision, timeout_s=call.left_s)
+        await self.gate.store.wait_for_auth_revision(written.result.revision, timeout_s=call.left_s)
 
 
 def _check_user(name: str) -> None:

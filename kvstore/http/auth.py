@@ -180,7 +180,7 @@ async def changed(
 ) -> Answer:
     """Changes users, roles or keys, and responds once this node has applied the change."""
     revision = (await services.store.write(commands.auth(action, *arguments), timeout_s=timeout_s)).result.revision
-    await services.gate.store.auth_reached(revision, timeout_s=timeout_s)
+    await services.gate.store.wait_for_auth_revision(revision, timeout_s=timeout_s)
     return structured_answer(services, request, 200, AuthChangedBody(revision))
 
 

@@ -30,7 +30,7 @@ from kvstore.http.answer import (
 from kvstore.http.report_files import Reports
 from kvstore.model.commands import IdempotencyToken
 from kvstore.model.permissions import may_read_any_key
-from kvstore.node.datatypes.keys import ExpiringCopies
+from kvstore.node.datatypes.keys import DumpCopyCache
 from kvstore.node.store import Pending
 from kvstore.service import Store
 from kvstore.telemetry.metrics import Metrics
@@ -151,7 +151,7 @@ class Services:
     reports: Reports
     caller: Caller | None = None
     audited: bool = False
-    dump_copies: ExpiringCopies = field(default_factory=ExpiringCopies)
+    dump_copies: DumpCopyCache = field(default_factory=DumpCopyCache)
 
 
 async def read_body(

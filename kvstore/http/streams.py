@@ -70,7 +70,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
-from kvstore.node.datatypes.streams import idle_events, next_events
+from kvstore.node.datatypes.streams import claim_idle_events, deliver_next_events
 from kvstore.state.stream import UNKNOWN, Group, Stream, event_of
 from kvstore.util import slices
 from kvstore.util.clock import SystemClock
@@ -568,7 +568,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
         given = unpack_delivered((await _change(services, op, timeout_s)).detail)
     elif body.idle_seconds is not None:
         idle_ms = round(body.idle_seconds * 1_000)
-        given = await idle_events(
+        given = await claim_idle_events(
             services.store, name, group, consumer, idle_ms=idle_ms, count=body.limit, timeout_s=timeout_s
         )
 
@@ -580,7 +580,7 @@ async def consume(services: Services, request: Request, raw_key: str, query: str
 
     if not body.ids and (given is None or not given.events):
         try:
-            delivered = await next_events(
+            delivered = await deliver_next_events(
                 services.store,
                 [name],
                 group,

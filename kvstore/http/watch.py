@@ -46,7 +46,7 @@ from kvstore.http.operations import (
 from kvstore.http.request import Request, Services, observe_stamp
 from kvstore.model.results import Change
 from kvstore.node.store import Watch
-from kvstore.node.watches import ENCODING_ITEMS, Event
+from kvstore.node.watches import ENCODING_COST_ITEMS, Event
 from kvstore.util import slices
 
 # A buffering proxy (nginx) would hold changes back.
@@ -148,7 +148,7 @@ async def _events(services: Services, watch: Watch, *, previous: bool) -> AsyncG
 async def _encoded(events: list[Event], encode_event: Callable[[Change], bytes]) -> AsyncIterator[bytes]:
     """Whole revisions, in slices. The last event of each revision carries its id."""
     done = 0
-    async for part in slices.split(events, weight=ENCODING_ITEMS, size=Event.size_of):
+    async for part in slices.split(events, weight=ENCODING_COST_ITEMS, size=Event.size_of):
         pieces = []
         for event in part:
             done += 1

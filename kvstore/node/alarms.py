@@ -13,6 +13,7 @@ from kvstore.limits import ALARMS_MAX
 log = structlog.get_logger()
 
 
+# The alarm codes.
 DIVERGENCE: Final = "divergence"
 CLOCK_DRIFT: Final = "clock_drift"
 BACKUP_FAILED: Final = "backup_failed"
@@ -70,7 +71,7 @@ class Alarms:
         """Clears an alarm."""
         self._raised.pop((code, node), None)
 
-    def keep(self, code: str, nodes: Collection[str]) -> None:
+    def clear_except(self, code: str, nodes: Collection[str]) -> None:
         """Clears the alarms of `code`, except those about `nodes`."""
         for raised in [raised for raised in self._raised if raised[0] == code and raised[1] not in nodes]:
             del self._raised[raised]

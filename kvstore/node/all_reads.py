@@ -26,7 +26,7 @@ from kvstore.node.hinted.drains import Drains
 from kvstore.node.read_index import QuorumReads
 
 CALL_INSPECT: Final = "inspect"
-INSPECT_S_MAX: Final = 5.0
+INSPECT_CALL_TIMEOUT_S: Final = 5.0
 
 
 class _KeyReport(NamedTuple):
@@ -38,7 +38,7 @@ class _KeyReport(NamedTuple):
     digest: str
 
 
-class AllReads:
+class ReplicaComparison:
     """Checks, for a read at level ALL, that every voter holds the same value of the key."""
 
     def __init__(
@@ -55,21 +55,21 @@ class AllReads:
         self._applied = applied
         self._alarms = alarms
         self._state = context.state
-        context.calls.serve(CALL_INSPECT, self._serve)
+        context.calls.serve(CALL_INSPECT, self._serve_inspect_call)
 
-    async def check(self, key: bytes, at: float) -> None:
+    async def verify_key_on_all_voters(self, key: bytes, at: float) -> None:
         """Wait until every voter is up to date, and verify that they all hold the same value of `key`.
 
         This node may then answer a read at level ALL. Raises MembersUnreachable if a voter does not respond by loop
         time `at`, and Divergence if the replicas differ.
         """
         while True:
-            voters = await self._drains.all(at, read=True)
+            voters = await self._drains.drain_all_voters(at, read=True)
             await self._wait_applied(await self._reads.index(at), at)
             if voters == self._context.engine.configuration.voters:
                 break  # otherwise there is a new voter, which was not drained
         index = self._context.engine.applied_index
-        answers = await asyncio.gather(*(self._inspect(name, key, index, at) for name in voters))
+        answers = await asyncio.gather(*(self._request_key_report(name, key, index, at) for name in voters))
         missing = tuple(name for name, report in zip(voters, answers, strict=True) if report is None)
         if missing:
             raise MembersUnreachable(
@@ -79,9 +79,9 @@ class AllReads:
                 acked=len(voters) - len(missing),
                 missing=missing,
             )
-        self._compare(key, [report for report in answers if report is not None])
+        self._compare_reports(key, [report for report in answers if report is not None])
 
-    def _compare(self, key: bytes, answers: list[_KeyReport]) -> None:
+    def _compare_reports(self, key: bytes, answers: list[_KeyReport]) -> None:
         at_revision: dict[int, dict[str, str]] = {}
         at_index: dict[int, dict[str, int]] = {}
         for report in answers:
@@ -99,7 +99,7 @@ class AllReads:
             self._alarms.set(Alarm(DIVERGENCE, minority[0], detail))
             raise Divergence(detail, read=True)
 
-    async def _inspect(self, name: str, key: bytes, index: int, at: float) -> _KeyReport | None:
+    async def _request_key_report(self, name: str, key: bytes, index: int, at: float) -> _KeyReport | None:
         if name == self._context.engine.name:
             return _KeyReport(name, *self._local_report(key))
         try:
@@ -124,11 +124,11 @@ class AllReads:
         except Expired:
             raise MembersUnreachable(NOT_CAUGHT_UP_DETAIL, read=True, missing=(self._context.engine.name,)) from None
 
-    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_inspect_call(self, _peer: str, body: list[Any]) -> list[Any]:
         match body:
             case [bytes(key), int(index)] if len(key) <= limits.KEY_BYTES_MAX:
                 # Its state counts only once a leader has confirmed its log (R12).
-                at = self._context.deadline_in(INSPECT_S_MAX)
+                at = self._context.deadline_in(INSPECT_CALL_TIMEOUT_S)
                 self._context.fence.check(read=True)
                 await self._context.leaders.wait(at, read=True)
                 await self._wait_applied(index, at)

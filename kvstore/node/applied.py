@@ -17,7 +17,7 @@ class AppliedState:
 
     It implements `MachineOwner`, and is the base class of `Node` and of the replica in a worker process. Subclasses
     call `_notify_applied` after each entry that they apply. To install a snapshot they call `_set_machine`, then
-    `_notify_replaced`.
+    `_notify_state_replaced`.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class AppliedState:
         """Register `listener` to be called when a list or sorted set gains elements, or a message is published."""
         self._collections_listeners.append(listener)
 
-    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
+    async def wait_for_auth_revision(self, auth_revision: int, *, timeout_s: float) -> None:
         """Wait until users and roles are applied up to `auth_revision`. Raises DeadlineExceeded."""
         at = self._loop.time() + timeout_s
         await self._auth_waits.catch_up(self.deadlines, auth_revision, self.auth.revision, at)
@@ -69,7 +69,7 @@ class AppliedState:
         if self._collections.filled or self._collections.published:
             self._collections.notify(self._collections_listeners)
 
-    def _notify_replaced(self) -> None:
+    def _notify_state_replaced(self) -> None:
         self.expiry_clock.on_state_replaced()
         self.watches.on_applied()
         self._stream_waits.wake_all()

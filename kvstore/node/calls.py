@@ -59,7 +59,7 @@ class Calls:
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
-    def served(self) -> int:
+    def incoming_call_count(self) -> int:
         """The number of calls from peers that this node is handling now."""
         return len(self._tasks)
 

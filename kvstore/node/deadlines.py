@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from kvstore.errors import DeadlineExceeded
 
-_SWEEP_S_MAX: Final = 1.0  # empty buckets are dropped at least this often
+_SWEEP_INTERVAL_S_MAX: Final = 1.0  # empty buckets are dropped at least this often
 _TIMER_RESOLUTION_S: Final = 0.001  # a timer may fire this early
 
 
@@ -30,7 +30,7 @@ class Deadlines:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
 
-    def enter(self, waiting: Any, at: float) -> dict[Any, None]:
+    def add_waiter(self, waiting: Any, at: float) -> dict[Any, None]:
         """Register a deadline: `waiting` fails with Expired at loop time `at`.
 
         Returns the time bucket that holds it. The caller cancels the deadline by removing `waiting` from that bucket.
@@ -39,11 +39,11 @@ class Deadlines:
         bucket = self._buckets.get(number)
         if bucket is None:
             bucket = self._buckets[number] = {}
-            self._schedule(number)
+            self._schedule_sweep(number)
         bucket[waiting] = None
         return bucket
 
-    def _schedule(self, number: int) -> None:
+    def _schedule_sweep(self, number: int) -> None:
         """Set the timer so that it fires no later than the deadline of the time bucket `number`.
 
         If that deadline has already passed, the timer is set `bucket_s` from now. That is usually enough for a request
@@ -56,12 +56,12 @@ class Deadlines:
             if self._timer_at <= due:
                 return
             self._timer.cancel()
-        self._timer_at = min(due, now + _SWEEP_S_MAX)
+        self._timer_at = min(due, now + _SWEEP_INTERVAL_S_MAX)
         self._timer = self.loop.call_later(self._timer_at - now + _TIMER_RESOLUTION_S, self._sweep)
 
     async def wait(self, future: "asyncio.Future[Any]", at: float) -> Any:
         """Await `future` and return its result. Raises Expired if it is not done by loop time `at`."""
-        bucket = self.enter(future, at)
+        bucket = self.add_waiter(future, at)
         try:
             return await future
         except Exception as error:
@@ -79,7 +79,7 @@ class Deadlines:
                 if not future.done():
                     future.set_exception(Expired())
         if self._buckets:
-            self._schedule(min(self._buckets))
+            self._schedule_sweep(min(self._buckets))
 
     def close(self) -> None:
         """Forget all deadlines."""

@@ -47,7 +47,7 @@ class KeyExpiry:
         if (
             self._in_flight >= limits.EXPIRY_ENTRIES_IN_FLIGHT_MAX
             or self._closed
-            or (wait_ms := self._wait_ms()) is None
+            or (wait_ms := self._next_proposal_in_ms()) is None
         ):
             return
         loop = self._context.loop
@@ -58,7 +58,7 @@ class KeyExpiry:
             self._timer.cancel()
         self._timer, self._timer_at = loop.call_later(at - loop.time(), self._on_timer), at
 
-    def _wait_ms(self) -> int | None:
+    def _next_proposal_in_ms(self) -> int | None:
         """The milliseconds until the next expiry entry may be due.
 
         Returns None if this node is not the leader, or if nothing has an expiry time.
@@ -66,7 +66,7 @@ class KeyExpiry:
         deadlines = self._state.machine.deadlines
         if not self._context.engine.leads or not len(deadlines):
             return None
-        if self._clock.resuming or self._state.machine.eviction_pending:
+        if self._clock.has_unrecorded_downtime or self._state.machine.eviction_pending:
             return 0
         log_at_ms = deadlines.clock_ms + int(limits.EXPIRY_CLOCK_LOG_S * 1000)
         return max(min(deadlines.earliest_ms + 1, log_at_ms) - self._clock.now_ms(), 0)
@@ -76,7 +76,7 @@ class KeyExpiry:
         if self._in_flight and not self._has_backlog():
             return
         self._state.machine.deadlines.find_earliest()
-        if self._wait_ms() == 0:
+        if self._next_proposal_in_ms() == 0:
             self._in_flight += 1
             proposal = self._proposals.add(commands.expire_keys(limits.KEYS_EXPIRED_AT_ONCE_MAX))
             proposal.add_done_callback(self._on_proposal_done)
@@ -107,7 +107,7 @@ class KeyExpiry:
 
         Does nothing if there are no deadlines.
         """
-        if self._wait_ms() is not None:
+        if self._next_proposal_in_ms() is not None:
             with suppress(Expired, KvError, NotProposed):
                 await self._context.deadlines.wait(
                     self._proposals.add(commands.expire_keys(0)), self._context.deadline_in(timeout_s)

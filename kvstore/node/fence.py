@@ -78,24 +78,24 @@ class Fence:
     def on_refused(self, peer: str, reason: str) -> None:
         """Fence this node: `peer` is connected to a newer process that uses a copy of this data directory."""
         self._refused_by = peer
-        self.runs_twice(self._name, reason)
+        self.report_duplicate_process(self._name, reason)
 
-    def accepted_by(self, peer: str) -> None:
+    def on_accepted_by_peer(self, peer: str) -> None:
         """Note that `peer` has accepted this node's connection. Lifts a fence that this peer's refusal had caused."""
         if peer == self._refused_by:
             self._refused_by = ""
-            self._clear_duplicate(self._name)
+            self._clear_duplicate_alarm(self._name)
 
-    def runs_twice(self, name: str, detail: str) -> None:
+    def report_duplicate_process(self, name: str, detail: str) -> None:
         """Raise the alarm that two processes use the data directory of the member `name`."""
         before = self._duplicates.get(name)
         if before is not None:
             before[1].cancel()
-        self._duplicates[name] = detail, self._loop.call_later(PEER_SILENCE_S_MAX, self._clear_duplicate, name)
+        self._duplicates[name] = detail, self._loop.call_later(PEER_SILENCE_S_MAX, self._clear_duplicate_alarm, name)
         self._update_reason()
         self._alarms.set(Alarm(DUPLICATE_PROCESS, name, detail))
 
-    def _clear_duplicate(self, name: str) -> None:
+    def _clear_duplicate_alarm(self, name: str) -> None:
         if (duplicate := self._duplicates.pop(name, None)) is not None:
             duplicate[1].cancel()
             self._update_reason()

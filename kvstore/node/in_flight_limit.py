@@ -27,8 +27,8 @@ class InFlightLimit:
         """The bytes in flight."""
         return self._used
 
-    async def enter(self, size: int, at: float) -> None:
-        """Wait until `size` bytes fit, and reserve them until `leave`. Raises Expired at loop time `at`."""
+    async def acquire(self, size: int, at: float) -> None:
+        """Wait until `size` bytes fit, and reserve them until `release`. Raises Expired at loop time `at`."""
         if not self._waiting and self._fits(size):
             self._used += size
             return
@@ -38,10 +38,10 @@ class InFlightLimit:
             await self._context.deadlines.wait(turn, at)
         except BaseException:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
-                self.leave(size)
+                self.release(size)
             raise
 
-    def leave(self, size: int) -> None:
+    def release(self, size: int) -> None:
         """Release `size` bytes, and admit the waiters that now fit."""
         self._used -= size
         while self._waiting and (self._waiting[0][1].done() or self._fits(self._waiting[0][0])):

@@ -115,7 +115,7 @@ class LeaderTracker:
         finally:
             self._changed.pop(future, None)
 
-    async def pause(self, at: float = math.inf) -> None:
+    async def sleep_before_retry(self, at: float = math.inf) -> None:
         """Sleep briefly before a retry. The sleep ends early if the leader changes, or at loop time `at`."""
         with suppress(KvError):
             await self.wait_change(min(at, self._loop.time() + _RETRY_PAUSE_S), read=True)

@@ -47,7 +47,7 @@ class LeaseTimers:
         """Long leases that lacked a checkpoint when their timers started."""
         self.needs_checkpoints = False
         """Whether a lease in `without_checkpoint` was granted in this term."""
-        self._loading = loop.create_task(self._load(list(state.machine.leases)))
+        self._loading = loop.create_task(self._start_timers_gradually(list(state.machine.leases)))
 
     def __len__(self) -> int:
         return len(self._heap)
@@ -55,12 +55,12 @@ class LeaseTimers:
     def on_granted(self) -> None:
         """Start the timers of leases that were granted since the last call."""
         leases, lacking = self._state.machine.leases, len(self.without_checkpoint)
-        self._start(range(self._next_id, leases.next_id))
+        self._start_timers(range(self._next_id, leases.next_id))
         self._next_id = leases.next_id
         self.needs_checkpoints |= len(self.without_checkpoint) > lacking
         # Each put of a key with a long time to live leaves an ended lease in the heap.
         if len(self._heap) > 2 * len(leases) + STALE_HEAP_ENTRIES_MAX and self._loading.done():
-            self._reload()
+            self._rebuild_heap()
 
     def renew(self, lease: int, seconds: float) -> None:
         """Set `lease` to expire in `seconds`."""
@@ -101,7 +101,7 @@ class LeaseTimers:
         least_ms = min(machine.leases.ttl_ms(lease) or 0, limits.LONG_LEASE_MS)
         return max(machine.lease_remaining_ms(lease, self._clock_ms()) or 0, least_ms) / 1000
 
-    def _start(self, leases: Iterable[int]) -> None:
+    def _start_timers(self, leases: Iterable[int]) -> None:
         machine, now = self._state.machine, self._now()
         for lease in leases:
             ttl_ms = machine.leases.ttl_ms(lease)
@@ -116,14 +116,14 @@ class LeaseTimers:
                 self.without_checkpoint.append(lease)
         self._schedule_timer()
 
-    async def _load(self, leases: list[int]) -> None:
+    async def _start_timers_gradually(self, leases: list[int]) -> None:
         async for part in slices.split(leases):
-            self._start(part)
+            self._start_timers(part)
 
-    def _reload(self) -> None:
+    def _rebuild_heap(self) -> None:
         """Rebuild the timer heap incrementally, dropping ended leases and using the latest checkpoints."""
         self._heap, self.without_checkpoint = [], []
-        self._loading = self._loop.create_task(self._load(list(self._expires_at)))
+        self._loading = self._loop.create_task(self._start_timers_gradually(list(self._expires_at)))
 
     def _now(self) -> float:
         """The loop time, minus the time for which this process was stalled (rule LK4).
@@ -156,13 +156,13 @@ class LeaseTimers:
         self._timer = None
         if self._credits != self._state.machine.deadlines.credits and self._loading.done():
             self._credits = self._state.machine.deadlines.credits
-            self._reload()
-        if not self._paused and (due := self._take_due(now)):
+            self._rebuild_heap()
+        if not self._paused and (due := self._pop_expired_leases(now)):
             self._paused = True
             self._on_due(due)
         self._schedule_timer()
 
-    def _take_due(self, now: float) -> list[int]:
+    def _pop_expired_leases(self, now: float) -> list[int]:
         leases, heap = self._state.machine.leases, self._heap
         due: list[int] = []
         keys = 0

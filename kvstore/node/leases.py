@@ -40,7 +40,7 @@ log = structlog.get_logger()
 CALL_KEEP_ALIVE: Final = "keep_alive"
 
 # The cost of renewing a lease and later applying its checkpoint, in items of `kvstore.util.slices`.
-_LEASE_ITEMS: Final = 4
+_LEASE_COST_ITEMS: Final = 4
 
 
 class LeaseKeeper:
@@ -66,7 +66,7 @@ class LeaseKeeper:
         self._leader_task: asyncio.Task[None] | None = None
         self._expiring: dict[int, asyncio.Future[Any]] = {}
         self.expired_total = 0
-        context.calls.serve(CALL_KEEP_ALIVE, self._serve)
+        context.calls.serve(CALL_KEEP_ALIVE, self._serve_keep_alive_call)
 
     # -- clients
 
@@ -122,7 +122,7 @@ class LeaseKeeper:
             raise DeadlineExceeded(f"the leader {leader} sent a response in an unknown format")
         return times
 
-    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_keep_alive_call(self, _peer: str, body: list[Any]) -> list[Any]:
         match body:
             case [[*leases], bool(renew), int(timeout_ms)] if (
                 len(leases) <= limits.LEASES_KEPT_ALIVE_MAX
@@ -140,16 +140,18 @@ class LeaseKeeper:
         await self._catch_up(at)
         size = limits.SLICE_ITEMS_MAX
         if len(leases) <= size:  # the renewal of a few locks waits for no other work
-            return await self._query_slice(leases, term, at, renew=renew)
+            return await self._query_lease_batch(leases, term, at, renew=renew)
 
         async def query(part: Sequence[int]) -> list[tuple[int, int]]:
-            await slices.take(_LEASE_ITEMS * len(part))
-            return await self._query_slice(part, term, at, renew=renew)
+            await slices.take(_LEASE_COST_ITEMS * len(part))
+            return await self._query_lease_batch(part, term, at, renew=renew)
 
         parts = await asyncio.gather(*(query(leases[first : first + size]) for first in range(0, len(leases), size)))
         return [times for part in parts for times in part]
 
-    async def _query_slice(self, leases: Sequence[int], term: int, at: float, *, renew: bool) -> list[tuple[int, int]]:
+    async def _query_lease_batch(
+        self, leases: Sequence[int], term: int, at: float, *, renew: bool
+    ) -> list[tuple[int, int]]:
         while expiring := [self._expiring[lease] for lease in leases if lease in self._expiring]:
             try:
                 await self._context.deadlines.wait(asyncio.shield(expiring[0]), at)
@@ -236,10 +238,10 @@ class LeaseKeeper:
         timers = self._timers
         while True:
             with suppress(KvError, NotProposed):
-                await self._checkpoint(timers, term)
+                await self._write_missing_checkpoints(timers, term)
             await asyncio.sleep(limits.EXPIRY_RETRY_S)
 
-    async def _checkpoint(self, timers: LeaseTimers, term: int) -> None:
+    async def _write_missing_checkpoints(self, timers: LeaseTimers, term: int) -> None:
         if timers.needs_checkpoints and (raise_level := self._features.level_change_for(commands.checkpoint(term, ()))):
             await self._proposals.add(raise_level)
         machine = self._state.machine

@@ -19,7 +19,7 @@ from kvstore.model.membership import Configuration, majority
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ClusterView, Receipt
 from kvstore.node.alarms import Alarms
-from kvstore.node.all_reads import AllReads
+from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.applied import AppliedState
 from kvstore.node.awaited_writes import write_one
 from kvstore.node.calls import Calls
@@ -40,9 +40,9 @@ from kvstore.node.hinted.receipts import Receipts
 from kvstore.node.hinted.retirement import Retirement
 from kvstore.node.leader_tracker import LeaderTracker
 from kvstore.node.leases import LeaseKeeper
-from kvstore.node.membership.catch_up import CatchUp
+from kvstore.node.membership.catch_up import StartupCatchUp
 from kvstore.node.membership.members import Membership
-from kvstore.node.membership.overview import DIGEST_EVERY, Overview
+from kvstore.node.membership.overview import DIGEST_EVERY_ENTRIES, Overview
 from kvstore.node.membership.priority import PriorityHandover
 from kvstore.node.membership.removal import RemovalCheck
 from kvstore.node.op_work import estimate_changes
@@ -54,7 +54,7 @@ from kvstore.node.recovery.backups import Backup, Backups
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, first_configuration
 from kvstore.node.recovery.disk_recovery import DiskRecovery
 from kvstore.node.recovery.key_rotation import KeyRotation
-from kvstore.node.recovery.snapshot_load import MachineLoad
+from kvstore.node.recovery.snapshot_load import IncrementalSnapshotLoad
 from kvstore.node.recovery.snapshots import Compaction, Offload
 from kvstore.node.store import Written
 from kvstore.node.watches import Watch, WatchTarget
@@ -248,7 +248,7 @@ class Node(AppliedState):
             self._hints,
             self._status,
             self.read_index,
-            AllReads(self._context, self._drains, self.read_index, self._applied_waits, self.alarms),
+            ReplicaComparison(self._context, self._drains, self.read_index, self._applied_waits, self.alarms),
             self._clock,
             self._applied_waits,
             self._revision_waits,
@@ -269,7 +269,7 @@ class Node(AppliedState):
 
     def _init_membership(self, opened: DataDirectory, settings: RaftSettings, clock: Clock) -> None:
         context, identity = self._context, opened.identity
-        self._catch_up = CatchUp(self.engine, clock, self)
+        self._catch_up = StartupCatchUp(self.engine, clock, self)
         self.membership = Membership(context, self._applied_waits, self._retirement, identity.identity)
         self.removal = RemovalCheck(context)
         self._priority_handover = PriorityHandover(self._loop, self.engine, self.alarms, settings.priority)
@@ -420,7 +420,7 @@ class Node(AppliedState):
         """See NodeStore."""
         self.fence.check(read=True, level=Level.QUORUM)
         if start is None:
-            await self.reads.fresh(Level.QUORUM, self._context.deadline_in(timeout_s))
+            await self.reads.wait_until_fresh(Level.QUORUM, self._context.deadline_in(timeout_s))
             start = self.machine.revision + 1
         return self.watches.open(WatchTarget(key, prefix, within), start)
 
@@ -488,7 +488,7 @@ class Node(AppliedState):
         return len(self._hints)
 
     @property
-    def hints_oldest_s(self) -> float:
+    def oldest_hint_age_s(self) -> float:
         """The age of the oldest pending hint in seconds, by the wall clock; 0 if there is none."""
         oldest = self._hints.oldest
         return 0.0 if oldest is None else max(0.0, (self._wall_ms() - oldest.stamp.ms) / 1_000)
@@ -501,7 +501,7 @@ class Node(AppliedState):
     @property
     def calls_pending(self) -> int:
         """How many calls from peers are being served."""
-        return self._calls.served
+        return self._calls.incoming_call_count
 
     @property
     def journal_bytes(self) -> int:
@@ -519,7 +519,7 @@ class Node(AppliedState):
     @property
     def writes_pending(self) -> tuple[int, int]:
         """The number and size in bytes of the writes that are waiting to reach their consistency level."""
-        return self._writes.open
+        return self._writes.waiting_count_and_bytes
 
     @property
     def failed_write_bytes(self) -> int:
@@ -539,7 +539,7 @@ class Node(AppliedState):
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, command)
         self._notify_applied()
-        if index % DIGEST_EVERY == 0:
+        if index % DIGEST_EVERY_ENTRIES == 0:
             self._overview.digests.record(self.machine)
         if self._leases.next_id != self._next_lease_id:
             self._next_lease_id = self._leases.next_id
@@ -562,7 +562,7 @@ class Node(AppliedState):
         self.machine.skip(index, term)
         for subscriber in self._subscribers:
             subscriber.on_entry(index, term, None)
-        if index % DIGEST_EVERY == 0:
+        if index % DIGEST_EVERY_ENTRIES == 0:
             self._overview.digests.record(self.machine)
 
     def on_applied(self, index: int) -> None:
@@ -590,9 +590,9 @@ class Node(AppliedState):
             return self._log_clock.take_clock_step()
         return self._proposals.take(full=full, quota=self.quota)
 
-    def load_snapshot(self, frames: Generator[bytes, None, None]) -> MachineLoad:
+    def load_snapshot(self, frames: Generator[bytes, None, None]) -> IncrementalSnapshotLoad:
         """Begins to load a snapshot from the leader."""
-        return MachineLoad(self._loop, frames, self._restore)
+        return IncrementalSnapshotLoad(self._loop, frames, self._restore)
 
     def _restore(self, machine: Machine) -> None:
         for subscriber in self._subscribers:
@@ -600,8 +600,8 @@ class Node(AppliedState):
         self._set_machine(machine)
         self._hints.due = True
         self._overview.digests.clear()
-        self._notify_replaced()
-        self.compaction.on_installed(self.machine)
+        self._notify_state_replaced()
+        self.compaction.on_snapshot_installed(self.machine)
 
     def configuration_changed(self) -> None:
         """The members have changed."""
@@ -662,7 +662,7 @@ class Node(AppliedState):
 
     def peer_connected(self, peer: Peer) -> None:
         """A connection to `peer` is up."""
-        self.fence.accepted_by(peer.name)
+        self.fence.on_accepted_by_peer(peer.name)
         self._leaders.on_message(peer.name)
         self.engine.peer_connected(peer)
 
@@ -682,7 +682,7 @@ class Node(AppliedState):
 
     def peer_runs_twice(self, name: str, detail: str) -> None:
         """Raise an alarm, because this node has refused an older process that also runs as the member `name`."""
-        self.fence.runs_twice(name, detail)
+        self.fence.report_duplicate_process(name, detail)
 
     def peer_gone(self, peer: str) -> None:
         """Fail the calls in flight to `peer`, because a connection has ended and their responses may never arrive."""

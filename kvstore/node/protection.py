@@ -1,7 +1,8 @@
 """Protected keys, which cache traffic must not delete or crowd out: held locks, and keys under protected prefixes.
 
 FLUSHDB and FLUSHALL spare them, and a full store keeps a reserve for them (`kvstore.node.quota`). A prefix is protected
-by a key of the name `PROTECTED_PREFIXES` + prefix, so the list is replicated, backed up and exported like other keys.
+by a marker key named `PROTECTION_MARKER_PREFIX` + prefix. The markers are replicated, backed up and exported like
+other keys.
 """
 
 from typing import Final
@@ -10,14 +11,17 @@ from kvstore import limits
 from kvstore.model.primitives import prefix_end
 from kvstore.state.machine import Machine
 
-PROTECTED_PREFIXES: Final = b"__protected__/"
-_ALWAYS_PROTECTED: Final = (PROTECTED_PREFIXES, b"fleet/")
+PROTECTION_MARKER_PREFIX: Final = b"__protected__/"
+_BUILT_IN_PROTECTED_PREFIXES: Final = (PROTECTION_MARKER_PREFIX, b"fleet/")
 
 
 def protected_prefixes(machine: Machine) -> tuple[bytes, ...]:
     """The key prefixes that FLUSHDB and FLUSHALL do not delete: the built-in ones and the configured ones."""
-    markers = machine.names(PROTECTED_PREFIXES, prefix_end(PROTECTED_PREFIXES))
-    return (*_ALWAYS_PROTECTED, *filter(None, (marker.removeprefix(PROTECTED_PREFIXES) for marker in markers)))
+    markers = machine.names(PROTECTION_MARKER_PREFIX, prefix_end(PROTECTION_MARKER_PREFIX))
+    return (
+        *_BUILT_IN_PROTECTED_PREFIXES,
+        *filter(None, (marker.removeprefix(PROTECTION_MARKER_PREFIX) for marker in markers)),
+    )
 
 
 def has_client_lease(machine: Machine, key: bytes) -> bool:

@@ -57,6 +57,7 @@ class Query(NamedTuple, Generic[T]):
 
     name: str
     need: Need
+    """Checks that the user has the permission that this query requires."""
     run: Callable[[State], T]
     key: bytes | None = None
     """The key that all voters compare at level ALL. Without one, that level is refused."""

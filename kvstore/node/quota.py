@@ -47,17 +47,18 @@ from kvstore.state.records import KEY_OVERHEAD_BYTES
 
 # These have replicated bounds of their own, and recovery needs them: to log in, to revoke the permissions of a runaway
 # client, to drain a stream.
-_ALWAYS_ADMITTED: Final = frozenset({OP_OPEN_SESSION, OP_OPEN_SESSION_OF, OP_GRANT, OP_AUTH, OP_CONSUME})
+_ALWAYS_ADMITTED_OPS: Final = frozenset({OP_OPEN_SESSION, OP_OPEN_SESSION_OF, OP_GRANT, OP_AUTH, OP_CONSUME})
 _POP_STEPS: Final = frozenset({steps.POP, steps.MOVE})
 _BOOKKEEPING_STEPS: Final = frozenset({steps.HASH_SET, steps.HASH_INCREMENT, steps.SET_ADD, steps.SCORE, steps.EXPIRE})
 
-_WHOLE_STORE: Final = 0
+_WHOLE_STORE_SCOPE: Final = 0
 """The scope of the bound on the whole store; other scopes are database numbers."""
-_LOCKS_RESERVE: Final = "locks"
-_CONSUMERS_RESERVE: Final = "consumers"
+# What the reserve above a reached limit is used for. Each purpose has its own allowance.
+_PURPOSE_LOCKS: Final = "locks"
+_PURPOSE_CONSUMERS: Final = "consumers"
 
 
-class _Reserve:
+class _ReserveSpace:
     """Tracks the extra space that locks and queue consumers may still use after a storage limit is reached.
 
     The space used is the number of bytes admitted since the limit was reached, but at most the amount by which the data
@@ -86,28 +87,30 @@ class Quota:
         self._node = node
         self._state = state
         self._alarms = alarms
-        self._reserves: dict[int, _Reserve] = {}  # of the bounds that are reached
+        self._reserves: dict[int, _ReserveSpace] = {}  # of the bounds that are reached
         self._protected: tuple[bytes, ...] = ()
 
-    def put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
+    def level_one_put_refusal(self, key: bytes, pending_bytes: int) -> KvError | None:
         """The error for a put of `key` at level ONE if a storage limit is reached, otherwise None.
 
         `pending_bytes` is the size of this node's unapplied writes, which counts toward the limit of the whole store.
         """
         machine = self._state.machine
         if machine.data_bytes + pending_bytes >= self.bytes_max:
-            return self._error(_WHOLE_STORE)
+            return self._limit_error(_WHOLE_STORE_SCOPE)
         database = database_of(key)
-        return self._error(database) if database and database in machine.full_databases() else None
+        return self._limit_error(database) if database and database in machine.full_databases() else None
 
-    def is_reached(self) -> bool:
+    def is_any_limit_reached(self) -> bool:
         """Whether any storage limit is reached. Call it before `refusal`, and again after entries were applied."""
         machine = self._state.machine
         reached = machine.full_databases()
         if (size := machine.data_bytes) >= self.bytes_max:
-            reached[_WHOLE_STORE] = (size, self.bytes_max)
+            reached[_WHOLE_STORE_SCOPE] = (size, self.bytes_max)
         if reached or self._reserves:
-            self._reserves = {scope: self._reserves.get(scope) or _Reserve(*sizes) for scope, sizes in reached.items()}
+            self._reserves = {
+                scope: self._reserves.get(scope) or _ReserveSpace(*sizes) for scope, sizes in reached.items()
+            }
             for scope, reserve in self._reserves.items():
                 reserve.observe(reached[scope][0])
             self._protected = protected_prefixes(machine)
@@ -117,30 +120,30 @@ class Quota:
         """The error with which to refuse `op` because a storage limit is reached; None if `op` may proceed."""
         op = commands.plain(op)
         pops = op[0] == OP_ATOMIC_BATCH and any(step[0] in _POP_STEPS for step in op[2])
-        if op[0] in _ALWAYS_ADMITTED or (frees_room(op) and not pops):
+        if op[0] in _ALWAYS_ADMITTED_OPS or (frees_room(op) and not pops):
             return None
-        additions = list(_additions(op))
+        additions = list(_parts_that_add_or_pop(op))
         databases = {database_of(name) for name, _ in additions}
-        scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE or scope in databases]
+        scopes = [scope for scope in self._reserves if scope == _WHOLE_STORE_SCOPE or scope in databases]
         if not scopes or not additions:
             return None
         is_bookkeeping = (
-            op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_bookkeeping(*each) for each in additions)
+            op[0] == OP_ATOMIC_BATCH and not pops and all(self._is_job_bookkeeping(*each) for each in additions)
         )
         if is_bookkeeping or (pops and all(step[0] in _POP_STEPS | _BOOKKEEPING_STEPS for _, step in additions)):
-            purpose = _CONSUMERS_RESERVE
+            purpose = _PURPOSE_CONSUMERS
         elif all(self._is_lock_or_protected(op, *each) for each in additions):
-            purpose = _LOCKS_RESERVE
+            purpose = _PURPOSE_LOCKS
         else:
-            return self._error(scopes[0])
+            return self._limit_error(scopes[0])
         for scope in scopes:
             if not is_bookkeeping and self._reserves[scope].is_used_up(purpose):
-                return self._error(scope, f", and the reserve for {purpose} is used up")
+                return self._limit_error(scope, f", and the reserve for {purpose} is used up")
         for scope in () if frees_room(op) else scopes:
             self._reserves[scope].admitted[purpose] += op_bytes(op) + KEY_OVERHEAD_BYTES * len(additions)
         return None
 
-    def _is_bookkeeping(self, name: bytes, step: steps.Step) -> bool:
+    def _is_job_bookkeeping(self, name: bytes, step: steps.Step) -> bool:
         """Whether `step` looks like a job library recording a job that it has just popped (rule Q3).
 
         Such a step changes a key `name` that is not a queue, while the delivery of a popped element in the same
@@ -163,18 +166,20 @@ class Quota:
         is_leased = lease > 0 or (lease == KEEP_LEASE and has_client_lease(self._state.machine, name))
         return is_leased and len(part[2]) <= limits.LOCK_VALUE_BYTES_MAX
 
-    def _error(self, scope: int, more: str = "") -> KvError:
-        if scope == _WHOLE_STORE:
-            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({_mib(self.bytes_max)})"
+    def _limit_error(self, scope: int, more: str = "") -> KvError:
+        if scope == _WHOLE_STORE_SCOPE:
+            reached = f"stored data has reached 'data_bytes_max' of {self._node} ({_format_mib(self.bytes_max)})"
         else:
             setting = database_bytes_max(scope)
-            reached = f"database {scope} has reached {setting!r} ({_mib(self._state.machine.settings[setting])})"
+            reached = f"database {scope} has reached {setting!r} ({_format_mib(self._state.machine.settings[setting])})"
         return write_failures.error(write_failures.DATA_FULL, f"{reached}{more}; delete keys or raise the setting")
 
     def update_alarms(self) -> None:
         """Raise or clear the alarms DATA_NEARLY_FULL and DATA_FULL, according to the size of the stored data."""
         size = self._state.machine.data_bytes
-        usage = f"stored data takes {_mib(size)} of memory, and 'data_bytes_max' is {_mib(self.bytes_max)}"
+        usage = (
+            f"stored data takes {_format_mib(size)} of memory, and 'data_bytes_max' is {_format_mib(self.bytes_max)}"
+        )
         full = size >= self.bytes_max
         for code, active, detail in (
             (DATA_NEARLY_FULL, not full and size >= limits.DATA_ALARM_SHARE * self.bytes_max, usage),
@@ -186,7 +191,7 @@ class Quota:
                 self._alarms.clear(code, self._node)
 
 
-def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
+def _parts_that_add_or_pop(op: Op) -> Iterator[tuple[bytes, Op]]:
     """Yield (key name, part) for each part of `op` that may add data or pop an element.
 
     The parts of a batch or transaction are its steps. Any other operation is its own single part.
@@ -198,10 +203,10 @@ def _additions(op: Op) -> Iterator[tuple[bytes, Op]]:
     elif op[0] in (OP_TXN, OP_LARGE_TXN):
         for step in (*op[2], *op[3]):
             if step[0] not in (STEP_GET, STEP_RANGE) and not frees_room(step):
-                yield from _additions(step)
+                yield from _parts_that_add_or_pop(step)
     else:
         yield op[2 if op[0] == OP_STREAM else 1], op
 
 
-def _mib(size: int) -> str:
+def _format_mib(size: int) -> str:
     return f"{size / (1 << 20):,.1f} MiB"

@@ -39,7 +39,7 @@ class QuorumReads:
         self._requesting: asyncio.Task[None] | None = None
         self.requests_total = 0
         self.forwarded_total = 0
-        context.calls.serve(CALL_READ_INDEX, self._serve)
+        context.calls.serve(CALL_READ_INDEX, self._serve_read_index_call)
 
     def request(self, done: ReadCallback, count: int = 1) -> bool:
         """Request a read index that covers every write acknowledged before this call.
@@ -74,7 +74,7 @@ class QuorumReads:
                 if self._context.loop.time() >= at:
                     raise DeadlineExceeded("no leader confirmed the read in time", read=True) from None
                 if self._engine.leader is not None and not self._engine.leads:
-                    await self._context.leaders.pause(at)
+                    await self._context.leaders.sleep_before_retry(at)
             else:
                 return index
 
@@ -104,7 +104,7 @@ class QuorumReads:
         finally:
             self._requesting = None
 
-    async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
+    async def _serve_read_index_call(self, _peer: str, _body: list[Any]) -> list[Any]:
         future: asyncio.Future[int] = self._context.loop.create_future()
         self._engine.read_index(partial(_complete_future, future))
         try:

@@ -18,7 +18,7 @@ from kvstore.errors import (
 )
 from kvstore.model.primitives import HybridClock, Level
 from kvstore.model.results import ReadAnswer, Record
-from kvstore.node.all_reads import AllReads
+from kvstore.node.all_reads import ReplicaComparison
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import NOT_CAUGHT_UP_DETAIL, AppliedWaits, Expired
 from kvstore.node.hinted.hints import HintLog
@@ -88,7 +88,7 @@ class Reads:
         hints: HintLog,
         status: VoterStatus,
         read_index: QuorumReads,
-        all_reads: AllReads,
+        all_reads: ReplicaComparison,
         clock: HybridClock,
         applied: AppliedWaits,
         revisions: AppliedWaits,
@@ -123,34 +123,34 @@ class Reads:
         if level is Level.QUORUM and self._context.fence.reason is None and self.open < limits.READS_PENDING_MAX:
             self.open += 1
             pending.ended = False
-            pending.deadline_bucket = self._context.deadlines.enter(pending, at)
+            pending.deadline_bucket = self._context.deadlines.add_waiter(pending, at)
             if not self._arrived:
-                self._context.loop.call_soon(self._request_index)
+                self._context.loop.call_soon(self._request_read_index)
             self._arrived.append(pending)
             return
         pending.ended = True
         refused = self._status.refusal(level, read=True)
-        if refused is None and level is Level.ONE and self._can_read_at_one:
+        if refused is None and level is Level.ONE and self._can_read_at_level_one:
             pending.on_fresh()
         elif refused is not None or self.open >= limits.READS_PENDING_MAX:
             pending.on_error(refused or self._overloaded_error(level))
         else:
             self.open += 1
-            self._defer(pending)
+            self._continue_in_task(pending)
 
-    def _request_index(self) -> None:
+    def _request_read_index(self) -> None:
         """Requests one read index for all reads that have arrived together."""
         reads, self._arrived = self._arrived, []
-        if not self._read_index.request(partial(self._on_index, reads), len(reads)):
-            self._on_index(reads, 0, NoLeader("no leader is known", read=True))
+        if not self._read_index.request(partial(self._on_read_index, reads), len(reads)):
+            self._on_read_index(reads, 0, NoLeader("no leader is known", read=True))
 
-    def _on_index(self, reads: list[Pending], index: int, error: BaseException | None) -> None:
+    def _on_read_index(self, reads: list[Pending], index: int, error: BaseException | None) -> None:
         is_applied = index <= self._state.machine.applied_index
         for pending in reads:
             if pending.ended:
                 continue
             if error is not None:
-                self._defer(pending)
+                self._continue_in_task(pending)
             elif is_applied:
                 self.reached(pending)
             else:
@@ -184,7 +184,7 @@ class Reads:
         except Exception:
             log.exception("answer_failed")
 
-    def _defer(self, pending: Pending) -> None:
+    def _continue_in_task(self, pending: Pending) -> None:
         """Continue a read in a task, because no leader is known or the read needs more than a read index."""
         if pending.deadline_bucket is not None:
             pending.deadline_bucket.pop(pending, None)
@@ -197,8 +197,8 @@ class Reads:
     async def _wait_in_task(self, pending: Pending) -> None:
         try:
             if pending.level is Level.ALL:
-                await self._all_reads.check(pending.key, pending.at)
-                await self.fresh(Level.ONE, pending.at)
+                await self._all_reads.verify_key_on_all_voters(pending.key, pending.at)
+                await self.wait_until_fresh(Level.ONE, pending.at)
             else:
                 await self._wait_for_freshness(pending.level, pending.at)
         except Exception as error:
@@ -212,7 +212,7 @@ class Reads:
 
     # -- reads for coroutines
 
-    async def fresh(
+    async def wait_until_fresh(
         self, level: Level, at: float, min_revision: int | None = None, staleness_s_max: float | None = None
     ) -> None:
         """Returns once the state is as fresh as `level` requires, has reached `min_revision`, and is at most
@@ -239,15 +239,15 @@ class Reads:
         """See `kvstore.node.store.DataStore`."""
         at = self._context.deadline_in(timeout_s)
         if level is not Level.ALL:
-            await self.fresh(level, at, query.min_revision, query.max_staleness_s)
+            await self.wait_until_fresh(level, at, query.min_revision, query.max_staleness_s)
         elif query.key is None:
             raise BadRequest(f"level all reads single keys only; read a {query.name} at level one or quorum", read=True)
         else:
-            await self._wait_within_read_limit(level, self._all_reads.check(query.key, at))
-            await self.fresh(Level.ONE, at, query.min_revision)
-        return await execute(query, lambda: self._query_state(level), at)
+            await self._wait_within_read_limit(level, self._all_reads.verify_key_on_all_voters(query.key, at))
+            await self.wait_until_fresh(Level.ONE, at, query.min_revision)
+        return await execute(query, lambda: self._state_for_query(level), at)
 
-    def _query_state(self, level: Level) -> State:
+    def _state_for_query(self, level: Level) -> State:
         overlay = self._hints.overlay if level is Level.ONE else None
         return State(self._state.machine, overlay, self._context.engine.leader, self._clock.highest(), self._clock_ms())
 
@@ -269,7 +269,7 @@ class Reads:
     # -- waiting
 
     @property
-    def _can_read_at_one(self) -> bool:
+    def _can_read_at_level_one(self) -> bool:
         return self._status.serves_level_one and self._status.serves_from <= self._state.machine.applied_index
 
     def _overloaded_error(self, level: Level) -> Overloaded:

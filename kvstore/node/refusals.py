@@ -68,7 +68,7 @@ def refusal(result: OpResult, level: Level, leader: str | None, *, of: Op | None
     return error
 
 
-_BOUND_DESCRIPTIONS: Final = {
+_LIMIT_DESCRIPTIONS: Final = {
     settings.LEASES_MAX: "leases",
     settings.SESSIONS_MAX: "sessions",
     settings.SESSION_ANSWERS_MAX: "unconfirmed answers of this session",
@@ -83,7 +83,7 @@ _BOUND_DESCRIPTIONS: Final = {
 }
 
 
-def _describe_bound(result: OpResult, fallback: str) -> str:
+def _describe_exceeded_limit(result: OpResult, fallback: str) -> str:
     """The error message for the exceeded limit that `result` names.
 
     Older versions do not name the limit. The message then uses `fallback`, a text that lists all possible limits.
@@ -91,8 +91,8 @@ def _describe_bound(result: OpResult, fallback: str) -> str:
     setting = result.detail.decode()
     if setting == STREAM_BOUNDS:
         return "the stream is full and a group still needs its oldest event"
-    if setting in _BOUND_DESCRIPTIONS:
-        return f"there are too many {_BOUND_DESCRIPTIONS[setting]} ({setting})"
+    if setting in _LIMIT_DESCRIPTIONS:
+        return f"there are too many {_LIMIT_DESCRIPTIONS[setting]} ({setting})"
     return f"there are too many {fallback}"
 
 
@@ -110,7 +110,7 @@ _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
         "the session has expired, or this write was already answered and its result is no longer kept"
     ),
     FULL: lambda result: Overloaded(
-        _describe_bound(result, "leases, sessions, answers or idempotency keys"), retry_after_s=5.0
+        _describe_exceeded_limit(result, "leases, sessions, answers or idempotency keys"), retry_after_s=5.0
     ),
     TOO_LARGE: lambda result: TooLarge(
         f"one operation would change, attach or read too much ({result.version:,}); do it in smaller parts"
@@ -123,7 +123,7 @@ _ERRORS_BY_STATUS: Final[dict[int, Callable[[OpResult], KvError]]] = {
         f"there is no such {'consumer group' if result.version else 'stream'}"
     ),
     STREAM_FULL: lambda result: StreamFull(
-        _describe_bound(result, "streams, groups, consumers, events or pending events")
+        _describe_exceeded_limit(result, "streams, groups, consumers, events or pending events")
     ),
     GROUP_EXISTS: lambda _: GroupExists("the stream has a group of this name already"),
     EVENT_ID_LOW: lambda _: EventIdLow("the id of a new event must be above that of the last one"),

@@ -35,6 +35,7 @@ class Entry:
     acked: int
     leader: str | None = None
     shared: Any = None
+    """The part of the response that is the same for all writes of this entry, cached by a protocol handler."""
 
 
 NO_ENTRY = Entry(0, 0, 0)
@@ -243,7 +244,7 @@ class NodeStore(DataStore, Protocol):
     def on_collections_changed(self, listener: CollectionsListener) -> None:
         """Calls `listener` after every entry that adds elements to a list or sorted set, or publishes a message."""
 
-    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
+    async def wait_for_auth_revision(self, auth_revision: int, *, timeout_s: float) -> None:
         """Waits until this node has applied `auth_revision`. Raises DeadlineExceeded."""
 
     def ensure_fresh(self, pending: Pending, level: Level, at: float) -> None:

@@ -38,17 +38,17 @@ from kvstore.util.memory_budget import Account, MemoryBudget
 # and encoding one.
 _READER_COST_ITEMS: Final = 16
 _OFFER_COST_ITEMS: Final = 2
-_EVENT_ITEMS: Final = 2
-ENCODING_ITEMS: Final = 2
+_EVENT_COST_ITEMS: Final = 2
+ENCODING_COST_ITEMS: Final = 2
 # The number of dictionary lookups or comparisons that cost one item.
-_LOOKUPS_PER_ITEM: Final = 8
+_LOOKUPS_PER_COST_ITEM: Final = 8
 # The changes that a step of the scan reads for each watch, beyond `WATCH_SLICE_CHANGES_MAX`.
 _SCANNED_CHANGES_PER_WATCH: Final = 8
-_GATHER_TURNS_MAX: Final = 512
+_SCAN_DELAY_ITERATIONS_MAX: Final = 512
 
 _Range = tuple[bytes, bytes | None]
 
-_revision: Final = itemgetter(0)
+_revision_of: Final = itemgetter(0)
 
 
 class WatchTarget(NamedTuple):
@@ -121,7 +121,7 @@ class Batch:
         self.offsets = list(accumulate([event.size for event in events], initial=0))
 
 
-class _Reader:
+class _WaitingReader:
     """A call of `Watch.changes` that is waiting for events.
 
     Thousands of such calls may become ready at once, so they are resumed a few at a time. The methods `done` and
@@ -169,7 +169,7 @@ class Watch:
         self._queue_bytes = 0
         self._account: Account | None = None
         """Only while the queue is large."""
-        self._reader: _Reader | None = None
+        self._reader: _WaitingReader | None = None
         self._progress_at: int | None = None
         """The revision for which a progress notification was requested."""
 
@@ -232,8 +232,8 @@ class Watch:
         self.position, self.overflowed = position, True
 
     async def _wait(self, at: float) -> None:
-        reader = self._reader = _Reader(self._deadlines.loop.create_future())
-        bucket = self._deadlines.enter(reader, at)
+        reader = self._reader = _WaitingReader(self._deadlines.loop.create_future())
+        bucket = self._deadlines.add_waiter(reader, at)
         try:
             await reader.future
         finally:
@@ -253,7 +253,7 @@ class Watch:
         return self._progress_at is not None and self.offered_revision >= self._progress_at
 
     @property
-    def queued(self) -> tuple[int, int]:
+    def queue_length_and_revision(self) -> tuple[int, int]:
         """The number of queued changes, and the revision up to which the reader has received all changes."""
         return len(self._queue), self._queue[0].revision - 1 if self._queue else self.offered_revision
 
@@ -263,14 +263,14 @@ class Watch:
         If the queue fills up, the watch is paused before the first revision that does not fit.
         """
         events, offsets = batch.events, batch.offsets
-        first = end = bisect_right(events, self.position, key=_revision)
+        first = end = bisect_right(events, self.position, key=_revision_of)
         if first == len(events):
             return
         room = limits.WATCH_QUEUE_CHANGES_MAX - len(self._queue)
         room_bytes = self._watches.queue_bytes_max() - self._queue_bytes
         if room > 0 and room_bytes > 0:
             end = min(first + room, bisect_left(offsets, offsets[first] + room_bytes), len(events))
-            end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision)
+            end = bisect_right(events, events[end - 1].revision, lo=end, key=_revision_of)
             self._queue += events[first:end]
             self._queue_bytes += offsets[end] - offsets[first]
         if end < len(events):
@@ -338,18 +338,18 @@ class _WatchIndex:
                 selected = positions
                 if within is not None:
                     by_key = by_key or sorted(positions, key=events.key_at)
-                    selected = events.within(by_key, within)
+                    selected = events.positions_in_range(by_key, within)
                 watches = [watch for watch in same if watch in eligible] if selected else []
                 offers = min(_OFFER_COST_ITEMS * len(watches), limits.SLICE_ITEMS_MAX)  # those of the first slice
-                await slices.take(1 + offers + (len(same) + len(selected)) // _LOOKUPS_PER_ITEM)
+                await slices.take(1 + offers + (len(same) + len(selected)) // _LOOKUPS_PER_COST_ITEM)
                 if watches:
-                    await _offer(Batch(await events.at(selected)), watches, eligible)
+                    await _offer_batch(Batch(await events.events_at(selected)), watches, eligible)
 
     async def _positions_by_target(self, changes: Sequence[RawChange]) -> dict[tuple[bytes, bool], list[int]]:
         """A map from each watched (key, is prefix) pair to the indexes of the matching items in `changes`."""
         matched: defaultdict[tuple[bytes, bool], list[int]] = defaultdict(list)
         targets, lengths = self._targets, self._prefix_lengths
-        async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_ITEM):
+        async for part in slices.split(range(len(changes)), weight=1 + len(lengths) // _LOOKUPS_PER_COST_ITEM):
             for position in part:
                 key = changes[position][1]
                 if (target := (key, False)) in targets:
@@ -373,16 +373,16 @@ class _LazyEvents(dict[int, Event]):
         )
         return event
 
-    async def at(self, positions: list[int]) -> list[Event]:
+    async def events_at(self, positions: list[int]) -> list[Event]:
         if len(positions) > limits.SLICE_SMALL_ITEMS_MAX:
-            return await slices.each(self.__getitem__, positions, weight=_EVENT_ITEMS)
-        slices.spend(_EVENT_ITEMS * len(positions))
+            return await slices.each(self.__getitem__, positions, weight=_EVENT_COST_ITEMS)
+        slices.spend(_EVENT_COST_ITEMS * len(positions))
         return [self[position] for position in positions]
 
     def key_at(self, position: int) -> bytes:
         return self._changes[position][1]
 
-    def within(self, by_key: list[int], within: _Range) -> list[int]:
+    def positions_in_range(self, by_key: list[int], within: _Range) -> list[int]:
         """The indexes of the changes whose keys are in the range `within`, in ascending order.
 
         `by_key` lists the indexes to choose from, sorted by the keys of their changes.
@@ -392,7 +392,7 @@ class _LazyEvents(dict[int, Event]):
         return sorted(by_key[bisect_left(by_key, start, key=self.key_at) : last])
 
 
-async def _offer(batch: Batch, watches: list[Watch], eligible: Container[Watch]) -> None:
+async def _offer_batch(batch: Batch, watches: list[Watch], eligible: Container[Watch]) -> None:
     weight = _OFFER_COST_ITEMS + len(batch.events) // limits.SLICE_ITEMS_MAX
     at_once = max(1, limits.SLICE_ITEMS_MAX // weight)
     for first in range(0, len(watches), at_once):
@@ -448,12 +448,12 @@ class Watches:
         self._all[watch] = None
         return watch
 
-    def waiting(self) -> tuple[int, int]:
+    def queued_changes_and_lag(self) -> tuple[int, int]:
         """The number of queued changes, and the lag in revisions of the slowest watch."""
         changes = behind = 0
         revision = self.state.machine.revision
         for watch in list(self._all):
-            queued, current = watch.queued
+            queued, current = watch.queue_length_and_revision
             changes += queued
             behind = max(behind, revision - current)
         return changes, behind
@@ -568,7 +568,7 @@ class Watches:
         These watches share one scan. A watch that needs revisions that the scan has already passed waits for the next
         scan, so that new watches cannot keep the others from catching up.
         """
-        await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_ITEM)
+        await slices.take(1 + len(self._unsynced.watches) // _LOOKUPS_PER_COST_ITEM)
         machine, waiting = self.state.machine, self._unsynced.watches
         if not waiting:
             return
@@ -578,7 +578,7 @@ class Watches:
             return
         begin = min(watch.position for watch in ahead)
         if begin < machine.compacted:
-            await self._end_compacted([watch for watch in ahead if watch.position < machine.compacted])
+            await self._end_compacted_watches([watch for watch in ahead if watch.position < machine.compacted])
             return
         # Each step has a fixed cost per watch, so with more watches a step reads more changes.
         step = min(
@@ -602,7 +602,7 @@ class Watches:
 
         Watches tend to resume in bursts, so first wait briefly while more arrive.
         """
-        for _ in range(_GATHER_TURNS_MAX):
+        for _ in range(_SCAN_DELAY_ITERATIONS_MAX):
             before = len(self._unsynced.watches)
             await asyncio.sleep(0)
             await slices.take(limits.SLICE_ITEMS_MAX)
@@ -611,7 +611,7 @@ class Watches:
             await self._dispatch_backlog()
         self._scanned = 0
 
-    async def _end_compacted(self, watches: list[Watch]) -> None:
+    async def _end_compacted_watches(self, watches: list[Watch]) -> None:
         async for part in slices.split(watches, weight=_OFFER_COST_ITEMS):
             for watch in part:
                 if watch.overflowed:

@@ -67,7 +67,7 @@ def parse_writes_call(body: list[Any]) -> tuple[list[Op], Level, int]:
     """The operations, level and timeout in milliseconds of forwarded writes. Raises BadRequest."""
     match body:
         case [[*items], str(name), int(timeout_ms)] if 0 < len(items) <= limits.BATCH_PART_OPS_MAX:
-            ops = [forwarded_op(item) for item in items if isinstance(item, list)]
+            ops = [parse_forwarded_op(item) for item in items if isinstance(item, list)]
         case _:
             raise BadRequest("forwarded writes are malformed")
     if len(ops) != len(items) or name not in (Level.QUORUM, Level.ALL) or not 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
@@ -75,7 +75,7 @@ def parse_writes_call(body: list[Any]) -> tuple[list[Op], Level, int]:
     return ops, Level(name), timeout_ms
 
 
-def forwarded_op(fields: list[Any]) -> Op:
+def parse_forwarded_op(fields: list[Any]) -> Op:
     """An operation that a peer forwarded. Raises BadRequest for anything malformed."""
     op: Op = _as_tuples(fields)
     if not is_well_formed(op) or op[0] in LEADER_ONLY_KINDS or not within_limits(op):

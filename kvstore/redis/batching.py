@@ -90,7 +90,7 @@ class Batcher:
     async def auth_changed(self, seen: int) -> None:
         """Waits until this node has applied another auth revision than `seen`. Raises KvError."""
         if self.auth_revision == seen:
-            await self._gate.store.auth_reached(
+            await self._gate.store.wait_for_auth_revision(
                 self._gate.store.auth.revision + 1, timeout_s=limits.REDIS_COMMAND_S_MAX
             )
 

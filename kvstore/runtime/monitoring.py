@@ -165,7 +165,7 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
         ("kv_sessions_open", lambda: node.machine.sessions_open),
         ("kv_answers_kept", lambda: node.machine.answers_kept),
         ("kv_intents_pending", lambda: node.hints_pending),
-        ("kv_intents_oldest_seconds", lambda: node.hints_oldest_s),
+        ("kv_intents_oldest_seconds", lambda: node.oldest_hint_age_s),
         ("kv_intent_batches_total", lambda: node.forwarder.batches_total),
         ("kv_writes_pending", lambda: node.writes_pending[0]),
         ("kv_writes_pending_bytes", lambda: node.writes_pending[1]),
@@ -186,8 +186,8 @@ def publish_node(metrics: Metrics, node: Node, transport: PeerTransport, cluster
 def publish_watches(metrics: Metrics, watches: Watches) -> None:
     """Publish the metrics of this process's watches."""
     metrics.watch("kv_watches", lambda: len(watches))
-    metrics.watch("kv_watch_queue_changes", lambda: watches.waiting()[0])
-    metrics.watch("kv_watch_lag_revisions", lambda: watches.waiting()[1])
+    metrics.watch("kv_watch_queue_changes", lambda: watches.queued_changes_and_lag()[0])
+    metrics.watch("kv_watch_lag_revisions", lambda: watches.queued_changes_and_lag()[1])
     metrics.watch("kv_watches_lagged_total", lambda: watches.lagged_total)
 
 

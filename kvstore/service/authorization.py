@@ -211,7 +211,7 @@ async def write_in_rounds(
                 again.append(position)
                 unscoped.add(position)
         try:
-            await node.auth_reached(auth_revision, timeout_s=max(at - now(), 0.001))
+            await node.wait_for_auth_revision(auth_revision, timeout_s=max(at - now(), 0.001))
         except KvError:
             break  # the results of this round stand
     return [results[position] for position in range(len(ops))], entry

@@ -47,7 +47,7 @@ class _Request:
 
     def __init__(self, link: "Link", number: int, respond: Respond, read: bool, at: float) -> None:
         self.link, self.number, self.respond, self.read = link, number, respond, read
-        self.bucket = link.deadlines.enter(self, at)
+        self.bucket = link.deadlines.add_waiter(self, at)
 
     def done(self) -> bool:
         return self.number not in self.link.requests

@@ -29,7 +29,7 @@ from kvstore.node.queries import Query, State, execute
 from kvstore.node.reads import AwaitedFreshness
 from kvstore.node.store import NO_ENTRY, Entry, Pending, Result, Written
 from kvstore.node.watches import Watch, WatchTarget
-from kvstore.node.writes import DEADLINE_GROUPING_S, parts
+from kvstore.node.writes import DEADLINE_TOLERANCE_S, parts
 from kvstore.raft.interfaces import Status
 from kvstore.state.machine import Machine, MachineLoader
 from kvstore.transport.interfaces import Peer
@@ -155,7 +155,7 @@ class Replica(AppliedState):
         assert self._loader is not None
         self._set_machine(self._loader.finish())
         self._loader = None
-        self._notify_replaced()
+        self._notify_state_replaced()
 
     def _apply(self, index: int, term: int, command: bytes | None) -> None:
         if command is None:
@@ -202,7 +202,7 @@ class Replica(AppliedState):
         # change of leader only if all are idempotent, and forwards it with one trace context.
         context = pending.context()
         alone = id(pending) if not plain or (context is not None and context.traceparent) else 0
-        group = level, int(at / DEADLINE_GROUPING_S), self._auth_revision, idempotent, alone
+        group = level, int(at / DEADLINE_TOLERANCE_S), self._auth_revision, idempotent, alone
         self._writes.setdefault(group, []).append(pending)
         self.link.flush_soon()
 
@@ -257,7 +257,7 @@ class Replica(AppliedState):
             arguments = "get", (pending.key,), level, at - self._loop.time()
             done = partial(self._freshened, [pending])
             self.link.request("wait_until_fresh", arguments, done, at=at + limits.WORKER_GRACE_S, read=True)
-        elif (group := self._reads.get(like := (level, int(at / DEADLINE_GROUPING_S)))) is not None:
+        elif (group := self._reads.get(like := (level, int(at / DEADLINE_TOLERANCE_S)))) is not None:
             group.append(pending)
         else:
             self._reads[like] = [pending]

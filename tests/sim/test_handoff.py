@@ -65,7 +65,7 @@ def test_batches_with_lost_responses_apply_once_in_order(cluster, monkeypatch) -
     forwarder, lost = running(cluster, leader).forwarder, []
 
     async def served(peer: str, body):
-        answer = await forwarder._serve(peer, body)
+        answer = await forwarder._serve_hints_call(peer, body)
         lost.append(answer)
         cluster.network.reset(leader, peer)
         cluster.network.reset(peer, leader)

@@ -133,9 +133,9 @@ def test_node_is_no_voter_under_another_directorys_identity() -> None:
     _, near, _ = leader_and_followers(cluster)
     node = running(cluster, near)
     now = node.engine.configuration
-    assert node._status.votes_in(now)
+    assert node._status.is_voter_in(now)
     others = tuple(each._replace(identity="other") if each.name == near else each for each in now.members)
-    assert not node._status.votes_in(Configuration(now.index, others))
+    assert not node._status.is_voter_in(Configuration(now.index, others))
 
 
 def test_a_node_without_its_hint_log_refuses_to_start() -> None:
@@ -167,14 +167,14 @@ def test_leadership_lost_during_hint_drain_leaves_no_queued_proposal() -> None:
     cluster = three_nodes()
     leader, near, _ = leader_and_followers(cluster)
     node = running(cluster, leader)
-    drain = node._drains.all
+    drain = node._drains.drain_all_voters
 
     async def slow(at, *, read):  # type: ignore[no-untyped-def]
         voters = await drain(at, read=read)
         await asyncio.sleep(1.0)
         return voters
 
-    node._drains.all = slow  # type: ignore[method-assign]
+    node._drains.drain_all_voters = slow  # type: ignore[method-assign]
     write_all = cluster.call(leader, lambda each: each.put(b"k", b"v", level=ALL, timeout_s=5.0))
     cluster.run_for(0.1)
     cluster.run(cluster.call(leader, lambda each: each.transfer_leader(near, timeout_s=2.0)))

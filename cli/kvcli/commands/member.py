@@ -152,7 +152,7 @@ def recover(old: str, yes: bool, without_auth: bool, config_path: str | None, **
     rng = random.SystemRandom()
     vault = vault_of(flags, config_path)
     with new_cluster.lock_or_copy_directory(old) as left:
-        _warn(old, new_cluster.examine(OsDisk(), left, alone, rng, vault))
+        _warn(old, new_cluster.summarize_survivor(OsDisk(), left, alone, rng, vault))
         if not yes and not click.confirm("kv: create a new cluster from this data?", err=True):
             output.message("nothing was changed")
             return Exit.REFUSED

@@ -74,7 +74,7 @@ def hints_applied_twice() -> Iterator[None]:
 @contextmanager
 def hints_dropped_when_sent() -> Iterator[None]:
     """A node forgets a write at level ONE as soon as the leader has received it, before it is applied."""
-    original = Forwarder._serve
+    original = Forwarder._serve_hints_call
 
     async def handle_quietly(self: Forwarder, peer: str, body: list[Any]) -> None:
         with suppress(KvError):
@@ -92,11 +92,14 @@ def hints_dropped_when_sent() -> Iterator[None]:
         index = await send(self, epoch, sequence, ops)
         hints = self._hints
         while hints._pending and hints._pending[0][1:3] <= (epoch, sequence + len(ops) - 1):
-            hints._drop(hints._pending.popleft())
+            hints._drop_hint(hints._pending.popleft())
         hints._journal.set_commit(hints.drained_position)
         return index
 
-    with mock.patch.object(Forwarder, "_serve", serve_early), mock.patch.object(Forwarder, "_send", send_and_drop):
+    with (
+        mock.patch.object(Forwarder, "_serve_hints_call", serve_early),
+        mock.patch.object(Forwarder, "_send", send_and_drop),
+    ):
         yield
 
 
@@ -107,7 +110,7 @@ def no_drain() -> Iterator[None]:
     async def skip_drain(self: Drains, _at: float, *, read: bool) -> tuple[str, ...]:
         return self._context.engine.configuration.voters
 
-    with mock.patch.object(Drains, "all", skip_drain):
+    with mock.patch.object(Drains, "drain_all_voters", skip_drain):
         yield
 
 

@@ -25,9 +25,9 @@ _LEADER_WAIT_S: Final = 1.0
 @contextmanager
 def half_quorum() -> Iterator[None]:
     """A rejected write at QUORUM is acknowledged if exactly half of the voters are alive."""
-    original = Writes.decide
+    original = Writes.execute_ops
 
-    async def decide(self: Writes, ops: Sequence[Op], level: Level, *how: Any) -> list[Written | KvError]:
+    async def execute_ops(self: Writes, ops: Sequence[Op], level: Level, *how: Any) -> list[Written | KvError]:
         voters = len(self._context.engine.configuration.voters)
         alive = voters - len(self._context.leaders.unreachable())
         return [
@@ -40,7 +40,7 @@ def half_quorum() -> Iterator[None]:
             for fate in await original(self, ops, level, *how)
         ]
 
-    with mock.patch.object(Writes, "decide", decide):
+    with mock.patch.object(Writes, "execute_ops", execute_ops):
         yield
 
 

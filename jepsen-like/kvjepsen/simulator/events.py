@@ -37,7 +37,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
-from kvstore.node.datatypes.streams import next_events
+from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.node.node import Node
 from kvstore.state.machine import Machine
 from kvstore.state.stream import Stream
@@ -129,7 +129,9 @@ class StreamWorkload:
 
     async def _consume(self, operation: Operation, call: StreamCall, consumer: bytes) -> None:
         def next_(node: Node) -> Any:
-            return next_events(node, [STREAM], GROUP, consumer, count=3, wait_s=0.2, timeout_s=operation.timeout_s)
+            return deliver_next_events(
+                node, [STREAM], GROUP, consumer, count=3, wait_s=0.2, timeout_s=operation.timeout_s
+            )
 
         call.outcome, delivered = await self._send(operation.node, next_, operation.timeout_s + 0.2)
         if call.outcome != "ok" or not delivered:
@@ -208,7 +210,7 @@ class StreamWorkload:
             left = list(unpack_delivered(result.detail).events) if outcome == "ok" else []
             outcome, delivered = await self._send(
                 name,
-                lambda node: next_events(node, [STREAM], GROUP, b"last", count=100, wait_s=None, timeout_s=5.0),
+                lambda node: deliver_next_events(node, [STREAM], GROUP, b"last", count=100, wait_s=None, timeout_s=5.0),
                 5.0,
             )
             if outcome == "ok" and delivered:

@@ -21,7 +21,7 @@ from kvstore.state.machine import MachineOwner
 
 # Monotonic clocks run at slightly different rates. An old estimate is discounted by this share of its age when it is
 # compared with a new reading, so that a fast follower does not get ahead of the leader during a long term.
-_RATE_ERROR_MAX: Final = 0.001
+_CLOCK_RATE_ERROR_MAX: Final = 0.001
 _ENABLE_DEADLINES_OP: Final = commands.set_setting(FEATURE_LEVEL, DEADLINES)
 
 
@@ -56,7 +56,7 @@ class ExpiryClock:
         reading = deadlines.clock_term, deadlines.clock_ms
         if reading != self._applied:
             self._applied = reading
-            self._observe(*reading)
+            self._update_estimate(*reading)
             if self._led_term and deadlines.resumed_term == self._led_term:
                 self._is_current = True
 
@@ -64,7 +64,7 @@ class ExpiryClock:
         """Update the estimate after the state was loaded from a snapshot."""
         machine = self._state.machine
         self._applied = machine.deadlines.clock_term, machine.deadlines.clock_ms
-        self._observe(machine.applied_term, machine.deadlines.clock_ms)
+        self._update_estimate(machine.applied_term, machine.deadlines.clock_ms)
 
     def on_reading(self, term: int, ms: int) -> None:
         """Record the clock value `ms` that the leader of `term` has sent.
@@ -72,16 +72,16 @@ class ExpiryClock:
         The value is ignored unless this node's last applied entry is from `term`.
         """
         if term == self._state.machine.applied_term:
-            self._observe(term, ms)
+            self._update_estimate(term, ms)
             self._is_current = True
 
-    def _observe(self, term: int, ms: int) -> None:
+    def _update_estimate(self, term: int, ms: int) -> None:
         if term < self._term:
             return
         now_ms = self._monotonic() * 1000
         offset_ms = ms - now_ms
         if term == self._term:
-            offset_ms = max(offset_ms, self._offset_ms - (now_ms - self._observed_at_ms) * _RATE_ERROR_MAX)
+            offset_ms = max(offset_ms, self._offset_ms - (now_ms - self._observed_at_ms) * _CLOCK_RATE_ERROR_MAX)
         self._term, self._offset_ms, self._observed_at_ms = term, offset_ms, now_ms
 
     # -- on the leader
@@ -107,7 +107,7 @@ class ExpiryClock:
         self._led_term = 0
 
     @property
-    def resuming(self) -> bool:
+    def has_unrecorded_downtime(self) -> bool:
         """Whether this leader has restarted the clock after a downtime, and has not recorded that in the log yet."""
         return bool(self._led_term) and not self._is_current
 
@@ -121,13 +121,13 @@ class ExpiryClock:
         )
         return ClockReading(self.now_ms(), self._resumed) if self._is_logged else None
 
-    def reading_to_share(self) -> tuple[int, int] | None:
+    def reading_for_followers(self) -> tuple[int, int] | None:
         """The (term, clock value) that the leader sends to its followers, or None if it must not send one yet.
 
         The leader must first apply an entry of its own term. After a downtime, it must also record that downtime in the
         log, so that a later leader can find it.
         """
         machine = self._state.machine
-        if machine.applied_term != self._led_term or (self.resuming and len(machine.deadlines)):
+        if machine.applied_term != self._led_term or (self.has_unrecorded_downtime and len(machine.deadlines)):
             return None
         return self._led_term, self.now_ms()

@@ -52,7 +52,7 @@ class SteadyClock:
         self._jump: tuple[float, float] | None = None  # when it was noticed, and the offset since then
 
     @property
-    def jumped(self) -> bool:
+    def is_ignoring_jump(self) -> bool:
         """Whether the system's wall clock had jumped, and was therefore ignored, when this clock was last read."""
         return self._jump is not None
 
@@ -139,7 +139,7 @@ class LogClock:
 
         The index is 0 while the log has unapplied entries, or log time is being corrected.
         """
-        return [self._state.machine.applied_index if self._is_settled else 0, self.now_ms()]
+        return [self._state.machine.applied_index if self._is_log_time_final else 0, self.now_ms()]
 
     def unapplied(self) -> Sequence[tuple[bytes, int, int]]:
         """The entries of the log that are not applied yet, last first."""
@@ -158,7 +158,7 @@ class LogClock:
             self.set(commands.decode(last[1:]).stamp.ms)
         elif founding:
             self.set(self._wall.wall_ms())
-        self.holding = founding or abs(self._gap_ms()) > self._wall.drift_ms_max()
+        self.holding = founding or abs(self._wall_clock_lead_ms()) > self._wall.drift_ms_max()
 
     def end(self) -> None:
         """Stop keeping log time, because this node is no longer the leader.
@@ -167,7 +167,7 @@ class LogClock:
         uncommitted correction may be lost.
         """
         self._applied_time = self._state.machine.last_time
-        if not self._is_settled:
+        if not self._is_log_time_final:
             self.set(self._applied_time[0])
         if self._task is not None:
             self._task.cancel()
@@ -182,8 +182,8 @@ class LogClock:
 
     def correct_log_time(self) -> None:
         """Move log time to this leader's wall clock time. Call it only after a majority has confirmed that clock."""
-        gap_ms = abs(self._gap_ms())
-        if self._task is not None or self._wall.jumped or gap_ms <= self._wall.drift_ms_max():
+        gap_ms = abs(self._wall_clock_lead_ms())
+        if self._task is not None or self._wall.is_ignoring_jump or gap_ms <= self._wall.drift_ms_max():
             return
         if gap_ms <= limits.CLOCK_GAP_MS_MAX:
             self.set(self._wall.wall_ms())
@@ -208,14 +208,14 @@ class LogClock:
         return [(commands.encode_clock_step(Stamp(to_ms, 0, self._context.engine.name, 0)), done)]
 
     @property
-    def _is_settled(self) -> bool:
+    def _is_log_time_final(self) -> bool:
         """Whether no correction is running and the whole log is applied, so that log time cannot be rolled back."""
-        return self._task is None and self._all_applied()
+        return self._task is None and self._is_log_fully_applied()
 
-    def _all_applied(self) -> bool:
+    def _is_log_fully_applied(self) -> bool:
         return self._state.machine.applied_index == self._entries[-1][1]
 
-    def _gap_ms(self) -> int:
+    def _wall_clock_lead_ms(self) -> int:
         """How far the wall clock is ahead of log time, in milliseconds; negative if it is behind.
 
         Writes at level ONE can push the timestamps of entries ahead of log time, by up to the allowed clock drift. So
@@ -230,18 +230,18 @@ class LogClock:
         task = asyncio.current_task()
         try:
             # Only the state after the whole log says whether anything can expire.
-            if await self._wait_until(self._all_applied):
-                await self._step_or_follow()
+            if await self._wait_until(self._is_log_fully_applied):
+                await self._close_gap_to_wall_clock()
         finally:
             if self._task is task:
                 self._task = None
                 self.release_writes()
 
-    async def _step_or_follow(self) -> None:
-        machine, gap_ms = self._state.machine, self._gap_ms()
+    async def _close_gap_to_wall_clock(self) -> None:
+        machine, gap_ms = self._state.machine, self._wall_clock_lead_ms()
         wanted = abs(gap_ms) > limits.CLOCK_GAP_MS_MAX
         if wanted and machine.feature_level < CLOCK_STEPS:
-            wanted = (gap_ms < 0 or machine.has_expiring_data) and await self._all_support_steps()
+            wanted = (gap_ms < 0 or machine.has_expiring_data) and await self._members_support_clock_steps()
         if not wanted:
             self.set(self._wall.wall_ms())
             return
@@ -252,14 +252,14 @@ class LogClock:
             self.set(to_ms)
             log.warning("log_time_stepped", by_ms=gap_ms)
 
-    async def _all_support_steps(self) -> bool:
+    async def _members_support_clock_steps(self) -> bool:
         """Whether all members run a version that supports clock steps (log entries that set log time).
 
         Waits briefly for members that are not connected, because some connect late after a restart of the cluster.
         """
 
         def lacking() -> tuple[list[str], list[str]]:
-            return self._features.unsupported_by(CLOCK_STEPS, self._context.engine.configuration.names)
+            return self._features.members_lacking_level(CLOCK_STEPS, self._context.engine.configuration.names)
 
         await self._wait_until(lambda: bool(lacking()[0]) or not lacking()[1])
         return not any(lacking())

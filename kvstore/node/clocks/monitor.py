@@ -35,7 +35,7 @@ CALL_CLOCK: Final = "clock"
 CHECK_EVERY_S: Final = 1.0
 RESPONSE_S_MAX: Final = 0.5
 # A longer round trip makes the measured offset too imprecise.
-ROUND_TRIP_SHARE_OF_DRIFT_MAX: Final = 0.5
+ROUND_TRIP_TO_DRIFT_RATIO_MAX: Final = 0.5
 
 
 class ClockMonitor:
@@ -70,11 +70,11 @@ class ClockMonitor:
         self._led_term: int | None = None
         self._ahead_at_index: int | None = None
         self.offsets_ms: dict[str, float] = {}
-        context.calls.serve(CALL_CLOCK, self._serve)
+        context.calls.serve(CALL_CLOCK, self._serve_clock_call)
 
     def start(self) -> None:
         """Schedule the next periodic check of the clocks."""
-        self._timer = self._context.loop.call_later(CHECK_EVERY_S, self._check)
+        self._timer = self._context.loop.call_later(CHECK_EVERY_S, self._run_periodic_check)
 
     def close(self) -> None:
         """Stop the checks."""
@@ -100,15 +100,15 @@ class ClockMonitor:
             self._expiry_clock.lead(term, self._log_clock.unapplied())
             self._task = self._context.loop.create_task(self._compare_clocks())
 
-    def _check(self) -> None:
+    def _run_periodic_check(self) -> None:
         self.start()
-        self._reset_hybrid_if_ahead()
+        self._reset_hybrid_clock_if_ahead()
         if not self._context.engine.leads:
-            self._alarms.keep(CLOCK_DRIFT, ())  # the present leader raises its own
+            self._alarms.clear_except(CLOCK_DRIFT, ())  # the present leader raises its own
         elif self._task is None:
             self._task = self._context.loop.create_task(self._compare_clocks())
 
-    def _reset_hybrid_if_ahead(self) -> None:
+    def _reset_hybrid_clock_if_ahead(self) -> None:
         """Reset the hybrid clock if a wrong wall clock has left it far in the future.
 
         The reset waits until no write depends on the old value: no local write is pending, and every entry that was in
@@ -152,7 +152,7 @@ class ClockMonitor:
         voters = engine.configuration.voters
         if not engine.leads or 2 * len(self.offsets_ms) <= len(voters):
             return False
-        self._alarms.keep(CLOCK_DRIFT, voters)
+        self._alarms.clear_except(CLOCK_DRIFT, voters)
         middle = median(self.offsets_ms.values())
         outliers = {
             name: offset - middle for name, offset in self.offsets_ms.items() if abs(offset - middle) > drift_ms
@@ -182,7 +182,7 @@ class ClockMonitor:
         current = peer is not None and peer.features >= CLOCK_STEPS
         request = self._log_clock.reading() if current else []
         if peer is not None and peer.features >= DEADLINES:
-            request += self._expiry_clock.reading_to_share() or ()
+            request += self._expiry_clock.reading_for_followers() or ()
         began_s, began_ms = self._clock.monotonic(), self._clock.wall_ms()
         try:
             response = await self._context.calls.call(
@@ -196,13 +196,13 @@ class ClockMonitor:
             case _:
                 return
         took_ms = (self._clock.monotonic() - began_s) * 1000
-        if took_ms > ROUND_TRIP_SHARE_OF_DRIFT_MAX * self._state.machine.clock_drift_ms_max:
+        if took_ms > ROUND_TRIP_TO_DRIFT_RATIO_MAX * self._state.machine.clock_drift_ms_max:
             return
         self._hybrid.observe(Stamp(ms, counter, name, 0))
         self.offsets_ms[name] = float(wall_ms - (began_ms + took_ms / 2))
         self._release_writes_if_clock_confirmed()
 
-    async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_clock_call(self, peer: str, body: list[Any]) -> list[Any]:
         follows = peer == self._context.engine.leader
         match body[2:]:
             case [int(term), int(expiry_ms)] if follows and 0 <= expiry_ms <= limits.REVISION_MAX:

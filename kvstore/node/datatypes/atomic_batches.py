@@ -45,7 +45,7 @@ class _Session:
         self.in_flight: dict[int, None] = {}
 
     @property
-    def floor(self) -> int:
+    def lowest_unanswered(self) -> int:
         """The lowest sequence number that has not been answered yet."""
         return next(iter(self.in_flight), self.last + 1)
 
@@ -108,7 +108,7 @@ class AtomicBatchWriter:
         sequence = session.last = session.last + 1
         session.in_flight[sequence] = None
         op = commands.checked(
-            commands.atomic_batch(guards, steps, (session.number, sequence, session.floor)), auth_revision
+            commands.atomic_batch(guards, steps, (session.number, sequence, session.lowest_unanswered)), auth_revision
         )
         try:
             return await self._write_with_retries(op, level, until)
@@ -150,16 +150,16 @@ class AtomicBatchWriter:
         if self._session is None or gone or self._loop.time() - self._session.used_s > idle_s_max:
             self._session = None
             if self._opening is None:
-                self._opening = self._loop.create_task(self._open(timeout_s))
+                self._opening = self._loop.create_task(self._open_session(timeout_s))
             await asyncio.shield(self._opening)
         session = self._session
         return (
             None
-            if session is None or session.last - session.floor >= limits.ATOMIC_BATCH_SESSION_WRITES_MAX
+            if session is None or session.last - session.lowest_unanswered >= limits.ATOMIC_BATCH_SESSION_WRITES_MAX
             else session
         )
 
-    async def _open(self, timeout_s: float) -> None:
+    async def _open_session(self, timeout_s: float) -> None:
         try:
             with suppress(KvError):
                 op = commands.checked(commands.open_session(NODE_USER), self.auth_revision)

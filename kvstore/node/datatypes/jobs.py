@@ -85,7 +85,7 @@ class _Database(NamedTuple):
         names = islice(self.machine.names(start, prefix_end(start)), limits.JOB_KEYS_EXAMINED_MAX)
         return [name.removeprefix(start) for name in names]
 
-    def folders(self, start: bytes) -> Iterator[bytes]:
+    def name_segments_after(self, start: bytes) -> Iterator[bytes]:
         """Yield each distinct NAME for which a collection's key begins with `start` + NAME + ":"."""
         first = start = self.prefix + start
         for _ in range(limits.JOB_KEYS_EXAMINED_MAX):
@@ -98,7 +98,7 @@ class _Database(NamedTuple):
             first = start + folder + b";" if colon else name + b"\0"
 
 
-def _members(collection: Set) -> Iterable[bytes]:
+def _limited_set_members(collection: Set) -> Iterable[bytes]:
     return islice(collection.fields, limits.JOB_KEYS_EXAMINED_MAX)
 
 
@@ -116,7 +116,7 @@ def _arq_queues(keys: _Database) -> Iterator[QueueSizes]:
 
 
 def _bullmq_queues(keys: _Database) -> Iterator[QueueSizes]:
-    for name in keys.folders(b"bull:"):
+    for name in keys.name_segments_after(b"bull:"):
         if keys.length(b"bull:%b:meta" % name):
             states = (b"wait", b"paused", b"prioritized", b"active", b"delayed", b"failed")
             *waiting, running, scheduled, failed = (keys.length(b"bull:%b:%b" % (name, each)) for each in states)
@@ -129,7 +129,7 @@ def _celery_queues(keys: _Database) -> Iterator[QueueSizes]:
     for exchange in keys.suffixes(b"_kombu.binding."):
         for_control = exchange.endswith((b".pidbox", b"celeryev"))
         if not for_control and len(routes) < limits.JOB_KEYS_EXAMINED_MAX:
-            for binding in _members(keys.get(b"_kombu.binding." + exchange, Set)):
+            for binding in _limited_set_members(keys.get(b"_kombu.binding." + exchange, Set)):
                 routing_key, queue = binding.partition(_KOMBU_SEPARATOR)[0], binding.rpartition(_KOMBU_SEPARATOR)[2]
                 routes[exchange, routing_key] = routes[b"", queue] = queue
     unacked = keys.get(b"unacked", Hash).fields
@@ -171,7 +171,7 @@ def _huey_queues(keys: _Database) -> Iterator[QueueSizes]:
 
 
 def _rq_queues(keys: _Database) -> Iterator[QueueSizes]:
-    for key in sorted(_members(keys.get(b"rq:queues", Set))):
+    for key in sorted(_limited_set_members(keys.get(b"rq:queues", Set))):
         name = key.removeprefix(b"rq:queue:")
         running = keys.length(b"rq:wip:" + name, key + b":intermediate")
         scheduled, failed = keys.length(b"rq:scheduled:" + name), keys.length(b"rq:failed:" + name)

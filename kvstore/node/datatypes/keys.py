@@ -23,7 +23,7 @@ from kvstore.state.past import Overrides
 _CopyId = tuple[Position, int]
 
 # The cost of describing one key, in items of `kvstore.util.slices`.
-_KEY_ITEMS: Final = 3
+_KEY_COST_ITEMS: Final = 3
 
 
 class Usage(NamedTuple):
@@ -38,7 +38,7 @@ class Usage(NamedTuple):
     following: Position | None
 
 
-class ExpiringCopies(MutableMapping[_CopyId, Copy]):
+class DumpCopyCache(MutableMapping[_CopyId, Copy]):
     """A cache of copies of large keys, so that a dump can read one key over several pages.
 
     A copy expires after a fixed time. When the cache is full, the oldest copy is dropped.
@@ -66,7 +66,7 @@ class ExpiringCopies(MutableMapping[_CopyId, Copy]):
         return len(self._copies)
 
 
-class _WithPendingWrites:
+class _MachineWithPendingWrites:
     """A view of the state machine that includes this node's unapplied writes at level ONE."""
 
     def __init__(self, machine: Machine, pending: Overrides) -> None:
@@ -92,7 +92,7 @@ class _WithPendingWrites:
 def _state_with_pending_writes(state: State, start: bytes, end: bytes | None) -> Machine:
     if not state.overlay:
         return state.machine
-    return cast(Machine, _WithPendingWrites(state.machine, state.overlay.overrides(state.machine, start, end)))
+    return cast(Machine, _MachineWithPendingWrites(state.machine, state.overlay.overrides(state.machine, start, end)))
 
 
 def listing(
@@ -107,7 +107,7 @@ def listing(
         machine = _state_with_pending_writes(state, start, end)
         return *inventory.page(machine, first, end, limit, state.clock_ms), inventory.counts(machine, start, end)
 
-    return Query("keys", permissions.on_range(READ, start, end), run, items=lambda page: _KEY_ITEMS * len(page[0]))
+    return Query("keys", permissions.on_range(READ, start, end), run, items=lambda page: _KEY_COST_ITEMS * len(page[0]))
 
 
 def dump(
@@ -123,7 +123,7 @@ def dump(
             detail = f"{name} has changed since its first part was read, and this node has no copy of it; start again"
             raise Compacted(detail, read=True) from None
 
-    return Query("dump", permissions.on_range(READ, start, end), run, items=lambda _: _KEY_ITEMS * limit)
+    return Query("dump", permissions.on_range(READ, start, end), run, items=lambda _: _KEY_COST_ITEMS * limit)
 
 
 def usage(prefix: bytes, database: int | None, first: Position, depth: int, largest: int) -> Query[Usage]:
@@ -141,7 +141,7 @@ def usage(prefix: bytes, database: int | None, first: Position, depth: int, larg
         return Usage(inventory.by_prefix(keys, prefix, depth), by_size, following)
 
     return Query(
-        "usage", permissions.on_prefix(READ, prefix), run, items=lambda _: _KEY_ITEMS * limits.USAGE_PAGE_KEYS_MAX
+        "usage", permissions.on_prefix(READ, prefix), run, items=lambda _: _KEY_COST_ITEMS * limits.USAGE_PAGE_KEYS_MAX
     )
 
 
@@ -163,5 +163,8 @@ def next_to_delete(start: bytes, end: bytes | None) -> Query[tuple[list[bytes], 
         return names, sum(inventory.counts(state.machine, start, end)) - len(names)
 
     return Query(
-        "next_to_delete", permissions.on_range(DELETE, start, end), run, items=lambda part: _KEY_ITEMS * len(part[0])
+        "next_to_delete",
+        permissions.on_range(DELETE, start, end),
+        run,
+        items=lambda part: _KEY_COST_ITEMS * len(part[0]),
     )

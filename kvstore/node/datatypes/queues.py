@@ -20,9 +20,9 @@ from kvstore.util import slices
 
 T = TypeVar("T")
 
-_POP_ITEMS: Final = 32
+_POP_COST_ITEMS: Final = 32
 
-Interruptible = Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]]
+InterruptibleWait = Callable[[Coroutine[Any, Any, bool]], Awaitable[bool]]
 """Awaits a coroutine, or raises if the client disconnects first."""
 
 
@@ -54,7 +54,7 @@ class Waiters:
         *,
         wait_s: float,
         timeout_s: float,
-        interruptible: Interruptible | None = None,
+        interruptible: InterruptibleWait | None = None,
     ) -> T | None:
         """Wait until one of the queues `names` has an element, then call `attempt` to pop it, and return the result.
 
@@ -71,7 +71,7 @@ class Waiters:
                 self._wake(names)
                 woken = self._wait_until_woken(waiter, min(left_s, limits.QUEUE_CHECK_S))
                 if await (woken if interruptible is None else interruptible(woken)):
-                    await slices.take(_POP_ITEMS)
+                    await slices.take(_POP_COST_ITEMS)
                     if (result := await attempt()) is not None:
                         return result
                 elif left_s <= limits.QUEUE_CHECK_S:
@@ -129,7 +129,7 @@ class Handouts:
         """Drop the popped elements with the ids `handouts` if the client has `received` them, else requeue them."""
         self._unsettled[RELEASE if received else RETURN] += handouts
         if self._task is None:
-            self._task = self._loop.create_task(self._write_all())
+            self._task = self._loop.create_task(self._write_pending_outcomes())
 
     async def close(self, timeout_s: float) -> None:
         """Wait at most `timeout_s` until all outcomes that were passed to `settle` have been written."""
@@ -137,16 +137,16 @@ class Handouts:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._task, timeout_s)
 
-    async def _write_all(self) -> None:
+    async def _write_pending_outcomes(self) -> None:
         try:
             while steps := [(action, (), tuple(ids)) for action, ids in self._unsettled.items() if ids]:
                 self._unsettled = {RELEASE: [], RETURN: []}
-                if not await self._write(steps):
+                if not await self._try_write_steps(steps):
                     await asyncio.sleep(limits.ATOMIC_BATCH_RETRY_S)
         finally:
             self._task = None
 
-    async def _write(self, steps: list[Step]) -> bool:
+    async def _try_write_steps(self, steps: list[Step]) -> bool:
         writer = self._writer
         try:
             await writer.write((), steps, auth_revision=writer.auth_revision, timeout_s=limits.HANDOUT_WRITE_S_MAX)

@@ -85,10 +85,10 @@ class StreamWaits:
         finally:
             self.waits -= 1
             for name in after:
-                self._forget((name, group), woken)
+                self._remove_waiter((name, group), woken)
         return True
 
-    def _forget(self, key: tuple[bytes, bytes | None], woken: "asyncio.Future[None]") -> None:
+    def _remove_waiter(self, key: tuple[bytes, bytes | None], woken: "asyncio.Future[None]") -> None:
         waiting = self._waiting.get(key)
         if waiting is not None:
             waiting.pop(woken, None)
@@ -119,10 +119,10 @@ class StreamWaits:
                     for woken in waiting:
                         _wake(woken)
                 else:
-                    self._wake_one(key)
+                    self._wake_next_consumer(key)
         appended.clear()
 
-    def _wake_one(self, key: tuple[bytes, bytes | None]) -> None:
+    def _wake_next_consumer(self, key: tuple[bytes, bytes | None]) -> None:
         """Wake the longest-waiting consumer of the (stream, consumer group) `key`, if there is an event for it.
 
         If the stream or the group no longer exists, wake all of the group's consumers.
@@ -136,7 +136,7 @@ class StreamWaits:
         if woken is not None and self._has_undelivered_events(*key, b""):
             woken.set_result(None)
             # It may have disconnected, or its request may fail.
-            self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_one, key)
+            self._loop.call_later(_WAKE_NEXT_CONSUMER_S, self._wake_next_consumer, key)
 
     def wake_all(self) -> None:
         """Wake all waiters. Called when a snapshot has replaced the state, and when the node stops."""
@@ -153,7 +153,7 @@ def _wake(woken: "asyncio.Future[None]") -> None:
 # Deliveries to a consumer. Each is a log entry, so it is proposed only if there is something to deliver.
 
 
-async def next_events(
+async def deliver_next_events(
     store: DataStore,
     names: Sequence[bytes],
     group: bytes,
@@ -212,7 +212,7 @@ def _group_not_found(stream: bytes, group: bytes) -> StreamNotFound:
     return StreamNotFound(f"stream {stream_name!r} does not exist, or has no group {group_name!r}")
 
 
-async def idle_events(
+async def claim_idle_events(
     store: DataStore,
     name: bytes,
     group: bytes,

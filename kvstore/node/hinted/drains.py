@@ -18,7 +18,7 @@ from kvstore.node.deadlines import AppliedWaits, Expired
 from kvstore.node.hinted.hints import HintLog
 
 CALL_DRAIN: Final = "drain"
-ROUND_S_MAX: Final = 1.0
+DRAIN_ROUND_S_MAX: Final = 1.0
 
 
 class Drains:
@@ -35,9 +35,9 @@ class Drains:
         self._waiting: list[asyncio.Future[tuple[str, ...]]] = []
         self._round: asyncio.Task[None] | None = None
         self._outstanding: set[str] = set()
-        context.calls.serve(CALL_DRAIN, self._serve)
+        context.calls.serve(CALL_DRAIN, self._serve_drain_call)
 
-    async def all(self, at: float, *, read: bool) -> tuple[str, ...]:
+    async def drain_all_voters(self, at: float, *, read: bool) -> tuple[str, ...]:
         """Wait until every voter has applied its pending writes at level ONE, and return the voters' names.
 
         Raises MembersUnreachable, which names the voters that did not respond.
@@ -50,27 +50,27 @@ class Drains:
             future: asyncio.Future[tuple[str, ...]] = self._context.loop.create_future()
             self._waiting.append(future)
             if self._round is None:
-                self._round = self._context.loop.create_task(self._run_rounds())
+                self._round = self._context.loop.create_task(self._run_drain_rounds())
             try:
                 missing: tuple[str, ...] = await self._context.deadlines.wait(future, at)
             except Expired:
                 raise self._unreachable_error("no response from", tuple(sorted(self._outstanding)), read) from None
             if not missing and voters == self._context.engine.configuration.voters:
                 return voters
-            if missing and self._context.loop.time() + ROUND_S_MAX > at:
+            if missing and self._context.loop.time() + DRAIN_ROUND_S_MAX > at:
                 raise self._unreachable_error("unreachable, or busy with writes at level one", missing, read)
-            await self._context.leaders.pause(at)  # a voter may refuse immediately each time
+            await self._context.leaders.sleep_before_retry(at)  # a voter may refuse immediately each time
 
     def _unreachable_error(self, how: str, missing: tuple[str, ...], read: bool) -> KvError:
         voters = len(self._context.engine.configuration.voters)
         detail = f"level all needs every voter; {how}: {', '.join(missing)}"
         return write_failures.error(write_failures.NOT_DRAINED, detail, read=read, required=voters, missing=missing)
 
-    async def _run_rounds(self) -> None:
+    async def _run_drain_rounds(self) -> None:
         try:
             while self._waiting:
                 waiters, self._waiting = self._waiting, []
-                at = self._context.deadline_in(ROUND_S_MAX)
+                at = self._context.deadline_in(DRAIN_ROUND_S_MAX)
                 voters = self._context.engine.configuration.voters
                 self._outstanding = set(voters)
                 answers = await asyncio.gather(*(self._drain_member(name, at) for name in voters))
@@ -101,10 +101,10 @@ class Drains:
             if epoch == self._hints.epoch:  # otherwise they were moved to a new epoch, after that position
                 return
 
-    async def _serve(self, _peer: str, _body: list[Any]) -> list[Any]:
+    async def _serve_drain_call(self, _peer: str, _body: list[Any]) -> list[Any]:
         self._context.fence.check(read=True)
         try:
-            await self.drain_local(self._context.deadline_in(ROUND_S_MAX))
+            await self.drain_local(self._context.deadline_in(DRAIN_ROUND_S_MAX))
         except Expired:
             raise MembersUnreachable("this node's writes at level one are not applied yet") from None
         return []

@@ -54,7 +54,7 @@ class Forwarder:
         self._applied = applied
         self._task: asyncio.Task[None] | None = None
         self.batches_total = 0
-        context.calls.serve(CALL_HINTS, self._serve)
+        context.calls.serve(CALL_HINTS, self._serve_hints_call)
 
     def wake(self) -> None:
         """Start forwarding, unless it is running."""
@@ -69,14 +69,14 @@ class Forwarder:
                     await self._wait_until_applied(index)
                 except (KvError, NotSent, PeerGone, NotProposed, Expired) as error:
                     log.debug("intents_wait", pending=len(self._hints), why=repr(error))
-                    await self._context.leaders.pause()
+                    await self._context.leaders.sleep_before_retry()
                 except Exception:
                     log.exception("intents_wait", pending=len(self._hints))  # forwarding must survive any failure
-                    await self._context.leaders.pause()
+                    await self._context.leaders.sleep_before_retry()
                 else:
                     if self._hints.batch()[:1] == batch[:1]:
                         self._hints.on_refused()
-                        await self._context.leaders.pause()  # refused, or not fully applied locally yet
+                        await self._context.leaders.sleep_before_retry()  # refused, or not fully applied locally yet
         finally:
             self._task = None
 
@@ -109,7 +109,7 @@ class Forwarder:
         if index > self._context.engine.applied_index:
             await self._applied.wait(self._context.deadlines, index, self._context.deadline_in(RESPONSE_S_MAX))
 
-    async def _serve(self, peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_hints_call(self, peer: str, body: list[Any]) -> list[Any]:
         ops, origin = parse_hints_call(peer, body)
         if not self._context.engine.leads:
             raise NoLeader("this node does not lead")

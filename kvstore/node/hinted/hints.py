@@ -51,8 +51,8 @@ log = structlog.get_logger()
 
 
 DIRECTORY: Final = "intents"
-_RANDOM_BITS: Final = 32
-_SETTLED_HINTS_MAX: Final = 1_024
+_EPOCH_RANDOM_BITS: Final = 32
+_APPLIED_POSITIONS_KEPT_MAX: Final = 1_024
 
 
 class Hint(NamedTuple):
@@ -152,8 +152,8 @@ class HintLog:
         return highest
 
     def _new_epoch(self, above: int, incarnation: int = 0) -> int:
-        counter = max(incarnation, (above >> _RANDOM_BITS) + 1)
-        return counter << _RANDOM_BITS | self._rng.getrandbits(_RANDOM_BITS)
+        counter = max(incarnation, (above >> _EPOCH_RANDOM_BITS) + 1)
+        return counter << _EPOCH_RANDOM_BITS | self._rng.getrandbits(_EPOCH_RANDOM_BITS)
 
     # -- accepting writes
 
@@ -170,7 +170,9 @@ class HintLog:
         """The position of the newest pending write; `drained_position` if none is pending."""
         return self._pending[-1].position if self._pending else self.drained_position
 
-    def enter(self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None) -> "asyncio.Future[Hint]":
+    def append_write(
+        self, kind: int, key: bytes, value: bytes, idempotency_key: bytes | None
+    ) -> "asyncio.Future[Hint]":
         """Append a write to the hint log, and return a future that yields its `Hint` once it is durable.
 
         Overloaded, StorageFull or IdempotencyConflict may be raised at once or through the future. In either case
@@ -178,7 +180,7 @@ class HintLog:
         """
         if idempotency_key is not None and (known := self._by_idempotency_key.get(idempotency_key)) is not None:
             done: asyncio.Future[Hint] = self._loop.create_future()
-            done.set_result(self._check_retry(known, kind, key, value))
+            done.set_result(self._check_retry_matches(known, kind, key, value))
             return done
         if idempotency_key is not None and self._state.machine.hint_idempotency_keys_full:
             full = Overloaded("too many idempotency keys of writes at level one are remembered", retry_after_s=5.0)
@@ -186,7 +188,7 @@ class HintLog:
             raise full
         return self._append(kind, key, value, idempotency_key)
 
-    def _check_retry(self, known: Hint, kind: int, key: bytes, value: bytes) -> Hint:
+    def _check_retry_matches(self, known: Hint, kind: int, key: bytes, value: bytes) -> Hint:
         op = known.op
         before = request_digest(op[0], op[1], op[2] if op[0] == OP_PUT else b"", None)
         if before != request_digest(kind, key, value, None):
@@ -201,7 +203,7 @@ class HintLog:
             raise Overloaded(f"{self._bytes:,} bytes of writes at level one wait for a leader already")
         if not self._journal.has_room(size):
             raise StorageFull("this node has no room on disk for another write at level one")
-        if kind == OP_PUT and self._quota is not None and (full := self._quota.put_refusal(key, self._bytes)):
+        if kind == OP_PUT and self._quota is not None and (full := self._quota.level_one_put_refusal(key, self._bytes)):
             raise full
         sequence = self._sequence + 1
         stamp = self._clock.next(sequence)
@@ -324,9 +326,9 @@ class HintLog:
             self._start_new_epoch(epoch, since=self._first_own_epoch)
         pending, before = self._pending, self.drained_position
         while pending and (pending[0].epoch < epoch or (pending[0].epoch == epoch and pending[0].sequence <= mark)):
-            self._drop(pending.popleft())
+            self._drop_hint(pending.popleft())
         if self.drained_position > before:
-            if len(self._settled) >= _SETTLED_HINTS_MAX:
+            if len(self._settled) >= _APPLIED_POSITIONS_KEPT_MAX:
                 self._settled.pop()
             self._settled.append((applied_index, self.drained_position))
         while self._settled and self._settled[0][0] <= durable_index:
@@ -355,7 +357,8 @@ class HintLog:
         if first.sequence > (mark if first.epoch == epoch else 0) + 1:
             self._start_new_epoch(max(self.epoch, epoch), since=0)
 
-    def _drop(self, hint: Hint) -> None:
+    def _drop_hint(self, hint: Hint) -> None:
+        """Remove an applied or renumbered hint from the overlay and from the in-memory indexes."""
         self.drained_position = hint.position
         self._bytes -= op_bytes(hint.op)
         self._dropped_bytes += op_bytes(hint.op)
@@ -452,7 +455,7 @@ class HintLog:
             self._bytes += op_bytes(moved.op)
         self._sync(reserve=True)
         while self._pending and self._pending[0].epoch != self.epoch:
-            self._drop(self._pending.popleft())
+            self._drop_hint(self._pending.popleft())
         while len(self._moved) > limits.HINTS_PENDING_MAX:
             del self._moved[next(iter(self._moved))]
 
@@ -478,7 +481,7 @@ class HintLog:
         self._journal.close()
 
 
-def unapplied(journal: Journal, machine: Machine, node: str) -> int:
+def count_unapplied_hints(journal: Journal, machine: Machine, node: str) -> int:
     """The number of writes in the hint log of `node` that are not applied yet. Raises CorruptData."""
     epoch, mark = machine.mark(node)
     records = (_read_record(command, position) for command, position, _ in journal.entries[1:])

@@ -42,8 +42,8 @@ class VoterStatus:
         self._identity = opened.identity.identity
         self._retirement = retirement
         journal = opened.journal
-        self._listed_as_voter = self.votes_in(journal.configuration)
-        self.serves_from = journal.commit_index if self.votes_in(committed) else journal.configuration.index
+        self._listed_as_voter = self.is_voter_in(journal.configuration)
+        self.serves_from = journal.commit_index if self.is_voter_in(committed) else journal.configuration.index
         """The log index that a read at level ONE waits for."""
 
     @property
@@ -78,11 +78,11 @@ class VoterStatus:
 
     def members_changed(self, configuration: Configuration) -> None:
         """Update whether this node is a voter, after the cluster configuration has changed."""
-        before, self._listed_as_voter = self._is_voter, self.votes_in(configuration)
+        before, self._listed_as_voter = self._is_voter, self.is_voter_in(configuration)
         if self._listed_as_voter and not before:
             self.serves_from = configuration.index
 
-    def votes_in(self, configuration: Configuration) -> bool:
+    def is_voter_in(self, configuration: Configuration) -> bool:
         """Whether `configuration` lists this node as a voter, with the identity of this data directory.
 
         A matching name is not enough: after a node has lost its disk, the log still lists its name with the identity of
@@ -94,7 +94,7 @@ class VoterStatus:
         )
 
 
-_LOCAL_ENTRY: Final = Entry(0, 1, 1)
+_LEVEL_ONE_ENTRY_METADATA: Final = Entry(0, 1, 1)
 
 
 class LocalWrites:
@@ -127,7 +127,7 @@ class LocalWrites:
             if not left:
                 for place in entered:
                     results[place] = self._result_of(results[place])
-                pending.on_result(results, 0, _LOCAL_ENTRY)
+                pending.on_result(results, 0, _LEVEL_ONE_ENTRY_METADATA)
 
         for place in entered:
             results[place].add_done_callback(done)
@@ -158,7 +158,7 @@ class LocalWrites:
         if not self._status.serves_level_one:
             raise NotAVoter(f"{self._name} is not a voter, or is about to be removed: ask another node", level=level)
         try:
-            return self._hints.enter(
+            return self._hints.append_write(
                 body[0], body[1], body[2] if body[0] == commands.OP_PUT else b"", idempotency_token
             )
         except KvError as error:

@@ -24,7 +24,7 @@ from kvstore.node.hinted.hints import Hint, HintLog
 from kvstore.util.request_context import current_context
 
 CALL_RECEIPT: Final = "receipt"
-_NUMBER_MAX: Final = (1 << 63) - 1
+_EPOCH_OR_SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
 class ReceiptId(NamedTuple):
@@ -51,7 +51,11 @@ def parse_receipt_id(text: str) -> ReceiptId:
     except (IndexError, ValueError):
         raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True) from None
     parsed = ReceiptId(node, epoch, sequence)
-    in_bounds = 0 < len(node) <= limits.NAME_CHARS_MAX and 0 < epoch <= _NUMBER_MAX and 0 < sequence <= _NUMBER_MAX
+    in_bounds = (
+        0 < len(node) <= limits.NAME_CHARS_MAX
+        and 0 < epoch <= _EPOCH_OR_SEQUENCE_MAX
+        and 0 < sequence <= _EPOCH_OR_SEQUENCE_MAX
+    )
     if str(parsed) != text or not in_bounds:
         raise BadRequest("a receipt id must have the form NODE.EPOCH.SEQUENCE", read=True)
     return parsed
@@ -73,7 +77,7 @@ class Receipts:
         self._hints = hints
         self._state = context.state
         self._catch_up = catch_up
-        context.calls.serve(CALL_RECEIPT, self._serve)
+        context.calls.serve(CALL_RECEIPT, self._serve_receipt_call)
 
     async def get(self, text: str, at: float) -> Receipt:
         """The receipt with this id.
@@ -143,7 +147,7 @@ class Receipts:
         expired = name[0] < machine.oldest_epoch(wanted.node) if last is None else name[1] <= last
         return Receipt(str(wanted), Level.ONE, "unknown", None, "expired" if expired else "lost")
 
-    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_receipt_call(self, _peer: str, body: list[Any]) -> list[Any]:
         match body:
             case [str(text), int(timeout_ms)] if 0 < timeout_ms <= limits.TIMEOUT_MS_MAX:
                 wanted = parse_receipt_id(text)

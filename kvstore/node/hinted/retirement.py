@@ -41,7 +41,7 @@ class Retirement:
         self._drains = drains
         self._hints = hints
         self._until = context.deadline_in(0.0)
-        context.calls.serve(CALL_RETIRE, self._serve)
+        context.calls.serve(CALL_RETIRE, self._serve_retire_call)
 
     @property
     def retired(self) -> bool:
@@ -59,7 +59,7 @@ class Retirement:
         """
         try:
             if name == self._context.engine.name:
-                return await self._retire()
+                return await self._retire_this_node()
             answer = await self._context.calls.call(name, CALL_RETIRE, [], at)
         except (Expired, NotSent, PeerGone, KvError):
             return None
@@ -68,7 +68,7 @@ class Retirement:
                 return left
         return None
 
-    async def _retire(self) -> int:
+    async def _retire_this_node(self) -> int:
         self._until = self._context.deadline_in(RETIREMENT_TIMEOUT_S)
         self._hints.retire(True)
         try:
@@ -77,7 +77,7 @@ class Retirement:
             log.info("not_drained", pending=len(self._hints))
         return len(self._hints)
 
-    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_retire_call(self, _peer: str, body: list[Any]) -> list[Any]:
         if body:
             raise BadRequest("a request to retire has no body")
-        return [await self._retire()]
+        return [await self._retire_this_node()]

@@ -5,7 +5,7 @@ from kvstore.state.machine import MachineOwner
 from kvstore.util.clock import Clock
 
 
-class CatchUp:
+class StartupCatchUp:
     """Tracks whether the node has applied everything that was committed when it started.
 
     Once complete, it stays complete. A node that lags later reports its staleness, but remains ready.

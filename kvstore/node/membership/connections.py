@@ -40,7 +40,7 @@ class AdvertisedAddress(NamedTuple):
     moved: bool
 
 
-NONE_ADVERTISED: Final[Mapping[str, AdvertisedAddress]] = {}
+NO_ADVERTISED_ADDRESSES: Final[Mapping[str, AdvertisedAddress]] = {}
 
 
 class Connections:
@@ -171,7 +171,7 @@ def addresses_to_dial(
     own: dict[str, Address],
     configuration: Configuration,
     me: str,
-    advertised: Mapping[str, AdvertisedAddress] = NONE_ADVERTISED,
+    advertised: Mapping[str, AdvertisedAddress] = NO_ADVERTISED_ADDRESSES,
     *,
     fixed: bool = False,
 ) -> dict[str, list[Address]]:

@@ -22,16 +22,17 @@ from kvstore.util.request_context import current_context
 
 log = structlog.get_logger()
 
-CALL_MEMBERS: Final = "members"
+CALL_CHANGE_MEMBERS: Final = "members"
 ADD: Final = "add"
 REMOVE: Final = "remove"
 TRANSFER: Final = "transfer"
 FORCE: Final = "force"
 RETIRE_S_MAX: Final = 2.0
-RETIRE_SHARE_MAX: Final = 0.75  # of the request's time: the rest is for contacting the voters and for the commit
+# A fraction of the request's remaining time. The rest is for contacting the voters and for the commit.
+RETIRE_TIMEOUT_FRACTION_MAX: Final = 0.75
 CHECK_EVERY_S: Final = 0.05
 CHECK_MAJORITY_EVERY_S: Final = 0.005
-CHECK_SETTLED_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses can change
+STABLE_CHECK_EVERY_S: Final = 0.5  # while every member votes and has an identity: only addresses can change
 
 
 class Membership:
@@ -44,7 +45,7 @@ class Membership:
         self._retirement = retirement
         self._identity = identity
         self._timer: asyncio.TimerHandle | None = None
-        context.calls.serve(CALL_MEMBERS, self._serve)
+        context.calls.serve(CALL_CHANGE_MEMBERS, self._serve_change_call)
 
     async def add(self, name: str, peer: str, timeout_s: float) -> None:
         """Add `name` at `peer` (HOST:PORT) as a learner, which is promoted automatically. Raises KvError."""
@@ -72,7 +73,9 @@ class Membership:
                     if done:
                         return lost
                 elif leader is not None:
-                    match await self._context.calls.call(leader, CALL_MEMBERS, request, at, context=current_context()):
+                    match await self._context.calls.call(
+                        leader, CALL_CHANGE_MEMBERS, request, at, context=current_context()
+                    ):
                         case [int(lost)]:
                             return lost
                     return None
@@ -84,7 +87,7 @@ class Membership:
                 raise DeadlineExceeded("the leader did not report the outcome of the change in time") from None
             await self._context.leaders.wait(at, read=False)
 
-    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
+    async def _serve_change_call(self, _peer: str, body: list[Any]) -> list[Any]:
         if len(body) != 3 or not all(isinstance(text, str) for text in body):
             raise BadRequest("a forwarded change of members is malformed")
         done, lost = False, None
@@ -107,7 +110,7 @@ class Membership:
             await self._transfer(name or None, at)
             return True, 0
         if verb == ADD:
-            await self._change(lambda current: _with_learner(current, name, detail), at)
+            await self._commit_change(lambda current: _with_learner(current, name, detail), at)
             return True, 0
         if verb != REMOVE:
             raise BadRequest(f"unknown membership change: {verb!r}")
@@ -122,7 +125,7 @@ class Membership:
         since_s = await self._wait_for_remaining_majority(
             name, at
         )  # again: a voter may have failed during the retirement
-        await self._change(lambda current: self._members_without(current, name, since_s), at)
+        await self._commit_change(lambda current: self._members_without(current, name, since_s), at)
         return True, lost
 
     async def _unreplicated_writes(self, name: str, at: float, *, force: bool) -> int | None:
@@ -132,7 +135,7 @@ class Membership:
         MembershipRefused unless the number is 0.
         """
         member = self._engine.configuration.member(name)
-        within_s = min(RETIRE_S_MAX, RETIRE_SHARE_MAX * (at - self._context.loop.time()))
+        within_s = min(RETIRE_S_MAX, RETIRE_TIMEOUT_FRACTION_MAX * (at - self._context.loop.time()))
         left = await self._retirement.retire(name, self._context.deadline_in(within_s))
         if left is None and (member is None or not member.voter):
             return 0  # a learner acknowledges nothing; one whose promotion was rolled back would have responded
@@ -163,8 +166,8 @@ class Membership:
         since_s = self._engine.probe()
         while (
             self._engine.leads
-            and not self._leaves_majority(name, self._not_replicating(since_s))
-            and self._leaves_majority(name, self._engine.unreachable())
+            and not self._removal_keeps_majority(name, self._voters_not_replicating(since_s))
+            and self._removal_keeps_majority(name, self._engine.unreachable())
             and self._context.deadline_in(2 * CHECK_MAJORITY_EVERY_S) < at
         ):
             await asyncio.sleep(CHECK_MAJORITY_EVERY_S)
@@ -180,22 +183,22 @@ class Membership:
         left = self._voters_without(name)
         if not left:
             raise MembershipRefused(f"{name} is the only voter")
-        missing = [voter for voter in self._not_replicating(since_s) if voter != name]
-        if not self._leaves_majority(name, missing):
+        missing = [voter for voter in self._voters_not_replicating(since_s) if voter != name]
+        if not self._removal_keeps_majority(name, missing):
             raise MembershipRefused(
                 f"without {name}, {len(left)} voters are left and {', '.join(missing)} cannot be reached or cannot "
                 "vote yet: there would be no majority",
                 missing=tuple(missing),
             )
 
-    def _leaves_majority(self, name: str, unavailable: list[str]) -> bool:
+    def _removal_keeps_majority(self, name: str, unavailable: list[str]) -> bool:
         left = self._voters_without(name)
         return len(left.difference(unavailable)) >= majority(len(left))
 
     def _voters_without(self, name: str) -> set[str]:
         return set(self._engine.configuration.voters) - {name}
 
-    def _not_replicating(self, since_s: float) -> list[str]:
+    def _voters_not_replicating(self, since_s: float) -> list[str]:
         """The names of the other voters that are not known to be replicating the log.
 
         A voter is listed if it has not replied to an append request sent after `since_s`, or has acknowledged no entry
@@ -205,7 +208,7 @@ class Membership:
         others = [voter for voter in self._engine.configuration.voters if voter != self._engine.name]
         return [voter for voter in others if not self._engine.is_responsive(voter, since_s) or match.get(voter, 0) <= 1]
 
-    async def _change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
+    async def _commit_change(self, wanted: Callable[[Configuration], tuple[Member, ...]], at: float) -> None:
         """Propose a membership change as soon as Raft allows one, and wait until it is committed.
 
         `wanted` computes the new members from the current configuration. It is called again before each attempt,
@@ -260,7 +263,7 @@ class Membership:
     def start(self) -> None:
         """Start the periodic check of the members."""
         settled = all(member.voter and member.identity for member in self._engine.configuration.members)
-        delay_s = CHECK_SETTLED_EVERY_S if settled else CHECK_EVERY_S
+        delay_s = STABLE_CHECK_EVERY_S if settled else CHECK_EVERY_S
         self._timer = self._context.loop.call_later(delay_s, self._check_members)
 
     def close(self) -> None:
@@ -292,7 +295,7 @@ class Membership:
                     wanted = membership.with_promoted_learner(present, member.name)
                     break
         if wanted != present.members:
-            self._engine.change(wanted, _log_change)
+            self._engine.change(wanted, _log_membership_change)
 
 
 def _with_learner(current: Configuration, name: str, peer: str) -> tuple[Member, ...]:
@@ -305,5 +308,5 @@ def _with_learner(current: Configuration, name: str, peer: str) -> tuple[Member,
     return membership.with_learner(current, name, peer)
 
 
-def _log_change(_result: Any, index: int, error: KvError | None) -> None:
+def _log_membership_change(_result: Any, index: int, error: KvError | None) -> None:
     log.info("members_changed", index=index, error=None if error is None else str(error))

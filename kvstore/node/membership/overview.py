@@ -22,26 +22,26 @@ from kvstore.state.machine import Machine
 
 CALL_STATUS: Final = "status"
 # Asks for the leader's backlogs too. Versions before 0.11.0 ignore it, and accept only the first fields.
-WITH_BACKLOGS: Final = "backlogs"
+INCLUDE_BACKLOGS_OPTION: Final = "backlogs"
 STATUS_TIMEOUT_S: Final = 0.3
-DIGEST_EVERY: Final = 1_024
+DIGEST_EVERY_ENTRIES: Final = 1_024
 DIGESTS_KEPT: Final = 8
 
 
 # role, applied index, last index, URL, (index, digest) of each digest kept, writes at level ONE pending, alarms
 _Status = tuple[str, int, int, str, list[tuple[int, int]], int, list[tuple[str, str, str]]]
-_STATUS_FIELDS: Final = 7
+_STATUS_FIELD_COUNT: Final = 7
 
 
 class Digests:
-    """This node's state digests at the last few applied indices that are multiples of DIGEST_EVERY."""
+    """This node's state digests at the last few applied indices that are multiples of DIGEST_EVERY_ENTRIES."""
 
     def __init__(self) -> None:
         self._kept: dict[int, int] = {}
 
     def record(self, machine: Machine) -> None:
-        """Store the state digest of `machine` if its applied index is a multiple of DIGEST_EVERY."""
-        if machine.applied_index % DIGEST_EVERY == 0:
+        """Store the state digest of `machine` if its applied index is a multiple of DIGEST_EVERY_ENTRIES."""
+        if machine.applied_index % DIGEST_EVERY_ENTRIES == 0:
             self._kept[machine.applied_index] = machine.digest
             if len(self._kept) > DIGESTS_KEPT:
                 del self._kept[min(self._kept)]
@@ -79,7 +79,7 @@ class Overview:
         self.http = ""
         self.digests = Digests()
         self._state = context.state
-        context.calls.serve(CALL_STATUS, self._serve)
+        context.calls.serve(CALL_STATUS, self._serve_status_call)
 
     def _local_status(self) -> list[Any]:
         status = self._engine.status()
@@ -94,19 +94,23 @@ class Overview:
             [list(alarm) for alarm in self._alarms],
         ]
 
-    async def _serve(self, _peer: str, body: list[Any]) -> list[Any]:
-        return [*self._local_status(), self._engine.backlogs()] if WITH_BACKLOGS in body else self._local_status()
+    async def _serve_status_call(self, _peer: str, body: list[Any]) -> list[Any]:
+        return (
+            [*self._local_status(), self._engine.backlogs()]
+            if INCLUDE_BACKLOGS_OPTION in body
+            else self._local_status()
+        )
 
-    async def _query(self, name: str, poll: _StatusPoll) -> list[Any] | None:
+    async def _query_member_status(self, name: str, poll: _StatusPoll) -> list[Any] | None:
         if name == self._engine.name:
             poll.backlogs.update(self._engine.backlogs())
             return self._local_status()
         try:
             at = self._context.deadline_in(STATUS_TIMEOUT_S)
-            response = await self._context.calls.call(name, CALL_STATUS, [WITH_BACKLOGS], at)
-            if len(response) > _STATUS_FIELDS:
-                poll.backlogs.update(msgspec.convert(response[_STATUS_FIELDS], dict[str, Backlog]))
-            return list(msgspec.convert(response[:_STATUS_FIELDS], _Status))
+            response = await self._context.calls.call(name, CALL_STATUS, [INCLUDE_BACKLOGS_OPTION], at)
+            if len(response) > _STATUS_FIELD_COUNT:
+                poll.backlogs.update(msgspec.convert(response[_STATUS_FIELD_COUNT], dict[str, Backlog]))
+            return list(msgspec.convert(response[:_STATUS_FIELD_COUNT], _Status))
         except Expired:
             if self._engine.has_contact_within(name, STATUS_TIMEOUT_S):
                 poll.busy_members.add(name)
@@ -119,7 +123,7 @@ class Overview:
         status = self._engine.status()
         members = self._engine.configuration.members
         poll = _StatusPoll({}, set())
-        answers = await asyncio.gather(*(self._query(member.name, poll) for member in members))
+        answers = await asyncio.gather(*(self._query_member_status(member.name, poll) for member in members))
         digests = [dict(response[4]) for response in answers if response is not None]
         common = set.intersection(*(set(shown) for shown in digests)) if digests else set()
         self._compare_digests([member.name for member in members], answers)

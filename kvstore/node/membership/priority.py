@@ -34,14 +34,14 @@ class PriorityHandover:
 
     def start(self) -> None:
         """Schedule the next check."""
-        self._timer = self._loop.call_later(CHECK_EVERY_S, self._check)
+        self._timer = self._loop.call_later(CHECK_EVERY_S, self._hand_over_if_due)
 
     def close(self) -> None:
         """Stop the checks."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def _check(self) -> None:
+    def _hand_over_if_due(self) -> None:
         self.start()
         now_s, lead = self._loop.time(), self._engine.leadership
         candidates = {} if lead is None else self._candidates(lead)

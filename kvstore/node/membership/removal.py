@@ -13,7 +13,7 @@ from kvstore.node.calls import NotSent, PeerGone
 from kvstore.node.context import NodeContext
 from kvstore.node.deadlines import Expired
 
-CALL_MEMBERSHIP: Final = "membership"
+CALL_CHECK_MEMBERSHIP: Final = "membership"
 _RESPONSE_S_MAX: Final = 1.0
 
 
@@ -23,7 +23,7 @@ class RemovalCheck:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._engine = context.engine
-        context.calls.serve(CALL_MEMBERSHIP, self._serve)
+        context.calls.serve(CALL_CHECK_MEMBERSHIP, self._serve_membership_call)
 
     async def check(self) -> None:
         """If this node has no leader, ask the peers whether it was removed, and stop or resume serving accordingly."""
@@ -31,19 +31,21 @@ class RemovalCheck:
         if engine.configuration.index == 0 or (engine.leader is not None and not fence.removed):
             return  # it is still joining, or has a leader
         peers = [name for name in engine.configuration.names if name != engine.name]
-        for response in await asyncio.gather(*map(self._query, peers)):
+        for response in await asyncio.gather(*map(self._ask_peer, peers)):
             match response:
                 # A deposed leader may have a configuration from before this node was added.
                 case [bool(is_member), int(index)] if index >= engine.configuration.index:
                     fence.set_removed(not is_member)
 
-    async def _query(self, peer: str) -> list[Any]:
+    async def _ask_peer(self, peer: str) -> list[Any]:
         try:
-            return await self._context.calls.call(peer, CALL_MEMBERSHIP, [], self._context.deadline_in(_RESPONSE_S_MAX))
+            return await self._context.calls.call(
+                peer, CALL_CHECK_MEMBERSHIP, [], self._context.deadline_in(_RESPONSE_S_MAX)
+            )
         except (Expired, NotSent, PeerGone, KvError):  # releases before 0.7.0 do not know the call
             return []
 
-    async def _serve(self, peer: str, _body: list[Any]) -> list[Any]:
+    async def _serve_membership_call(self, peer: str, _body: list[Any]) -> list[Any]:
         """Reply whether `peer` is a member, and at which configuration index.
 
         The reply is empty unless this node is the leader and its configuration is committed.

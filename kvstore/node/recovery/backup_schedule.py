@@ -159,7 +159,7 @@ class ScheduledBackups:
         finally:
             backup.close()
         self.last_s = self._wall_ms() / 1000
-        await self._in_thread(self._remove_oldest)
+        await self._in_thread(self._remove_oldest_backups)
 
     async def _write(self, backup: Backup) -> None:
         moment = datetime.fromtimestamp(self._wall_ms() / 1000, UTC).strftime(_TIME_FORMAT)
@@ -170,7 +170,7 @@ class ScheduledBackups:
             while data := await backup.read(offset):
                 await self._in_thread(partial(file.pwrite, data, offset))
                 offset += len(data)
-            await self._in_thread(partial(self._commit, file, path))
+            await self._in_thread(partial(self._verify_and_rename, file, path))
         finally:
             self._worker.submit(partial(self._clean_up, file, path + _PARTIAL_SUFFIX))
         log.info("backup", path=path, bytes=backup.size)
@@ -194,7 +194,7 @@ class ScheduledBackups:
         matches = (self._pattern.fullmatch(name) for name in self._disk.list(self.schedule.directory))
         return sorted((int(match[1]), match[2], match[0]) for match in matches if match)
 
-    def _commit(self, file: File, path: str) -> None:
+    def _verify_and_rename(self, file: File, path: str) -> None:
         file.sync()
         check_snapshot(self._disk, path + _PARTIAL_SUFFIX, self._vault)
         self._disk.rename(path + _PARTIAL_SUFFIX, path)
@@ -205,6 +205,6 @@ class ScheduledBackups:
         if self._disk.exists(partial_path):
             self._disk.remove(partial_path)
 
-    def _remove_oldest(self) -> None:
+    def _remove_oldest_backups(self) -> None:
         for _, _, name in self._list_backups()[: -self.schedule.keep]:
             self._disk.remove(self._path(name))

@@ -81,7 +81,7 @@ class Backups:
         try:
             if level is not Level.ONE:
                 await self._catch_up(at)
-            return await self._compaction.fresh(self._state, at)
+            return await self._compaction.open_current_snapshot(self._state, at)
         except Expired:
             raise DeadlineExceeded("the backup's snapshot was not written in time; retry shortly", read=True) from None
         except OSError as error:

@@ -65,15 +65,17 @@ class DiskRecovery:
                 # A failed snapshot is logged and counted by `Compaction`.
                 with suppress(KvError, OSError, Expired, NotProposed):
                     await self._take_snapshot()
-            await self._drop_log()
+            await self._drop_old_log_segments()
 
-    async def _drop_log(self) -> None:
+    async def _drop_old_log_segments(self) -> None:
         while (newest := self._snapshots.latest()) is not None and self._engine.compact(newest):
             await asyncio.sleep(limits.RECLAIM_PAUSE_S)
 
     async def _take_snapshot(self) -> None:
         try:
-            _, file = await self._compaction.fresh(self._state, self._loop.time() + limits.TIMEOUT_MS_MAX / 1000)
+            _, file = await self._compaction.open_current_snapshot(
+                self._state, self._loop.time() + limits.TIMEOUT_MS_MAX / 1000
+            )
             file.close()
         except StorageFull:
             await self._drop_history()

@@ -27,7 +27,7 @@ from kvstore.errors import CorruptData, LocalError, NewerFormat
 from kvstore.model import commands
 from kvstore.model.membership import Configuration
 from kvstore.node.hinted.hints import DIRECTORY as HINTS_DIRECTORY
-from kvstore.node.hinted.hints import unapplied
+from kvstore.node.hinted.hints import count_unapplied_hints
 from kvstore.node.recovery.directory import (
     IDENTITY_FILE,
     LOCK_FILE,
@@ -49,14 +49,14 @@ from kvstore.storage.backup_files import BackupDisk
 from kvstore.storage.disk import Disk, write_file_atomically
 from kvstore.storage.snapshots import SnapshotInfo, SnapshotStore, check_snapshot, read_snapshot, read_snapshot_header
 
-_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
+_CORRUPT_BACKUP_ADVICE: Final = "This backup cannot be used. Take an older one, or save it again."
 _NEWER_VERSION_ADVICE: Final = "A newer version of kvstore has written this backup: use that version, or a later one."
 # Entries that an empty directory may contain: those of a new volume, and those of a refused start.
-_IGNORED_ENTRIES: Final = frozenset({"lost+found", LOCK_FILE, f"{UNFINISHED_MARKER_FILE}.tmp"})
-_SNAPSHOTS: Final = "snapshots"
+_IGNORED_FILE_NAMES: Final = frozenset({"lost+found", LOCK_FILE, f"{UNFINISHED_MARKER_FILE}.tmp"})
+_SNAPSHOTS_DIRECTORY: Final = "snapshots"
 # Entries that an interrupted attempt may leave.
-_UNFINISHED_ENTRIES: Final = frozenset(
-    {UNFINISHED_MARKER_FILE, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS, HINTS_DIRECTORY}
+_LEFTOVER_FILE_NAMES: Final = frozenset(
+    {UNFINISHED_MARKER_FILE, IDENTITY_FILE, f"{IDENTITY_FILE}.tmp", _SNAPSHOTS_DIRECTORY, HINTS_DIRECTORY}
 )
 
 
@@ -103,7 +103,7 @@ class SurvivorSummary(NamedTuple):
 
 def inspect(disk: Disk, path: str, vault: Vault = NO_KEYS) -> BackupSummary:
     """The summary in a backup's header, after verifying all checksums. Raises CorruptData and WrongKey."""
-    with _as_backup_errors(disk, path, vault):
+    with _reraise_as_backup_errors(disk, path, vault):
         info = check_snapshot(disk, path, vault)
         loader = Machine.loader()
         for frame in read_snapshot(disk, path, vault):
@@ -117,7 +117,7 @@ def verify(disk: Disk, path: str, vault: Vault = NO_KEYS) -> tuple[BackupSummary
 
     Raises CorruptData and WrongKey.
     """
-    with _as_backup_errors(disk, path, vault):
+    with _reraise_as_backup_errors(disk, path, vault):
         info = read_snapshot_header(disk, path, vault)
         loader = Machine.loader()
         for frame in read_snapshot(disk, path, vault):
@@ -153,16 +153,16 @@ def restore(
     return identity
 
 
-def examine(
+def summarize_survivor(
     disk: Disk, directory: str, bootstrap: Bootstrap, rng: random.Random, vault: Vault = NO_KEYS
 ) -> SurvivorSummary:
     """The summary of a surviving member's directory. Raises CorruptData and WrongKey."""
     opened = _open(disk, directory, bootstrap, rng, vault)
     _, index, term = opened.journal.entries[-1]
     committed = opened.journal.commit_index
-    _apply_all(opened)
+    _apply_whole_log(opened)
     machine, name = opened.machine, opened.identity.name
-    hints = unapplied(opened.hints, machine, name)
+    hints = count_unapplied_hints(opened.hints, machine, name)
     voters = opened.journal.configuration.voters
     keys = len(machine) + len(machine.collections) + len(machine.streams)
     _close(opened)
@@ -188,7 +188,7 @@ def recover(
     """
     opened = _open(disk, directory, bootstrap, rng, vault)
     try:
-        _apply_all(opened)
+        _apply_whole_log(opened)
         opened.machine.reset_for_new_cluster(without_auth=without_auth)
         identity = opened.identity._replace(
             cluster_id=f"{rng.getrandbits(64):016x}", identity=f"{rng.getrandbits(64):016x}"
@@ -201,7 +201,7 @@ def recover(
 
 
 @contextmanager
-def _as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
+def _reraise_as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
     """A context manager that re-raises corruption errors with advice that suits a backup file.
 
     Their original advice is meant for the files in a node's data directory.
@@ -211,11 +211,11 @@ def _as_backup_errors(disk: Disk, path: str, vault: Vault) -> Iterator[None]:
     except NewerFormat as newer:
         raise NewerFormat(path, newer.offset, newer.problem, _NEWER_VERSION_ADVICE) from newer
     except CorruptData as error:
-        raise CorruptData(path, error.offset, error.problem, _ADVICE) from error
+        raise CorruptData(path, error.offset, error.problem, _CORRUPT_BACKUP_ADVICE) from error
     except CorruptSnapshot as error:
         if is_newer(next(read_snapshot(disk, path, vault), b"")):
             raise NewerFormat(path, 0, "an unknown format", _NEWER_VERSION_ADVICE) from error
-        raise CorruptData(path, 0, str(error), _ADVICE) from error
+        raise CorruptData(path, 0, str(error), _CORRUPT_BACKUP_ADVICE) from error
 
 
 def _summary(info: SnapshotInfo, loader: MachineLoader) -> BackupSummary:
@@ -245,7 +245,7 @@ def _close(opened: DataDirectory) -> None:
     opened.journal.close()
 
 
-def _apply_all(opened: DataDirectory) -> None:
+def _apply_whole_log(opened: DataDirectory) -> None:
     """Apply the whole log, including entries that are not known to be committed."""
     entries, machine = opened.journal.entries, opened.machine
     for command, index, term in entries[machine.applied_index + 1 - entries[0][1] :]:
@@ -269,8 +269,8 @@ def _write_directory(
 
     `hints` is the path of a hint log to copy into the directory, or None.
     """
-    entries = set(disk.list(directory)) - _IGNORED_ENTRIES if disk.exists(directory) else set()
-    if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _UNFINISHED_ENTRIES):
+    entries = set(disk.list(directory)) - _IGNORED_FILE_NAMES if disk.exists(directory) else set()
+    if entries and not (UNFINISHED_MARKER_FILE in entries and entries <= _LEFTOVER_FILE_NAMES):
         raise NotEmpty(f"{directory}: the directory is not empty; name a new one")
     disk.mkdir(directory)
     disk.sync_dir(os.path.dirname(os.path.normpath(directory)) or ".")
@@ -281,7 +281,9 @@ def _write_directory(
             _copy_files(disk, hints, os.path.join(directory, HINTS_DIRECTORY))
         index, term = machine.applied_index, machine.applied_term
         configuration = Configuration(index, members.members)
-        writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS), vault).writer(index, term, configuration)
+        writer = SnapshotStore(disk, os.path.join(directory, _SNAPSHOTS_DIRECTORY), vault).writer(
+            index, term, configuration
+        )
         for frame in machine.snapshot():
             writer.add(frame)
         writer.commit()
@@ -294,7 +296,7 @@ def _remove_unfinished_files(disk: Disk, directory: str) -> None:
     """Remove the files that an interrupted restore or recovery has left in `directory`."""
     if has_identity(disk, directory):
         disk.remove(os.path.join(directory, IDENTITY_FILE))
-    for part in (_SNAPSHOTS, HINTS_DIRECTORY):
+    for part in (_SNAPSHOTS_DIRECTORY, HINTS_DIRECTORY):
         below = os.path.join(directory, part)
         for name in disk.list(below) if disk.exists(below) else ():
             disk.remove(os.path.join(below, name))
@@ -306,7 +308,7 @@ def lock_or_copy_directory(directory: str) -> Iterator[str]:
 
     Raises DirectoryInUse.
     """
-    if os.access(directory, os.W_OK) and all(os.access(path, os.W_OK) for path, _ in _files(directory)):
+    if os.access(directory, os.W_OK) and all(os.access(path, os.W_OK) for path, _ in _walk_files(directory)):
         with lock_directory(directory):
             yield directory
         return
@@ -314,17 +316,17 @@ def lock_or_copy_directory(directory: str) -> Iterator[str]:
         with suppress(FileNotFoundError):
             stack.enter_context(lock_directory(directory, writes=False))
         copy = stack.enter_context(tempfile.TemporaryDirectory(prefix="kv-recover-"))
-        for path, relative in _files(directory):
+        for path, relative in _walk_files(directory):
             target = os.path.join(copy, relative)
             os.makedirs(os.path.dirname(target), exist_ok=True)
             shutil.copyfile(path, target)
         yield copy
 
 
-def _files(directory: str) -> Iterator[tuple[str, str]]:
+def _walk_files(directory: str) -> Iterator[tuple[str, str]]:
     """The full and the relative path of each file of a data directory."""
     for folder, folders, names in os.walk(directory):
-        folders[:] = [name for name in folders if name not in _IGNORED_ENTRIES]
+        folders[:] = [name for name in folders if name not in _IGNORED_FILE_NAMES]
         for name in names:
             path = os.path.join(folder, name)
             yield path, os.path.relpath(path, directory)

@@ -7,7 +7,7 @@ from kvstore import limits
 from kvstore.state.machine import Machine
 
 
-class MachineLoad:
+class IncrementalSnapshotLoad:
     """Loads a snapshot into a new state machine; implements `kvstore.raft.interfaces.SnapshotLoad`.
 
     The constructor loads a limited number of bytes. Each iteration of the event loop then loads as many again, so that

@@ -74,14 +74,14 @@ class Compaction:
     def snapshot_if_log_grew(self, machine: Machine) -> None:
         """Begin a snapshot of `machine` as it is now, if the log has grown enough."""
         if self._task is None and self._journal.bytes_since(self._last_snapshot_index) >= self._log_bytes:
-            self._begin(machine)
+            self._start_snapshot_task(machine)
 
     def snapshot_if_state_shrank(self, machine: Machine) -> None:
         """Called periodically: begin a snapshot if it would be much smaller than the one that it replaces."""
         if self._shrinkage.has_shrunk(machine.size_bytes) and self._task is None:
-            self._begin(machine)
+            self._start_snapshot_task(machine)
 
-    async def fresh(self, state: MachineOwner, at: float) -> tuple[SnapshotInfo, File]:
+    async def open_current_snapshot(self, state: MachineOwner, at: float) -> tuple[SnapshotInfo, File]:
         """Return a snapshot of the current applied state and its open file, which the caller must close.
 
         The newest snapshot is reused if it is up to date and uses the active encryption key. Raises StorageFull,
@@ -96,24 +96,24 @@ class Compaction:
                     return newest
                 newest[1].close()
             if self._task is None:
-                self._begin(state.machine)
+                self._start_snapshot_task(state.machine)
             ended: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append(ended)
             await self._deadlines.wait(ended, at)
 
-    def _begin(self, machine: Machine) -> None:
+    def _start_snapshot_task(self, machine: Machine) -> None:
         self._abandoned = False
         self._shrinkage.reset(machine.size_bytes)
-        self._task = self._loop.create_task(self._take(machine))
+        self._task = self._loop.create_task(self._take_snapshot(machine))
 
-    def on_installed(self, machine: Machine) -> None:
+    def on_snapshot_installed(self, machine: Machine) -> None:
         """Abandon any local snapshot in progress, because a snapshot from the leader has replaced the state."""
         self._last_snapshot_index = max(self._last_snapshot_index, machine.applied_index)
         self._shrinkage.reset(machine.size_bytes)
         self._abandoned = True
         self.installed_total += 1
 
-    async def _take(self, machine: Machine) -> None:
+    async def _take_snapshot(self, machine: Machine) -> None:
         failed: Exception | None = None
         try:
             info = await self._write(machine)

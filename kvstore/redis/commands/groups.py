@@ -28,7 +28,7 @@ from kvstore.model.streams import (
     unpack_delivered,
 )
 from kvstore.node import queries
-from kvstore.node.datatypes.streams import next_events
+from kvstore.node.datatypes.streams import deliver_next_events
 from kvstore.redis.command import Client, Command, integer, upper
 from kvstore.redis.commands.streams import (
     NO_KEYS,
@@ -119,7 +119,7 @@ async def _consumed(client: Client, op: Op) -> OpResult:
 
 
 async def _read_new(client: Client, options: ReadOptions, names: list[bytes], *, wait: bool) -> dict[bytes, Delivered]:
-    return await next_events(
+    return await deliver_next_events(
         store_of(client),
         names,
         options.group,

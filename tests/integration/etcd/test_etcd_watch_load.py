@@ -41,7 +41,7 @@ async def write_while_unread(etcd):
     """
     for _ in range(48):
         etcd.store.apply(commands.put(b"k", VALUE))
-    await eventually(lambda: etcd.store.watches.waiting()[1] > 0)
+    await eventually(lambda: etcd.store.watches.queued_changes_and_lag()[1] > 0)
     await asyncio.sleep(10 * limits.HTTP_WRITE_S_MAX)
     return list(range(2, 50))
 

@@ -261,7 +261,7 @@ class MemoryStore:
     def on_auth_changed(self, listener: Callable[[], None]) -> None:
         self.listeners.append(listener)
 
-    async def auth_reached(self, auth_revision: int, *, timeout_s: float) -> None:
+    async def wait_for_auth_revision(self, auth_revision: int, *, timeout_s: float) -> None:
         if self.machine.auth.revision < auth_revision:
             raise DeadlineExceeded("it was not reached in time", read=True)
 

@@ -127,7 +127,7 @@ class HintLogFixture:
         is refused.
         """
         kind = OP_DELETE if value is None else OP_PUT
-        return self.log.enter(kind, key, value or b"", idempotency_key)
+        return self.log.append_write(kind, key, value or b"", idempotency_key)
 
     def add(self, key: bytes, value: bytes | None = b"v", idempotency_key: bytes | None = None) -> Hint:
         """Submit a write, run one loop iteration, and return the acknowledged hint."""

@@ -48,5 +48,5 @@ async def test_snapshot_waiter_gets_the_error_and_starts_no_second_snapshot() ->
         done=lambda _: None,
     )
     with pytest.raises(InternalError):
-        await compaction.fresh(SimpleNamespace(machine=Machine()), loop.time() + 60)
+        await compaction.open_current_snapshot(SimpleNamespace(machine=Machine()), loop.time() + 60)
     assert (snapshots.attempts, compaction.failed_total) == (1, 1)

@@ -17,7 +17,7 @@ def failure_times(*deadlines_s: float) -> list[float]:
     futures = [loop.create_future() for _ in deadlines_s]
     for future, at in zip(futures, deadlines_s, strict=True):
         future.add_done_callback(on_done)
-        deadlines.enter(future, at)
+        deadlines.add_waiter(future, at)
     time.run(lambda: len(failed_s) == len(futures), until=100.0)
     return [failed_s[future] for future in futures]
 

@@ -89,14 +89,14 @@ def test_user_operations_raise_the_feature_level_once_all_members_support_it() -
     raised = features(machine, n2=LEVEL).level_change_for(grant)
     assert raised == set_setting(FEATURE_LEVEL, USER_SCOPES)
     apply(machine, raised)
-    features(machine, n2=None).check_leader("n2", owned)  # the cluster's level proves that it supports this
+    features(machine, n2=None).check_leader_supports("n2", owned)  # the cluster's level proves that it supports this
 
 
 def test_old_leader_is_not_sent_unsupported_operations() -> None:
     mixed = features(Machine(), n2=1)
-    mixed.check_leader("n2", put(b"k", b"v"))
+    mixed.check_leader_supports("n2", put(b"k", b"v"))
     with pytest.raises(UpgradeIncomplete, match="n2 must be upgraded"):
-        mixed.check_leader("n2", SET_SETTING)
+        mixed.check_leader_supports("n2", SET_SETTING)
 
 
 def test_feature_level_never_falls_and_an_unsupported_one_stops_the_node() -> None:

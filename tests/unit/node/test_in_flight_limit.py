@@ -25,20 +25,20 @@ async def run_ready_tasks() -> None:
 async def test_waiters_are_admitted_in_order_regardless_of_size() -> None:
     limit, loop = new_limit(10)
     at = loop.time() + 60
-    await limit.enter(6, at)
+    await limit.acquire(6, at)
     order: list[int] = []
 
     async def wait(size: int) -> None:
-        await limit.enter(size, at)
+        await limit.acquire(size, at)
         order.append(size)
 
     tasks = [asyncio.create_task(wait(size)) for size in (8, 1, 2)]
     await run_ready_tasks()
     assert order == []
-    limit.leave(6)
+    limit.release(6)
     await run_ready_tasks()
     assert order == [8, 1]
-    limit.leave(8)
+    limit.release(8)
     await asyncio.gather(*tasks)
     assert order == [8, 1, 2]
     assert limit.used == 3
@@ -46,35 +46,35 @@ async def test_waiters_are_admitted_in_order_regardless_of_size() -> None:
 
 async def test_oversized_request_is_admitted_alone() -> None:
     limit, loop = new_limit(10)
-    await limit.enter(99, loop.time() + 60)
+    await limit.acquire(99, loop.time() + 60)
     with pytest.raises(Expired):
-        await limit.enter(1, loop.time() + 0.005)
-    limit.leave(99)
-    await limit.enter(1, loop.time() + 60)
+        await limit.acquire(1, loop.time() + 0.005)
+    limit.release(99)
+    await limit.acquire(1, loop.time() + 60)
     assert limit.used == 1
 
 
 async def test_cancelled_waiter_does_not_block_or_displace_others() -> None:
     limit, loop = new_limit(10)
-    await limit.enter(10, loop.time() + 60)
-    gone = asyncio.create_task(limit.enter(10, loop.time() + 60))
-    late = asyncio.create_task(limit.enter(10, loop.time() + 0.005))
-    patient = asyncio.create_task(limit.enter(4, loop.time() + 60))
+    await limit.acquire(10, loop.time() + 60)
+    gone = asyncio.create_task(limit.acquire(10, loop.time() + 60))
+    late = asyncio.create_task(limit.acquire(10, loop.time() + 0.005))
+    patient = asyncio.create_task(limit.acquire(4, loop.time() + 60))
     await run_ready_tasks()
     gone.cancel()
     with pytest.raises(Expired):
         await late
-    limit.leave(10)
+    limit.release(10)
     await patient
     assert limit.used == 4
 
 
 async def test_slot_granted_to_a_cancelled_waiter_is_released() -> None:
     limit, loop = new_limit(10)
-    await limit.enter(10, loop.time() + 60)
-    waiting = asyncio.create_task(limit.enter(10, loop.time() + 60))
+    await limit.acquire(10, loop.time() + 60)
+    waiting = asyncio.create_task(limit.acquire(10, loop.time() + 60))
     await run_ready_tasks()
-    limit.leave(10)
+    limit.release(10)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting

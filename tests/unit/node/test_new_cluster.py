@@ -37,11 +37,11 @@ from kvstore.model.streams import (
 from kvstore.node.recovery.directory import Bootstrap, DataDirectory, UnfinishedDirectory, open_directory
 from kvstore.node.recovery.new_cluster import (
     NotEmpty,
-    examine,
     inspect,
     lock_or_copy_directory,
     recover,
     restore,
+    summarize_survivor,
     verify,
 )
 from kvstore.raft.core import NO_OP, REGULAR_ENTRY
@@ -243,7 +243,7 @@ def test_read_only_source_can_be_read(tmp_path: Path, monkeypatch: pytest.Monkey
     restore_into(path, tmp_path / "new")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     with lock_or_copy_directory(str(tmp_path / "old")) as left:
-        assert examine(OsDisk(), left, alone, random.Random(1)).keys == 3
+        assert summarize_survivor(OsDisk(), left, alone, random.Random(1)).keys == 3
         recover(OsDisk(), left, str(tmp_path / "recovered"), alone, random.Random(2))
     assert not Path(left).exists()
     assert {file: file.read_bytes() for file in originals} == originals
@@ -294,7 +294,7 @@ def write_old_member(directory: Path) -> None:
 def test_surviving_member_is_inspected_and_recovered_with_all_its_data(tmp_path: Path) -> None:
     write_old_member(tmp_path / "old")
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
-    left = examine(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
+    left = summarize_survivor(OsDisk(), str(tmp_path / "old"), alone, random.Random(1))
     assert (left.last_index, left.last_term, left.uncommitted, left.hints) == (5, 3, 1, 1)
     assert (left.revision, left.keys, left.voters) == (3, 3, ("n1", "n2", "n3"))
     recover(OsDisk(), str(tmp_path / "old"), str(tmp_path / "new"), alone, random.Random(2))
@@ -314,11 +314,13 @@ def test_failed_recovery_changes_nothing(tmp_path: Path) -> None:
     alone = Bootstrap("n1", {"n1": "127.0.0.1:7"}, "")
     (tmp_path / "nobody").mkdir()
     with pytest.raises(CorruptData, match="not the data directory of a node"):
-        examine(OsDisk(), str(tmp_path / "nobody"), alone, random.Random(1))
+        summarize_survivor(OsDisk(), str(tmp_path / "nobody"), alone, random.Random(1))
     assert list((tmp_path / "nobody").iterdir()) == []
     write_old_member(tmp_path / "old")
     with pytest.raises(CorruptData, match="belongs to node 'n1'"):
-        examine(OsDisk(), str(tmp_path / "old"), Bootstrap("n2", {"n2": "127.0.0.1:7"}, ""), random.Random(1))
+        summarize_survivor(
+            OsDisk(), str(tmp_path / "old"), Bootstrap("n2", {"n2": "127.0.0.1:7"}, ""), random.Random(1)
+        )
 
 
 def test_a_backup_is_read_without_being_restored(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:

@@ -43,7 +43,7 @@ class FullStore:
 
     def refusal(self, op):
         """Applies `op` and returns None, or returns the reason why the quota refuses it."""
-        error = self.quota.refusal(op) if self.quota.is_reached() else None
+        error = self.quota.refusal(op) if self.quota.is_any_limit_reached() else None
         if error is None:
             apply(self.machine, op, clock_ms=0)
         return error and error.detail
@@ -120,8 +120,8 @@ def test_full_database_refuses_only_its_own_writes(store):
     store.quota.bytes_max = limits.DATA_BYTES_MAX
     assert store.refusal(commands.set_setting("db2_bytes_max", 10_000)) is None
     assert "'db2_bytes_max'" in store.refusal(commands.put(b"__db2__:more", b""))
-    assert "'db2_bytes_max'" in store.quota.put_refusal(b"__db2__:more", 0).detail
+    assert "'db2_bytes_max'" in store.quota.level_one_put_refusal(b"__db2__:more", 0).detail
     assert store.refusal(batch_op((steps.PUSH, (QUEUE,), 1, (b"job",), 0))) is None
-    assert store.quota.put_refusal(b"k", 0) is None
+    assert store.quota.level_one_put_refusal(b"k", 0) is None
     assert store.refusal(commands.delete(CACHE_KEY)) is None
     assert store.refusal(commands.put(b"__db2__:more", b"")) is None

@@ -98,7 +98,7 @@ async def test_abandoned_batches_do_not_stay_queued() -> None:
     }
     assert [len(part) for part in results] == [1_000] * 3
     assert len(proposals) == 0
-    assert writes.open == (0, 0)
+    assert writes.waiting_count_and_bytes == (0, 0)
 
 
 async def test_abandoned_hints_do_not_stay_queued() -> None:
@@ -118,7 +118,7 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
     results = await asyncio.gather(*(submit_and_wait(writes, ops, deadline_in(0.05)) for _ in range(rounds)))
     refused = [part for part in results if "waiting already" in str(part[0])]
     assert len(refused) == 2
-    assert writes.open == (0, 0)
+    assert writes.waiting_count_and_bytes == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -137,8 +137,8 @@ async def test_batches_are_bounded_together_with_all_other_writes() -> None:
 async def test_a_forwarded_batch_that_is_malformed_is_refused(body: list[Any]) -> None:
     writes, _ = stalled_writes()
     with pytest.raises(BadRequest):
-        await writes._serve("n2", body)
-    assert writes.open == (0, 0)
+        await writes._serve_writes_call("n2", body)
+    assert writes.waiting_count_and_bytes == (0, 0)
 
 
 @pytest.mark.parametrize("response", [[], [[], 1, 1], [[[0, 1, 1, 2, 2]], "x", 1], [[[0, 1, 1]], 1, 1], [[7], 1, 1]])
@@ -155,11 +155,13 @@ async def test_leader_admits_forwarded_writes_only_up_to_its_bound() -> None:
     size = limits.VALUE_BYTES_MAX
     body = [list(commands.put(b"key", bytes(size))), "quorum", 1]
     room = limits.PROPOSALS_PENDING_BYTES_MAX // size
-    results = await asyncio.gather(*(writes._serve_one("n2", body) for _ in range(2 * room)), return_exceptions=True)
+    results = await asyncio.gather(
+        *(writes._serve_single_write_call("n2", body) for _ in range(2 * room)), return_exceptions=True
+    )
     assert [type(result) for result in results] == [Overloaded] * (2 * room)
     waited = [result for result in results if isinstance(result, Overloaded) and "did not take it" in result.detail]
     assert 0 < len(waited) <= room
-    assert writes.open == (0, 0)
+    assert writes.waiting_count_and_bytes == (0, 0)
     # A peer's refusal reaches the client with a retry delay, although peers do not send one.
     refused = next(result for result in results if isinstance(result, Overloaded))
     assert from_problem(refused.to_problem()).retry_after_s == 1.0
@@ -193,14 +195,14 @@ async def test_batch_refuses_only_operations_that_an_old_member_does_not_support
 
 async def test_node_failure_gives_waiting_writers_an_unknown_outcome() -> None:
     writes, _ = stalled_writes()
-    writes._drains = cast(Drains, SimpleNamespace(all=_raise_error))
+    writes._drains = cast(Drains, SimpleNamespace(drain_all_voters=_raise_error))
     with capture_logs() as logged:
         async with asyncio.timeout(5):
             results = await submit_and_wait(
                 writes, [commands.put(b"a", b""), commands.put(b"b", b"")], deadline_in(60), Level.ALL
             )
     assert [(type(each), each.outcome, each.retry_safe) for each in results] == [(InternalError, "unknown", False)] * 2
-    assert writes.open == (0, 0)
+    assert writes.waiting_count_and_bytes == (0, 0)
     assert [each["event"] for each in logged] == ["write_failed"]
 
 
