@@ -205,7 +205,7 @@ def status() -> None:
 
 def _status_row(name: str, service: "ServiceOverview") -> list[str]:
     *latest, reason = _row(service.latest)
-    reason = service.watch or reason
+    reason = service.canary_progress or reason
     serving = f"{service.good} {service.serving}" if service.good else "nothing"
     return [
         name,

@@ -53,7 +53,7 @@ def add(
     """
     import msgspec
 
-    from kvfleet.deploy.compatibility import require_current_agents
+    from kvfleet.deploy.compatibility import require_agent_version
     from kvfleet.deploy.deployments import Deployments
     from kvfleet.events.schedules import Schedule, next_due_ms, no_runner_reason, schedules_table, validate_schedule
     from kvfleet.process.program import Program
@@ -77,7 +77,7 @@ def add(
     async def run(client: "AsyncClient") -> str:
         if service:
             await Deployments(client).spec(service)  # raises NotFound
-            await require_current_agents(client, "--service")
+            await require_agent_version(client, "--service")
         await schedules_table(client).put(name, made)
         hosts = await _hosts(client)
         return "" if hosts is None else no_runner_reason(name, made, hosts)

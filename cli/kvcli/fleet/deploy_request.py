@@ -83,7 +83,7 @@ class Request(NamedTuple):
 
 def parse(what: str | None, path: str | None, name: str | None, options: dict[str, Any]) -> Request:
     """Parse the command line. `what` is a source, a package, or a service name. Raises click.UsageError, BadRequest."""
-    if what is not None and projects.is_source(what):
+    if what is not None and projects.is_project_source(what):
         options = options | {SOURCE_FIELD: what}
     elif what is not None and any(sign in what for sign in "=<>@~[/"):
         options = options | {"package": what}

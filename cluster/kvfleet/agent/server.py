@@ -222,7 +222,9 @@ async def stop(directory: Path) -> list[str]:
 async def stop_tasks(directory: Path) -> None:
     """Stop the tasks that an exited agent has left running."""
     supervisor = Supervisor(directory / TASKS_DIR)
-    await asyncio.gather(*(supervisor.stop(task_id) for task_id in supervisor.statuses()), one_offs.stop_all(directory))
+    await asyncio.gather(
+        *(supervisor.stop(task_id) for task_id in supervisor.statuses()), one_offs.stop_all_jobs(directory)
+    )
 
 
 @contextmanager

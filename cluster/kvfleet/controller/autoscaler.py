@@ -51,7 +51,7 @@ class Autoscaler:
             observation = Observation(
                 figures,
                 measured=sum(each.instances for each in loads),
-                serving=_serving_instances(name, rollout, hosts),
+                serving=_count_serving_instances(name, rollout, hosts),
                 requests_per_s=sum(each.requests_per_s for each in loads),
                 may_shrink=_is_rollout_settled(service, rollout) and not response_time_unknown,
             )
@@ -64,7 +64,7 @@ class Autoscaler:
         self._histories.pop(name, None)
 
 
-def _serving_instances(name: str, rollout: Rollout, hosts: Mapping[str, HostState]) -> int:
+def _count_serving_instances(name: str, rollout: Rollout, hosts: Mapping[str, HostState]) -> int:
     """The number of a service's instances that get requests and were ready at their host's last report."""
     traffic = rollout.traffic or Traffic(0)
     return sum(

@@ -199,7 +199,7 @@ class Controller(ElectedWorker):
             and entry.row.heard < entry.revision
         }
         # If the cache of these rows is merely behind, the comparison of their revisions fails.
-        if runs and await self._write(election, [], [], runs, []):
+        if runs and await self._commit_step(election, [], [], runs, []):
             log.warning("the store is older than the hosts; see 'kv deploy status'", hosts=sorted(runs))
 
     async def _reconcile_service(self, name: str, election: AsyncElection) -> None:
@@ -220,7 +220,7 @@ class Controller(ElectedWorker):
         serving, frozen = release_of(rollout.good or service.release).spec, self._registry.widespread_outage
         updated = self.autoscaler.step(name, service, rollout, serving, hosts, now_ms, frozen=frozen)
         updated, runs = step(
-            name, service, updated, release_of, hosts, now_ms, self._peers(name, release_of(service.release))
+            name, service, updated, release_of, hosts, now_ms, self._peer_deployments(name, release_of(service.release))
         )
         if updated == rollout and not runs:
             return
@@ -230,11 +230,11 @@ class Controller(ElectedWorker):
             txn.mod_revision(rollouts.key(name)) == (0 if stored is None else stored.revision),
         ]
         steps: list[txn.Step] = [] if updated == rollout else [rollouts.step(name, updated)]
-        events = [*_status_events(name, rollout, updated), *scaling_events(name, service, rollout, updated)]
-        if await self._write(election, compare, steps, runs, events):
+        events = [*_status_change_events(name, rollout, updated), *scaling_events(name, service, rollout, updated)]
+        if await self._commit_step(election, compare, steps, runs, events):
             self._log_deployment(name, rollout, updated)
 
-    def _peers(self, name: str, release: Release) -> dict[str, Deployment | None]:
+    def _peer_deployments(self, name: str, release: Release) -> dict[str, Deployment | None]:
         """The deployments of the other services in the release's application, by service name. Services that were
         removed, or that already have a newer release, are left out.
         """
@@ -256,10 +256,10 @@ class Controller(ElectedWorker):
         compare = [~txn.exists(services_table(self._client).key(name)), txn.exists(key)]
         steps: list[txn.Step] = [txn.Delete(key)] if done else []
         events = [txn.Append(DEPLOYMENTS_STREAM, {"type": "deployment.removed", "subject": name})] if done else []
-        if await self._write(election, compare, steps, runs, events) and done:
+        if await self._commit_step(election, compare, steps, runs, events) and done:
             log.info("removed", service=name)
 
-    async def _write(
+    async def _commit_step(
         self,
         election: AsyncElection,
         compare: list[txn.Comparison],
@@ -303,7 +303,7 @@ class Controller(ElectedWorker):
             log.info("deployment", service=name, release=latest.release, status=latest.status, reason=latest.reason)
 
 
-def _status_events(name: str, before: Rollout, after: Rollout) -> list[txn.Append]:
+def _status_change_events(name: str, before: Rollout, after: Rollout) -> list[txn.Append]:
     """The events to publish for the status changes of a service's deployments between `before` and `after`."""
     stored, events = {each.release: each.status for each in before.deployments}, []
     for each in after.deployments:

@@ -57,7 +57,7 @@ from kvfleet.deploy.releases import (
 )
 from kvfleet.deploy.reports import proxy_check_problem
 
-_UNREPORTED_STATUS: Final = TaskStatus("", 0)
+_UNREPORTED_TASK_STATUS: Final = TaskStatus("", 0)
 _ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
 
 
@@ -136,10 +136,10 @@ class _StepPlan:
     skipped: Mapping[str, str] = field(default_factory=dict)
     peers: applications.Peers = field(default_factory=dict)
 
-    def run(self, host: str) -> HostRun:
+    def host_run(self, host: str) -> HostRun:
         return self.runs.get(host, self.hosts[host].run)
 
-    def eligible(self, release: Release) -> list[str]:
+    def eligible_hosts(self, release: Release) -> list[str]:
         """The hosts that are alive and may run `release`."""
         return [
             name
@@ -147,51 +147,51 @@ class _StepPlan:
             if host.alive and not host.status.refuses(name, self.name, release)
         ]
 
-    def assign(self, host: str, release: int) -> None:
+    def assign_task(self, host: str, release: int) -> None:
         taken = {
             task_id
             for name, each in self.hosts.items()
-            for task_id in (*self.run(name).tasks, *each.status.tasks, *each.status.taken)
+            for task_id in (*self.host_run(name).tasks, *each.status.tasks, *each.status.taken)
         } | self.given_up.keys()
         number = next(n for n in range(1, len(taken) + 2) if f"{self.name}-{release}-{n}" not in taken)
-        tasks = self.run(host).tasks | {f"{self.name}-{release}-{number}": Assigned(self.name, release)}
-        self.runs[host] = msgspec.structs.replace(self.run(host), tasks=tasks)
+        tasks = self.host_run(host).tasks | {f"{self.name}-{release}-{number}": Assigned(self.name, release)}
+        self.runs[host] = msgspec.structs.replace(self.host_run(host), tasks=tasks)
 
-    def unassign(self, task: AssignedTask) -> None:
-        tasks = {task_id: each for task_id, each in self.run(task.host).tasks.items() if task_id != task.task_id}
-        self.runs[task.host] = msgspec.structs.replace(self.run(task.host), tasks=tasks)
+    def unassign_task(self, task: AssignedTask) -> None:
+        tasks = {task_id: each for task_id, each in self.host_run(task.host).tasks.items() if task_id != task.task_id}
+        self.runs[task.host] = msgspec.structs.replace(self.host_run(task.host), tasks=tasks)
 
-    def unassign_lost(self, *, removed: bool = False) -> None:
+    def unassign_from_lost_hosts(self, *, removed: bool = False) -> None:
         """Unassign the instances on lost hosts. A host that comes back then stops these instances, which have been
         replaced elsewhere. If `removed` is set, only hosts that were removed from the fleet are affected.
         """
         for host_name, host in self.hosts.items():
             if host.lost and (host.removed or not removed):
-                self.unassign_all(host_name)
+                self.unassign_all_from_host(host_name)
 
-    def unassign_all(self, host: str) -> None:
+    def unassign_all_from_host(self, host: str) -> None:
         """Unassign every instance of the service from a host."""
-        tasks = self.run(host).tasks
+        tasks = self.host_run(host).tasks
         kept = {task_id: each for task_id, each in tasks.items() if each.service_name != self.name}
         if kept != tasks:
-            self.runs[host] = msgspec.structs.replace(self.run(host), tasks=kept)
+            self.runs[host] = msgspec.structs.replace(self.host_run(host), tasks=kept)
 
-    def prepare(self, chosen: Iterable[str], key: str) -> None:
+    def request_preparation(self, chosen: Iterable[str], key: str) -> None:
         """Make the `chosen` hosts prepare the release `key`, and cancel the service's other preparations."""
         chosen = set(chosen)
         for host in self.hosts:
-            run = self.run(host)
+            run = self.host_run(host)
             others = tuple(each for each in run.prepare if each.rpartition("/")[0] != self.name)
             prepare = (*others, key) if host in chosen else others
             if {*prepare} != {*run.prepare}:
                 self.runs[host] = msgspec.structs.replace(run, prepare=prepare)
 
-    def assign_job(self, chosen: str, key: str) -> None:
+    def assign_release_command(self, chosen: str, key: str) -> None:
         """Assign the release command of the release `key` to the host `chosen` ("" for no host), and unassign all other
         release commands of the service.
         """
         for host in self.hosts:
-            run = self.run(host)
+            run = self.host_run(host)
             others = tuple(each for each in run.jobs if each.rpartition("/")[0] != self.name)
             if {*(jobs := (*others, key) if host == chosen else others)} != {*run.jobs}:
                 self.runs[host] = msgspec.structs.replace(run, jobs=jobs)
@@ -229,25 +229,26 @@ def step(
         plan.skipped = rollout.latest.skipped if target == service.release else {}
         rollout = _mark_crashing_tasks_to_move(rollout, target, release_of(target), tasks, plan)
     if (failure := _find_failure(service, rollout, release, tasks, plan, now_ms)) is not None:
-        rollout, plan.skipped = _with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {}
+        rollout, plan.skipped = (_with_status(trials.abort(rollout), DeploymentStatus.ROLLBACK, now_ms, *failure), {})
         if rollout.good == service.release:  # the caller has not loaded the previous release; the next step has it
             return msgspec.structs.replace(rollout, good=rollout.previous, previous=0), {}
     if rollout.latest.status is DeploymentStatus.PENDING:
-        rollout = _advance_pending(rollout, release, desired_replicas(service, rollout), plan, now_ms)
+        rollout = _advance_pending_deployment(rollout, release, desired_replicas(service, rollout), plan, now_ms)
     pending = rollout.latest.status is DeploymentStatus.PENDING
-    plan.assign_job(rollout.latest.job_host if pending else "", release_key(name, service.release))
+    plan.assign_release_command(rollout.latest.job_host if pending else "", release_key(name, service.release))
     if pending:
         return rollout, plan.runs
     if rollout.latest.status is not DeploymentStatus.IN_PROGRESS:
-        plan.prepare((), "")
+        plan.request_preparation((), "")
     ready = sum(task.ready and task.release == service.release for task in tasks)
     rollout = trials.advance(service, rollout, release, ready, _proxy_reports(plan), now_ms)
     tasks = _stop_excluded_releases(service, rollout, tasks, plan)
     complete = (
-        _converge_all(_replica_targets(service, rollout, release), release_of, tasks, plan) and not rollout.on_trial
+        _converge_all_targets(_replica_targets(service, rollout, release), release_of, tasks, plan)
+        and not rollout.on_trial
     )
     if complete:
-        plan.unassign_lost(removed=True)
+        plan.unassign_from_lost_hosts(removed=True)
     return _finish_if_done(rollout, release, complete, plan, now_ms), plan.runs
 
 
@@ -256,14 +257,14 @@ def remove(name: str, hosts: Mapping[str, HostState]) -> tuple[bool, dict[str, H
     of the hosts that still refer to the service. A lost host stops its instances when it comes back.
     """
     plan = _StepPlan(name, hosts)
-    plan.prepare((), "")
-    plan.assign_job("", "")
+    plan.request_preparation((), "")
+    plan.assign_release_command("", "")
     must_wait = False
     for host_name, host in hosts.items():
         if host.removed and not host.lost and any(each.service_name == name for each in host.run.tasks.values()):
             must_wait = True  # it may still run on this host, which does not report
         else:
-            plan.unassign_all(host_name)
+            plan.unassign_all_from_host(host_name)
             must_wait = must_wait or not (host.acknowledged or host.lost)
     return not must_wait and not plan.runs and not _has_unassigned_processes(plan), plan.runs
 
@@ -285,10 +286,10 @@ def _with_status(
     rollout: Rollout, status: DeploymentStatus, now_ms: int, reason: str = "", log: tuple[str, ...] = ()
 ) -> Rollout:
     """A copy of `rollout` in which the newest deployment has the given `status`, `reason` and `log`."""
-    return _update_latest(rollout, status=status, updated_at_ms=now_ms, reason=reason, log=log)
+    return _update_deployment(rollout, status=status, updated_at_ms=now_ms, reason=reason, log=log)
 
 
-def _update_latest(rollout: Rollout, **fields: Any) -> Rollout:
+def _update_deployment(rollout: Rollout, **fields: Any) -> Rollout:
     """A copy of `rollout` in which the newest deployment has the given `fields` replaced."""
     changed = msgspec.structs.replace(rollout.latest, **fields)
     return msgspec.structs.replace(rollout, deployments=(*rollout.deployments[:-1], changed))
@@ -302,10 +303,12 @@ def _finish_if_done(rollout: Rollout, release: Release, complete: bool, plan: _S
     if latest.status is DeploymentStatus.IN_PROGRESS:
         # e.g. scaled up while waiting for peers: restart the deadline
         if not complete and latest.stage is Stage.COMPLETE:
-            return _update_latest(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
-        if not complete or not applications.all_complete(plan.peers):
+            return _update_deployment(rollout, stage=Stage.PREPARED, updated_at_ms=now_ms)
+        if not complete or not applications.all_peers_complete(plan.peers):
             return (
-                _update_latest(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED) if plan.peers else rollout
+                _update_deployment(rollout, stage=Stage.COMPLETE if complete else Stage.PREPARED)
+                if plan.peers
+                else rollout
             )
         rollout = msgspec.structs.replace(rollout, good=latest.release, previous=rollout.good)
         return _with_status(rollout, DeploymentStatus.SUCCESS, now_ms, trials.completion_note(rollout))
@@ -364,7 +367,7 @@ def _stop_excluded_releases(
         return tasks
     for task in tasks:
         if task.release in excluded:
-            plan.unassign(task)
+            plan.unassign_task(task)
     return kept
 
 
@@ -378,7 +381,7 @@ def _assigned_tasks(name: str, hosts: Mapping[str, HostState], routed: set[int])
         for task_id, each in sorted(host.run.tasks.items()):
             if host.lost or each.service_name != name:
                 continue
-            status = host.status.tasks.get(task_id, _UNREPORTED_STATUS)
+            status = host.status.tasks.get(task_id, _UNREPORTED_TASK_STATUS)
             checked = host.alive and status.ready and each.release in routed
             if checked and (objection := proxy_check_problem(task_id, proxies)):
                 status = msgspec.structs.replace(status, ready=False, problem=objection)
@@ -399,32 +402,34 @@ def _skip_unprepared_hosts(rollout: Rollout, release: Release, plan: _StepPlan, 
     timeout_s = release.spec.strategy.deadline_s / 2
     overdue = latest.status is DeploymentStatus.PENDING and now_ms - latest.created_at_ms >= 1000 * timeout_s
     if overdue and not latest.skipped and "" in results.values():
-        slow = [name for name, problem in results.items() if problem is None and key in plan.run(name).prepare]
+        slow = [name for name, problem in results.items() if problem is None and key in plan.host_run(name).prepare]
         skipped |= dict.fromkeys(slow, f"not done within {timeout_s:g} s")
-    return _update_latest(rollout, skipped=skipped | latest.skipped)
+    return _update_deployment(rollout, skipped=skipped | latest.skipped)
 
 
-def _advance_pending(rollout: Rollout, release: Release, replicas: int, plan: _StepPlan, now_ms: int) -> Rollout:
+def _advance_pending_deployment(
+    rollout: Rollout, release: Release, replicas: int, plan: _StepPlan, now_ms: int
+) -> Rollout:
     """Move a pending deployment to IN_PROGRESS once its hosts are prepared and the release command has succeeded."""
     latest, key = rollout.latest, release_key(plan.name, rollout.latest.release)
     has_job = bool(release.spec.release) and not release.repeated and release.owner(plan.name) == plan.name
-    if not _prepare(latest.release, release, max(replicas, has_job), plan):
-        return _update_latest(rollout, stage=Stage.WORKING)
+    if not _prepare_on_hosts(latest.release, release, max(replicas, has_job), plan):
+        return _update_deployment(rollout, stage=Stage.WORKING)
     if plan.peers:
-        rollout = _update_latest(rollout, stage=Stage.PREPARED)
+        rollout = _update_deployment(rollout, stage=Stage.PREPARED)
     if not applications.may_start(plan.name, release, plan.peers):
         return rollout
     if has_job and not latest.job_host:
         jobs = [each for host in plan.hosts.values() if not host.lost for each in host.status.jobs.items()]
         if any(re.fullmatch(rf"{plan.name}/\d+", name) and not job.ended for name, job in jobs):
             return rollout
-        return _update_latest(rollout, job_host=_choose_hosts(release, 1, plan, ())[0], updated_at_ms=now_ms)
-    if has_job and _job_status(latest.job_host, key, plan).code != 0:
+        return _update_deployment(rollout, job_host=_choose_hosts(release, 1, plan, ())[0], updated_at_ms=now_ms)
+    if has_job and _release_command_status(latest.job_host, key, plan).code != 0:
         return rollout
     return _with_status(rollout, DeploymentStatus.IN_PROGRESS, now_ms)
 
 
-def _job_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
+def _release_command_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
     """The status of the release command that `host` runs for the release `key`."""
     job = plan.hosts[host].status.jobs.get(key, JobStatus()) if host in plan.hosts else JobStatus()
     if not job.ended and (host not in plan.hosts or plan.hosts[host].lost):
@@ -432,13 +437,13 @@ def _job_status(host: str, key: str, plan: _StepPlan) -> JobStatus:
     return job
 
 
-def _prepare(number: int, release: Release, replicas: int, plan: _StepPlan) -> bool:
+def _prepare_on_hosts(number: int, release: Release, replicas: int, plan: _StepPlan) -> bool:
     """Ask the hosts that will run the release to prepare it. Returns True once all of them have prepared it."""
     chosen, key = _choose_hosts(release, replicas, plan, ()), release_key(plan.name, number)
     if len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX or any(
         host.status.prepared.get(key) == "" for host in plan.hosts.values()
     ):  # otherwise it is probably broken, and no further host tries
-        plan.prepare(chosen, key)
+        plan.request_preparation(chosen, key)
     return len(chosen) == replicas and all(plan.hosts[each].status.prepared.get(key) == "" for each in chosen)
 
 
@@ -474,7 +479,7 @@ def _find_failure(
             return _task_failure(task)
     waited_s = (now_ms - latest.updated_at_ms - trials.watch_elapsed_ms(rollout, now_ms)) / 1000
     deadline_s = release.spec.strategy.deadline_s
-    if desired_replicas(service, rollout) and not plan.eligible(release) and waited_s >= limits.FLEET_LEASE_S:
+    if desired_replicas(service, rollout) and not plan.eligible_hosts(release) and waited_s >= limits.FLEET_LEASE_S:
         alive = [(name, host.status) for name, host in plan.hosts.items() if host.alive and not host.removed]
         return Failure(no_eligible_host_message(plan.name, release, alive))
     if _waits_for_peer_services(latest, release, plan):  # they have deadlines of their own
@@ -499,7 +504,7 @@ def _release_command_failure(latest: Deployment, release: Release, plan: _StepPl
     """A failure if the release command has failed, has missed the deadline, or ran on a host that is now lost."""
     if latest.status is not DeploymentStatus.PENDING or not latest.job_host:
         return None
-    job = _job_status(latest.job_host, release_key(plan.name, latest.release), plan)
+    job = _release_command_status(latest.job_host, release_key(plan.name, latest.release), plan)
     problem = job.problem or (f"ended with status {job.code}" if job.code else "")
     deadline_s = release.spec.strategy.deadline_s
     if job.code is None and now_ms - latest.updated_at_ms >= 1000 * deadline_s:
@@ -517,12 +522,12 @@ def _preparation_failure(key: str, release: Release, plan: _StepPlan) -> Failure
     """
     if not plan.skipped:
         return None
-    results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible(release)}
+    results = {name: plan.hosts[name].status.prepared.get(key) for name in plan.eligible_hosts(release)}
     remaining = [problem for name, problem in results.items() if name not in plan.skipped]
     failed = {name: problem for name, problem in results.items() if problem}
     if remaining and ("" in remaining or len(plan.skipped) < limits.FLEET_PREPARE_FAILURES_MAX):
         return None
-    if any(key in plan.run(name).prepare for name in results if name not in plan.skipped):
+    if any(key in plan.host_run(name).prepare for name in results if name not in plan.skipped):
         return None  # a host is still working on it, and may succeed
     host = min(failed or plan.skipped)
     first, *log = (failed.get(host) or plan.skipped[host]).splitlines()
@@ -563,7 +568,7 @@ def _mark_crashing_tasks_to_move(
     """
     given_up = dict(rollout.given_up)
     current = [task for task in tasks if task.release == target and task.task_id not in given_up]
-    eligible = {*plan.eligible(release)} - plan.skipped.keys()
+    eligible = {*plan.eligible_hosts(release)} - plan.skipped.keys()
     for task in [each for each in current if each.status.crashing and plan.hosts[each.host].alive]:
         others = [each for each in current if each.host != task.host]
         alone = not others and rollout.good == target
@@ -581,10 +586,10 @@ def _choose_hosts(release: Release, count: int, plan: _StepPlan, tasks: Iterable
     preferred if: it is not draining; no crashing instance was moved away from it; it has the fewest instances of the
     release; the release's fixed port is free on it; it has the fewest instances of other services.
     """
-    eligible = plan.eligible(release)
+    eligible = plan.eligible_hosts(release)
     release_counts = dict.fromkeys([host for host in eligible if host not in plan.skipped] or eligible, 0)
     assigned = {
-        host: Counter(each.service_name == plan.name for each in plan.run(host).tasks.values())
+        host: Counter(each.service_name == plan.name for each in plan.host_run(host).tasks.values())
         for host in release_counts
     }
     for task in tasks:
@@ -616,7 +621,7 @@ def _most_crowded_first(candidates: Iterable[AssignedTask], tasks: Iterable[Assi
     return ordered
 
 
-def _converge_all(
+def _converge_all_targets(
     goals: list[ReplicaTarget], release_of: Callable[[int], Release], tasks: list[AssignedTask], plan: _StepPlan
 ) -> bool:
     """Take one step towards each replica target, and return whether all are reached. Each target applies to the
@@ -639,21 +644,21 @@ def _converge(
     target, replicas, serving_replicas = goal
     if not target:  # no release of this service was ever complete
         for task in tasks:
-            plan.unassign(task)
+            plan.unassign_task(task)
         return not tasks
     release = release_of(target)
     for task in _tasks_on_unfit_hosts(target, release, tasks, plan):
-        plan.unassign(task)
+        plan.unassign_task(task)
         tasks = [each for each in tasks if each is not task]
     moving = {*plan.given_up, *_tasks_to_move(target, release, tasks, plan)}
     new = [task for task in tasks if task.release == target and task.task_id not in moving]
     old = [task for task in tasks if task.release != target or task.task_id in moving]
     strategy = release.spec.strategy
     if release.spec.single:
-        plan.unassign_lost()
+        plan.unassign_from_lost_hosts()
     if release.spec.one_at_a_time:
         for task in old:
-            plan.unassign(task)
+            plan.unassign_task(task)
         if old or _has_unassigned_processes(plan):
             return False
         to_start, min_ready = replicas - len(new), 0
@@ -665,10 +670,10 @@ def _converge(
             target_total - strategy.max_unavailable,
         )
     for host in _choose_hosts(release, to_start, plan, new):
-        plan.assign(host, target)
+        plan.assign_task(host, target)
     surplus = _most_crowded_first(new, new)[: max(0, len(new) - replicas)] if len(new) > replicas else []
     for task in _tasks_to_stop(old, surplus, tasks, min_ready) or _tasks_blocking_ports(old, new):
-        plan.unassign(task)
+        plan.unassign_task(task)
     return not old and len(new) == replicas and all(task.ready for task in new)
 
 
@@ -676,7 +681,9 @@ def _tasks_to_move(target: int, release: Release, tasks: list[AssignedTask], pla
     """The ids of the instances that should move to another host: away from a draining host, or from a crowded host to a
     host whose drain has just ended.
     """
-    usable = [host for host in plan.eligible(release) if host not in plan.skipped and not plan.hosts[host].draining]
+    usable = [
+        host for host in plan.eligible_hosts(release) if host not in plan.skipped and not plan.hosts[host].draining
+    ]
     if usable and (drained := [task.task_id for task in tasks if plan.hosts[task.host].draining]):
         return drained
     returning = [host for host in usable if plan.hosts[host].returning and host not in plan.given_up.values()]
@@ -723,7 +730,7 @@ def _tasks_on_unfit_hosts(
     refusing = plan.skipped.keys() | {
         name for name, host in plan.hosts.items() if not host.removed and host.status.refuses(name, plan.name, release)
     }
-    if not {*plan.eligible(release)} - refusing:
+    if not {*plan.eligible_hosts(release)} - refusing:
         return []
     return [task for task in tasks if task.release == target and not task.status.ready and task.host in refusing]
 
@@ -731,7 +738,7 @@ def _tasks_on_unfit_hosts(
 def _has_unassigned_processes(plan: _StepPlan) -> bool:
     """Whether a host reports a process of the service that is no longer assigned to it."""
     return any(
-        task.service_name == plan.name and task_id not in plan.run(host_name).tasks
+        task.service_name == plan.name and task_id not in plan.host_run(host_name).tasks
         for host_name, host in plan.hosts.items()
         if not host.lost
         for task_id, task in host.status.tasks.items()

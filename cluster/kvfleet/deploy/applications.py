@@ -61,7 +61,7 @@ def may_start(name: str, release: Release, peers: Peers) -> bool:
     return first is not None and first.status is not DeploymentStatus.PENDING
 
 
-def all_complete(peers: Peers) -> bool:
+def all_peers_complete(peers: Peers) -> bool:
     """Whether all other services of the application have completed their rollout. Until then, no service's deployment
     succeeds.
     """

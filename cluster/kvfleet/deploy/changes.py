@@ -12,7 +12,7 @@ from kvfleet.registry.checks import truncate_line
 _NAMES_SHOWN_MAX: Final = 4
 
 
-def same_code(one: Release, other: Release) -> bool:
+def have_same_code(one: Release, other: Release) -> bool:
     """Whether two releases have the same code and spec. Their settings, number of instances and scaling policy may
     differ.
     """

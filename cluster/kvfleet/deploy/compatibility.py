@@ -13,34 +13,34 @@ from kvfleet.registry.rows import hosts_table
 from kvstore.client import AsyncClient
 from kvstore.errors import BadRequest
 
-_DEFAULT_MIN_VERSION: Final = (0, 7)
+_DEFAULT_MIN_AGENT_VERSION: Final = (0, 7)
 # The fields of a table [service.NAME] up to 0.6.
-_FIELDS_OF_0_6: Final = frozenset(
+_SPEC_FIELDS_IN_V0_6: Final = frozenset(
     """command directory env user memory_mib open_files stop_s log_mib log_files package replicas port health tags
     weight metadata route balance errors_max drain_s hosts labels single check check.http check.tcp check.ttl_s
     check.command check.interval_s check.timeout_s check.rise check.fall strategy strategy.strategy_type
     strategy.max_surge strategy.max_unavailable strategy.min_ready_s strategy.deadline_s""".split()  # noqa: SIM905
 )
-_STRATEGIES_OF_0_6: Final = ("rolling_update", "recreate")
+_STRATEGIES_IN_V0_6: Final = ("rolling_update", "recreate")
 
 
-def new_features(release: Release) -> dict[str, tuple[int, int]]:
+def features_added_after_v0_6(release: Release) -> dict[str, tuple[int, int]]:
     """The features that a release uses and that were added after version 0.6, each with the first version that supports
     it.
     """
     spec: Mapping[str, Any] = msgspec.to_builtins(release.spec)
     names = [*spec, *(f"{table}.{name}" for table in ("check", "strategy") for name in spec.get(table, ()))]
-    features = [name for name in names if name not in _FIELDS_OF_0_6]
-    if (strategy := release.spec.strategy.strategy_type) not in _STRATEGIES_OF_0_6:
+    features = [name for name in names if name not in _SPEC_FIELDS_IN_V0_6]
+    if (strategy := release.spec.strategy.strategy_type) not in _STRATEGIES_IN_V0_6:
         features.append(str(strategy))
     features += ["--from"] * (release.bundle is not None) + ["[app]"] * bool(release.app)
-    return dict.fromkeys(features, _DEFAULT_MIN_VERSION) | (
+    return dict.fromkeys(features, _DEFAULT_MIN_AGENT_VERSION) | (
         {"several routes": (0, 11)} if " " in release.spec.route else {}
     )
 
 
-async def require_current_agents(
-    client: AsyncClient, feature: str, since: tuple[int, int] = _DEFAULT_MIN_VERSION
+async def require_agent_version(
+    client: AsyncClient, feature: str, since: tuple[int, int] = _DEFAULT_MIN_AGENT_VERSION
 ) -> None:
     """Raise BadRequest if any live agent is older than the version `since`. The error message names `feature`."""
     async for entry in hosts_table(client).scan():

@@ -85,7 +85,7 @@ def service_keys_table(client: AsyncClient) -> Table[ServiceKey]:
     return Table(client, SERVICE_KEYS_PREFIX, ServiceKey)
 
 
-def new_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
+def new_service_key(name: str, readers: Mapping[str, str]) -> ServiceKey:
     """Generate the key pair of the service `name`, and encrypt its private key for each host in `readers`, which maps
     host names to public keys. Raises BadRequest if no host has a valid public key.
     """

@@ -27,7 +27,7 @@ from kvstore.errors import BadRequest, Forbidden, KvError, LocalError
 log = structlog.get_logger("kvfleet")
 
 _RETRY_S: Final = 1.0
-_FORBIDDEN_RETRY_S: Final = 60.0
+_RETRY_AFTER_FORBIDDEN_S: Final = 60.0
 
 
 class DeployedService(NamedTuple):
@@ -116,7 +116,7 @@ class DeployedServices:
             except Forbidden as error:
                 self.loaded, self.problem = True, str(error)
                 log.warning("cannot read deployed services", problem=self.problem)
-                await asyncio.sleep(_FORBIDDEN_RETRY_S)
+                await asyncio.sleep(_RETRY_AFTER_FORBIDDEN_S)
             except (KvError, LocalError):  # the agent reports that the store cannot be reached
                 await asyncio.sleep(_RETRY_S)
 

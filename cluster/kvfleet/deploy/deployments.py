@@ -23,15 +23,15 @@ import msgspec
 from kvfleet import limits
 from kvfleet.build.bundles import BUNDLES_PREFIX
 from kvfleet.build.environments import PYTHON, lock
-from kvfleet.deploy.changes import same_code
-from kvfleet.deploy.compatibility import require_current_agents
+from kvfleet.deploy.changes import have_same_code
+from kvfleet.deploy.compatibility import require_agent_version
 from kvfleet.deploy.configuration import (
     Configuration,
     ServiceKey,
     Value,
     apply_changes,
     is_unchanged_by,
-    new_key,
+    new_service_key,
     secrets_fingerprint,
 )
 from kvfleet.deploy.projects import Code
@@ -42,7 +42,7 @@ from kvfleet.deploy.release_store import (
     NewSettings,
     ReleaseGroup,
     ReleaseStore,
-    with_replicas,
+    with_desired_replicas,
 )
 from kvfleet.deploy.releases import (
     CONTROLLER,
@@ -73,7 +73,7 @@ from kvstore.errors import BadRequest, Forbidden, NotFound, PreconditionFailed
 
 _POLL_S: Final = 5.0
 _ACTIVE_STATUSES: Final = (DeploymentStatus.PENDING, DeploymentStatus.IN_PROGRESS)
-DONE: Final = (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)
+DONE: Final = (DeploymentStatus.SUCCESS, DeploymentStatus.FAILED)  # the final statuses of a deployment
 
 
 class Deployments:
@@ -96,7 +96,7 @@ class Deployments:
         """
         validate_spec(name, spec)
         code = code or await lock_package_code(spec, requirements)
-        current = await self._store.current_group_or_empty(name)
+        current = await self._store.current_release_group_or_empty(name)
         if not any(release.app for release in current.values()):
             return (await self._deploy("", {name: spec}, code))[name]
         shared = {field: getattr(spec, field) for field in SHARED_FIELDS}
@@ -156,13 +156,13 @@ class Deployments:
         """
         await self._store.service(name)
         target = await self._last_release_with_different_code(name) if number is None else number
-        group = await self._store.group(name, await self._store.release(name, target))
+        group = await self._store.release_group(name, await self._store.release(name, target))
         if number is None:
-            group = _replace_in_group(group, config=await self.configured(name))
+            group = _replace_in_each_release(group, config=await self.configured(name))
         for member, release in group.items():
             service, rollout = (await self._store.service(member)).row, await self._store.rollout(member)
-            group[member] = with_replicas(release, with_serving_replicas(service, rollout), rollout)
-        repeated = group[name].repeated or _was_complete(await self._store.rollout(name), target)
+            group[member] = with_desired_replicas(release, with_serving_replicas(service, rollout), rollout)
+        repeated = group[name].repeated or _was_fully_deployed(await self._store.rollout(name), target)
         return (await self._store.write(group, cause=f"rollback to {target}", repeated=repeated, promoted=True))[name]
 
     async def _last_release_with_different_code(self, name: str) -> int:
@@ -170,15 +170,15 @@ class Deployments:
         NotFound.
         """
         service, rollout = (await self._store.service(name)).row, await self._store.rollout(name)
-        newest = await self._store.newest(name)
-        newest_group = {} if newest is None else await self._store.group(name, newest)
+        newest = await self._store.newest_release(name)
+        newest_group = {} if newest is None else await self._store.release_group(name, newest)
         complete = {each.release for each in rollout.deployments if each.status is DeploymentStatus.SUCCESS}
         earlier = sorted((complete | {rollout.good}) - {0, service.release}, reverse=True)
         for number in earlier:
             if (release := await find_release(self._client, release_key(name, number))) is not None:
-                earlier_group = await self._store.group(name, release)
+                earlier_group = await self._store.release_group(name, release)
                 if earlier_group.keys() != newest_group.keys() or not all(
-                    same_code(earlier_group[each], newest_group[each]) for each in newest_group
+                    have_same_code(earlier_group[each], newest_group[each]) for each in newest_group
                 ):
                     return number
         if earlier:
@@ -200,12 +200,12 @@ class Deployments:
         With `if_changed`, a call that gives the same values as the previous `if_changed` call does nothing and returns
         (0, 0). Secrets cannot be read back for this comparison, so one salted hash of all given secrets is stored.
         """
-        store, owner = self._store, await self._store.owner(validate_service_name(name))
-        group = {} if await store.services.get(name) is None else await store.current_group(name)
+        store, owner = self._store, await self._store.settings_owner(validate_service_name(name))
+        group = {} if await store.services.get(name) is None else await store.current_release_group(name)
         versions = await store.settings_versions(owner)
         current = versions.get(await self.configured(owner))
         old_values = {} if current is None else current.values
-        public, steps = await self._public_key(owner, group, old_values, given)
+        public, steps = await self._public_key_for_secrets(owner, group, old_values, given)
         if (
             if_changed
             and current is not None
@@ -223,7 +223,7 @@ class Deployments:
         unused = [~txn.exists(store.configurations.key(release_key(owner, number)))]
         if group:
             settings = NewSettings(configuration, unused, steps)
-            numbers = await store.write(_replace_in_group(group, config=number), settings=settings)
+            numbers = await store.write(_replace_in_each_release(group, config=number), settings=settings)
             return number, numbers[name]
         old = [*versions][: 1 - limits.FLEET_RELEASES_KEPT][:DELETIONS_PER_TXN_MAX]
         steps += [txn.Delete(store.configurations.key(release_key(owner, each))) for each in old]
@@ -231,7 +231,7 @@ class Deployments:
             raise PreconditionFailed(CONCURRENT_CHANGE_MESSAGE.format(name))
         return number, 0
 
-    async def _public_key(
+    async def _public_key_for_secrets(
         self, owner: str, group: ReleaseGroup, old_values: Mapping[str, Value], changes: Mapping[str, Value | None]
     ) -> tuple[str | None, list[txn.Step]]:
         """The public key with which to encrypt the secrets in `changes` (None if there are no secrets), and the
@@ -240,21 +240,21 @@ class Deployments:
         if not any(value is not None and value.encrypted for value in changes.values()):
             return None, []
         key = await self._store.keys.get(owner)
-        if key is not None and not await self._is_key_lost(owner, key.row, group):
+        if key is not None and not await self._is_service_key_lost(owner, key.row, group):
             return key.row.public, []
         if unreadable := [each for each, value in old_values.items() if value.encrypted and each not in changes]:
             raise BadRequest(
                 f"no live host can decrypt the secrets of {owner}: set all of them again in one call, or "
                 f"remove them first ({', '.join(unreadable)})"
             )
-        readers = await self._store.readers(owner, group)
-        known = {host: each.key for host, each in readers.items() if each.key == each.known}
+        readers = await self._store.secret_readers(owner, group)
+        known = {host: each.current_key for host, each in readers.items() if each.current_key == each.trusted_key}
         if readers and not known:
             raise BadRequest(f"{min(readers)} {NEW_KEY.format(name=owner, host=min(readers))}")
-        row = new_key(owner, known)
+        row = new_service_key(owner, known)
         return row.public, [self._store.keys.step(owner, row)]
 
-    async def _is_key_lost(self, owner: str, key: ServiceKey, group: ReleaseGroup) -> bool:
+    async def _is_service_key_lost(self, owner: str, key: ServiceKey, group: ReleaseGroup) -> bool:
         """Whether the service's private key is lost: some hosts that may run the services of `group` are alive, but no
         live host has the key.
         """
@@ -264,17 +264,17 @@ class Deployments:
             for host, each in (await find_statuses(self._client)).items()
         ):
             return False
-        return not alive.isdisjoint(await self._store.readers(owner, group))
+        return not alive.isdisjoint(await self._store.secret_readers(owner, group))
 
     async def configurations(self, name: str) -> Mapping[int, Configuration]:
         """All retained versions of a service's settings, the newest last."""
-        return await self._store.settings_versions(await self._store.owner(name))
+        return await self._store.settings_versions(await self._store.settings_owner(name))
 
     async def configured(self, name: str) -> int:
         """The version number of the settings that are running or being deployed. If the service is not deployed, the
         newest version; 0 if it has no settings.
         """
-        for release in (await self._store.current_group_or_empty(name)).values():
+        for release in (await self._store.current_release_group_or_empty(name)).values():
             return release.config
         return max(await self.configurations(name), default=0)
 
@@ -282,7 +282,7 @@ class Deployments:
         """Redeploy an earlier version of the settings; return the new release's number. Raises NotFound."""
         if number not in await self.configurations(name):
             raise NotFound(f"{name} has no version {number} of its settings")
-        group = _replace_in_group(await self._store.current_group(name), config=number)
+        group = _replace_in_each_release(await self._store.current_release_group(name), config=number)
         repeated = await self._store.can_skip_release_command(name)
         return (await self._store.write(group, cause=f"rollback to settings {number}", repeated=repeated))[name]
 
@@ -291,7 +291,7 @@ class Deployments:
         service's secrets again. Returns the number of the new release that grants this access. Raises NotFound,
         BadRequest.
         """
-        group = await self._store.current_group(name)
+        group = await self._store.current_release_group(name)
         if host not in await self.changed_hosts(name):
             raise BadRequest(f"{host} has the same key as at the last deployment of {name}")
         repeated = await self._store.can_skip_release_command(name)
@@ -299,7 +299,7 @@ class Deployments:
 
     async def changed_hosts(self, name: str) -> list[str]:
         """The hosts that cannot read the service's secrets because their public key has changed; see `trust`."""
-        release = await self._store.newest(name)
+        release = await self._store.newest_release(name)
         if release is None or not (known := release.readers):
             return []
         return [
@@ -326,7 +326,7 @@ class Deployments:
         """
         store = self._store
         group, service, rollout = (
-            await store.current_group(name),
+            await store.current_release_group(name),
             (await store.service(name)).row,
             await store.rollout(name),
         )
@@ -339,7 +339,7 @@ class Deployments:
     async def stop(self, name: str) -> None:
         """Stop all instances until `start`, `scale` or `autoscale` is called. Raises NotFound, BadRequest."""
         await self._store.service(name)
-        await require_current_agents(self._client, "kv stop")
+        await require_agent_version(self._client, "kv stop")
         # the rollout drops an autoscaled service's instance count once it is stopped
         rollout = await self._store.rollout(name)
 
@@ -371,7 +371,7 @@ class Deployments:
         spec, rollout = await self.spec(name), await self._store.rollout(name)
         bounds: dict[str, Any] = {"min_replicas": min_replicas, "max_replicas": max_replicas}
         validate_spec(name, with_scaling_range(spec, Service(0, 0, **bounds)))
-        await require_current_agents(self._client, "scaling")
+        await require_agent_version(self._client, "scaling")
         await self._store.services.update(
             name,
             lambda row: msgspec.structs.replace(
@@ -395,7 +395,7 @@ class Deployments:
         the first service of an application.
         """
         store, key = self._store, self._store.services.key(validate_service_name(name))
-        first, *others = await store.current_group_or_empty(name) or [name]
+        first, *others = await store.current_release_group_or_empty(name) or [name]
         if first == name and others:
             raise BadRequest(f"{name!r} holds the settings of its application: first remove {', '.join(others)}")
         with suppress(Forbidden, NotFound):  # a deployer need not have permission for the logs
@@ -531,7 +531,7 @@ async def lock_package_code(spec: ServiceSpec, requirements: str | None = None) 
     return Code(requirements, spec.python or (PYTHON if requirements else ""))
 
 
-def _was_complete(rollout: Rollout, number: int) -> bool:
+def _was_fully_deployed(rollout: Rollout, number: int) -> bool:
     """Whether a release was ever deployed completely. A release older than the retained history counts as complete,
     because the migrations of later releases have run since.
     """
@@ -541,7 +541,7 @@ def _was_complete(rollout: Rollout, number: int) -> bool:
     return number in (rollout.good, *complete)
 
 
-def _replace_in_group(group: ReleaseGroup, **fields: Any) -> dict[str, Release]:
+def _replace_in_each_release(group: ReleaseGroup, **fields: Any) -> dict[str, Release]:
     return {name: msgspec.structs.replace(release, **fields) for name, release in group.items()}
 
 

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from kvfleet import limits
-from kvfleet.deploy.compatibility import require_current_agents
+from kvfleet.deploy.compatibility import require_agent_version
 from kvfleet.deploy.releases import DRAINS, assignments_table, find_statuses
 from kvfleet.registry.checks import wall_ms
 from kvfleet.registry.rows import hosts_table, validate_host_name
@@ -16,7 +16,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.tables import Table
 from kvstore.errors import NotFound
 
-_NOT_ENDED: Final = 0
+_DRAIN_NOT_ENDED: Final = 0
 
 
 class Drain(msgspec.Struct, frozen=True):
@@ -24,12 +24,12 @@ class Drain(msgspec.Struct, frozen=True):
     0 until then.
     """
 
-    ended_at_ms: int = _NOT_ENDED
+    ended_at_ms: int = _DRAIN_NOT_ENDED
 
     @property
     def active(self) -> bool:
         """Whether the drain is still in effect, so that the host should run no instances."""
-        return self.ended_at_ms == _NOT_ENDED
+        return self.ended_at_ms == _DRAIN_NOT_ENDED
 
     def is_returning(self, now_ms: int) -> bool:
         """Whether the drain ended so recently that instances should move back to the host."""
@@ -45,7 +45,7 @@ async def drain(client: AsyncClient, host: str) -> None:
     """Start moving the deployed instances of a host to other hosts. Raises NotFound, BadRequest."""
     if validate_host_name(host) not in await find_statuses(client):
         raise NotFound(f"no host {host!r} runs deployed services")
-    await require_current_agents(client, "kv agent drain")
+    await require_agent_version(client, "kv agent drain")
     await drains_table(client).put(host, Drain())
 
 

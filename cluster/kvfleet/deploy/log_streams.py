@@ -25,8 +25,8 @@ from kvfleet.registry.checks import wall_ms
 from kvstore.client import AsyncClient
 from kvstore.client.tables import NotARow
 
-_REQUEST_REPEAT_S: Final = 10.0
-_FOLLOWER_TTL_S: Final = 3 * _REQUEST_REPEAT_S
+_REQUEST_RENEWAL_INTERVAL_S: Final = 10.0
+_FOLLOWER_TTL_S: Final = 3 * _REQUEST_RENEWAL_INTERVAL_S
 _FOLLOWERS_MAX: Final = 4
 
 
@@ -51,16 +51,16 @@ class ReceivedBatch(NamedTuple):
 
 @dataclass(slots=True)
 class _Follower:
-    """A client of `kv logs -f`. `lines`: how many earlier lines it asked for. `batches`: the number of batches so far.
-    `box`: the newest batch, encrypted for the client.
+    """A client of `kv logs -f`. `lines`: how many earlier log lines it asked for. `sealed_batch`: the newest batch of
+    lines, encrypted for the client.
     """
 
     service: str
     lines: int
     expires_at: float
     readers: dict[str, LogReader] = field(default_factory=dict)
-    batches: int = 0
-    box: str = ""
+    batch_count: int = 0
+    sealed_batch: str = ""
 
 
 class LogFollowers:
@@ -86,29 +86,33 @@ class LogFollowers:
         now = asyncio.get_running_loop().time()
         for public_key, follower in [*self._followers.items()]:
             if now >= follower.expires_at:
-                self._drop(public_key)
+                self._drop_follower(public_key)
                 continue
             task_dirs = {
                 task_id: task_dir(task_id) for task_id, each in tasks.items() if each.service_name == follower.service
             }
             if (batch := _next_batch(follower, task_dirs)) is not None:
-                follower.box = seal_response(public_key, msgspec.json.encode(batch), follower.service).get(
+                follower.sealed_batch = seal_response(public_key, msgspec.json.encode(batch), follower.service).get(
                     public_key, ""
                 )
-        return {_follower_key(public_key): each.box for public_key, each in self._followers.items() if each.box}
+        return {
+            _follower_response_key(public_key): each.sealed_batch
+            for public_key, each in self._followers.items()
+            if each.sealed_batch
+        }
 
     def close(self) -> None:
         """Close the log files of all followers."""
         for public_key in [*self._followers]:
-            self._drop(public_key)
+            self._drop_follower(public_key)
 
-    def _drop(self, public_key: str) -> None:
+    def _drop_follower(self, public_key: str) -> None:
         for reader in self._followers.pop(public_key).readers.values():
             reader.close()
 
 
 def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch | None:
-    first = not follower.batches
+    first = not follower.batch_count
     follower.readers |= {
         key: LogReader(task_dirs[key], from_start=not first) for key in task_dirs.keys() - follower.readers.keys()
     }
@@ -116,14 +120,14 @@ def _next_batch(follower: _Follower, task_dirs: Mapping[str, Path]) -> LogBatch 
     for task_id in follower.readers.keys() - task_dirs.keys():  # after its last lines were read
         follower.readers.pop(task_id).close()
     lines = {task_id: [line.decode(errors="replace") for line in each] for task_id, each in raw.items() if each}
-    follower.batches += first or bool(lines)
+    follower.batch_count += first or bool(lines)
     if not lines:
         return None
     count, kept = sum(map(len, lines.values())), trim_logs(lines)
-    return LogBatch(follower.batches, 0 if first else wall_ms(), kept, count - sum(map(len, kept.values())))
+    return LogBatch(follower.batch_count, 0 if first else wall_ms(), kept, count - sum(map(len, kept.values())))
 
 
-def _follower_key(public_key: str) -> str:
+def _follower_response_key(public_key: str) -> str:
     """The dictionary key for a follower's batches in the host's log responses (`HostStatus.said`). It has a suffix,
     because agents before 0.7 publish a single response under the bare public key.
     """
@@ -140,7 +144,7 @@ async def follow_logs(
     async with client.watch(prefix=STATUSES) as changes:
         while True:
             await log_requests_table(client).put(name, LogRequest(key.public, lines, follow=True))
-            repeat_at = loop.time() + _REQUEST_REPEAT_S
+            repeat_at = loop.time() + _REQUEST_RENEWAL_INTERVAL_S
             while loop.time() < repeat_at:
                 try:
                     async with asyncio.timeout_at(repeat_at):
@@ -150,7 +154,11 @@ async def follow_logs(
                 host, batch = event.key.decode(errors="replace").removeprefix(STATUSES), None
                 if event.record is not None and host != exclude_host:
                     with suppress(NotARow, CannotDecrypt, KeyError, msgspec.DecodeError):
-                        box = statuses_table(client).entry(event.key, event.record).row.said[_follower_key(key.public)]
+                        box = (
+                            statuses_table(client)
+                            .entry(event.key, event.record)
+                            .row.said[_follower_response_key(key.public)]
+                        )
                         batch = msgspec.json.decode(key.open(box, SEAL_CONTEXT.format(name)), type=LogBatch)
                 if batch is not None and batch.number != numbers.get(host):
                     gap, numbers[host] = batch.number > numbers.get(host, 1) + 1, batch.number

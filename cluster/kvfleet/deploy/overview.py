@@ -53,7 +53,7 @@ class ServiceOverview:
     `latest`: the newest deployment.
     `instances`: the instances on live hosts.
     `scaling`: the replica range and load of an autoscaled service, such as "(2-10) cpu 0.91 of 0.8".
-    `watch`: the traffic share and remaining time of a canary or blue-green trial, such as "10 % for 180 s more".
+    `canary_progress`: the traffic share and time left of a canary or blue-green trial, such as "10 % for 180 s more".
     """
 
     replicas: int
@@ -62,7 +62,7 @@ class ServiceOverview:
     latest: Deployment
     instances: list[Instance]
     scaling: str = ""
-    watch: str = ""
+    canary_progress: str = ""
 
     @property
     def ready(self) -> int:
@@ -87,7 +87,7 @@ class Overview(NamedTuple):
             name: {
                 "replicas": each.replicas,
                 "scaling": each.scaling,
-                "watch": each.watch,
+                "watch": each.canary_progress,
                 "good": each.good,
                 "serving": each.serving,
                 "ready": each.ready,
@@ -118,7 +118,7 @@ async def overview(client: AsyncClient) -> Overview:
             watch = "" if rollout.traffic is None else rollout.traffic.describe_watch(wall_ms())
             services[name] = ServiceOverview(replicas, rollout.good, serving, rollout.latest, own, scaling, watch)
             problems += _service_problems(name, service, services[name])
-            problems += () if good is None else _hosts_without_secrets(name, good, statuses)
+            problems += () if good is None else _secret_access_problems(name, good, statuses)
     for host, status in sorted(statuses.items()):
         for duty, reason in status.problems.items():
             remedy = f"see the agent's log; if a permission is missing, 'kv agent admit {host}' or 'kv role grant'"
@@ -163,7 +163,7 @@ def _instances_by_service(statuses: Mapping[str, HostStatus]) -> dict[str, list[
     return instances
 
 
-def _hosts_without_secrets(name: str, release: Release, statuses: Mapping[str, HostStatus]) -> Iterator[Problem]:
+def _secret_access_problems(name: str, release: Release, statuses: Mapping[str, HostStatus]) -> Iterator[Problem]:
     """Yield a problem for each host that cannot run `release` only because it cannot read the release's secrets."""
     for host, status in sorted(statuses.items()):
         if (reason := status.lacks_secrets(host, name, release)) and reason == status.refuses(host, name, release):

@@ -37,7 +37,7 @@ class Code(NamedTuple):
     lock_file: str = ""
 
 
-def is_source(text: str) -> bool:
+def is_project_source(text: str) -> bool:
     """Whether an argument of `kv deploy` names a folder, git URL or wheel, rather than a package from an index."""
     return "git+" in text or text.startswith((".", "/")) or (text.endswith(".whl") and "://" not in text)
 

@@ -15,7 +15,7 @@ import msgspec
 from kvfleet import limits
 from kvfleet.build import bundles
 from kvfleet.deploy.changes import describe
-from kvfleet.deploy.compatibility import new_features, require_current_agents
+from kvfleet.deploy.compatibility import features_added_after_v0_6, require_agent_version
 from kvfleet.deploy.configuration import (
     Configuration,
     configurations_table,
@@ -60,12 +60,12 @@ _FAILED_STATUSES: Final = (DeploymentStatus.ROLLBACK, DeploymentStatus.FAILED)
 
 
 class SecretReader(NamedTuple):
-    """A host that may read a service's secrets. `key`: the host's current public key. `known`: the public key that the
-    host had when it was last granted access.
+    """A host that may read a service's secrets. `current_key`: the host's current public key. `trusted_key`: the public
+    key that the host had when it was last granted access.
     """
 
-    key: str
-    known: str
+    current_key: str
+    trusted_key: str
 
 
 class NewSettings(NamedTuple):
@@ -108,7 +108,7 @@ class ReleaseStore:
             raise NotFound(f"{name} has no release {number}")
         return entry.row
 
-    async def newest(self, name: str) -> Release | None:
+    async def newest_release(self, name: str) -> Release | None:
         """The newest release; None if the service is not deployed, or that release cannot be read."""
         entry = await self.services.get(name)
         return None if entry is None else await find_release(self._client, release_key(name, entry.row.release))
@@ -128,7 +128,7 @@ class ReleaseStore:
         one that is serving. Its spec is updated to the currently desired number of instances. Raises NotFound, NotARow.
         """
         number, service, rollout = await self._base_release_rows(name)
-        return with_replicas(await self.release(name, number), service, rollout)
+        return with_desired_replicas(await self.release(name, number), service, rollout)
 
     async def _base_release_rows(self, name: str) -> tuple[int, Service, Rollout]:
         """Return the number of the service's `base_release`, and the service and rollout rows that determine its number
@@ -144,13 +144,13 @@ class ReleaseStore:
 
     async def can_skip_release_command(self, name: str) -> bool:
         """Whether redeploying the service's current releases may skip the release command. Raises NotFound, NotARow."""
-        owner = await self.owner(name)
+        owner = await self.settings_owner(name)
         number, rollout = (await self.service(owner)).row.release, await self.rollout(owner)
         status = next((each.status for each in rollout.deployments if each.release == number), DeploymentStatus.PENDING)
         due = status is DeploymentStatus.PENDING or (status in _FAILED_STATUSES and not rollout.good)
         return not due or (await self.base_release(owner)).repeated
 
-    async def owner(self, name: str) -> str:
+    async def settings_owner(self, name: str) -> str:
         """The name under which the settings of the service `name` are stored: the first service of its application, or
         `name` itself for a standalone service.
         """
@@ -158,41 +158,43 @@ class ReleaseStore:
             return (await self.base_release(name)).owner(name)
         return name
 
-    async def current_group(self, name: str) -> dict[str, Release]:
+    async def current_release_group(self, name: str) -> dict[str, Release]:
         """The service's `base_release` and the releases that were deployed together with it, by service name. Raises
         NotFound, NotARow.
         """
-        owner = await self.owner(name)
-        return await self.group(owner, await self.base_release(owner))
+        owner = await self.settings_owner(name)
+        return await self.release_group(owner, await self.base_release(owner))
 
-    async def current_group_or_empty(self, name: str) -> dict[str, Release]:
-        """Like `current_group`, but empty for a service that is new, or whose release was deleted or damaged."""
+    async def current_release_group_or_empty(self, name: str) -> dict[str, Release]:
+        """Like `current_release_group`, but returns an empty group if the service is new, or if its release was deleted
+        or damaged.
+        """
         with suppress(NotFound, NotARow):
-            return await self.current_group(name)
+            return await self.current_release_group(name)
         return {}
 
-    async def group(self, name: str, release: Release) -> dict[str, Release]:
+    async def release_group(self, name: str, release: Release) -> dict[str, Release]:
         """Return `release` and the other releases of its application that were deployed together with it, by service
         name. Each spec is updated to the currently desired number of instances. Services that have since left the
         application are omitted. Raises NotFound, NotARow.
         """
         owner, group = release.owner(name), {}
         for member in sorted(release.members or [name], key=lambda each: each != owner):
-            if member == name or await self.owner(member) == owner:
+            if member == name or await self.settings_owner(member) == owner:
                 own = release if member == name else await self.release(member, release.members[member])
                 group[member] = own
                 with suppress(NotFound, NotARow):
                     _, service, rollout = await self._base_release_rows(member)
-                    group[member] = with_replicas(own, service, rollout)
+                    group[member] = with_desired_replicas(own, service, rollout)
         return group
 
-    async def readers(self, owner: str, group: ReleaseGroup) -> dict[str, SecretReader]:
+    async def secret_readers(self, owner: str, group: ReleaseGroup) -> dict[str, SecretReader]:
         """The hosts that may read the secrets of `owner`, by name. These are the hosts that have a public key, and may
         run at least one service of `group`. An empty `group` stands for the service `owner` alone.
         """
         known: dict[str, str] = {}
         if await self.services.get(owner) is not None:
-            key, newest = await self.keys.get(owner), await self.newest(owner)
+            key, newest = await self.keys.get(owner), await self.newest_release(owner)
             known = ({} if key is None else key.row.readers) | ({} if newest is None else newest.readers)
         releases = {name: msgspec.structs.replace(each, readers={}) for name, each in group.items()}
         releases = releases or {owner: Release(ServiceSpec(), 0)}
@@ -227,15 +229,17 @@ class ReleaseStore:
         owner, first = next(iter(group.items()))
         before, replaced = (
             {name: await self.services.get(name) for name in group},
-            await self.current_group_or_empty(owner),
+            await self.current_release_group_or_empty(owner),
         )
-        await self._validate_group(group, replaced)
-        configuration = await self._configuration(owner, first) if settings is None else settings.configuration
-        readers = await self.readers(owner, group) if has_secrets(configuration) else {}
-        numbers = await self._next_numbers(before)
+        await self._validate_release_group(group, replaced)
+        configuration = await self._read_configuration(owner, first) if settings is None else settings.configuration
+        readers = await self.secret_readers(owner, group) if has_secrets(configuration) else {}
+        numbers = await self._next_release_numbers(before)
         shared = {
             "created_at_ms": wall_ms(),
-            "readers": {host: each.key if host == trusted else each.known for host, each in readers.items()},
+            "readers": {
+                host: each.current_key if host == trusted else each.trusted_key for host, each in readers.items()
+            },
             "deployed_by": await self._deploying_user(),
             "members": numbers if first.app else {},
             "repeated": repeated,
@@ -245,8 +249,8 @@ class ReleaseStore:
             change = await self._describe_change(owner, replaced.get(name), release, configuration, cause)
             token = token_sha256(configuration) if name == owner else ""  # an application calls others by its name
             written = msgspec.structs.replace(release, change=change, token_sha256=token, **shared)
-            compare += self._unchanged_conditions(name, before[name])
-            steps += await self._write_steps(name, numbers[name], written, before[name], promoted)
+            compare += self._service_unchanged_comparisons(name, before[name])
+            steps += await self._release_write_steps(name, numbers[name], written, before[name], promoted)
         steps += await self._cleanup_steps(numbers, first, with_settings=settings is not None)
         if first.bundle is not None:
             if archive:
@@ -264,7 +268,7 @@ class ReleaseStore:
         exists = txn.exists(self.rollouts.key(name)), ~txn.exists(self.services.key(name))
         return (await self._client.txn(exists)).succeeded
 
-    async def _validate_group(self, group: ReleaseGroup, replaced: ReleaseGroup) -> None:
+    async def _validate_release_group(self, group: ReleaseGroup, replaced: ReleaseGroup) -> None:
         """Check that the releases in `group` may replace those in `replaced`. This checks the number of services, that
         all agents support the features used, application membership, and route conflicts. Raises BadRequest.
         """
@@ -272,13 +276,13 @@ class ReleaseStore:
         if len(group) > limits.FLEET_APP_SERVICES_MAX:
             raise BadRequest(f"an application has at most {limits.FLEET_APP_SERVICES_MAX} services")
         for name, release in group.items():
-            if features := new_features(release):
-                await require_current_agents(self._client, *max(features.items(), key=lambda feature: feature[1]))
-            if (other := await self.owner(name)) not in (name, owner):
+            if features := features_added_after_v0_6(release):
+                await require_agent_version(self._client, *max(features.items(), key=lambda feature: feature[1]))
+            if (other := await self.settings_owner(name)) not in (name, owner):
                 raise BadRequest(
                     f"{name!r} is a service of the application {other!r}: deploy it with that, or remove it"
                 )
-            if name != owner and other == name and len(await self.current_group_or_empty(name)) > 1:
+            if name != owner and other == name and len(await self.current_release_group_or_empty(name)) > 1:
                 raise BadRequest(f"{name!r} is the first service of an application, and has to stay the first")
         if missing := [name for name in replaced if name not in group]:
             raise BadRequest(
@@ -287,12 +291,12 @@ class ReleaseStore:
             )
         moved = [name for name in group if name not in replaced or replaced[name].spec.route != group[name].spec.route]
         if routed := [name for name in moved if group[name].spec.route]:
-            routes = [each for each in await self._routes() if each[0] not in group]
+            routes = [each for each in await self._routes_in_use() if each[0] not in group]
             routes += [(name, release.spec.route) for name, release in group.items()]
             for name in routed:
-                _check_route(name, group[name].spec.route, routes)
+                _check_route_is_free(name, group[name].spec.route, routes)
 
-    async def _routes(self) -> list[tuple[str, str]]:
+    async def _routes_in_use(self) -> list[tuple[str, str]]:
         """All (service, route) pairs in use, taken from registered instances, serving releases and releases that are
         being deployed.
         """
@@ -309,7 +313,7 @@ class ReleaseStore:
             routes += [(name, release.spec.route) for release in releases if release is not None]
         return routes
 
-    async def _configuration(self, owner: str, release: Release) -> Configuration | None:
+    async def _read_configuration(self, owner: str, release: Release) -> Configuration | None:
         entry = await self.configurations.get(release_key(owner, release.config)) if release.config else None
         return None if entry is None else entry.row
 
@@ -318,7 +322,7 @@ class ReleaseStore:
     ) -> str:
         if replaced is None:
             return cause or "first release"
-        difference = describe(replaced, release, await self._configuration(owner, replaced), configuration)
+        difference = describe(replaced, release, await self._read_configuration(owner, replaced), configuration)
         if not cause and not difference:
             return "no change" if (await self.rollout(owner)).good else "first release, again"
         return truncate_line(": ".join(filter(None, (cause, difference))))
@@ -334,7 +338,7 @@ class ReleaseStore:
             return getpass.getuser()
         return ""
 
-    async def _next_numbers(self, services: Mapping[str, Entry[Service] | None]) -> dict[str, int]:
+    async def _next_release_numbers(self, services: Mapping[str, Entry[Service] | None]) -> dict[str, int]:
         """The next release number of each service. It is also higher than any release that a host is running, because
         after a restore hosts may run releases that the store has lost.
         """
@@ -345,12 +349,12 @@ class ReleaseStore:
             highest[task.service_name] = max(highest[task.service_name], task.release)
         return {name: number + 1 for name, number in highest.items()}
 
-    def _unchanged_conditions(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
+    def _service_unchanged_comparisons(self, name: str, before: Entry[Service] | None) -> list[txn.Comparison]:
         if before is None:
             return [~txn.exists(self.services.key(name)), ~txn.exists(self.rollouts.key(name))]
         return [self.services.unchanged(before)]
 
-    async def _write_steps(
+    async def _release_write_steps(
         self, name: str, number: int, release: Release, before: Entry[Service] | None, promoted: bool
     ) -> list[txn.Step]:
         if len(msgspec.json.encode(release)) > store_limits.VALUE_BYTES_MAX:
@@ -403,7 +407,7 @@ class ReleaseStore:
         return stored
 
 
-def with_replicas(release: Release, service: Service, rollout: Rollout) -> Release:
+def with_desired_replicas(release: Release, service: Service, rollout: Rollout) -> Release:
     """A copy of `release` with the instance count and scaling range from `service` and `rollout`."""
     spec = msgspec.structs.replace(
         with_scaling_range(release.spec, service), replicas=desired_replicas(service.started(), rollout)
@@ -430,7 +434,7 @@ def _outdated_releases(releases: Mapping[int, Release], good: int) -> list[int]:
     ]
 
 
-def _check_route(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:
+def _check_route_is_free(name: str, route: str, routes: Sequence[tuple[str, str]]) -> None:
     """Raise BadRequest if another service has the same route. HAProxy would send all matching requests to only one of
     the two services.
     """

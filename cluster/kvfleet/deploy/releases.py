@@ -47,16 +47,18 @@ from kvstore.client import AsyncClient, txn
 from kvstore.client.tables import NotARow, Table
 from kvstore.errors import BadRequest, MembershipRefused, NotFound
 
+# The key prefixes of the tables in the store.
 SERVICES: Final = "fleet/service/"
 RELEASES: Final = "fleet/release/"
-RUNS: Final = "fleet/run/"
+RUNS: Final = "fleet/run/"  # the assignments (`HostRun`) of each host
 STATUSES: Final = "fleet/status/"
 ROLLOUTS: Final = "fleet/rollout/"
 DRAINS: Final = "fleet/drain/"
-CONTROLLER: Final = "fleet/controller"
+CONTROLLER: Final = "fleet/controller"  # the name of the controller's election
 
-NO_FIREWALL: Final = "set 'firewall' in the agent's file"
+NO_FIREWALL: Final = "set 'firewall' in the agent's file"  # the remedy shown for a host without a firewall
 NEW_KEY: Final = "has a new key (if it was reinstalled: 'kv config trust {name} {host}')"
+"""The reason why a host whose public key has changed may not read a service's secrets."""
 
 SHARED_FIELDS: Final = ("package", "python", "release", "build")
 """The fields of a spec that are the same in all services of an application."""
@@ -431,9 +433,9 @@ class Stage(StrEnum):
     each other.
     """
 
-    WORKING = "working"
-    PREPARED = "prepared"
-    COMPLETE = "complete"
+    WORKING = "working"  # its hosts are still preparing the release
+    PREPARED = "prepared"  # its hosts have prepared the release
+    COMPLETE = "complete"  # all its new instances are ready
 
 
 class Deployment(msgspec.Struct, frozen=True, omit_defaults=True):

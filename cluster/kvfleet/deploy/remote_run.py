@@ -28,7 +28,7 @@ from kvstore.errors import LocalError, NotFound
 
 JOB_REQUESTS_PREFIX: Final = "fleet/job/"
 
-_LEASE_S: Final = 60.0
+_REQUEST_LEASE_S: Final = 60.0
 _START_TIMEOUT_S: Final = 60.0
 
 
@@ -53,7 +53,7 @@ def job_requests_table(client: AsyncClient) -> Table[JobRequest]:
     return Table(client, JOB_REQUESTS_PREFIX, JobRequest)
 
 
-def output_context(key: str, offset: int) -> str:
+def output_seal_context(key: str, offset: int) -> str:
     """The context string with which one part of a job's output is encrypted (see `seal`). It ties the ciphertext to the
     job's `key`, and to the `offset` at which the part begins.
     """
@@ -67,14 +67,14 @@ async def run(client: AsyncClient, name: str, command: Sequence[str], write: Cal
     host, release = await _choose_host(client, validate_service_name(name))
     private, key, table = PrivateKey(), f"{name}/run-{uuid.uuid4().hex[:12]}", job_requests_table(client)
     request, loop = JobRequest(host, release, tuple(command), private.public), asyncio.get_running_loop()
-    async with client.lease(_LEASE_S) as lease, client.watch(statuses_table(client).key(host)) as changes:
+    async with client.lease(_REQUEST_LEASE_S) as lease, client.watch(statuses_table(client).key(host)) as changes:
         await table.put(key, request, lease=lease.id)
         start_by = loop.time() + _START_TIMEOUT_S
         while True:
             entry = await statuses_table(client).get(host)
             job = (HostStatus() if entry is None else entry.row).jobs.get(key)
             if job is not None and job.offset == request.received:
-                output = private.open(job.output, output_context(key, job.offset)) if job.output else b""
+                output = private.open(job.output, output_seal_context(key, job.offset)) if job.output else b""
                 write(output)
                 if job.problem:
                     raise JobFailed(f"the command on {host!r} {job.problem}")

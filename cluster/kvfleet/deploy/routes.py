@@ -12,7 +12,7 @@ from kvfleet.deploy.releases import ServiceSpec
 from kvfleet.registry.rows import parse_routes
 
 _BALANCE_ALGORITHMS: Final = ("roundrobin", "leastconn", "source")
-_OPTIONS: Final = ("timeout_s", "body_mib", "sticky", "encrypted", "restricted")
+_ROUTE_OPTION_NAMES: Final = ("timeout_s", "body_mib", "sticky", "encrypted", "restricted")
 
 
 class Route(NamedTuple):
@@ -42,7 +42,7 @@ def route_metadata(spec: ServiceSpec) -> dict[str, str]:
     """
     if not spec.route:
         return {}
-    options = {name: str(value).lower() for name in _OPTIONS if (value := getattr(spec, name))}
+    options = {name: str(value).lower() for name in _ROUTE_OPTION_NAMES if (value := getattr(spec, name))}
     return {"route": spec.route, "balance": spec.balance, "errors_max": str(spec.errors_max), **options}
 
 

@@ -22,11 +22,12 @@ from kvfleet import limits
 from kvfleet.deploy.reports import Load
 from kvstore.errors import BadRequest
 
+# The names of the load metrics.
 CPU: Final = "cpu"
 MEMORY: Final = "memory"
 RESPONSE: Final = "response_ms"
-_SCALE_DOWN_UTILIZATION: Final = 0.8
-_IMPROVEMENT_MIN: Final = 0.1
+_UTILIZATION_AFTER_SCALE_DOWN_MAX: Final = 0.8
+_RELATIVE_IMPROVEMENT_MIN: Final = 0.1
 _SAMPLE_GAP_S_MAX: Final = 10.0
 
 
@@ -163,22 +164,22 @@ def aggregate_metrics(policy: ScalingPolicy, memory_mib: int, loads: Iterable[Lo
 
 def scaled_up(policy: ScalingPolicy, replicas: int) -> int:
     """The number of instances after scaling up once from `replicas`."""
-    return min(policy.max_replicas, max(replicas + 1, _multiply(replicas, policy.scale_up_factor)))
+    return min(policy.max_replicas, max(replicas + 1, _multiply_rounding_up(replicas, policy.scale_up_factor)))
 
 
 def scaled_down(policy: ScalingPolicy, replicas: int) -> int:
     """The number of instances after scaling down once from `replicas`."""
-    return max(policy.min_replicas, min(replicas - 1, _multiply(replicas, policy.scale_down_factor)))
+    return max(policy.min_replicas, min(replicas - 1, _multiply_rounding_up(replicas, policy.scale_down_factor)))
 
 
-def _multiply(replicas: int, factor: float) -> int:
+def _multiply_rounding_up(replicas: int, factor: float) -> int:
     return math.ceil(round(replicas * factor, 6))  # 10 * 1.1 is 11.000000000000002
 
 
 def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: DemandHistory, now_ms: int) -> Scaled:
     """Return the new scaling decision, or `before` if it still holds. Call it about once a second."""
     replicas, age_s = before.replicas, abs(now_ms - before.at_ms) / 1000
-    peak = history.peak(_demand(seen, replicas), now_ms / 1000)
+    peak = history.peak(_instances_needed(seen, replicas), now_ms / 1000)
     if age_s < limits.FLEET_LOAD_WINDOW_S:
         return before
     below = {name for name, metric in seen.figures.items() if metric.ratio <= 1}
@@ -187,7 +188,7 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
     if (cause := _scale_up_cause(seen, tried)) is not None:
         if seen.measured >= replicas or age_s >= limits.FLEET_SCALE_STEP_S_MAX:
             target, reason = scaled_up(policy, replicas), str(cause)
-    elif seen.may_shrink and peak <= _SCALE_DOWN_UTILIZATION * scaled_down(policy, replicas):
+    elif seen.may_shrink and peak <= _UTILIZATION_AFTER_SCALE_DOWN_MAX * scaled_down(policy, replicas):
         target, reason = scaled_down(policy, replicas), f"the load needs {peak:.1f} instances"
     if policy.dry_run:
         would = 0 if target == replicas else target
@@ -199,7 +200,7 @@ def decide(policy: ScalingPolicy, before: Scaled, seen: Observation, history: De
     return Scaled(target, now_ms, reason, tried=tried)
 
 
-def _demand(observation: Observation, replicas: int) -> float:
+def _instances_needed(observation: Observation, replicas: int) -> float:
     """The number of instances at which the load would be exactly at its threshold. An unmeasured instance counts as
     fully loaded.
     """
@@ -226,5 +227,5 @@ def _scale_up_cause(observation: Observation, tried: Mapping[str, tuple[float, f
 def _scale_up_has_helped(
     metric: LoadMetric, requests_per_s: float, value_before: float, requests_before: float
 ) -> bool:
-    more_served = metric.name == RESPONSE and requests_per_s > (1 + _IMPROVEMENT_MIN) * requests_before
-    return more_served or metric.value <= (1 - _IMPROVEMENT_MIN) * value_before
+    more_served = metric.name == RESPONSE and requests_per_s > (1 + _RELATIVE_IMPROVEMENT_MIN) * requests_before
+    return more_served or metric.value <= (1 - _RELATIVE_IMPROVEMENT_MIN) * value_before

@@ -15,7 +15,7 @@ from kvstore.errors import LocalError
 from kvstore.util.atomic_file import write_atomically
 
 _HKDF_INFO: Final = b"kvstore fleet secret"
-LIBRARY_MISSING: Final = "secrets need the package cryptography: pip install cryptography"
+CRYPTOGRAPHY_MISSING_MESSAGE: Final = "secrets need the package cryptography: pip install cryptography"
 
 
 class CannotDecrypt(LocalError):
@@ -31,7 +31,7 @@ class PrivateKey:
         """Load the raw key `private`, or generate a new key if it is None. Raises CannotDecrypt if `cryptography` is
         not installed.
         """
-        x25519, _, _ = _import_library()
+        x25519, _, _ = _import_cryptography()
         self._key = x25519.X25519PrivateKey.generate() if private is None else _load_private_key(private)
         self.public = to_base64(self._key.public_key().public_bytes_raw())
 
@@ -58,7 +58,7 @@ def seal(public: str, plain: bytes, context: str) -> str:
     matching private key and the same `context`. Raises CannotDecrypt if `cryptography` is not installed, and ValueError
     for an invalid key.
     """
-    x25519, _, _ = _import_library()
+    x25519, _, _ = _import_cryptography()
     ephemeral, recipient = x25519.X25519PrivateKey.generate(), base64.b64decode(public, validate=True)
     ephemeral_public: bytes = ephemeral.public_key().public_bytes_raw()
     # Each ephemeral key is used once, so a constant nonce is safe.
@@ -104,7 +104,7 @@ def load_or_create_key(path: str) -> PrivateKey | None:
 
 
 def _derive_cipher(shared: bytes, ephemeral_public: bytes, recipient_public: bytes) -> Cipher:
-    _, hkdf, sha256 = _import_library()
+    _, hkdf, sha256 = _import_cryptography()
     return Cipher(
         hkdf(
             algorithm=sha256(), length=KEY_BYTES, salt=None, info=_HKDF_INFO + ephemeral_public + recipient_public
@@ -113,16 +113,16 @@ def _derive_cipher(shared: bytes, ephemeral_public: bytes, recipient_public: byt
 
 
 def _load_private_key(raw: bytes) -> Any:
-    return _import_library()[0].X25519PrivateKey.from_private_bytes(raw)
+    return _import_cryptography()[0].X25519PrivateKey.from_private_bytes(raw)
 
 
 def _load_public_key(raw: bytes) -> Any:
-    return _import_library()[0].X25519PublicKey.from_public_bytes(raw)
+    return _import_cryptography()[0].X25519PublicKey.from_public_bytes(raw)
 
 
-def _import_library() -> tuple[Any, Any, Any]:
+def _import_cryptography() -> tuple[Any, Any, Any]:
     if not installed():
-        raise CannotDecrypt(LIBRARY_MISSING)
+        raise CannotDecrypt(CRYPTOGRAPHY_MISSING_MESSAGE)
     from cryptography.hazmat.primitives.asymmetric import x25519
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF

@@ -16,7 +16,7 @@ SOURCE_FIELD: Final = "from"
 BUILD_OPTIONS: Final = ("groups", "include")
 """Lists that say how the source is built. Like the source, they are not part of the spec."""
 
-_MERGED_TABLES: Final = ("env", "strategy", "metadata", "labels")
+_TABLES_MERGED_WITH_DEFAULTS: Final = ("env", "strategy", "metadata", "labels")
 
 
 class ServiceFile(NamedTuple):
@@ -40,14 +40,14 @@ def read(path: Path) -> ServiceFile:
         raise BadRequest(f"{path}: {error}") from None
     except msgspec.ValidationError:
         raise BadRequest(f"{path}: settings belong in [app] or [service.NAME], each a table") from None
-    tables = {name: _merge_table(defaults, overrides, path) for name, overrides in services.items()}
+    tables = {name: _merge_with_defaults(defaults, overrides, path) for name, overrides in services.items()}
     return ServiceFile(tables, "app" in document)
 
 
-def _merge_table(defaults: dict[str, Any], overrides: dict[str, Any], path: Path) -> dict[str, Any]:
+def _merge_with_defaults(defaults: dict[str, Any], overrides: dict[str, Any], path: Path) -> dict[str, Any]:
     both = [
         name
-        for name in _MERGED_TABLES
+        for name in _TABLES_MERGED_WITH_DEFAULTS
         if isinstance(defaults.get(name), dict) and isinstance(overrides.get(name), dict)
     ]
     table = defaults | overrides | {name: defaults[name] | overrides[name] for name in both}

@@ -136,7 +136,7 @@ def rejection_reason(new: RequestTally, old: RequestTally) -> str:
 
 
 @dataclass(slots=True)
-class _Analysis:
+class _CanaryAnalysis:
     """The request counts of the `old` and the `new` release during one canary or blue-green trial. `verdict`: why the
     new release is rejected; "" if it is not.
     """
@@ -154,7 +154,7 @@ class CanaryAnalyzer:
 
     def __init__(self) -> None:
         self._traffic: Mapping[str, Traffic] = {}
-        self._analyses: dict[str, _Analysis] = {}
+        self._analyses: dict[str, _CanaryAnalysis] = {}
         self._recent: dict[str, deque[tuple[float, RequestTally]]] = {}
 
     def update_traffic(self, traffic: Mapping[str, Traffic], now_s: float) -> None:
@@ -166,7 +166,7 @@ class CanaryAnalyzer:
                 before[name].traffic = each  # a verdict outlasts the watch: it may not have reached the store yet
                 self._analyses[name] = before[name]
             elif each.on_trial:
-                self._analyses[name] = _Analysis(each, self._baseline(name, each, now_s))
+                self._analyses[name] = _CanaryAnalysis(each, self._baseline_tally(name, each, now_s))
 
     def observe(self, tallies: Iterable[tuple[str, int, RequestTally]], now_s: float) -> bool:
         """Add new request counts, given as (service, release, tally). Returns True if they cause a new release to be
@@ -208,7 +208,7 @@ class CanaryAnalyzer:
         else:
             buckets.append((now_s, tally))
 
-    def _baseline(self, name: str, traffic: Traffic, now_s: float) -> RequestTally:
+    def _baseline_tally(self, name: str, traffic: Traffic, now_s: float) -> RequestTally:
         """The old release's requests from just before the trial. A blue-green trial needs them for comparison, because
         the old release gets no requests during the watch period.
         """

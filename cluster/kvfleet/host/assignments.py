@@ -43,7 +43,7 @@ from kvfleet.host.host_keys import HostKeys
 from kvfleet.host.local_state import StateFile
 from kvfleet.host.one_offs import OneOffJobs
 from kvfleet.host.preparation import ReleasePreparer
-from kvfleet.host.task_reports import TaskReports
+from kvfleet.host.task_reports import TaskStatusBuilder
 from kvfleet.process.program import Task
 from kvfleet.process.runner import Assignment, Runner
 from kvfleet.process.trust import check_store
@@ -56,7 +56,7 @@ from kvstore.errors import Forbidden, KvError, LocalError
 
 log = structlog.get_logger("kvfleet")
 
-_FORBIDDEN_RETRY_S: Final = 30.0
+_RETRY_AFTER_FORBIDDEN_S: Final = 30.0
 _SINGLETON_STOP_MARGIN_S: Final = 2.0
 _KEY_SHARING_INTERVAL_S: Final = 5.0
 _DEPLOYED_INSTANCE_ID: Final = re.compile(r".+-\d+-\d+")
@@ -108,7 +108,7 @@ class AssignmentSync:
             refusal=lambda name, release: self._status.refuses(agent.name, name, release),
             on_result=self._wakeup.set,
         )
-        self._reports = TaskReports(self._file, self._preparer, runner)
+        self._reports = TaskStatusBuilder(self._file, self._preparer, runner)
         self._one_offs = OneOffJobs(client, agent.name, self._file, self._preparer, self._wakeup.set)
         self._followers = LogFollowers()
         self._logs = LogResponder(client, self._wakeup.set, self._followers.on_request)
@@ -175,7 +175,7 @@ class AssignmentSync:
         ]
         # The oldest: a newer one is still being deployed, and may fail.
         key = next((key for key in keys if self._preparer.results.get(key) == ""), None)
-        return None if key is None else self._preparer.task(key, command)
+        return None if key is None else self._preparer.command_task(key, command)
 
     def _redact(self, instance: ServiceInstance, problem: str) -> str:
         state = self._file.state
@@ -185,9 +185,9 @@ class AssignmentSync:
     async def _run(self) -> None:
         while True:
             self._wakeup.clear()
-            pull_error = await self._run_catching(self._pull_assignments)
-            apply_error = await self._run_catching(self._apply)  # with or without the store
-            publish_error = "" if pull_error else await self._run_catching(self._publish_status)
+            pull_error = await self._run_and_catch_error(self._pull_assignments)
+            apply_error = await self._run_and_catch_error(self._apply_assignments)  # with or without the store
+            publish_error = "" if pull_error else await self._run_and_catch_error(self._publish_status)
             problem = pull_error or apply_error or publish_error or (_RESTORED_STORE_MESSAGE if self._restored else "")
             if problem and problem != self.problem:
                 log.warning("deployments", problem=problem)
@@ -196,7 +196,7 @@ class AssignmentSync:
                 async with asyncio.timeout(limits.FLEET_RECONCILE_S):
                     await self._wakeup.wait()
 
-    async def _run_catching(self, work: Callable[[], Coroutine[Any, Any, None]]) -> str:
+    async def _run_and_catch_error(self, work: Callable[[], Coroutine[Any, Any, None]]) -> str:
         """Run `work`; return the reason if it fails, else ""."""
         try:
             await work()
@@ -228,17 +228,17 @@ class AssignmentSync:
         entry, lease = self._row_cache.get(""), self._agent.lease
         if not lease or self._agent.name_conflict:
             return  # the row may be that of another agent with this name
-        if lease != self._lease or (_revision(entry) < state.revision and not self._restored):
+        if lease != self._lease or (_revision_or_zero(entry) < state.revision and not self._restored):
             entry = await assignments_table(self._client).get(
                 self._agent.name
             )  # read from the store: the cache may be behind
-            if _revision(entry) < state.revision:
+            if _revision_or_zero(entry) < state.revision:
                 self._restored, self._published = True, None  # the status in the store is as old as the row
         if entry is not None and entry.revision >= state.revision + self._applied:
-            await self._accept_row(entry)
+            await self._accept_assignments(entry)
         self._lease = lease
 
-    async def _accept_row(self, entry: Entry[HostRun]) -> None:
+    async def _accept_assignments(self, entry: Entry[HostRun]) -> None:
         """Make the assignments in `entry`, which was read from the store, this host's current ones, and save them."""
         state, row = self._file.state, entry.row
         await self._fetch_releases({*row.prepare, *row.jobs, *(each.key for each in row.tasks.values())})
@@ -252,7 +252,7 @@ class AssignmentSync:
         state.revision = entry.revision
         state.prune()
         self._applied, self._restored = True, False
-        with suppress(OSError):  # `_apply` tries again, and reports it
+        with suppress(OSError):  # `_apply_assignments` tries again, and reports it
             await self._file.save()
 
     async def _fetch_releases(self, keys: set[str]) -> None:
@@ -284,7 +284,7 @@ class AssignmentSync:
 
     # -- on this host
 
-    async def _apply(self) -> None:
+    async def _apply_assignments(self) -> None:
         """Start preparing the assigned releases, and pass the instances whose release is prepared to the runner."""
         state = self._file.state
         self._preparer.update()
@@ -315,7 +315,7 @@ class AssignmentSync:
             if state.releases[each.key].spec.single and not may_start and not self._runner.is_running(task_id):
                 continue
             try:
-                runnable[task_id] = self._assignment(task_id, each)
+                runnable[task_id] = self._runner_assignment(task_id, each)
             except OSError as error:  # its files cannot be written; if it runs already, it continues unchanged
                 file_errors[task_id] = str(error)
                 if task_id in self._last_assignments:
@@ -323,7 +323,7 @@ class AssignmentSync:
         self._last_assignments, self._file_errors = runnable, file_errors
         return runnable
 
-    def _assignment(self, task_id: str, assigned: Assigned) -> Assignment:
+    def _runner_assignment(self, task_id: str, assigned: Assigned) -> Assignment:
         release = self._file.state.releases[assigned.key]
         spec, metadata = release.spec, {"release": str(assigned.release), "version": release.version}
         metadata |= route_metadata(spec)
@@ -361,12 +361,12 @@ class AssignmentSync:
             if (
                 not status.services
             ):  # before 0.7 a HAProxy-only host did not need this permission: avoid flooding the audit log
-                await asyncio.sleep(_FORBIDDEN_RETRY_S)
+                await asyncio.sleep(_RETRY_AFTER_FORBIDDEN_S)
             raise
 
     async def _current_status(self) -> HostStatus:
-        await self._clean_up_stopped()
-        await self._share_keys()
+        await self._clean_up_stopped_tasks()
+        await self._share_service_keys()
         state, processes = self._file.state, self._runner.tasks()
         known = state.run.tasks | state.ending
         tasks = {}
@@ -387,28 +387,28 @@ class AssignmentSync:
             jobs=self._one_offs.statuses(),
         )
 
-    async def _clean_up_stopped(self) -> None:
+    async def _clean_up_stopped_tasks(self) -> None:
         state = self._file.state
         if ended := [task_id for task_id in state.ending if not self._runner.is_running(task_id)]:
             for task_id in ended:
                 del state.ending[task_id]
                 self._reports.forget(task_id)
-                await self._preparer.remove_files(task_id)
+                await self._preparer.remove_settings_files(task_id)
             state.prune()
-            with suppress(OSError):  # `_apply` tries again, and reports it
+            with suppress(OSError):  # `_apply_assignments` tries again, and reports it
                 await self._file.save()
 
-    async def _share_keys(self) -> None:
+    async def _share_service_keys(self) -> None:
         if (now := asyncio.get_running_loop().time()) >= self._keys_shared_at + _KEY_SHARING_INTERVAL_S:
             self._keys_shared_at = now
-            self._keys.forget_removed({self._file.state.owner(key) for key in self._file.state.releases})
+            self._keys.forget_removed_services({self._file.state.owner(key) for key in self._file.state.releases})
             handed = dict(await self._keys.seal_for_new_readers())
             self._status = msgspec.structs.replace(
                 self._status, service_keys=self._keys.public_service_keys, handed=handed
             )
 
 
-def _revision(entry: Entry[HostRun] | None) -> int:
+def _revision_or_zero(entry: Entry[HostRun] | None) -> int:
     return 0 if entry is None else entry.revision
 
 

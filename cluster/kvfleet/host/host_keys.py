@@ -13,7 +13,7 @@ import msgspec
 
 from kvfleet.deploy.configuration import Configuration, ServiceKey, decrypt_settings, has_secrets, service_keys_table
 from kvfleet.deploy.releases import Service, find_release, find_statuses, release_key, services_table
-from kvfleet.deploy.sealing import LIBRARY_MISSING, CannotDecrypt, PrivateKey, load_or_create_key, seal_for
+from kvfleet.deploy.sealing import CRYPTOGRAPHY_MISSING_MESSAGE, CannotDecrypt, PrivateKey, load_or_create_key, seal_for
 from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.util.atomic_file import write_atomically
@@ -78,8 +78,8 @@ class HostKeys:
         it. Raises CannotDecrypt if `cryptography` is not installed.
         """
         if self._host_key is None:
-            raise CannotDecrypt(LIBRARY_MISSING)
-        self._import_own_keys()
+            raise CannotDecrypt(CRYPTOGRAPHY_MISSING_MESSAGE)
+        self._import_keys_from_store()
         if service not in self._key_rows:
             return False
         public = self._key_rows[service].row.public
@@ -91,7 +91,7 @@ class HostKeys:
                 return True
         return False
 
-    def forget_removed(self, needed: Container[str]) -> None:
+    def forget_removed_services(self, needed: Container[str]) -> None:
         """Delete the keys of removed services, except those still `needed` on this host."""
         if not self._watching:
             return
@@ -112,7 +112,7 @@ class HostKeys:
         """Encrypt each service key for the hosts that were given access to the service's secrets after the key was
         created. Returns the encrypted keys by service and host.
         """
-        self._import_own_keys()
+        self._import_keys_from_store()
         for service, key in [*self._keys.items()]:  # `fetch_service_key` may add one meanwhile
             wanted, row = self._services.get(service), self._key_rows.get(service)
             if wanted is None or row is None or row.row.public != key.public:
@@ -127,7 +127,7 @@ class HostKeys:
             self._sealed_revisions[service] = wanted.revision, row.revision
         return {service: boxes for service, boxes in self._sealed_for_others.items() if boxes}
 
-    def _import_own_keys(self) -> None:
+    def _import_keys_from_store(self) -> None:
         """Import the service keys that the store holds encrypted for this host. This host may later have to pass them
         on to other hosts.
         """

@@ -28,7 +28,7 @@ from kvfleet.proxy.request_counts import RequestCounts
 
 log = structlog.get_logger("kvfleet")
 
-_SIGNIFICANT_CHANGE: Final = 0.1
+_SIGNIFICANT_CHANGE_FRACTION: Final = 0.1
 _RECENT_REQUESTS_MIN: Final = 20  # HAProxy's mean spans 1,024 requests: after fewer new ones it describes the past
 
 
@@ -111,7 +111,7 @@ class LoadMeter:
             and (policy := scaling_policy(each.service, each.rollout, spec)) is not None
         }
         size = round(limits.FLEET_LOAD_WINDOW_S / limits.FLEET_LOAD_SAMPLE_S) + 1
-        samples = self._sample(scaled, now_s) if scaled else {}
+        samples = self._take_samples(scaled, now_s) if scaled else {}
         self._windows = {key: deque([*self._windows.get(key, ()), each], size) for key, each in samples.items()}
         loads = {}
         for name, (policy, memory_mib) in scaled.items():
@@ -119,13 +119,15 @@ class LoadMeter:
                 pid: each for (service, pid), each in self._windows.items() if service == name and len(each) == size
             }
             if full:
-                load, last = self._load(name, full), self._loads.get(name)
+                load, last = self._average_load(name, full), self._loads.get(name)
                 loads[name] = (
                     load if last is None or _has_changed_significantly(policy, memory_mib, last, load) else last
                 )
         self._loads = loads
 
-    def _sample(self, scaled: Mapping[str, tuple[ScalingPolicy, int]], now_s: float) -> dict[tuple[str, int], _Sample]:
+    def _take_samples(
+        self, scaled: Mapping[str, tuple[ScalingPolicy, int]], now_s: float
+    ) -> dict[tuple[str, int], _Sample]:
         samples = {}
         for status, instance in self._runner.tasks().values():
             if (
@@ -142,19 +144,21 @@ class LoadMeter:
                 samples[name, 0] = _Sample(now_s, self._requests.total(name))
         return samples
 
-    def _load(self, name: str, windows: dict[int, deque[_Sample]]) -> Load:
+    def _average_load(self, name: str, windows: dict[int, deque[_Sample]]) -> Load:
         requests, load = windows.pop(0, None), Load()
         if windows:
             memory_mib = fmean(sample.memory_mib for each in windows.values() for sample in each)
-            load = Load(len(windows), round(fmean(map(_rate, windows.values())), 4), round(memory_mib, 1))
+            load = Load(len(windows), round(fmean(map(_rate_per_s, windows.values())), 4), round(memory_mib, 1))
         if requests is not None and self._requests is not None:
             recent = requests[-1].total - requests[0].total >= _RECENT_REQUESTS_MIN
             response_ms = self._requests.current[name].response_ms if recent else 0
-            load = msgspec.structs.replace(load, response_ms=response_ms, requests_per_s=round(_rate(requests), 2))
+            load = msgspec.structs.replace(
+                load, response_ms=response_ms, requests_per_s=round(_rate_per_s(requests), 2)
+            )
         return load
 
 
-def _rate(window: deque[_Sample]) -> float:
+def _rate_per_s(window: deque[_Sample]) -> float:
     return max(0.0, window[-1].total - window[0].total) / (window[-1].at_s - window[0].at_s)
 
 
@@ -163,6 +167,6 @@ def _has_changed_significantly(policy: ScalingPolicy, memory_mib: int, last: Loa
     if last.instances != load.instances or before.keys() != after.keys():
         return True
     slow = RESPONSE in after and after[RESPONSE].ratio > 1  # then the rate shows whether a step has helped
-    if slow and abs(load.requests_per_s - last.requests_per_s) > _SIGNIFICANT_CHANGE * last.requests_per_s:
+    if slow and abs(load.requests_per_s - last.requests_per_s) > _SIGNIFICANT_CHANGE_FRACTION * last.requests_per_s:
         return True
-    return any(abs(after[name].ratio - before[name].ratio) >= _SIGNIFICANT_CHANGE for name in after)
+    return any(abs(after[name].ratio - before[name].ratio) >= _SIGNIFICANT_CHANGE_FRACTION for name in after)

@@ -41,14 +41,14 @@ class LocalState(msgspec.Struct):
     jobs: dict[str, StartedJob] = {}
 
     @property
-    def assigned(self) -> set[str]:
+    def assigned_releases(self) -> set[str]:
         """The keys of the releases that have an instance assigned to this host."""
         return {each.key for each in self.run.tasks.values()}
 
     @property
-    def needed(self) -> set[str]:
+    def needed_releases(self) -> set[str]:
         """The keys of the releases that this host must prepare."""
-        return {*self.assigned, *self.run.prepare, *self.run.jobs}
+        return {*self.assigned_releases, *self.run.prepare, *self.run.jobs}
 
     def owner(self, key: str) -> str:
         """The service under whose name the settings, encryption key and bundle of the release `key` are stored."""
@@ -65,7 +65,7 @@ class LocalState(msgspec.Struct):
     def prune(self) -> None:
         """Drop the data of releases that are not running, stopping or being prepared on this host."""
         used = {
-            *self.needed,
+            *self.needed_releases,
             *(each.key for each in self.ending.values()),
             *(each.release for each in self.jobs.values()),
         }

@@ -17,7 +17,7 @@ import msgspec
 
 from kvfleet import limits
 from kvfleet.deploy.releases import JobStatus, release_key
-from kvfleet.deploy.remote_run import JobRequest, job_requests_table, output_context
+from kvfleet.deploy.remote_run import JobRequest, job_requests_table, output_seal_context
 from kvfleet.deploy.sealing import CannotDecrypt, seal
 from kvfleet.host.local_state import StartedJob, StateFile
 from kvfleet.host.preparation import ReleasePreparer
@@ -28,7 +28,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.tables import Cache
 from kvstore.errors import BadRequest
 
-_DIRECTORY: Final = "jobs"
+_JOBS_DIR: Final = "jobs"
 
 
 class OneOffJobs:
@@ -42,7 +42,7 @@ class OneOffJobs:
         self._host = host
         self._file = file
         self._preparer = preparer
-        self._supervisor = Supervisor(file.path.parent / _DIRECTORY)
+        self._supervisor = Supervisor(file.path.parent / _JOBS_DIR)
         self._requests: Cache[JobRequest] = job_requests_table(client).cache()
         self._requests.on_change(lambda _: wake())
         self._watching = False
@@ -65,17 +65,17 @@ class OneOffJobs:
         """Start the requested commands, and remove those that are no longer requested. Raises OSError."""
         if not self._watching:
             return
-        state, requests = self._file.state, self._own_requests()
+        state, requests = self._file.state, self._requests_for_this_host()
         wanted = {*state.run.jobs, *requests}
         self._start_errors = {key: problem for key, problem in self._start_errors.items() if key in wanted}
         for key, job in [*state.jobs.items()]:
             # the service was removed and deployed again
             replaced = job.created_at_ms != state.releases[job.release].created_at_ms
             if key not in wanted or replaced:
-                await self._remove(key, job)
+                await self._remove_job(key, job)
         for key in state.run.jobs:
             if key not in state.jobs and self._preparer.results.get(key) == "":
-                await self._start(key, key, state.releases[key].spec.release)
+                await self._start_job(key, key, state.releases[key].spec.release)
         for key in requests.keys() - state.jobs.keys() - self._start_errors.keys():
             release = release_key(key.partition("/")[0], requests[key].release)
             if self._preparer.results.get(release) != "":
@@ -83,25 +83,25 @@ class OneOffJobs:
             elif len(state.jobs) >= limits.FLEET_JOBS_MAX:
                 self._start_errors[key] = f"was not started: {len(state.jobs)} other jobs are running there"
             else:
-                await self._start(key, release, requests[key].command)
+                await self._start_job(key, release, requests[key].command)
 
-    def _own_requests(self) -> dict[str, JobRequest]:
+    def _requests_for_this_host(self) -> dict[str, JobRequest]:
         """The job requests addressed to this host. A request whose id is a number is ignored, because its key could be
         mistaken for that of a release command.
         """
         return {
             key: entry.row
             for key, entry in self._requests.items()
-            if entry.row.host == self._host and _is_run_id(key.partition("/")[2])
+            if entry.row.host == self._host and _is_kv_run_job_id(key.partition("/")[2])
         }
 
-    async def _start(self, key: str, release_name: str, command: str | Sequence[str]) -> None:
+    async def _start_job(self, key: str, release_name: str, command: str | Sequence[str]) -> None:
         """Record a command on disk, then start it, so that no agent can start it a second time."""
         release = self._file.state.releases[release_name]
         job = self._file.state.jobs[key] = StartedJob(release_name, release.created_at_ms)
         try:
             await self._file.save()
-            task = self._preparer.task(release_name, command)
+            task = self._preparer.command_task(release_name, command)
             task = msgspec.structs.replace(task, once=True, log_bytes_max=limits.FLEET_LOG_MIB_MAX << 20, log_files=2)
             if key == release_name:  # a release command: stop it at the deployment's deadline
                 until_s = time.clock_gettime(time.CLOCK_BOOTTIME) + release.spec.strategy.deadline_s + task.stop_s
@@ -111,7 +111,7 @@ class OneOffJobs:
         except (BadRequest, OSError) as error:
             self._start_errors[key] = truncate_line(f"was not started: {error}")
 
-    async def _remove(self, key: str, job: StartedJob) -> None:
+    async def _remove_job(self, key: str, job: StartedJob) -> None:
         task_id = _task_id(key, job)
         if self._supervisor.status(task_id).state != "ended":
             if key != job.release:
@@ -126,14 +126,14 @@ class OneOffJobs:
 
     def statuses(self) -> dict[str, JobStatus]:
         """The status of each job, for `HostStatus.jobs`."""
-        statuses, requests = {}, self._own_requests()
+        statuses, requests = {}, self._requests_for_this_host()
         for key, job in self._file.state.jobs.items():
             process, task_dir = (
                 self._supervisor.status(_task_id(key, job)),
                 self._supervisor.task_dir(_task_id(key, job)),
             )
             if key in requests:
-                statuses[key] = self._with_output(key, requests[key], task_dir, _job_status(process))
+                statuses[key] = self._status_with_output(key, requests[key], task_dir, _job_status(process))
             elif key == job.release:
                 statuses[key] = _job_status(process)
                 if process.state == "ended" and process.code != 0:
@@ -142,7 +142,7 @@ class OneOffJobs:
                     statuses[key] = msgspec.structs.replace(statuses[key], log=log)
         return statuses | {key: JobStatus(problem=problem) for key, problem in self._start_errors.items()}
 
-    def _with_output(self, key: str, request: JobRequest, task_dir: Path, result: JobStatus) -> JobStatus:
+    def _status_with_output(self, key: str, request: JobRequest, task_dir: Path, result: JobStatus) -> JobStatus:
         """Build the status of a `kv run` job, with the next part of its output encrypted for the caller. The job's exit
         `result` is included only with the last part.
         """
@@ -156,7 +156,7 @@ class OneOffJobs:
         # reuse the box: sealing again gives different bytes, which would cause a write
         if self._output_parts.get(key, ())[:2] != (offset, len(data)):
             try:
-                box = seal(request.public_key, data, output_context(key, offset)) if data else ""
+                box = seal(request.public_key, data, output_seal_context(key, offset)) if data else ""
             except (ValueError, CannotDecrypt) as error:
                 return JobStatus(problem=truncate_line(f"cannot send its output: {error}"), offset=offset)
             self._output_parts[key] = offset, len(data), box
@@ -164,9 +164,9 @@ class OneOffJobs:
         return msgspec.structs.replace(result, offset=offset, output=self._output_parts[key][2])
 
 
-async def stop_all(directory: Path) -> None:
+async def stop_all_jobs(directory: Path) -> None:
     """Stop the one-off commands that were started by the agent whose data directory is `directory`."""
-    supervisor = Supervisor(directory / _DIRECTORY)
+    supervisor = Supervisor(directory / _JOBS_DIR)
     for task_id in supervisor.statuses():
         await supervisor.stop(task_id)
 
@@ -177,7 +177,7 @@ def _job_status(process: Status) -> JobStatus:
     return JobStatus(process.code, "was interrupted" if process.code is None else "")
 
 
-def _is_run_id(text: str) -> bool:
+def _is_kv_run_job_id(text: str) -> bool:
     return text.startswith("run-") and text.isascii() and text[4:].isalnum()
 
 

@@ -35,7 +35,7 @@ _ENVIRONMENTS_DIR: Final = "environments"
 _SETTINGS_FILES_DIR: Final = "files"
 _RELEASES_DIR: Final = "releases"
 _RETRY_S: Final = 30.0
-_KEY_WAIT_S_MAX: Final = 20.0
+_SERVICE_KEY_TIMEOUT_S: Final = 20.0
 _REDACTED: Final = "***"
 
 
@@ -73,9 +73,9 @@ class ReleasePreparer:
 
     def resume(self) -> None:
         """Mark the assigned releases that are already complete on disk as prepared. Does not need the store."""
-        for key in self._file.state.assigned:
+        for key in self._file.state.assigned_releases:
             try:
-                if self._is_complete(key):
+                if self._is_complete_on_disk(key):
                     self.results[key] = ""
             except (KvError, LocalError) as error:  # `update` tries again, and reports it
                 log.warning("cannot prepare", release=key, problem=str(error))
@@ -92,11 +92,13 @@ class ReleasePreparer:
         instances. Forget the results for releases that are no longer needed.
         """
         state, now = self._file.state, asyncio.get_running_loop().time()
-        needed = state.needed
+        needed = state.needed_releases
         for key in sorted(needed - self.results.keys() - self._running.keys()):
             self._running[key] = asyncio.create_task(self._prepare(key))
         for key, problem in [*self.results.items()]:
-            if key not in needed or (problem and key in state.assigned and now >= self._retry_at.get(key, 0.0)):
+            if key not in needed or (
+                problem and key in state.assigned_releases and now >= self._retry_at.get(key, 0.0)
+            ):
                 del self.results[key]
                 self._retry_at.pop(key, None)
         self._settings = {key: values for key, values in self._settings.items() if key in state.releases}
@@ -125,18 +127,18 @@ class ReleasePreparer:
             if value.file:
                 path = self._files / task_id / name
                 if not path.exists():
-                    _write_private(path, variables[name], resolve_user(release.spec, self._user))
+                    _write_private_file(path, variables[name], resolve_user(release.spec, self._user))
                 variables[name] = str(path)
         release_dir, directory = self._release_dir(key), release.spec.directory
         directory = directory if release_dir is None else str(release_dir / bundles.FILES_DIR / directory)
         return msgspec.structs.replace(_release_program(release), env=release.spec.env | variables, directory=directory)
 
-    def task(self, key: str, command: str | Sequence[str]) -> Task:
+    def command_task(self, key: str, command: str | Sequence[str]) -> Task:
         """Build a task that runs `command` in a release, instead of the release's own command. Raises BadRequest,
         OSError.
         """
         words = command if isinstance(command, str) else tuple(command)
-        program = msgspec.structs.replace(self.program(key, _job_files_id(key)), command=words, memory_mib=0)
+        program = msgspec.structs.replace(self.program(key, _job_settings_dir_name(key)), command=words, memory_mib=0)
         return build_task(program, {"SERVICE_NAME": key.rpartition("/")[0]}, user=self._user, path=self.bin_dir(key))
 
     def bin_dir(self, key: str) -> Path | None:
@@ -144,7 +146,7 @@ class ReleasePreparer:
         environment = self._environment(key)
         return None if environment is None else self._environments.path(environment) / "bin"
 
-    async def remove_files(self, task_id: str) -> None:
+    async def remove_settings_files(self, task_id: str) -> None:
         """Remove the settings files that `program` has written for a task."""
         await asyncio.to_thread(shutil.rmtree, self._files / task_id, ignore_errors=True)
 
@@ -153,7 +155,7 @@ class ReleasePreparer:
         releases = {*self._file.state.releases}
         if releases != self._releases_on_disk and not self._release_dirs.lock.locked():
             for key in self._releases_on_disk - releases:
-                await self.remove_files(_job_files_id(key))
+                await self.remove_settings_files(_job_settings_dir_name(key))
             async with self._release_dirs.lock:
                 await asyncio.to_thread(self._release_dirs.remove_unused, self._paths_in_use(self._release_dir))
             self._releases_on_disk = releases
@@ -180,7 +182,7 @@ class ReleasePreparer:
     async def _prepare(self, key: str) -> None:
         problem = ""
         try:
-            await self._install(key)
+            await self._install_release(key)
         except (KvError, LocalError, OSError) as error:
             lines = (str(error) or type(error).__name__).splitlines()
             problem = "\n".join(
@@ -197,7 +199,7 @@ class ReleasePreparer:
         del self._running[key]
         self._on_result()
 
-    async def _install(self, key: str) -> None:
+    async def _install_release(self, key: str) -> None:
         release = self._validate_release(key)
         if release.bundle is None:
             build_task(_release_program(release), {}, user=self._user)
@@ -215,9 +217,9 @@ class ReleasePreparer:
                     self._release_dirs.unpack, release_dir, archive, resolve_user(release.spec, self._user)
                 )
             await self._make_environment(key, release_dir / bundles.WHEELS_DIR)
-            task = self.task(key, release.spec.build or release.spec.command)
+            task = self.command_task(key, release.spec.build or release.spec.command)
             if release.spec.build and not complete:
-                await _build(task)
+                await _run_build_command(task)
             self._release_dirs.mark_complete(release_dir)
 
     async def _make_environment(self, key: str, wheels: Path | None) -> None:
@@ -254,7 +256,7 @@ class ReleasePreparer:
         entry = await configurations_table(self._client).get(config_key)
         if entry is None:
             raise NotFound(f"there is no version {release.config} of the settings of {name}")
-        deadline = asyncio.get_running_loop().time() + _KEY_WAIT_S_MAX
+        deadline = asyncio.get_running_loop().time() + _SERVICE_KEY_TIMEOUT_S
         while has_secrets(entry.row) and not await self._keys.fetch_service_key(name):
             if asyncio.get_running_loop().time() >= deadline:
                 raise CannotDecrypt(
@@ -264,7 +266,7 @@ class ReleasePreparer:
         self._settings[key] = self._keys.decrypt(name, entry.row)
         self._file.state.configurations[config_key] = entry.row
 
-    def _is_complete(self, key: str) -> bool:
+    def _is_complete_on_disk(self, key: str) -> bool:
         """Whether everything that a release needs is on disk. Also validates the release again (raising BadRequest),
         because it may have been refused before, and the agent's configuration file may have changed since.
         """
@@ -286,7 +288,7 @@ class ReleasePreparer:
         return [path for path in used if path is not None]
 
 
-async def _build(task: Task) -> None:
+async def _run_build_command(task: Task) -> None:
     """Run a release's build command. Raises CannotInstall."""
     command = ["/bin/sh", "-c", 'cd "$0" && exec "$@"', task.directory, *task.command]  # as its user, not as root
     try:
@@ -295,7 +297,7 @@ async def _build(task: Task) -> None:
         raise CannotInstall(f"the build command has failed: {error}") from None
 
 
-def _job_files_id(key: str) -> str:
+def _job_settings_dir_name(key: str) -> str:
     """The directory name for the settings files of a release's one-off commands. It takes the place of an instance id,
     which these commands do not have.
     """
@@ -306,7 +308,7 @@ def _release_program(release: Release) -> Program:
     return Program(**{name: getattr(release.spec, name) for name in Program.__struct_fields__})
 
 
-def _write_private(path: Path, text: str, user: User | None) -> None:
+def _write_private_file(path: Path, text: str, user: User | None) -> None:
     """Write a file that only `user` can read. The directory remains owned by the agent: if the user owned it, a
     symbolic link could trick root into overwriting any other file, or changing its owner.
     """

@@ -11,7 +11,7 @@ from kvfleet.build import bundles
 from kvfleet.deploy.releases import Release
 from kvfleet.process.program import User
 
-_READY_FILE: Final = "ready"
+_READY_MARKER_FILE: Final = "ready"
 
 
 class ReleaseDirs:
@@ -34,7 +34,7 @@ class ReleaseDirs:
     @staticmethod
     def is_complete(release_dir: Path) -> bool:
         """Whether a release's directory is unpacked and built."""
-        return (release_dir / _READY_FILE).exists()
+        return (release_dir / _READY_MARKER_FILE).exists()
 
     def unpack(self, release_dir: Path, archive: bytes, user: User | None) -> None:
         """Unpack `archive` into `release_dir`, replacing the leftovers of any earlier attempt. Raises CannotInstall,
@@ -47,11 +47,11 @@ class ReleaseDirs:
     @staticmethod
     def mark_complete(release_dir: Path) -> None:
         """Mark a folder as unpacked and built. Raises OSError."""
-        (release_dir / _READY_FILE).touch()
+        (release_dir / _READY_MARKER_FILE).touch()
 
     def remove_unused(self, used: Container[Path]) -> None:
         """Remove every release directory that is not in `used`."""
         for release_dir in self._directory.glob("*"):
             if release_dir not in used:
-                (release_dir / _READY_FILE).unlink(missing_ok=True)
+                (release_dir / _READY_MARKER_FILE).unlink(missing_ok=True)
                 shutil.rmtree(release_dir, ignore_errors=True)

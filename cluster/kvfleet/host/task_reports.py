@@ -18,7 +18,7 @@ from kvfleet.registry.rows import HealthState, ServiceInstance
 _LOG_REFRESH_S: Final = 5.0
 
 
-class TaskReports:
+class TaskStatusBuilder:
     """Builds the `TaskStatus` of each instance from the state of its process, the result of its health check, and the
     result of preparing its release.
     """

@@ -29,9 +29,9 @@ TEMPLATE_LABEL: Final = "kv/template"
 
 _DEFAULT_PORT: Final = 8080
 _SERVICE_PORT: Final = 80
-_USER_ID: Final = 65532  # "nonroot" of common base images
+_DEFAULT_USER_ID: Final = 65532  # "nonroot" of common base images
 _ENDPOINT_REMOVAL_WAIT_S: Final = 5  # a terminating pod receives requests until every proxy has learned of it
-_SCALING_STEP_S: Final = 30
+_SCALING_PERIOD_S: Final = 30
 _VENV: Final = "/opt/venv"
 _REQUIREMENTS_DIR: Final = "/etc/kv"
 _INSTALL_SCRIPT: Final = (
@@ -47,7 +47,7 @@ wait $main; status=$?
 [ "$stopping" ] || exit $status
 wait $main; kill -TERM -1 2>/dev/null
 while kill -0 -1 2>/dev/null; do sleep 1; done"""
-_CONTAINER_SECURITY: Final = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+_CONTAINER_SECURITY_CONTEXT: Final = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 _SUPPORTED_FIELDS: Final = frozenset(
     {"command", "image", "package", "python", "env", "port", "health", "check"}
@@ -83,7 +83,7 @@ def service_labels(name: str) -> dict[str, str]:
 def render_secret(name: str, variables: Mapping[str, str]) -> Object:
     """Render the Kubernetes Secret that holds these environment variables for the service `name`."""
     data = {key: base64.b64encode(value.encode()).decode() for key, value in variables.items()}
-    return _immutable_object("Secret", name, "secrets", data)
+    return _render_immutable_object("Secret", name, "secrets", data)
 
 
 def render_objects(name: str, workload: Workload) -> list[Object]:
@@ -92,21 +92,23 @@ def render_objects(name: str, workload: Workload) -> list[Object]:
     """
     spec = workload.spec
     _validate_workload(name, workload)
-    settings = _immutable_object("ConfigMap", name, "settings", spec.env) if spec.env else None
+    settings = _render_immutable_object("ConfigMap", name, "settings", spec.env) if spec.env else None
     requirements = None
     if workload.requirements and not spec.image:
-        requirements = _immutable_object("ConfigMap", name, "requirements", {"requirements.txt": workload.requirements})
+        requirements = _render_immutable_object(
+            "ConfigMap", name, "requirements", {"requirements.txt": workload.requirements}
+        )
     objects = [each for each in (settings, requirements) if each is not None]
-    objects.append(_deployment(name, spec, _pod(name, workload, settings, requirements)))
+    objects.append(_render_deployment(name, spec, _render_pod_spec(name, workload, settings, requirements)))
     if spec.wanted_check is not None:
         port = {"name": "http", "port": _SERVICE_PORT, "targetPort": "http"}
-        objects.append(_object("v1", "Service", name, {"selector": service_labels(name), "ports": [port]}))
+        objects.append(_render_object("v1", "Service", name, {"selector": service_labels(name), "ports": [port]}))
     if (callers := _enforced_callers(spec)) is not None:
-        objects.append(_network_policy(name, callers))  # and no Ingress, which would let everyone in
+        objects.append(_render_network_policy(name, callers))  # and no Ingress, which would let everyone in
     elif spec.route:
-        objects.append(_ingress(name, spec.route))
+        objects.append(_render_ingress(name, spec.route))
     if (policy := _active_scaling_policy(spec)) is not None:
-        objects.append(_autoscaler(name, spec, policy))
+        objects.append(_render_autoscaler(name, spec, policy))
     return objects
 
 
@@ -142,7 +144,7 @@ def _validate_workload(name: str, workload: Workload) -> None:
         raise BadRequest(f"pods cannot install {local[0]!r}: publish the package to an index, or give an 'image'")
 
 
-def _object(api_version: str, kind: str, name: str, spec: Object) -> Object:
+def _render_object(api_version: str, kind: str, name: str, spec: Object) -> Object:
     return {
         "apiVersion": api_version,
         "kind": kind,
@@ -151,7 +153,7 @@ def _object(api_version: str, kind: str, name: str, spec: Object) -> Object:
     }
 
 
-def _immutable_object(kind: str, name: str, purpose: str, data: Mapping[str, str]) -> Object:
+def _render_immutable_object(kind: str, name: str, purpose: str, data: Mapping[str, str]) -> Object:
     metadata = {"name": f"{name}-{purpose}-{_digest(data)}", "labels": service_labels(name)}
     return {"apiVersion": "v1", "kind": kind, "metadata": metadata, "immutable": True, "data": dict(data)}
 
@@ -160,7 +162,7 @@ def _digest(content: object) -> str:
     return hashlib.sha256(msgspec.json.encode(content, order="sorted")).hexdigest()[:12]
 
 
-def _deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
+def _render_deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
     strategy = spec.strategy
     rolling = {"maxSurge": strategy.max_surge, "maxUnavailable": strategy.max_unavailable}
     min_ready_s = math.ceil(strategy.min_ready_s)
@@ -172,23 +174,26 @@ def _deployment(name: str, spec: ServiceSpec, pod: Object) -> Object:
         "progressDeadlineSeconds": max(math.ceil(strategy.deadline_s), min_ready_s + 1),
         "template": {"metadata": {"labels": service_labels(name) | {TEMPLATE_LABEL: _digest(pod)}}, "spec": pod},
     }
-    return _object("apps/v1", "Deployment", name, deployment)
+    return _render_object("apps/v1", "Deployment", name, deployment)
 
 
-def _pod(name: str, workload: Workload, settings: Object | None, requirements: Object | None) -> Object:
+def _render_pod_spec(name: str, workload: Workload, settings: Object | None, requirements: Object | None) -> Object:
     """The pod spec. It conforms to the Pod Security Standard "restricted"."""
     spec = workload.spec
     sources = [{"configMapRef": {"name": settings["metadata"]["name"]}}] if settings else []
     sources += [{"secretRef": {"name": workload.secret}}] if workload.secret else []
-    common: Object = {"image": spec.image or f"python:{workload.python}-slim", "securityContext": _CONTAINER_SECURITY}
+    common: Object = {
+        "image": spec.image or f"python:{workload.python}-slim",
+        "securityContext": _CONTAINER_SECURITY_CONTEXT,
+    }
     if sources:
         common["envFrom"] = sources  # for the installer too, which finds its index there
-    container = common | _container(name, spec, installed=requirements is not None)
+    container = common | _render_container(name, spec, installed=requirements is not None)
     pod: Object = {
         "containers": [container],
         "securityContext": {
             "runAsNonRoot": True,
-            "runAsUser": _user_id(spec) or _USER_ID,
+            "runAsUser": _user_id(spec) or _DEFAULT_USER_ID,
             "seccompProfile": {"type": "RuntimeDefault"},
         },
         "automountServiceAccountToken": False,
@@ -215,7 +220,7 @@ def _pod(name: str, workload: Workload, settings: Object | None, requirements: O
     return pod
 
 
-def _container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
+def _render_container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
     port = spec.port or _DEFAULT_PORT
     variables = {"PORT": str(port), "SERVICE_NAME": name, "PYTHONUNBUFFERED": "1"}
     container: Object = {"name": "service"}
@@ -241,11 +246,11 @@ def _container(name: str, spec: ServiceSpec, *, installed: bool) -> Object:
     if (check := spec.wanted_check) is not None:
         container["ports"] = [{"name": "http", "containerPort": port}]
         if check.http or check.tcp:
-            container["readinessProbe"] = _readiness_probe(name, spec, check)
+            container["readinessProbe"] = _render_readiness_probe(name, spec, check)
     return container
 
 
-def _readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
+def _render_readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
     probe = probe_for(ServiceInstance(name, name, "", 0, 0, metadata={"route": spec.route}, check=check))
     action: Object = {"tcpSocket": {"port": "http"}}
     if probe.path:
@@ -259,16 +264,16 @@ def _readiness_probe(name: str, spec: ServiceSpec, check: Check) -> Object:
     }
 
 
-def _ingress(name: str, routes: str) -> Object:
+def _render_ingress(name: str, routes: str) -> Object:
     backend = {"service": {"name": name, "port": {"name": "http"}}}
     rules = []
     for host, path in parse_routes(routes):
         rule: Object = {"http": {"paths": [{"path": path or "/", "pathType": "Prefix", "backend": backend}]}}
         rules.append(rule if host in ("", "*") else rule | {"host": host})
-    return _object("networking.k8s.io/v1", "Ingress", name, {"rules": rules})
+    return _render_object("networking.k8s.io/v1", "Ingress", name, {"rules": rules})
 
 
-def _network_policy(name: str, callers: Sequence[str]) -> Object:
+def _render_network_policy(name: str, callers: Sequence[str]) -> Object:
     peers = [{"podSelector": {"matchLabels": {NAME_LABEL: caller}}} for caller in callers]
     # A rule without peers would admit everyone; a policy without rules admits no one.
     policy = {
@@ -276,18 +281,18 @@ def _network_policy(name: str, callers: Sequence[str]) -> Object:
         "policyTypes": ["Ingress"],
         "ingress": [{"from": peers}] if peers else [],
     }
-    return _object("networking.k8s.io/v1", "NetworkPolicy", name, policy)
+    return _render_object("networking.k8s.io/v1", "NetworkPolicy", name, policy)
 
 
-def _autoscaler(name: str, spec: ServiceSpec, policy: ScalingPolicy) -> Object:
+def _render_autoscaler(name: str, spec: ServiceSpec, policy: ScalingPolicy) -> Object:
     def metric(resource: str, share: float) -> Object:
-        target = {"type": "Utilization", "averageUtilization": _percent(share)}
+        target = {"type": "Utilization", "averageUtilization": _to_percent(share)}
         return {"type": "Resource", "resource": {"name": resource, "target": target}}
 
     def step(share: float) -> Object:
-        bounds = (("Percent", _percent(share)), ("Pods", 1))  # the larger one applies
+        bounds = (("Percent", _to_percent(share)), ("Pods", 1))  # the larger one applies
         return {
-            "policies": [{"type": kind, "value": value, "periodSeconds": _SCALING_STEP_S} for kind, value in bounds]
+            "policies": [{"type": kind, "value": value, "periodSeconds": _SCALING_PERIOD_S} for kind, value in bounds]
         }
 
     memory = [metric("memory", policy.memory_threshold)] if spec.memory_mib else []
@@ -298,10 +303,10 @@ def _autoscaler(name: str, spec: ServiceSpec, policy: ScalingPolicy) -> Object:
         "metrics": [metric("cpu", policy.cpu_threshold), *memory],
         "behavior": {"scaleUp": step(policy.scale_up_factor - 1), "scaleDown": step(1 - policy.scale_down_factor)},
     }
-    return _object("autoscaling/v2", "HorizontalPodAutoscaler", name, autoscaler)
+    return _render_object("autoscaling/v2", "HorizontalPodAutoscaler", name, autoscaler)
 
 
-def _percent(share: float) -> int:
+def _to_percent(share: float) -> int:
     return max(round(share * 100), 1)
 
 

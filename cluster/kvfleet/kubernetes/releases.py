@@ -23,7 +23,7 @@ from kvstore.errors import BadRequest, NotFound
 _RELEASE_LABEL: Final = "kv/release"
 _STATUS_ANNOTATION: Final = "kv/status"
 _REASON_ANNOTATION: Final = "kv/reason"
-_RECORD_KEY: Final = "release.json"
+_CONFIG_MAP_DATA_KEY: Final = "release.json"
 # By name, so that custom resources of the same kind do not match.
 _MANAGED_KINDS: Final = (
     "deployments.apps,services,configmaps,secrets,horizontalpodautoscalers.autoscaling,"
@@ -58,11 +58,11 @@ class Releases:
         """Apply `workload` as a new release. If `secrets` is None, the secrets of the previous release are kept. Raises
         BadRequest.
         """
-        history = self._updated_history()
+        history = self._history_with_current_status()
         secret = [manifest.render_secret(self._name, secrets)] if secrets else []
         if secrets is None and history:
             workload = msgspec.structs.replace(
-                workload, secret=(_last_successful(history) or history[-1]).workload.secret
+                workload, secret=(_last_successful_release(history) or history[-1]).workload.secret
             )
         elif secret:
             workload = msgspec.structs.replace(workload, secret=secret[0]["metadata"]["name"])
@@ -72,9 +72,9 @@ class Releases:
         """Apply the release `number` again, as a new release. If `number` is None, choose the last successful release
         that differs from the newest release. Raises NotFound.
         """
-        history = self._updated_history()
+        history = self._history_with_current_status()
         if number is None:
-            earlier = _last_successful([each for each in history if each.workload != history[-1].workload])
+            earlier = _last_successful_release([each for each in history if each.workload != history[-1].workload])
         else:
             earlier = next((each for each in history if each.number == number), None)
         if earlier is None:
@@ -89,12 +89,12 @@ class Releases:
         history = self.history()
         if history and history[-1].number != release.number:
             return self._record_outcome(release, f"superseded by release {history[-1].number}")
-        if reason and (good := _last_successful(history)) is not None:
+        if reason and (good := _last_successful_release(history)) is not None:
             self._apply(manifest.render_objects(self._name, good.workload))
             if problem := self._await_rollout(good.workload):
                 reason += f"; release {good.number} was applied again and is not ready either: {problem}"
         elif reason:
-            self._prune([])
+            self._prune_objects([])
         return self._record_outcome(release, reason)
 
     def remove(self, *, wait: bool) -> None:
@@ -111,7 +111,7 @@ class Releases:
             timeout_s=timeout_s,
         )
 
-    def _updated_history(self) -> list[Release]:
+    def _history_with_current_status(self) -> list[Release]:
         """The release history. If the newest release has finished rolling out while no command was waiting for it, it
         is first marked as complete.
         """
@@ -130,7 +130,7 @@ class Releases:
                 )
         self._kubectl.apply(objects, dry_run=True)  # so that nothing is applied if anything would be refused
         release = Release(history[-1].number + 1 if history else 1, workload, DeploymentStatus.IN_PROGRESS)
-        self._kubectl.run("create", objects=[self._record_object(release)])
+        self._kubectl.run("create", objects=[self._release_config_map(release)])
         self._apply(objects)
         return release
 
@@ -141,17 +141,17 @@ class Releases:
             current = [each["spec"]["replicas"] for each in self._kubectl.get("deployments.apps", self._name)]
             by_kind["Deployment"]["replicas"] = max([autoscaler["minReplicas"], *current])
         self._kubectl.apply(objects)
-        self._prune(objects)
+        self._prune_objects(objects)
 
-    def _prune(self, objects: Sequence[Object]) -> None:
+    def _prune_objects(self, objects: Sequence[Object]) -> None:
         """Delete the service's Kubernetes objects, except `objects` and those that are needed to roll back to a recent
         release.
         """
         existing = self._kubectl.get(_MANAGED_KINDS, self._selector)
         history = self.history()  # read second: a concurrent deployment writes its record before its objects
         needed = set(map(_kind_and_name, objects))
-        for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful(history)]):
-            own = [self._record_object(release), *manifest.render_objects(self._name, release.workload)]
+        for release in filter(None, [*history[-limits.FLEET_DEPLOYMENTS_KEPT :], _last_successful_release(history)]):
+            own = [self._release_config_map(release), *manifest.render_objects(self._name, release.workload)]
             needed |= {_kind_and_name(each) for each in own if each.get("immutable")} | {
                 ("Secret", release.workload.secret)
             }
@@ -168,7 +168,7 @@ class Releases:
         deadline = time.monotonic() + deadline_s
         while not self._is_rolled_out(workload):
             pods = self._pods(workload)
-            if (ready := sum(map(_is_ready, pods))) > most_ready:
+            if (ready := sum(map(_is_pod_ready, pods))) > most_ready:
                 most_ready, deadline = ready, time.monotonic() + strategy.min_ready_s + deadline_s
             problems = sorted((problem for pod in pods for problem in _pod_problems(pod)), reverse=True)
             restarts, problem = problems[0] if problems else (0, "")
@@ -196,7 +196,7 @@ class Releases:
 
     def _record_outcome(self, release: Release, reason: str) -> Release:
         status = DeploymentStatus.FAILED if reason else DeploymentStatus.SUCCESS
-        record = self._record_object(release)["metadata"]["name"]
+        record = self._release_config_map(release)["metadata"]["name"]
         self._kubectl.run(
             "annotate",
             "--overwrite",
@@ -207,14 +207,14 @@ class Releases:
         )
         return release._replace(status=status, reason=reason)
 
-    def _record_object(self, release: Release) -> Object:
+    def _release_config_map(self, release: Release) -> Object:
         labels = service_labels(self._name) | {_RELEASE_LABEL: str(release.number)}
         return {
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": f"{self._name}-release-{release.number}", "labels": labels},
             "immutable": True,
-            "data": {_RECORD_KEY: msgspec.json.encode(release.workload).decode()},
+            "data": {_CONFIG_MAP_DATA_KEY: msgspec.json.encode(release.workload).decode()},
         }
 
 
@@ -224,7 +224,7 @@ def _parse_release(record: Object) -> Release:
     try:
         return Release(
             int(metadata["labels"][_RELEASE_LABEL]),
-            msgspec.json.decode(record["data"][_RECORD_KEY], type=Workload),
+            msgspec.json.decode(record["data"][_CONFIG_MAP_DATA_KEY], type=Workload),
             DeploymentStatus(annotations.get(_STATUS_ANNOTATION, DeploymentStatus.IN_PROGRESS)),
             annotations.get(_REASON_ANNOTATION, ""),
         )
@@ -232,7 +232,7 @@ def _parse_release(record: Object) -> Release:
         raise BadRequest(f"ConfigMap {metadata['name']!r} is not a release of this version of kv: {error}") from None
 
 
-def _last_successful(history: Sequence[Release]) -> Release | None:
+def _last_successful_release(history: Sequence[Release]) -> Release | None:
     return next((each for each in reversed(history) if each.status is DeploymentStatus.SUCCESS), None)
 
 
@@ -246,7 +246,7 @@ def _template_digest(objects: Sequence[Object]) -> str | None:
     return next((template["metadata"]["labels"].get(TEMPLATE_LABEL) for template in templates), None)
 
 
-def _is_ready(pod: Object) -> bool:
+def _is_pod_ready(pod: Object) -> bool:
     conditions = pod.get("status", {}).get("conditions", ())
     return any((each["type"], each["status"]) == ("Ready", "True") for each in conditions)
 

@@ -25,14 +25,14 @@ from kvfleet.registry.registry import Service
 from kvfleet.registry.rows import URL_PATH, Check, ServiceInstance, validate_instance
 from kvstore.errors import BadRequest
 
-_ADDRESS: Final = re.compile(r"[A-Za-z0-9._:-]+")
-_SHA256: Final = re.compile(r"[0-9a-f]{64}")
+_HOST_ADDRESS_PATTERN: Final = re.compile(r"[A-Za-z0-9._:-]+")
+_SHA256_HEX_PATTERN: Final = re.compile(r"[0-9a-f]{64}")
 
 BackendMembers = dict[Server, ServiceInstance]
 """The servers of a backend, each with its instance."""
 
 
-def _is_valid(instance: ServiceInstance) -> bool:
+def _is_valid_instance(instance: ServiceInstance) -> bool:
     """Whether an instance is safe to write into HAProxy's configuration. It is validated again here because another
     host has written it, and a line break in its name or address would inject a configuration line.
     """
@@ -40,7 +40,7 @@ def _is_valid(instance: ServiceInstance) -> bool:
         validate_instance(instance)
     except BadRequest:
         return False
-    return _ADDRESS.fullmatch(instance.host) is not None
+    return _HOST_ADDRESS_PATTERN.fullmatch(instance.host) is not None
 
 
 def _belongs_in_backend(instance: ServiceInstance) -> bool:
@@ -50,15 +50,15 @@ def _belongs_in_backend(instance: ServiceInstance) -> bool:
     deployed = {"release", "version"} <= instance.metadata.keys() and instance.id.startswith(
         f"{instance.service_name}-"
     )
-    return _is_valid(instance) and (not deployed or "route" in instance.metadata)
+    return _is_valid_instance(instance) and (not deployed or "route" in instance.metadata)
 
 
-def registered_route(service: Service) -> Route | None:
+def route_from_instances(service: Service) -> Route | None:
     """The route in the metadata of the service's newest instance that has a route. None if no instance has a route, or
     if that route is invalid.
     """
     routed = [each.instance for each in service.instances if each.instance.metadata.get("route")]
-    newest = max(filter(_is_valid, routed), key=lambda instance: instance.created_at_ms, default=None)
+    newest = max(filter(_is_valid_instance, routed), key=lambda instance: instance.created_at_ms, default=None)
     with suppress(BadRequest):
         return None if newest is None else route_from_metadata(newest.metadata)
     return None
@@ -71,7 +71,7 @@ def current_route(service: Service, deployed: DeployedService | None) -> Route |
     broader route. The route of a service's first release takes effect only when its first instance appears.
     """
     if deployed is None or not deployed.releases:
-        return registered_route(service)
+        return route_from_instances(service)
     has_served = deployed.rollout.good and deployed.routed_spec is deployed.serving_spec
     if deployed.routed_spec is None or not (service.instances or has_served):
         return None
@@ -91,7 +91,7 @@ def caller_tokens(services: Mapping[str, DeployedService], running: Callable[[st
         failed = {last.release for last in latest if last.status is DeploymentStatus.FAILED}
         for number, release in sorted(each.releases.items()):
             current = number in {each.rollout.good, each.service.release} - failed
-            if _SHA256.fullmatch(release.token_sha256) and (current or number in running(name)):
+            if _SHA256_HEX_PATTERN.fullmatch(release.token_sha256) and (current or number in running(name)):
                 tokens[release.token_sha256] = name
     return tokens
 
@@ -128,7 +128,7 @@ def with_traffic_weights(members: BackendMembers, traffic: Traffic, route: Route
     return changed
 
 
-def common_probe(instances: Iterable[ServiceInstance]) -> Probe:
+def common_health_check(instances: Iterable[ServiceInstance]) -> Probe:
     """The single health check that HAProxy uses for all these instances. It is their HTTP check if they all have the
     same one, and otherwise a TCP connection attempt.
     """
@@ -158,7 +158,7 @@ class Resolver:
             return str(ipaddress.ip_address(host))
         self._used.add(host)
         if host not in self._lookups:
-            self._lookups[host] = asyncio.create_task(self._refresh(host))
+            self._lookups[host] = asyncio.create_task(self._keep_resolving(host))
         return self._addresses.get(host)
 
     async def close(self) -> None:
@@ -168,7 +168,7 @@ class Resolver:
             lookup.cancel()
         await asyncio.gather(*lookups, return_exceptions=True)
 
-    async def _refresh(self, host: str) -> None:
+    async def _keep_resolving(self, host: str) -> None:
         while host in self._used:
             self._used.discard(host)
             with suppress(OSError, ValueError):  # ValueError: not a name

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from kvstore.util.atomic_file import write_atomically
 
-_CRT_LIST: Final = "haproxy-tls/list"
+_CERTIFICATE_LIST_FILE: Final = "haproxy-tls/list"
 
 
 class TlsFiles(NamedTuple):
@@ -42,18 +42,20 @@ class Certificates:
         """
         problems: list[str] = []
         paths = [path for pattern in self._patterns for path in sorted(glob.glob(pattern)) or [pattern]]
-        certificates = [name for path in dict.fromkeys(paths) if (name := self._copy(Path(path), problems, key=True))]
-        client_ca = self._copy(Path(self._client_ca), problems, key=False) if self._client_ca else ""
+        certificates = [
+            name for path in dict.fromkeys(paths) if (name := self._verify_and_copy(Path(path), problems, key=True))
+        ]
+        client_ca = self._verify_and_copy(Path(self._client_ca), problems, key=False) if self._client_ca else ""
         self.problem = problems[0] if problems else ""
         digest = hashlib.sha256()
         for name in filter(None, (*certificates, client_ca)):
             digest.update((self._directory / name).read_bytes())
-        listing, text = self._directory / _CRT_LIST, "".join(f"{each}\n" for each in certificates)
+        listing, text = self._directory / _CERTIFICATE_LIST_FILE, "".join(f"{each}\n" for each in certificates)
         if certificates and (not listing.exists() or listing.read_text() != text):
             write_atomically(listing, text, mode=0o600)
-        return TlsFiles(_CRT_LIST if certificates else "", client_ca, digest.hexdigest()[:16])
+        return TlsFiles(_CERTIFICATE_LIST_FILE if certificates else "", client_ca, digest.hexdigest()[:16])
 
-    def _copy(self, source: Path, problems: list[str], *, key: bool) -> str:
+    def _verify_and_copy(self, source: Path, problems: list[str], *, key: bool) -> str:
         """Verify a PEM file and copy it for HAProxy. If it is unusable, append the reason to `problems` and keep the
         previous copy. Returns the name of the copy, or "" if there is no copy.
         """
@@ -64,7 +66,7 @@ class Certificates:
             if not copy.exists() or copy.read_text() != text:
                 copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_atomically(new := copy.with_suffix(".new"), text, mode=0o600)
-                _verify(new, key=key)
+                _verify_pem_file(new, key=key)
                 new.replace(copy)
         except (ssl.SSLError, UnicodeError):
             expected = "a PEM certificate with a matching key that has no passphrase" if key else "a PEM certificate"
@@ -88,7 +90,7 @@ def _read_chain_and_key(certificate: Path) -> str:
     return f"{chain}\n{next((each for each in key_files if each.exists()), key_files[0]).read_text()}"
 
 
-def _verify(path: Path, *, key: bool) -> None:
+def _verify_pem_file(path: Path, *, key: bool) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     if key:
         context.load_cert_chain(path, password="")

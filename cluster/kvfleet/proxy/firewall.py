@@ -35,15 +35,15 @@ from kvstore.util.atomic_file import write_atomically
 log = structlog.get_logger("kvfleet")
 
 _STATE_FILE: Final = "firewall.json"
-_EXTERNAL_FIREWALL: Final = "*"
-_NFT_S_MAX: Final = 30.0
+_EXTERNAL_FIREWALL_MARKER: Final = "*"
+_NFT_TIMEOUT_S: Final = 30.0
 
 
 class FirewallUnavailable(LocalError):
     """The firewall does not work on this host, so ports cannot be closed."""
 
 
-class _State(msgspec.Struct, frozen=True):
+class _FirewallState(msgspec.Struct, frozen=True):
     """The firewall's saved state: the closed ports of each instance, and the last known address of each host that may
     connect.
     """
@@ -77,7 +77,7 @@ async def nft(*arguments: str, text: str = "") -> str:
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(program, *arguments, stdin=pipe, stdout=pipe, stderr=pipe)
     try:
-        output, errors = await asyncio.wait_for(process.communicate(text.encode()), _NFT_S_MAX)
+        output, errors = await asyncio.wait_for(process.communicate(text.encode()), _NFT_TIMEOUT_S)
     except TimeoutError:
         process.kill()
         raise FirewallUnavailable("nft does not respond") from None
@@ -110,7 +110,7 @@ class Firewall:
         self._file = directory / _STATE_FILE
         self._is_running = is_running
         self._configured = bool(allowed)
-        self._allowed = () if _EXTERNAL_FIREWALL in allowed else allowed
+        self._allowed = () if _EXTERNAL_FIREWALL_MARKER in allowed else allowed
         self._names = [each for each in self._allowed if not _is_network(each)]
         for name in self._names:
             try:
@@ -118,7 +118,7 @@ class Firewall:
             except BadRequest:
                 raise BadRequest(f"{name!r} is neither a host, an address nor a network such as 10.0.0.0/8") from None
         self._table = f"kv_agent_{re.sub('[^A-Za-z0-9]', '_', agent.name)[:200]}"
-        self._state = _State()
+        self._state = _FirewallState()
         self._resolver = Resolver()
         self._loaded_ruleset = self._listed_ruleset = ""
         self._lock = asyncio.Lock()
@@ -135,7 +135,7 @@ class Firewall:
         works.
         """
         with suppress(OSError, msgspec.DecodeError):
-            self._state = msgspec.json.decode(self._file.read_bytes(), type=_State)
+            self._state = msgspec.json.decode(self._file.read_bytes(), type=_FirewallState)
         if self._allowed:
             await self._update()
             self._task = asyncio.create_task(self._run())
@@ -157,7 +157,7 @@ class Firewall:
         """
         restricted = is_restricted(instance.metadata)
         if restricted:
-            self._save(_State(self._closed_ports() | {instance.id: tuple(ports)}, self._state.addresses))
+            self._save(_FirewallState(self._closed_ports() | {instance.id: tuple(ports)}, self._state.addresses))
         if self._allowed:
             await self._update()
         if restricted and (problem := self.report(HostStatus()).no_firewall):
@@ -167,7 +167,7 @@ class Firewall:
         registered = {each.id for each in self._agent.instances}
         return {key: ports for key, ports in self._state.ports.items() if key in registered or self._is_running(key)}
 
-    def _save(self, state: _State) -> None:
+    def _save(self, state: _FirewallState) -> None:
         if state != self._state:
             write_atomically(self._file, msgspec.json.encode(state).decode())
             self._state = state
@@ -181,14 +181,14 @@ class Firewall:
         async with self._lock:
             try:
                 ports = [port for each in self._closed_ports().values() for port in each]
-                await self._load(ruleset(self._table, ports, self._allowed_sources()))
+                await self._load_ruleset(ruleset(self._table, ports, self._allowed_sources()))
                 self.problem = ""
             except (FirewallUnavailable, OSError, ValueError) as error:
                 if self.problem != str(error):
                     log.warning("firewall", problem=str(error))
                 self.problem = str(error)
 
-    async def _load(self, text: str) -> None:
+    async def _load_ruleset(self, text: str) -> None:
         if text == self._loaded_ruleset:
             with suppress(FirewallUnavailable):
                 if await nft("list", "table", "inet", self._table) == self._listed_ruleset:
@@ -209,5 +209,5 @@ class Firewall:
             if address := current or self._state.addresses.get(name):
                 addresses[name] = address
         with suppress(OSError):  # a full disk must not keep the table from being loaded
-            self._save(_State(self._closed_ports(), addresses))
+            self._save(_FirewallState(self._closed_ports(), addresses))
         return [*addresses.values(), *(each for each in self._allowed if each not in self._names)]

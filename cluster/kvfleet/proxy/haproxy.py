@@ -19,8 +19,8 @@ REFUSALS_TABLE: Final = "kv.refusals"
 """The table that counts refused requests by SERVICE/CALLER."""
 _REFUSAL_LINE: Final = re.compile(r"key=([a-z0-9-]+)/(.*) use=.* http_req_cnt=(\d+)")
 _SUCCESS_RESPONSES: Final = ("IP changed", "port changed", "no need to change", "nothing changed")
-_PASSED_CHECKS: Final = ("L4OK", "L6OK", "L7OK", "L7OKC")
-_FAILED_CHECKS: Final = {
+_PASSED_CHECK_STATUSES: Final = ("L4OK", "L6OK", "L7OK", "L7OKC")
+_FAILED_CHECK_MESSAGES: Final = {
     "L4CON": "the connection is refused",
     "L4TOUT": "the connection times out",
     "SOCKERR": "the connection cannot be opened",
@@ -80,7 +80,7 @@ def worker_user() -> str:
     raise ProxyUnavailable("this host has neither a user 'haproxy' nor 'nobody'")
 
 
-def command_lines(commands: Iterable[str]) -> Iterator[str]:
+def join_commands_into_lines(commands: Iterable[str]) -> Iterator[str]:
     """Join runtime API commands into as few lines as possible. Since HAProxy 3.2, a line must fit into
     `tune.bufsize`.
     """
@@ -113,15 +113,22 @@ def _parse_stats_row(row: dict[str, str]) -> Stats:
     errors = number("econ") + number("eresp") + number("wredis")
     timed_out = row.get("status", "").startswith("DOWN") and row["check_status"].endswith(("L4TOUT", "L7TOUT"))
     return Stats(
-        row["pxname"], row["svname"], _check_result(row), responses, number("rtime"), number("scur"), errors, timed_out
+        row["pxname"],
+        row["svname"],
+        _parse_check_result(row),
+        responses,
+        number("rtime"),
+        number("scur"),
+        errors,
+        timed_out,
     )
 
 
-def _check_result(row: dict[str, str]) -> str | None:
+def _parse_check_result(row: dict[str, str]) -> str | None:
     status = row["check_status"]
-    if status in _PASSED_CHECKS:
+    if status in _PASSED_CHECK_STATUSES:
         return ""
-    return _FAILED_CHECKS[status].format(code=row["check_code"]) if status in _FAILED_CHECKS else None
+    return _FAILED_CHECK_MESSAGES[status].format(code=row["check_code"]) if status in _FAILED_CHECK_MESSAGES else None
 
 
 @contextmanager
@@ -146,7 +153,7 @@ class RuntimeApi:
 
     async def execute(self, commands: Iterable[str]) -> None:
         """Run runtime API commands that change backend servers. Raises ProxyUnavailable if HAProxy rejects one."""
-        for line in command_lines(commands):
+        for line in join_commands_into_lines(commands):
             response = await self.query(line)
             if errors := [each for each in response.splitlines() if each and not each.startswith(_SUCCESS_RESPONSES)]:
                 raise ProxyUnavailable(f"HAProxy: {errors[0]}")

@@ -28,12 +28,12 @@ from kvfleet.proxy.haproxy import REFUSALS_TABLE
 from kvfleet.registry.checks import Probe
 from kvstore.config import Address
 
-SLOTS_MIN: Final = 8
+BACKEND_SLOTS_MIN: Final = 8
 CHECK_INTERVAL_S: Final = 1
 LOG_SOCKET: Final = "haproxy-log.sock"
 _CLIENT_TIMEOUT_S_MIN: Final = 60
 _EMPTY_SLOT_ADDRESS: Final = ("127.0.0.1", 1)
-_GLOBAL_SECTIONS: Final = """# Written by kv agent, again with each change.
+_GLOBAL_SECTIONS_TEMPLATE: Final = """# Written by kv agent, again with each change.
 global
     stats socket unix@haproxy.sock mode 600 level admin expose-fd listeners
     description -
@@ -61,7 +61,7 @@ defaults
     option http-server-close
     option dontlognull
 """
-_ACCESS_LOG: Final = (
+_ACCESS_LOG_FORMAT: Final = (
     "%tr %ci %HM %{+Q,+E}[var(txn.host)] %{+Q,+E}HPO status=%ST bytes=%B ms=%Ta service=%b instance=%si:%sp end=%ts"
     " caller=%[var(txn.caller)]"
 )
@@ -133,8 +133,8 @@ def fill_slots(before: list[Server], wanted: Mapping[tuple[str, int], Server]) -
         key=lambda at: before[at].address != _EMPTY_SLOT_ADDRESS,
     )
     while len(free) < len(new):
-        free += range(len(after), len(after) + max(len(after), SLOTS_MIN))
-        after += [Server()] * max(len(after), SLOTS_MIN)
+        free += range(len(after), len(after) + max(len(after), BACKEND_SLOTS_MIN))
+        after += [Server()] * max(len(after), BACKEND_SLOTS_MIN)
     for at, server in zip(free, new, strict=False):
         after[at] = server
     return after
@@ -154,7 +154,7 @@ def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mappin
     """Render the configuration file. Among matching routes, one with a host wins, then the one with the longer path."""
     user, level = f"\n    user {frontend.user}" if frontend.user else "", "info" if frontend.access_log else "notice"
     ordered = sorted(backends, key=lambda backend: backend.name)
-    settings = _GLOBAL_SECTIONS.format(
+    settings = _GLOBAL_SECTIONS_TEMPLATE.format(
         user=user,
         old_workers=limits.FLEET_PROXY_OLD_WORKERS_MAX,
         log_level=level,
@@ -166,17 +166,19 @@ def render_config(frontend: Frontend, backends: Iterable[Backend], slots: Mappin
     )
     text = [
         settings,
-        _section("frontend kv.requests", _frontend_lines(frontend, ordered)),
+        _render_section("frontend kv.requests", _frontend_lines(frontend, ordered)),
         _INTERNAL_BACKENDS,
     ]
     if (acme := frontend.acme) is not None:
-        text.append(_section("backend kv.acme", [f"server client {_address(acme.host, acme.port)}"]))
-    text += [_section(f"backend {each.name}", _backend_lines(frontend, each, slots[each.name])) for each in ordered]
+        text.append(_render_section("backend kv.acme", [f"server client {_host_port(acme.host, acme.port)}"]))
+    text += [
+        _render_section(f"backend {each.name}", _backend_lines(frontend, each, slots[each.name])) for each in ordered
+    ]
     config = "".join(text)
     return config.replace("description -", f"description {structure_digest(config)}", 1)
 
 
-def read_slots(text: str) -> dict[str, list[Server]]:
+def parse_server_slots(text: str) -> dict[str, list[Server]]:
     """Parse the server slots of each backend from the text of a configuration file."""
     slots: dict[str, list[Server]] = {}
     servers: list[Server] = []
@@ -200,7 +202,7 @@ def _route_precedence(host: str, path: str) -> tuple[bool, bool, int]:
     return not host, host.startswith("*"), -len(path)
 
 
-def _address(host: str, port: int) -> str:
+def _host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -215,26 +217,26 @@ def _route_condition(host: str, path: str) -> str:
     return " || ".join(f"{host} {each}".strip() or "TRUE" for each in paths)
 
 
-def _section(head: str, lines: Iterable[str]) -> str:
+def _render_section(head: str, lines: Iterable[str]) -> str:
     return f"{head}\n" + "".join(f"    {line}\n" for line in lines)
 
 
 def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str]:
     if (plain := frontend.listen) is not None:
-        yield f"bind {_address(plain.host, plain.port)}"
+        yield f"bind {_host_port(plain.host, plain.port)}"
     if (secure := frontend.listen_tls) is not None and (tls := frontend.tls).certificate_list:
         files = f"crt-list {tls.certificate_list}"
         clients = f" ca-file {tls.client_ca} verify optional" if tls.client_ca else ""
-        yield f"bind {_address(secure.host, secure.port)} ssl {files}{clients} alpn h2,http/1.1 ssl-min-ver TLSv1.2"
+        yield f"bind {_host_port(secure.host, secure.port)} ssl {files}{clients} alpn h2,http/1.1 ssl-min-ver TLSv1.2"
         yield f"# certificates {tls.digest}"
     elif plain is None:
         yield "bind unix@no-certificate.sock mode 600"  # a frontend needs a listener
     yield "log global"
-    yield f"log-format '{_ACCESS_LOG}'"
+    yield f"log-format '{_ACCESS_LOG_FORMAT}'"
     yield "http-request set-var(txn.host) req.hdr(host),host_only"
-    yield from _forwarded_headers(frontend.trusted)
-    yield from _client_address(frontend.trusted)
-    yield from _caller_rules(frontend.tokens)
+    yield from _forwarded_header_rules(frontend.trusted)
+    yield from _client_address_rules(frontend.trusted)
+    yield from _caller_identity_rules(frontend.tokens)
     if frontend.acme is not None:
         yield "use_backend kv.acme if { path -m beg /.well-known/acme-challenge/ }"
     routes = [(pattern, each.name) for each in backends for pattern in each.route.patterns]
@@ -243,7 +245,7 @@ def _frontend_lines(frontend: Frontend, backends: list[Backend]) -> Iterator[str
     yield "default_backend kv.nothing"
 
 
-def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
+def _forwarded_header_rules(trusted: tuple[str, ...]) -> Iterator[str]:
     """The HAProxy rules that set the X-Forwarded headers. If the client has sent such headers, they are dropped unless
     the client is a trusted proxy. Variants with underscores (X_Forwarded_For) are dropped too, because WSGI maps both
     spellings to the same variable.
@@ -256,7 +258,7 @@ def _forwarded_headers(trusted: tuple[str, ...]) -> Iterator[str]:
         yield f"http-request set-header X-Forwarded-{name} {value} unless {{ req.hdr(X-Forwarded-{name}) -m found }}"
 
 
-def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
+def _client_address_rules(trusted: tuple[str, ...]) -> Iterator[str]:
     """The HAProxy rules that store the real client address in the variable txn.client. It is the last address in
     X-Forwarded-For that does not belong to a trusted proxy.
     """
@@ -267,7 +269,7 @@ def _client_address(trusted: tuple[str, ...]) -> Iterator[str]:
             yield f"http-request set-var(txn.client) req.hdr_ip(X-Forwarded-For,-{hop}) if client_is_proxy"
 
 
-def _caller_rules(tokens: Mapping[str, str]) -> Iterator[str]:
+def _caller_identity_rules(tokens: Mapping[str, str]) -> Iterator[str]:
     """The HAProxy rules that identify the calling service by its client certificate, or else by its bearer token. A
     recognized token is removed from the request.
     """
@@ -286,7 +288,7 @@ def _caller_acl_rules(name: str, callers: tuple[str, ...], dry_run: bool) -> Ite
     refused = "!caller" if callers else "TRUE"
     yield f"http-request track-sc0 str({name}/),concat(,txn.caller) table {REFUSALS_TABLE} if {refused}"
     if not dry_run:
-        yield _deny(403, f"only the callers that {name} names may send requests to it", refused)
+        yield _deny_rule(403, f"only the callers that {name} names may send requests to it", refused)
 
 
 def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) -> Iterator[str]:
@@ -306,7 +308,7 @@ def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) 
     if route.callers is not None:
         yield from _caller_acl_rules(backend.name, route.callers, route.callers_dry_run)
     if route.body_mib:
-        yield from _body_limit(route.body_mib)
+        yield from _body_limit_rules(route.body_mib)
     yield "http-request disable-l7-retry unless METH_GET or { method OPTIONS }"
     yield from _health_check_lines(backend.probe)
     if route.errors_max:  # the circuit breaker, with a backup twin for each slot
@@ -320,10 +322,10 @@ def _backend_lines(frontend: Frontend, backend: Backend, servers: list[Server]) 
 def _server_lines(prefix: str, servers: list[Server]) -> Iterator[str]:
     for number, each in enumerate(servers, 1):
         state = "" if each.state == "ready" else " disabled"
-        yield f"server {prefix}{number} {_address(each.host, each.port)} weight {each.weight}{state}"
+        yield f"server {prefix}{number} {_host_port(each.host, each.port)} weight {each.weight}{state}"
 
 
-def _deny(status: int, reason: str, condition: str) -> str:
+def _deny_rule(status: int, reason: str, condition: str) -> str:
     return f'http-request deny status {status} content-type text/plain string "{reason}\\n" if {condition}'
 
 
@@ -334,16 +336,20 @@ def _https_only_rules(listen_tls: Address | None) -> Iterator[str]:
     port = "" if listen_tls is None or listen_tls.port == _HTTPS_PORT else f":{listen_tls.port}"
     plain = "!{ req.hdr(X-Forwarded-Proto) -m str -i https }"
     yield f"http-request redirect location https://%[var(txn.host)]{port}%[pathq] code 308 if {plain} METH_GET"
-    yield _deny(403, "this service takes HTTPS only", plain)
+    yield _deny_rule(403, "this service takes HTTPS only", plain)
 
 
-def _body_limit(mib: int) -> Iterator[str]:
+def _body_limit_rules(mib: int) -> Iterator[str]:
     """Rules that limit the size of a request body. HAProxy cannot cut off a streamed body, so the request must declare
     its length.
     """
-    yield _deny(413, f"the request body is larger than {mib} MiB", f"{{ req.hdr_val(content-length) gt {mib << 20} }}")
+    yield _deny_rule(
+        413, f"the request body is larger than {mib} MiB", f"{{ req.hdr_val(content-length) gt {mib << 20} }}"
+    )
     streamed = "{ fc_http_major 2 } { method POST PUT PATCH } !{ req.hdr(content-length) -m found }"
-    yield _deny(411, "the request needs a Content-Length", f"{{ req.hdr(transfer-encoding) -m found }} || {streamed}")
+    yield _deny_rule(
+        411, "the request needs a Content-Length", f"{{ req.hdr(transfer-encoding) -m found }} || {streamed}"
+    )
 
 
 def _health_check_lines(probe: Probe) -> Iterator[str]:

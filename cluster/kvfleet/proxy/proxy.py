@@ -33,7 +33,7 @@ from kvfleet.proxy.backends import (
     Resolver,
     backend_members,
     caller_tokens,
-    common_probe,
+    common_health_check,
     current_route,
     with_traffic_weights,
 )
@@ -41,13 +41,13 @@ from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.frozen_servers import FrozenServers
 from kvfleet.proxy.haproxy import ProxyUnavailable, RuntimeApi, Slot, Stats, find_executable, worker_user
 from kvfleet.proxy.haproxy_config import (
+    BACKEND_SLOTS_MIN,
     CHECK_INTERVAL_S,
-    SLOTS_MIN,
     Backend,
     Frontend,
     Server,
     fill_slots,
-    read_slots,
+    parse_server_slots,
     render_config,
     slot_commands,
     structure_digest,
@@ -80,7 +80,7 @@ class _SlotState(NamedTuple):
     check: str | None = None
 
 
-class CheckResults:
+class HealthCheckResults:
     """The results of HAProxy's health checks for the instance in each server slot. When a slot gets a new instance,
     HAProxy reports the previous instance's result until its next check. So results are ignored until that check is due.
     """
@@ -138,10 +138,10 @@ class Proxy:
         self._program = find_executable()
         self._frontend = frontend._replace(user=worker_user() if os.geteuid() == 0 else "")
         self._text = self._file.read_text() if self._file.exists() else ""
-        self._slots = read_slots(self._text)
+        self._slots = parse_server_slots(self._text)
         self._loaded_digest = ""
         self._resolver = Resolver()
-        self._check_results = CheckResults()
+        self._check_results = HealthCheckResults()
         self._frozen = FrozenServers()
         self._analyzer = CanaryAnalyzer()
         self._releases: dict[Slot, int] = {}
@@ -153,7 +153,7 @@ class Proxy:
         none.
         """
         if not self._text:
-            self._write(self._render_config((), {}))
+            self._write_config(self._render_config((), {}))
         wanted = Program(
             command=(self._program, "-W", "-db", "-f", str(self._file)),
             user=pwd.getpwuid(os.geteuid()).pw_name,
@@ -257,14 +257,14 @@ class Proxy:
             members = backend_members(service, route, self._resolver.resolve)
             members = with_traffic_weights(members, self._analyzer.traffic(name), route)
             checked = members.values() or [each.instance for each in service.instances]
-            backends.append(backend := Backend(name, route, common_probe(checked)))
+            backends.append(backend := Backend(name, route, common_health_check(checked)))
             slots[name] = self._assign_slots(name, members)
             host_names = {(each.instance.host, each.instance.port): each.host_name for each in service.instances}
             for number, server in enumerate(slots[name], 1):
                 if server.state == "ready" and (member := members.get(server)):
                     for slot in ((name, each) for each in backend.server_names(number)):
                         instances[slot], hosts[slot] = member, host_names[member.host, member.port]
-        await self._apply(backends, slots, full_sync)
+        await self._apply_config(backends, slots, full_sync)
         self._releases = {slot: release_number(each) for slot, each in instances.items()}
         self._check_results.set_instances(instances, asyncio.get_running_loop().time())
         self._frozen.set_hosts(hosts)
@@ -278,7 +278,7 @@ class Proxy:
         keeps its slot for a moment, because after a restore of the store it soon reappears.
         """
         now = asyncio.get_running_loop().time()
-        before = self._slots.get(name) or [Server()] * SLOTS_MIN
+        before = self._slots.get(name) or [Server()] * BACKEND_SLOTS_MIN
         wanted = {each.address: each for each in members}
         for server in before:
             key = name, *server.address
@@ -290,7 +290,7 @@ class Proxy:
                 del self._missing_since[key]
         return fill_slots(before, wanted)
 
-    async def _apply(self, backends: list[Backend], slots: dict[str, list[Server]], full_sync: bool) -> None:
+    async def _apply_config(self, backends: list[Backend], slots: dict[str, list[Server]], full_sync: bool) -> None:
         """Write the configuration file, and then update the running HAProxy. In this order, a HAProxy that restarts
         between the two steps reads the new configuration.
         """
@@ -298,8 +298,8 @@ class Proxy:
         if text == self._text and not full_sync:
             return
         if (digest := structure_digest(text)) != structure_digest(self._text):
-            await self._validate(text)
-        self._write(text)
+            await self._validate_config(text)
+        self._write_config(text)
         before, self._slots = self._slots, slots
         if full_sync or digest != self._loaded_digest:
             await self._reload(digest)
@@ -329,12 +329,12 @@ class Proxy:
             await asyncio.sleep(_RETRY_S)
         raise ProxyUnavailable("HAProxy does not reload; its log says why ('kv logs haproxy')")
 
-    def _write(self, text: str) -> None:
+    def _write_config(self, text: str) -> None:
         self._directory.mkdir(parents=True, exist_ok=True)
         write_atomically(self._file, text, mode=0o600)
         self._text = text
 
-    async def _validate(self, text: str) -> None:
+    async def _validate_config(self, text: str) -> None:
         """Have HAProxy check the configuration `text`. Raises ProxyUnavailable if HAProxy rejects it."""
         new = self._file.with_suffix(".new")
         write_atomically(new, text, mode=0o600)

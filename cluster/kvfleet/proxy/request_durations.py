@@ -23,11 +23,11 @@ from kvstore.telemetry.metrics import Seconds
 _ACCESS_LOG_LINE: Final = re.compile(
     rb'\S+ \S+ (\S+) (?:(?:"(?:[^"\\]|\\.)*+"|-) ){2}status=(-?\d+) bytes=\S+ ms=\+?(\d+) service=(\S+) '
 )
-_METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
-_STATUSES: Final = range(100, 600)
-_BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+_KNOWN_HTTP_METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"})
+_VALID_HTTP_STATUSES: Final = range(100, 600)
+_DURATION_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 _LINES_PER_READ_MAX: Final = 256
-_OTHER_LABEL: Final = "other"
+_CATCH_ALL_LABEL: Final = "other"
 
 
 class RequestDurations:
@@ -49,7 +49,7 @@ class RequestDurations:
         os.chmod(directory / LOG_SOCKET, 0o600)
         if user:
             os.chown(directory / LOG_SOCKET, pwd.getpwnam(user).pw_uid, -1)
-        asyncio.get_running_loop().add_reader(self._socket, self._receive, self._socket)
+        asyncio.get_running_loop().add_reader(self._socket, self._receive_log_lines, self._socket)
 
     def close(self) -> None:
         """Stop receiving log lines. Idempotent."""
@@ -67,16 +67,16 @@ class RequestDurations:
             return
         labels = (
             service,
-            method if method in _METHODS else _OTHER_LABEL,
-            status if int(status) in _STATUSES else _OTHER_LABEL,
+            method if method in _KNOWN_HTTP_METHODS else _CATCH_ALL_LABEL,
+            status if int(status) in _VALID_HTTP_STATUSES else _CATCH_ALL_LABEL,
         )
         if labels not in self.histograms and len(self.histograms) >= limits.FLEET_PROXY_SERIES_MAX:
-            labels = service, _OTHER_LABEL, _OTHER_LABEL
+            labels = service, _CATCH_ALL_LABEL, _CATCH_ALL_LABEL
         if labels not in self.histograms:
-            self.histograms[labels] = Seconds(_BUCKETS)
+            self.histograms[labels] = Seconds(_DURATION_BUCKETS_S)
         self.histograms[labels].observe(int(milliseconds) / 1000)
 
-    def _receive(self, source: socket.socket) -> None:
+    def _receive_log_lines(self, source: socket.socket) -> None:
         with suppress(BlockingIOError):
             for _ in range(_LINES_PER_READ_MAX):
                 self.observe(source.recv(limits.FLEET_PROXY_LINE_BYTES_MAX))

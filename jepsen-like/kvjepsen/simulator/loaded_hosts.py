@@ -32,7 +32,7 @@ from kvfleet.proxy.backends import Resolver
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.firewall import Firewall, FirewallUnavailable
 from kvfleet.proxy.haproxy import ProxyUnavailable, Stats
-from kvfleet.proxy.haproxy_config import Frontend, Server, read_slots, structure_digest
+from kvfleet.proxy.haproxy_config import Frontend, Server, parse_server_slots, structure_digest
 from kvfleet.proxy.proxy import Proxy
 from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry import agent as agents
@@ -121,7 +121,7 @@ class SimHAProxy:
     def load(self) -> None:
         """Reads its file."""
         self.runs, self.text = True, self.file.read_text()
-        self.slots = read_slots(self.text).get(SHOP, [])
+        self.slots = parse_server_slots(self.text).get(SHOP, [])
         self.worker += 1
         self.responses.clear()
 
@@ -378,9 +378,9 @@ def loaded_hosts(nodes: tuple[str, ...], seed: int) -> Iterator[LoadedHosts]:
             (limits, "FLEET_RECONCILE_S", 2.0),  # agents poll less often, to save CPU time
             (agents, "is_own_address", lambda _: True),
             (HealthChecker, "run_check", hosts.check),
-            (Resolver, "_refresh", mock.AsyncMock()),  # there is no DNS
+            (Resolver, "_keep_resolving", mock.AsyncMock()),  # there is no DNS
             (proxy, "find_executable", lambda: "haproxy"),
-            (Proxy, "_validate", mock.AsyncMock()),
+            (Proxy, "_validate_config", mock.AsyncMock()),
             (RequestDurations, "listen", mock.Mock()),  # there are no sockets
             (firewall, "nft", hosts.nft),
         ):

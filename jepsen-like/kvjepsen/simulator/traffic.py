@@ -348,8 +348,8 @@ def _no_clamp() -> Any:
 
 def _unknown_is_idle() -> Any:
     """Unmeasured instances count as idle when scaling down."""
-    demand = scaling._demand
-    return mock.patch.object(scaling, "_demand", lambda seen, replicas: demand(seen, seen.measured))
+    demand = scaling._instances_needed
+    return mock.patch.object(scaling, "_instances_needed", lambda seen, replicas: demand(seen, seen.measured))
 
 
 def _starting_instances_are_measured() -> Any:

@@ -47,7 +47,7 @@ from kvfleet.deploy.releases import (
 from kvfleet.deploy.remote_logs import read_logs, trim_logs
 from kvfleet.deploy.sealing import CannotDecrypt, load_or_create_key
 from kvfleet.errors import InvalidSettings
-from kvfleet.host.preparation import _write_private
+from kvfleet.host.preparation import _write_private_file
 from kvfleet.process.logs import last_lines
 from kvfleet.process.program import Program, User, resolve_user
 from kvfleet.process.runner import Assignment, Runner
@@ -701,7 +701,7 @@ async def test_temporarily_full_disk_stops_neither_services_nor_their_supervisio
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to others")
 def test_service_user_owns_the_secret_file_but_not_its_directory(tmp_path: Path) -> None:
     path = tmp_path / "shop-1-1" / "CERTIFICATE"
-    _write_private(path, "x509", User(65534, 65534, ()))
+    _write_private_file(path, "x509", User(65534, 65534, ()))
     assert (path.stat().st_uid, path.stat().st_mode & 0o777) == (65534, 0o600)
     assert (path.parent.stat().st_uid, path.parent.stat().st_mode & 0o777) == (0, 0o711)
 

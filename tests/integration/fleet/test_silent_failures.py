@@ -5,7 +5,7 @@ import os
 
 import msgspec
 
-from kvfleet.controller.controller import _status_events
+from kvfleet.controller.controller import _status_change_events
 from kvfleet.deploy.configuration import Value
 from kvfleet.deploy.deployments import Deployments
 from kvfleet.deploy.overview import overview
@@ -74,7 +74,7 @@ def test_every_status_of_a_deployment_is_published() -> None:
         return Rollout(0, tuple(Deployment(n, "v", DeploymentStatus(each), 0, 0) for n, each in enumerate(statuses, 1)))
 
     def types(before: Rollout, now: Rollout) -> list[str]:
-        return [each.fields["type"].removeprefix("deployment.") for each in _status_events("shop", before, now)]
+        return [each.fields["type"].removeprefix("deployment.") for each in _status_change_events("shop", before, now)]
 
     assert types(rollout("success", "in_progress"), rollout("success", "failed")) == ["rollback", "failed"]
     assert types(rollout("rollback"), rollout("failed")) == ["failed"]

@@ -20,12 +20,12 @@ from kvfleet.deploy.reports import ProxyStatus, proxy_check_problem
 from kvfleet.deploy.routes import Route
 from kvfleet.deploy.traffic import Traffic
 from kvfleet.process.supervisor import Status
-from kvfleet.proxy.backends import Resolver, backend_members, common_probe, current_route, registered_route
+from kvfleet.proxy.backends import Resolver, backend_members, common_health_check, current_route, route_from_instances
 from kvfleet.proxy.certificates import Certificates
 from kvfleet.proxy.frozen_servers import FrozenServers
-from kvfleet.proxy.haproxy import ProxyUnavailable, Stats, command_lines, parse_stats
+from kvfleet.proxy.haproxy import ProxyUnavailable, Stats, join_commands_into_lines, parse_stats
 from kvfleet.proxy.haproxy_config import Backend, Frontend, Server, fill_slots, render_config, slot_commands
-from kvfleet.proxy.proxy import HAPROXY_TASK_ID, CheckResults, Proxy
+from kvfleet.proxy.proxy import HAPROXY_TASK_ID, HealthCheckResults, Proxy
 from kvfleet.proxy.request_durations import RequestDurations
 from kvfleet.registry.checks import HealthChecker, Probe, probe_for
 from kvfleet.registry.registry import RegisteredInstance, Service
@@ -95,10 +95,10 @@ def test_last_instances_stay_when_every_check_fails() -> None:
 
 
 def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
-    assert registered_route(service(instance(1, route="a.example"), instance(2, route="B.example/x"))) == (
+    assert route_from_instances(service(instance(1, route="a.example"), instance(2, route="B.example/x"))) == (
         Route((("b.example", "/x"),))
     )
-    assert registered_route(service(instance(1, route="a.example/x }\n  bind :1"))) is None
+    assert route_from_instances(service(instance(1, route="a.example/x }\n  bind :1"))) is None
 
 
 @pytest.mark.parametrize(
@@ -114,13 +114,13 @@ def test_newest_route_wins_and_invalid_routes_are_dropped() -> None:
 def test_another_host_cannot_inject_configuration_lines(invalid: dict[str, Any]) -> None:
     good = instance(1, route="/")
     bad = RegisteredInstance(msgspec.structs.replace(good.instance, id="bad", **invalid), "b", True)
-    assert registered_route(service(bad)) is None
+    assert route_from_instances(service(bad)) is None
     if "metadata" not in invalid:
         assert [*wanted_servers(service(good, bad))] == [("10.0.0.1", 1)]
 
 
 def test_path_with_every_allowed_character_is_a_valid_route() -> None:
-    found = registered_route(service(instance(1, route=f"odd.example{UNUSUAL_PATH}")))
+    found = route_from_instances(service(instance(1, route=f"odd.example{UNUSUAL_PATH}")))
     assert found is not None
     assert found.patterns == (("odd.example", UNUSUAL_PATH),)
 
@@ -217,19 +217,21 @@ async def test_the_agent_sends_the_same_check_as_haproxy() -> None:
         assert await checker.run_check(good) is None
         assert "400" in await checker.run_check(bad)
     await checker.close()
-    assert common_probe([good]) == probe_for(good)
+    assert common_health_check([good]) == probe_for(good)
 
 
 def test_instances_with_different_checks_get_only_a_connect_check() -> None:
-    assert common_probe([instance_with_check("a"), instance_with_check("a", timeout_s=5.0)]) == Probe("/up", "a", 5.0)
-    assert common_probe([instance_with_check("a"), instance_with_check("a", "/health")]).path == ""
-    assert common_probe([instance_with_check("a"), instance_with_check("b")]).path == ""
-    assert common_probe([instance_with_check("a", "/up ver HTTP/1.0")]).path == ""
+    assert common_health_check([instance_with_check("a"), instance_with_check("a", timeout_s=5.0)]) == Probe(
+        "/up", "a", 5.0
+    )
+    assert common_health_check([instance_with_check("a"), instance_with_check("a", "/health")]).path == ""
+    assert common_health_check([instance_with_check("a"), instance_with_check("b")]).path == ""
+    assert common_health_check([instance_with_check("a", "/up ver HTTP/1.0")]).path == ""
 
 
 def test_commands_are_sent_in_lines_that_fit_the_buffer_of_haproxy() -> None:
     commands = [each for number in range(500) for each in slot_commands(f"shop/s{number}", A)]
-    lines = list(command_lines(commands))
+    lines = list(join_commands_into_lines(commands))
     assert max(map(len, lines)) < 16_384 - 1_024
     assert "; ".join(lines).split("; ") == commands
 
@@ -249,7 +251,10 @@ def test_haproxy_check_result_applies_only_to_the_checked_instance() -> None:
     text = "# pxname,svname,check_status,check_code\nshop,s1,L7OK,200\nshop,s2,L7STS,400\nshop,s3,* L7OK,200\n\n"
     stats = parse_stats(text)
     assert stats[1] == Stats("shop", "s2", "status 400")
-    results, slots = CheckResults(), {("shop", f"s{port}"): instance_with_check("a", port=port) for port in (1, 2, 3)}
+    results, slots = (
+        HealthCheckResults(),
+        {("shop", f"s{port}"): instance_with_check("a", port=port) for port in (1, 2, 3)},
+    )
     results.set_instances(slots, 0.0)
     results.observe(stats, 0.5)
     assert results.status() == ProxyStatus()
